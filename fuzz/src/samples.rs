@@ -162,6 +162,8 @@ pub fn requests() -> Named<MdsRequest> {
         version: ChunkVersion(1),
         kind: OrderKind::Rebuild,
         error: Some("no source".into()),
+        lost: Some(4),
+        sources: vec![CsId(1026)],
     };
     let create = |name: &[u8], kind, lease| Create {
         parent: root,
@@ -320,13 +322,24 @@ pub fn requests() -> Named<MdsRequest> {
         ("mds_add", MdsAdd { addr: addr(7002), repository: "/m2".into(), nonce: 5 }),
         ("mds_remove", MdsRemove { mds: MdsId(2) }),
         ("mds_status", MdsStatus),
-        ("mds_report", MdsReport { mds: MdsId(2), short: true, free: 1 << 20, state_wanted: 9, stopping: false }),
+        (
+            "mds_report",
+            MdsReport {
+                mds: MdsId(2),
+                short: true,
+                free: 1 << 20,
+                state_wanted: 9,
+                stopping: false,
+                repository: "/srv/mds".into(),
+            },
+        ),
         ("levels", Levels),
         ("level_raise", LevelRaise { level: Level::CURRENT }),
         ("cs_busy", CsBusy { cs, busy: 300 }),
         ("cs_hot", CsHot { cs, chunks: vec![(ChunkId(9), 300), (ChunkId(1), 20)] }),
         ("volumes_gone", VolumesGone { volumes: vec![volume, VolumeId(1 << 40)] }),
         ("cs_missing", CsMissing { host: HostId([3; 16]), repository: "/cs".into() }),
+        ("probe", Probe { addr: addr(3001) }),
         ("cs_heard", CsHeard { logs: vec![HeardLog { cs, boot: 1, durable: 500, now: 2 }] }),
         ("kv_get", KvGet { key: b"key".to_vec() }),
         ("kv_put", KvPut { key: b"key".to_vec(), value: b"value".to_vec(), expected: Some(1) }),
@@ -360,6 +373,7 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
         block_count: 256,
         sources: vec![(CsId(1026), addr(6002))],
         created: true,
+        priority: 1,
     };
     let delete = CsOrder::Delete { chunk: ChunkId(901), version: ChunkVersion(1) };
     let raise = CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3) };
@@ -379,6 +393,9 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
         cs: vec![cs_info(1025)],
         clients: vec![SessionInfo { client: ClientId(5), host_name: "h".into(), purpose: "mount".into(), leases: 1 }],
         mds_ill: vec![(MdsId(2), MdsCondition { no_room: true, lag: MdsLag::Behind })],
+        brake: Some("3 hosts are offline".into()),
+        counting: true,
+        stuck: Some("2 hosts are offline".into()),
     };
     let event = ClusterEvent {
         number: 1,
@@ -401,6 +418,7 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
         ("chunks", Chunks((0..8).map(chunk).collect())),
         ("excluded", Excluded { entries: vec![chunk(1)], needed: vec![CsId(1025)] }),
         ("cs_replaced", CsReplaced { left: 3 }),
+        ("probed", Probed { failure: Some("connection refused".into()) }),
         (
             "levels",
             Levels {
@@ -419,9 +437,18 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
                 CsOrder::VerifyRate { chunks_per_minute: 60 },
                 CsOrder::Level(Level::CURRENT),
                 CsOrder::Fence(vec![(volume, Epoch(4))]),
+                CsOrder::Check { chunk: ChunkId(900) },
             ]),
         ),
-        ("topology", Topology { revision: 3, mds: vec![mds_info(1)], cs: (1025..1028).map(cs_info).collect() }),
+        (
+            "topology",
+            Topology {
+                revision: 3,
+                mds: vec![mds_info(1)],
+                cs: (1025..1028).map(cs_info).collect(),
+                disks: vec![(CsId(1026), 1_700_000_000)],
+            },
+        ),
         ("stat", Stat(Box::new(stat))),
         ("events", Events(vec![event])),
         (
@@ -449,6 +476,8 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
         ("exists", MdsError::Exists("vm1".into())),
         ("refused", MdsError::Refused("no".into())),
         ("invalid", MdsError::Invalid("what".into())),
+        ("session_revoked", MdsError::SessionRevoked(ClientId(5))),
+        ("not_sent", MdsError::NotSent(ClientId(5))),
     ];
     let fine = fine.into_iter().map(|(name, reply)| (name, Ok(reply)));
     fine.chain(refused.into_iter().map(|(name, error)| (name, Err(error)))).collect()
@@ -474,10 +503,14 @@ pub fn image_pieces() -> Named<ImagePiece> {
         term: 2,
         piece: 0,
         conf_state: cairn_wire::encode(&(voters, learners)),
-        pairs: vec![(b"key 1".to_vec(), b"value 1".to_vec()), (vec![1; 9], vec![2; 200])],
+        pairs: vec![
+            (b"key 1".to_vec(), Some(b"value 1".to_vec())),
+            (vec![1; 9], Some(vec![2; 200])),
+            (b"key 0".to_vec(), None),
+        ],
         last: false,
     };
-    let last = ImagePiece { piece: 1, conf_state: Vec::new(), pairs: Vec::new(), last: true, ..first.clone() };
+    let last = ImagePiece { index: 5100, piece: 1, pairs: Vec::new(), last: true, ..first.clone() };
     vec![("first", first), ("last", last)]
 }
 
@@ -557,12 +590,21 @@ pub fn data_replies() -> Named<DataReply> {
     let labels = vec![(Epoch(3), Sequence(4))];
     let labelled =
         DataReply { flags: FLAG_ZERO | FLAG_LABELS, block_count: 1, labels, ..DataReply::of(DataStatus::Ok) };
+    let bad_block = DataReply {
+        flags: FLAG_LABELS,
+        detail: 4,
+        block_count: 1,
+        checksums: vec![zeros],
+        labels: vec![(Epoch(3), Sequence(4))],
+        ..DataReply::of(DataStatus::Corrupt)
+    };
     vec![
         ("reply_ok", DataReply { durable, epoch: Epoch(3), ..DataReply::of(DataStatus::Ok) }),
         ("reply_data", DataReply { checksums: vec![zeros; 2], block_count: 2, ..DataReply::of(DataStatus::Ok) }),
         ("reply_holes", DataReply { flags: FLAG_ZERO, block_count: 2, ..DataReply::of(DataStatus::Ok) }),
         ("reply_corrupt", DataReply { detail: 4, ..DataReply::of(DataStatus::Corrupt) }),
         ("reply_labelled", labelled),
+        ("reply_bad_block", bad_block),
     ]
 }
 

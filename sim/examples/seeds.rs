@@ -1,8 +1,10 @@
 //! Runs seeds without building the whole product: `seeds FIRST [COUNT [APART]] [--trace] [--faultless] [--fsx]`, with a
-//! planted bug when `CAIRN_PLANT` names one; or `seeds planted NAME [SEEDS_MAX]`. Prints every broken seed, then what
-//! was found how often.
+//! planted bug when `CAIRN_PLANT` names one. Prints every broken seed, then what was found how often.
+//! `seeds planted NAME [SEEDS_MAX]` looks for a planted bug; `seeds planted all --keep` notes which seed showed each.
+//! `seeds planted again --keep` looks only for those that the seeds noted do not show any more.
 
 use cairn_sim::many::run_many;
+use cairn_sim::planted::Proven;
 use cairn_sim::run::{Options, run};
 use std::collections::BTreeMap;
 
@@ -14,8 +16,17 @@ fn main() {
     if plain.first().is_some_and(|word| *word == "planted") {
         let name = plain.get(1).map_or("all", |name| name.as_str());
         let number = plain.get(2).and_then(|word| word.parse().ok());
-        match cairn_sim::planted::prove(name, number) {
-            Ok(missed) => std::process::exit(i32::from(missed)),
+        let proven = match name {
+            "again" => cairn_sim::planted::prove_all_again(),
+            _ => cairn_sim::planted::prove(name, number),
+        };
+        match proven {
+            Ok(proven) => {
+                if flag("--keep") {
+                    keep(&proven);
+                }
+                std::process::exit(i32::from(proven.missed > 0));
+            }
             Err(why) => panic!("{why}"),
         }
     }
@@ -58,4 +69,11 @@ fn main() {
         summary.virtual_ns as f64 / 1e9 / real,
         summary.steps as f64 / real
     );
+}
+
+/// Notes which seed showed each planted bug.
+fn keep(proven: &Proven) {
+    let lines: String = proven.seeds.iter().map(|(name, breaks, seed)| format!("{name} {breaks:?} {seed}\n")).collect();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/planted-seeds.txt");
+    std::fs::write(path, lines).expect("the source tree can be written");
 }

@@ -40,6 +40,7 @@ struct Shared {
     asks: RefCell<VecDeque<Ask>>,
     opened: RefCell<Vec<OpenAnswer>>,
     news: RefCell<Vec<News>>,
+    on_session_end: RefCell<Option<Box<dyn Fn()>>>,
     wall_ns: Cell<u64>,
 }
 
@@ -101,6 +102,10 @@ impl Backend for SimBackend {
         let volume = Self::volume(&self.0, grant.volume, grant.size, grant.mode);
         self.0.ask(Ask::Adopt(grant, Rc::clone(&volume)));
         VolumeOf::share(volume)
+    }
+
+    fn on_session_end(&self, notify: Box<dyn Fn()>) {
+        *self.0.on_session_end.borrow_mut() = Some(notify);
     }
 
     fn wall_ns(&self) -> u64 {
@@ -192,6 +197,13 @@ impl Mount {
         if let Some(mut hook) = hook {
             hook(mode);
             volume.on_recall.borrow_mut().get_or_insert(hook);
+        }
+    }
+
+    /// The session of the client has ended.
+    pub fn session_ended(&self) {
+        if let Some(notify) = &*self.shared.on_session_end.borrow() {
+            notify();
         }
     }
 

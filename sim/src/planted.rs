@@ -5,9 +5,10 @@ use crate::checkers::shadow::Invariant;
 use crate::many::run_many;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
-    SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS,
-    SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_LATE, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_OF,
-    SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
+    SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LOG_LIES,
+    SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF,
+    SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use cairn_stdx::planted;
 
@@ -24,18 +25,25 @@ pub struct Planted {
     pub seeds: (u64, u64),
     /// Looked for where clients work on files.
     pub fsx: bool,
+    /// Only a seed counts whose verdict is just what it breaks.
+    pub exact: bool,
 }
 
-/// The bound of bugs that take hundreds of seeds: they are proven by name or with `all`, not in each run of the check.
+/// The bound of bugs that take hundreds of seeds.
 const RARE: u64 = 3_000;
 
 const fn bug(name: &'static str, breaks: Invariant, seeds_max: u64) -> Planted {
-    Planted { name, breaks, seeds_max, seeds: (1, 1), fsx: false }
+    Planted { name, breaks, seeds_max, seeds: (1, 1), fsx: false, exact: false }
 }
 
 /// Looked for in seeds of one kind: the first, and how far apart they are.
 const fn among(seeds: (u64, u64), bug: Planted) -> Planted {
     Planted { seeds, ..bug }
+}
+
+/// Found when a seed says just what it breaks.
+const fn exactly(bug: Planted) -> Planted {
+    Planted { exact: true, ..bug }
 }
 
 /// Looked for where clients work on files.
@@ -55,6 +63,8 @@ const ISLANDS: (u64, u64) = (SEEDS_ISLAND, SEEDS_OF);
 const SMALL_DISKS: (u64, u64) = (SEEDS_FULL, SEEDS_OF);
 /// Servers come and go.
 const CHANGES: (u64, u64) = (SEEDS_MEMBERS, SEEDS_OF);
+/// Drained disks are replaced, and their processes run on.
+const OLD_PROCESSES: (u64, u64) = (SEEDS_DRAINED, SEEDS_REPLACED_OF);
 /// All metadata servers are lost.
 const DISASTERS: (u64, u64) = (SEEDS_DISASTER[0], SEEDS_DISASTER_OF);
 /// Metadata servers lose their image, and get it from another.
@@ -65,6 +75,8 @@ const STUCK_DISKS: (u64, u64) = (SEEDS_STUCK[0], SEEDS_APART_OF);
 const LATE_LINKS: (u64, u64) = (SEEDS_LATE[0], SEEDS_APART_OF);
 /// Processes are restarted with another release.
 const UPGRADES: (u64, u64) = (SEEDS_SKEW, SEEDS_SKEW_OF);
+/// Volumes are resized, deleted and made anew.
+const CHANGING_VOLUMES: (u64, u64) = (SEEDS_KEEPER[0], SEEDS_KEEPER_OF);
 /// The log of a metadata server lies on a disk whose flushes do nothing.
 const LYING_LOGS: (u64, u64) = (SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF);
 
@@ -72,7 +84,6 @@ const LYING_LOGS: (u64, u64) = (SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF);
 pub const PLANTED: &[Planted] = &[
     bug("acknowledge_before_all_replicas", Invariant::I3, 100),
     bug("forget_replica_in_version_change", Invariant::I17, 200),
-    bug("older_set_acknowledges", Invariant::I3, RARE),
     bug("restart_not_sent_again", Invariant::I3, 100),
     among(CUT_HOSTS, bug("flush_ignores_marks", Invariant::I1, 200)),
     bug("sequence_reused_after_reopen", Invariant::I3, 100),
@@ -83,6 +94,7 @@ pub const PLANTED: &[Planted] = &[
     bug("cs_rebuild_loses_new_writes", Invariant::I3, RARE),
     bug("cs_late_write_overtakes", Invariant::I3, 100),
     bug("cs_mark_counts_undurable", Invariant::I3, 100),
+    exactly(among(CUT_HOSTS, bug("cs_mark_counts_undurable", Invariant::I4, 1000))),
     bug("cs_duplicate_uncounted", Invariant::I17, 100),
     bug("cs_epoch_compared_loosely", Invariant::I5, RARE),
     among(CUT_HOSTS, bug("cs_tail_forgotten_not_fetched", Invariant::I8, 1000)),
@@ -108,10 +120,15 @@ pub const PLANTED: &[Planted] = &[
     among(LYING_LOGS, bug("raft_start_without_testimony", Invariant::I11, RARE)),
     among(CUT_HOSTS, bug("store_flush_covers_later", Invariant::I3, RARE)),
     bug("store_checkpoint_drops_last", Invariant::I8, 100),
+    exactly(bug("store_leaks_slots", Invariant::Accounting, 100)),
     among(FAILING_FLUSHES, bug("store_recovered_not_rewritten", Invariant::I17, 100)),
-    among(CHANGES, bug("absence_not_confirmed", Invariant::I3, 200)),
+    among(CHANGING_VOLUMES, bug("cut_keeps_a_chunk", Invariant::I3, 300)),
+    exactly(among(CHANGING_VOLUMES, bug("client_goes_beyond_the_end", Invariant::Volumes, 300))),
+    exactly(among(CHANGING_VOLUMES, bug("cs_deletes_nothing", Invariant::Accounting, 300))),
+    among(CHANGES, bug("absence_not_confirmed", Invariant::I3, RARE)),
     among(CHANGES, bug("servers_of_the_start_only", Invariant::I8, 600)),
     among(CHANGES, bug("answers_only_whom_it_knows", Invariant::I17, 1000)),
+    among(OLD_PROCESSES, bug("client_writes_to_old_disk", Invariant::I3, 300)),
     among(SMALL_DISKS, bug("full_copy_never_freshened", Invariant::I16, 600)),
     among(SMALL_DISKS, bug("store_trim_needs_room", Invariant::I16, 100)),
     among(SMALL_DISKS, bug("refused_write_not_taken_back", Invariant::I5, 200)),
@@ -127,35 +144,56 @@ pub const PLANTED: &[Planted] = &[
     bug("nonce_not_of_the_seed", Invariant::I20, 1),
 ];
 
-/// Turns a planted bug (or, with `all`, each in turn) on; true when one was not found. With `seeds_max`, that many
-/// seeds are tried instead of those of the table, to measure.
+/// What came of proving planted bugs.
+#[derive(Debug, Default)]
+pub struct Proven {
+    /// How many were not found.
+    pub missed: usize,
+    /// Name, what it breaks, and the seed that showed it.
+    pub seeds: Vec<(&'static str, Invariant, u64)>,
+}
+
+/// Turns a planted bug (or, with `all`, each in turn) on and looks for it from its first seed on. With `seeds_max`,
+/// that many seeds are tried instead of those of the table, to measure.
 ///
 /// # Errors
 /// When this build carries no planted bugs, or none of that name.
-pub fn prove(name: &str, seeds_max: Option<u64>) -> Result<bool, String> {
+pub fn prove(name: &str, seeds_max: Option<u64>) -> Result<Proven, String> {
     let wanted = |bug: &&Planted| name == "all" || name == bug.name;
     let wanted: Vec<&Planted> = PLANTED.iter().filter(wanted).collect();
     if wanted.is_empty() {
         let names: Vec<&str> = PLANTED.iter().map(|bug| bug.name).collect();
         return Err(format!("no planted bug is called {name}; there are {}", names.join(", ")));
     }
-    prove_each(&wanted, seeds_max)
+    prove_each(&wanted, |bug| Search { known: None, seeds_max: seeds_max.unwrap_or(bug.seeds_max) })
 }
 
-/// Proves all planted bugs that are not rare, as each run of the whole check does.
+/// Proves all planted bugs, as each run of the whole check does: the seed that last showed one is tried first, and
+/// others only when the cores have changed since so that it does not.
 ///
 /// # Errors
 /// When this build carries no planted bugs.
-pub fn prove_common() -> Result<bool, String> {
-    let common: Vec<&Planted> = PLANTED.iter().filter(|bug| bug.seeds_max < RARE).collect();
-    prove_each(&common, None)
+pub fn prove_all_again() -> Result<Proven, String> {
+    let all: Vec<&Planted> = PLANTED.iter().collect();
+    prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: bug.seeds_max })
 }
 
-/// Proves these planted bugs; true when one was not found.
-///
-/// # Errors
-/// When this build carries no planted bugs.
-pub fn prove_each(wanted: &[&Planted], seeds_max: Option<u64>) -> Result<bool, String> {
+/// The seeds that last showed each planted bug: name, what it breaks, seed. `seeds planted all --keep` writes them.
+const KNOWN_SEEDS: &str = include_str!("../planted-seeds.txt");
+
+fn known_seed(bug: &Planted) -> Option<u64> {
+    let key = format!("{} {:?} ", bug.name, bug.breaks);
+    KNOWN_SEEDS.lines().find_map(|line| line.strip_prefix(&key)?.parse().ok())
+}
+
+/// Where to look for a planted bug.
+struct Search {
+    /// Tried before all others.
+    known: Option<u64>,
+    seeds_max: u64,
+}
+
+fn prove_each(wanted: &[&Planted], search: impl Fn(&Planted) -> Search) -> Result<Proven, String> {
     if !planted::available() {
         return Err(
             "this build carries no planted bugs; build with `cargo build --release --features planted`".to_owned()
@@ -164,37 +202,45 @@ pub fn prove_each(wanted: &[&Planted], seeds_max: Option<u64>) -> Result<bool, S
     // A core that asserts is a finding like any other; the first line of what it says is shown below.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
-    let mut missed = 0;
-    for Planted { name, breaks, seeds_max: bound, seeds: (first, apart), fsx } in wanted {
-        if *breaks == Invariant::I20 {
-            missed += u32::from(!changes_traces(name, *first));
-            continue;
-        }
-        let bound = seeds_max.unwrap_or(*bound);
-        let options = Options { fsx: *fsx, planted: Some(name), ..Options::default() };
-        let seeds = (*first..).step_by(*apart as usize).take(bound as usize);
-        let tried = run_many(seeds, &options, |summary| summary.broken.is_empty());
-        let found = tried.broken.into_iter().min_by_key(|outcome| outcome.seed);
-        match found {
-            Some(Outcome { seed, broken: Some(broken), .. }) => {
-                // A seed that breaks anyway proves nothing about the planted bug.
-                let anyway = run(seed, &Options { planted: None, ..options }).is_broken();
-                let nth = (seed - first) / apart + 1;
-                let note = if anyway { " (BUT THIS SEED BREAKS WITHOUT IT TOO)" } else { "" };
-                let what: String = broken.detail.lines().next().unwrap_or_default().chars().take(90).collect();
-                let seen = broken.invariant;
-                println!("{name}: {seen:?} (table: {breaks:?}), {nth} of {bound} seeds, seed {seed}{note}: {what}");
-                missed += u32::from(anyway);
-            }
-            _ => {
-                println!("{name}: NOT FOUND within {bound} seeds (table: {breaks:?})");
-                missed += 1;
-            }
-        }
+    let mut proven = Proven::default();
+    for bug in wanted {
+        let seed = match bug.breaks {
+            Invariant::I20 => changes_traces(bug.name, bug.seeds.0).then_some(bug.seeds.0),
+            _ => find(bug, &search(bug)),
+        };
+        proven.missed += usize::from(seed.is_none());
+        proven.seeds.extend(seed.map(|seed| (bug.name, bug.breaks, seed)));
     }
     std::panic::set_hook(hook);
-    println!("{} planted bugs, {missed} not proven", wanted.len());
-    Ok(missed > 0)
+    println!("{} planted bugs, {} not proven", wanted.len(), proven.missed);
+    Ok(proven)
+}
+
+/// The seed that shows a planted bug, if one does; says how it went.
+fn find(bug: &Planted, search: &Search) -> Option<u64> {
+    let Planted { name, breaks, seeds: (first, apart), fsx, exact, .. } = *bug;
+    let Search { known, seeds_max } = *search;
+    let options = Options { fsx, planted: Some(name), ..Options::default() };
+    let seeds = known.into_iter().chain((first..).step_by(apart as usize).take(seeds_max as usize));
+    let says = |outcome: &Outcome| outcome.broken.as_ref().map(|broken| broken.invariant);
+    let counts = |outcome: &Outcome| !exact || says(outcome) == Some(breaks);
+    let tried = run_many(seeds, &options, |summary| !summary.broken.iter().any(counts));
+    let found =
+        tried.broken.into_iter().filter(counts).min_by_key(|outcome| (known != Some(outcome.seed), outcome.seed));
+    let Some(Outcome { seed, broken: Some(broken), .. }) = found else {
+        println!("{name}: NOT FOUND within {seeds_max} seeds (table: {breaks:?})");
+        return None;
+    };
+    // A seed that breaks anyway proves nothing about the planted bug.
+    let anyway = run(seed, &Options { planted: None, ..options }).is_broken();
+    let nth = match known {
+        Some(known) if known == seed => "the known seed".to_owned(),
+        _ => format!("{} of {seeds_max} seeds", (seed - first) / apart + 1),
+    };
+    let note = if anyway { " (BUT THIS SEED BREAKS WITHOUT IT TOO)" } else { "" };
+    let what: String = broken.detail.lines().next().unwrap_or_default().chars().take(90).collect();
+    println!("{name}: {:?} (table: {breaks:?}), {nth}, seed {seed}{note}: {what}", broken.invariant);
+    (!anyway).then_some(seed)
 }
 
 /// True when two runs of a seed leave the same trace without the planted bug, and different ones with it.
@@ -212,6 +258,7 @@ fn changes_traces(name: &'static str, seed: u64) -> bool {
 mod tests {
     #[test]
     fn planted_bugs_are_found() {
-        assert_eq!(super::prove_common(), Ok(false), "some were missed, see above");
+        let missed = super::prove_all_again().map(|proven| proven.missed);
+        assert_eq!(missed, Ok(0), "some were missed, see above");
     }
 }

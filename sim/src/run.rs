@@ -6,6 +6,11 @@ use cairn_stdx::planted;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// Seeds with these remainders have small limits ([`cairn_stdx::limit!`]), so that work takes several commands or
+/// pages. None of the regression list has one, nor any that shows a planted bug.
+const SEEDS_SMALL_LIMITS_OF: u64 = 67;
+const SEEDS_SMALL_LIMITS: [u64; 19] = [7, 9, 12, 13, 21, 24, 28, 29, 31, 32, 49, 52, 54, 55, 57, 61, 62, 65, 66];
+
 /// How a seed is run.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
@@ -77,10 +82,13 @@ impl fmt::Display for Outcome {
 
 /// Runs one seed. An assertion that fails inside a core is a broken invariant like any other.
 pub fn run(seed: u64, options: &Options) -> Outcome {
+    let small_limits = planted::available() && SEEDS_SMALL_LIMITS.contains(&(seed % SEEDS_SMALL_LIMITS_OF));
     planted::activate(options.planted);
+    planted::set_small_limits(small_limits);
     let mut scenario = Scenario::new(seed, options);
     let verdict = catch_unwind(AssertUnwindSafe(|| scenario.run()));
     planted::activate(None);
+    planted::set_small_limits(false);
     let broken = match verdict {
         Ok(Ok(())) => None,
         Ok(Err(broken)) => Some(*broken),
@@ -91,7 +99,12 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
             Some(Broken { invariant: Invariant::Assertion, detail })
         }
     };
-    scenario.outcome(broken)
+    let mut outcome = scenario.outcome(broken);
+    if small_limits {
+        // Another build replays something else.
+        outcome.plan.push_str(", small limits (needs a build with `--features planted`)");
+    }
+    outcome
 }
 
 #[cfg(test)]
@@ -113,6 +126,19 @@ mod tests {
         let outcome = run(1, &Options { fsx: true, ..Options::default() });
         assert!(!outcome.is_broken(), "{outcome}");
         assert!(outcome.work.0 > 5_000, "a run that did nothing proves nothing: {outcome}");
+    }
+
+    /// Without faults in each of these seeds; with them in those that have nothing else of their own.
+    #[test]
+    fn volumes_are_resized_deleted_and_made_anew_while_clients_use_them() {
+        use crate::scenario::{SEEDS_KEEPER, SEEDS_KEEPER_OF};
+        for seed in (SEEDS_KEEPER[0]..).step_by(SEEDS_KEEPER_OF as usize).take(4) {
+            for faultless in [true, false] {
+                let outcome = run(seed, &Options { faultless, ..Options::default() });
+                assert!(!outcome.is_broken(), "{outcome}");
+                assert!(!faultless || outcome.plan.contains("that change"), "{outcome}");
+            }
+        }
     }
 
     #[test]

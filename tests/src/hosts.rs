@@ -1,8 +1,9 @@
-//! Hosts as network namespaces: each with an address of its own on one bridge, and filters that lose packets.
+//! Hosts as network namespaces: each with an address of its own, joined by a switch or a router, and filters that lose
+//! packets.
 //!
-//! Everything lies in namespaces made for one run (`cairn<pid>-<number>-…`), the bridge too, so the machine's own
-//! network is not touched. Packets are dropped where they arrive, by nftables, so a link can be cut in one direction
-//! only.
+//! Everything lies in namespaces made for one run (`cairn<pid>-<number>-…`), what joins the hosts as well, so the
+//! machine's own network is not touched. Packets are dropped where they arrive, by nftables, so a link can be cut in
+//! one direction only.
 
 use crate::process::{self, HANGS};
 use std::collections::BTreeSet;
@@ -35,15 +36,25 @@ pub struct Host {
     handle: File,
 }
 
+/// What joins the hosts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fabric {
+    /// A switch: all are in one subnet.
+    Switch,
+    /// A router: each is in a subnet of its own, as machines in different racks of a routed network.
+    Router,
+}
+
 /// All hosts of a run. Dropping it removes the namespaces.
 pub struct Network {
     hosts: Vec<Host>,
-    switch: String,
+    /// The namespace of what joins them.
+    middle: String,
     losses: Mutex<BTreeSet<Loss>>,
 }
 
-/// False, with a word why, where hosts cannot be made.
-pub fn available() -> bool {
+/// False, with a word why, where hosts cannot be made and joined so.
+pub fn available(fabric: Fabric) -> bool {
     if !process::is_root() {
         process::skip("network namespaces are made by root only");
         return false;
@@ -52,7 +63,7 @@ pub fn available() -> bool {
         return false;
     }
     // All that a run needs, since a kernel or a container may permit one and not the other.
-    let made = Network::new(&["one", "two"]).and_then(|network| {
+    let made = Network::new(fabric, &["one", "two"]).and_then(|network| {
         network.try_filter(0, "  ip saddr 10.77.0.2 numgen random mod 100 < 50 drop\n")?;
         network.try_filter(0, "")
     });
@@ -80,6 +91,16 @@ fn open(namespace: &str) -> io::Result<File> {
 fn enter(namespace: RawFd) -> io::Result<()> {
     // SAFETY: plain system call on an open descriptor; it changes the calling thread only.
     if unsafe { libc::setns(namespace, libc::CLONE_NEWNET) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Has a namespace pass on what arrives for others.
+fn make_router(namespace: &str) -> io::Result<()> {
+    const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
+    let handle = open(namespace)?;
+    // Each thread finds the settings of its own namespace there.
+    let write = || enter(handle.as_raw_fd()).and_then(|()| std::fs::write(SETTING, "1"));
+    let outcome = std::thread::scope(|scope| scope.spawn(write).join().expect("writing does not panic"));
+    outcome.map_err(|error| io::Error::other(format!("write {SETTING} in a namespace: {error}")))
 }
 
 #[expect(unsafe_code, reason = "entering a namespace between fork and exec")]
@@ -111,15 +132,21 @@ impl Host {
     /// Breaks every TCP connection of this host, as a firewall does that forgot them; gives how many.
     pub fn reset_connections(&self) -> usize {
         let path = process::find_tool("ss").expect("looked for before");
-        let words = ["-K", "-H", "-t", "src", "10.77.0.0/24"];
+        let words = ["-K", "-H", "-t", "src", "10.77.0.0/16"];
         process::run(self.command(path).args(words), HANGS).stdout.lines().count()
     }
 
-    fn filter(&self, rules: &str) -> io::Result<()> {
+    /// A firewall that lets nobody connect to a port of this host.
+    pub fn close_port(&self, port: u16) -> io::Result<()> {
+        self.filter("firewall", &format!("  tcp dport {port} drop\n"))
+    }
+
+    /// Replaces the rules of a table.
+    fn filter(&self, table: &str, rules: &str) -> io::Result<()> {
         let path = process::find_tool("nft").expect("looked for before");
         let text = format!(
-            "add table inet chaos\ndelete table inet chaos\ntable inet chaos {{\n chain input {{\n  type filter hook \
-             input priority 0; policy accept;\n{rules} }}\n}}\n"
+            "add table inet {table}\ndelete table inet {table}\ntable inet {table} {{\n chain input {{\n  type filter \
+             hook input priority 0; policy accept;\n{rules} }}\n}}\n"
         );
         let outcome = process::run_with_input(self.command(path).args(["-f", "-"]), &text, HANGS);
         if outcome.code == 0 { Ok(()) } else { Err(io::Error::other(format!("nft: {}", outcome.text()))) }
@@ -127,32 +154,53 @@ impl Host {
 }
 
 impl Network {
-    /// Makes hosts of these names, all on one bridge.
-    pub fn new(names: &[&str]) -> io::Result<Self> {
+    /// Makes hosts of these names.
+    pub fn new(fabric: Fabric, names: &[&str]) -> io::Result<Self> {
         remove_what_dead_runs_left();
         // Tests of one process may run at the same time.
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let prefix = format!("cairn{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::SeqCst));
-        let switch = format!("{prefix}-switch");
-        ip(&["netns", "add", &switch])?;
-        let mut network = Self { hosts: Vec::new(), switch: switch.clone(), losses: Mutex::default() };
-        ip(&["-n", &switch, "link", "add", "bridge", "type", "bridge"])?;
-        ip(&["-n", &switch, "link", "set", "bridge", "up"])?;
-        for (index, name) in names.iter().enumerate() {
-            let namespace = format!("{prefix}-{name}");
-            ip(&["netns", "add", &namespace])?;
-            let addr = format!("10.77.0.{}", index + 1);
-            let handle = open(&namespace).inspect_err(|_| drop(ip(&["netns", "del", &namespace])))?;
-            let name = (*name).to_owned();
-            network.hosts.push(Host { name, addr: addr.clone(), namespace: namespace.clone(), handle });
-            let port = format!("port{index}");
-            ip(&["link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port, "netns", &switch])?;
-            ip(&["-n", &switch, "link", "set", &port, "master", "bridge", "up"])?;
-            ip(&["-n", &namespace, "addr", "add", &format!("{addr}/24"), "dev", "eth0"])?;
-            ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
-            ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
+        let middle = format!("{prefix}-middle");
+        ip(&["netns", "add", &middle])?;
+        let mut network = Self { hosts: Vec::new(), middle, losses: Mutex::default() };
+        let middle = &network.middle;
+        match fabric {
+            Fabric::Switch => {
+                ip(&["-n", middle, "link", "add", "bridge", "type", "bridge"])?;
+                ip(&["-n", middle, "link", "set", "bridge", "up"])?;
+            }
+            Fabric::Router => make_router(middle)?,
+        }
+        for name in names {
+            network.add_host(fabric, name, format!("{prefix}-{name}"))?;
         }
         Ok(network)
+    }
+
+    /// Makes a host in a namespace of its own, and joins it to the others.
+    fn add_host(&mut self, fabric: Fabric, name: &str, namespace: String) -> io::Result<()> {
+        let number = self.hosts.len() + 1;
+        let addr = match fabric {
+            Fabric::Switch => format!("10.77.0.{number}"),
+            Fabric::Router => format!("10.77.{number}.1"),
+        };
+        ip(&["netns", "add", &namespace])?;
+        let handle = open(&namespace).inspect_err(|_| drop(ip(&["netns", "del", &namespace])))?;
+        self.hosts.push(Host { name: name.to_owned(), addr: addr.clone(), namespace: namespace.clone(), handle });
+        let (middle, port) = (&self.middle, format!("port{number}"));
+        ip(&["link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port, "netns", middle])?;
+        ip(&["-n", &namespace, "addr", "add", &format!("{addr}/24"), "dev", "eth0"])?;
+        ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
+        ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
+        match fabric {
+            Fabric::Switch => ip(&["-n", middle, "link", "set", &port, "master", "bridge", "up"]),
+            Fabric::Router => {
+                let gateway = format!("10.77.{number}.254");
+                ip(&["-n", middle, "addr", "add", &format!("{gateway}/24"), "dev", &port])?;
+                ip(&["-n", middle, "link", "set", &port, "up"])?;
+                ip(&["-n", &namespace, "route", "add", "default", "via", &gateway])
+            }
+        }
     }
 
     /// The hosts, in the order of their names.
@@ -197,7 +245,7 @@ impl Network {
     }
 
     fn try_filter(&self, host: usize, rules: &str) -> io::Result<()> {
-        self.hosts[host].filter(rules)
+        self.hosts[host].filter("chaos", rules)
     }
 }
 
@@ -206,7 +254,7 @@ impl Drop for Network {
         for host in &self.hosts {
             let _ = ip(&["netns", "del", &host.namespace]);
         }
-        let _ = ip(&["netns", "del", &self.switch]);
+        let _ = ip(&["netns", "del", &self.middle]);
     }
 }
 

@@ -157,14 +157,17 @@ pub fn die_with_test(command: &mut Command, number: libc::c_int) {
     }
 }
 
-/// Gives the calling thread descriptors of its own. A child is born with all of its parent's and closes them when it
-/// becomes another program; closing a file of a stopped mount waits for that mount, and the one who would wake it waits
-/// for the child.
-#[expect(unsafe_code, reason = "unshare(2)")]
+/// Gives the calling thread a table of descriptors of its own, with nothing in it but the three standard ones.
+///
+/// A child is born with all of its parent's descriptors and closes them when it becomes another program; closing a file
+/// of a stopped mount waits for that mount, and the one who would wake it waits for the child. So files of mounts are
+/// opened by threads that start no children and share no descriptors with those that do. Nothing is copied from the
+/// others either: who starts a child reads a pipe until its last writer is gone.
+#[expect(unsafe_code, reason = "close_range(2)")]
 pub fn own_descriptors() {
-    // SAFETY: plain system call; nothing else uses the copied descriptors by number.
-    let outcome = unsafe { libc::unshare(libc::CLONE_FILES) };
-    assert_eq!(outcome, 0, "unshare: {}", std::io::Error::last_os_error());
+    // SAFETY: plain system call; the thread uses nothing by number that was opened before.
+    let outcome = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE as libc::c_int) };
+    assert_eq!(outcome, 0, "close_range: {}", std::io::Error::last_os_error());
 }
 
 /// Takes a mount away even when its server is dead.
@@ -212,4 +215,29 @@ pub fn skip(why: &str) {
 pub fn is_root() -> bool {
     // SAFETY: cannot fail.
     unsafe { libc::geteuid() == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    #[test]
+    fn children_start_while_threads_take_descriptors_of_their_own() {
+        let ended = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            for _ in 0..200 {
+                scope.spawn(|| {
+                    own_descriptors();
+                    while !ended.load(Ordering::SeqCst) {
+                        pause();
+                    }
+                });
+                let mut child = Command::new("/bin/true");
+                die_with_test(&mut child, libc::SIGKILL);
+                assert_eq!(run(&mut child, HANGS).code, 0);
+            }
+            ended.store(true, Ordering::SeqCst);
+        });
+    }
 }

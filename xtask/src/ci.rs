@@ -15,8 +15,8 @@ const FUZZ_SECONDS: &str = "40";
 
 /// Where the profile `tested` leaves what it builds, relative to the root.
 pub const BUILT: &str = "target/tested";
-/// What is tested can be told to make known mistakes, so that each run proves that they are seen. Nothing else differs
-/// from a release, which never has this.
+/// What is tested can be told to make known mistakes, so that each run proves that they are seen, and to do little with
+/// each command, so that a small cluster needs many. Nothing else differs from a release, which never has this.
 const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 
 /// Runs every step; stops at the first that fails.

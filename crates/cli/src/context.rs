@@ -4,13 +4,16 @@ use crate::exit::usage;
 use crate::{Cli, Output};
 use anyhow::{Context as _, Result, anyhow};
 use cairn_client::cluster::{self, ClusterFileError, ClusterFiles, MDS_PORT_DEFAULT};
-use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace};
-use cairn_types::HostId;
+use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace, PATIENCE_MAX};
+use cairn_types::{Duration, HostId};
 use cairn_wire::auth::{AuthError, ClusterKey, is_cluster_name};
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionKind, VolumeInfo};
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+
+/// Who types a verb wants to read soon that too few metadata servers answer. An election takes a second.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The global arguments, resolved lazily.
 pub struct Context {
@@ -19,6 +22,8 @@ pub struct Context {
     /// Addresses given to be remembered; kept in bs.list once the cluster has answered there.
     bootstrap: Vec<SocketAddr>,
     output: Output,
+    /// How long to try while too few metadata servers answer.
+    patience: Duration,
     /// Where clusters and keys are kept on this node.
     root: PathBuf,
 }
@@ -28,20 +33,21 @@ impl Context {
     pub fn new(cli: &Cli) -> Self {
         let cluster = cli.cluster.clone().or_else(|| std::env::var("CAIRN_CLUSTER").ok());
         let (mds_addr, root) = (cli.mds_addr.clone(), cluster::config_dir());
-        Self { cluster, mds_addr, bootstrap: Vec::new(), output: cli.output, root }
+        Self { cluster, mds_addr, bootstrap: Vec::new(), output: cli.output, patience: PATIENCE, root }
     }
 
-    /// A context for a named cluster.
+    /// A context for a named cluster, whose servers may be starting at this moment.
     pub fn of(cluster: &str, root: &Path) -> Self {
         let (cluster, root) = (Some(cluster.to_owned()), root.to_owned());
-        Self { cluster, mds_addr: Vec::new(), bootstrap: Vec::new(), output: Output::Text, root }
+        let (mds_addr, bootstrap, output) = (Vec::new(), Vec::new(), Output::Text);
+        Self { cluster, mds_addr, bootstrap, output, patience: PATIENCE_MAX, root }
     }
 
     /// The same with further metadata servers to ask (`-b`).
     pub fn with_bootstrap(&self, bootstrap: &[String]) -> Result<Self> {
         let addrs = bootstrap.iter().map(|text| address(text, MDS_PORT_DEFAULT)).collect::<Result<_>>()?;
         let (cluster, mds_addr, root) = (self.cluster.clone(), self.mds_addr.clone(), self.root.clone());
-        Ok(Self { cluster, mds_addr, bootstrap: addrs, output: self.output, root })
+        Ok(Self { cluster, mds_addr, bootstrap: addrs, output: self.output, patience: self.patience, root })
     }
 
     /// Remembers the addresses of [`Context::with_bootstrap`]: the cluster has answered.
@@ -56,16 +62,7 @@ impl Context {
 
     /// Adds addresses to bs.list, so that every later verb on this node finds the cluster.
     pub fn add_to_bs_list(&self, addrs: &[SocketAddr]) -> Result<()> {
-        let files = self.files()?;
-        let mut known = if files.bs_list_path().exists() { files.servers()? } else { Vec::new() };
-        let before = known.len();
-        known.extend(addrs);
-        known.sort();
-        known.dedup();
-        if known.len() != before {
-            files.write_servers(&known)?;
-        }
-        Ok(())
+        Ok(self.files()?.add_servers(addrs)?)
     }
 
     /// True for `-o json`.
@@ -102,6 +99,24 @@ impl Context {
         Ok(self.bootstrap.clone())
     }
 
+    /// As [`Context::mds`], and nobody on a node that never heard of the cluster.
+    pub fn mds_if_known(&self) -> Result<Vec<SocketAddr>> {
+        let listed = self.files()?.all_servers();
+        if self.mds_addr.is_empty() && matches!(listed, Err(ClusterFileError::Unknown { .. })) {
+            return Ok(Vec::new());
+        }
+        self.mds()
+    }
+
+    /// The address of this machine from which the metadata servers are reached.
+    pub fn own_ip(&self) -> Result<IpAddr> {
+        let mds = self.mds()?[0];
+        let any: SocketAddr = if mds.is_ipv4() { "0.0.0.0:0".parse()? } else { "[::]:0".parse()? };
+        let socket = UdpSocket::bind(any)?;
+        socket.connect(mds).with_context(|| format!("find the route to {mds}"))?;
+        Ok(socket.local_addr()?.ip())
+    }
+
     /// Identity of this host.
     pub fn host(&self) -> Result<HostId> {
         Ok(cluster::host_id_under(&self.root)?)
@@ -127,6 +142,7 @@ impl Context {
             purpose: purpose.to_owned(),
             kind,
             on_no_space: OnNoSpace::Fail,
+            patience: self.patience,
             keep_servers: Some(self.files()?),
         })
     }

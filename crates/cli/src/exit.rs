@@ -12,10 +12,12 @@ pub const DONE: i32 = 0;
 pub const FAILED: i32 = 1;
 /// The arguments make no sense.
 pub const USAGE: i32 = 2;
-/// No metadata server answers.
+/// No metadata server answers, or too few for a majority.
 pub const UNREACHABLE: i32 = 3;
 /// The password or key was refused.
 pub const REFUSED: i32 = 4;
+/// An operator revoked this process: whoever supervises it is not to start it again by itself.
+pub const REVOKED: i32 = 5;
 
 /// Arguments that make no sense, where the parser of the command line cannot know it.
 #[derive(Debug, thiserror::Error)]
@@ -48,13 +50,15 @@ pub fn code_of(error: &anyhow::Error) -> i32 {
             Some(_) => return UNREACHABLE,
             None => {}
         }
-        if let Some(MdsError::Unavailable(_)) = cause.downcast_ref::<MdsError>() {
-            return UNREACHABLE;
+        match cause.downcast_ref::<MdsError>() {
+            Some(MdsError::Unavailable(_)) => return UNREACHABLE,
+            Some(MdsError::SessionRevoked(_)) => return REVOKED,
+            Some(MdsError::Invalid(_)) => return USAGE,
+            _ => {}
         }
-        let invalid = matches!(cause.downcast_ref::<MdsError>(), Some(MdsError::Invalid(_)));
         let bad_name = matches!(cause.downcast_ref::<ClusterFileError>(), Some(ClusterFileError::Name(_)));
         let password = cause.is::<PasswordError>();
-        if invalid || bad_name || password || cause.is::<Usage>() || cause.is::<cairn_fuse::MountArgsError>() {
+        if bad_name || password || cause.is::<Usage>() || cause.is::<cairn_fuse::MountArgsError>() {
             return USAGE;
         }
     }
@@ -92,6 +96,8 @@ pub fn in_words(error: &anyhow::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_client::{CloseError, OpenError};
+    use cairn_types::ClientId;
 
     #[derive(Debug, thiserror::Error)]
     #[error("write {path}: {source}")]
@@ -115,6 +121,14 @@ mod tests {
             let error = anyhow::Error::from(io::Error::from_raw_os_error(code)).context("write log");
             assert!(in_words(&error).contains(advice), "{}", in_words(&error));
         }
+    }
+
+    #[test]
+    fn who_was_revoked_ends_with_5_whatever_it_was_at() {
+        let revoked = || MdsError::SessionRevoked(ClientId(7));
+        let open = anyhow::Error::from(OpenError::Mds(revoked())).context("open volume vm1");
+        let unmount = anyhow::Error::from(cairn_fuse::EndError::from(CloseError::Revoked(revoked())));
+        assert_eq!((code_of(&open), code_of(&unmount)), (REVOKED, REVOKED));
     }
 
     #[test]

@@ -147,7 +147,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Mds(verb) => verbs::mds::run(verb)?,
         Verb::AuthNode(args) => verbs::auth::run(&context, args)?,
         Verb::MakeCs(args) => verbs::cs::make(&context, args)?,
-        Verb::RmCs(args) => verbs::cs::remove(&context, args)?,
+        Verb::RmCs(args) => return verbs::cs::remove(&context, args),
         Verb::ReplaceCs(args) => verbs::cs::replace(&context, args)?,
         Verb::Cs(verb) => verbs::cs::run(&context, verb)?,
         Verb::Mount(args) => verbs::mount::run(&context, args)?,

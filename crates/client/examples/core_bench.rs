@@ -124,7 +124,7 @@ fn mds(prefix: &[u8]) -> Result<MdsReply, MdsError> {
                 stats: CsStats::default(),
                 repository: String::new(),
             };
-            MdsReply::Topology { revision: 1, mds: Vec::new(), cs: (0..3).map(info).collect() }
+            MdsReply::Topology { revision: 1, mds: Vec::new(), cs: (0..3).map(info).collect(), disks: Vec::new() }
         }
         MdsRequest::ChunkMap { .. } => {
             let replica = |n: u32| Replica { cs: CsId(1025 + n), role: ReplicaRole::Current, since: ChunkVersion(1) };

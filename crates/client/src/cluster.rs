@@ -5,6 +5,7 @@
 //! /etc/cairn/clusters/NAME/bs.list           one ADDRESS:PORT of a metadata server a line; # begins a comment
 //! /etc/cairn/clusters/NAME/mds.list          the same, as the cluster told it last; written by clients
 //! /etc/cairn/clusters/NAME/auth_digest.key   the cluster key, 64 hexadecimal digits, readable by its owner only
+//! /etc/cairn/clusters/NAME/bs.list.before-recovery   both lists from before the metadata were recovered
 //! /etc/cairn/host_id                         identity of this host, 32 hexadecimal digits
 //! ```
 //!
@@ -12,7 +13,7 @@
 
 use cairn_types::HostId;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -142,15 +143,48 @@ impl ClusterFiles {
         parse_servers(&path, &self.read(&path)?)
     }
 
-    /// Those of `bs.list`, then those that the cluster told last and people did not write down.
+    /// Those of `bs.list`, then those that the cluster told last and people did not write down. A host name that nobody
+    /// knows any more keeps no one from the others.
     ///
     /// # Errors
-    /// [`ClusterFileError`], of `bs.list`.
+    /// [`ClusterFileError`], of `bs.list`; for a name that is not known only when there is no other server.
     pub fn all_servers(&self) -> Result<Vec<SocketAddr>, ClusterFileError> {
-        let mut servers = self.servers()?;
+        let path = self.bs_list_path();
+        let text = self.read(&path)?;
+        let mut known = |host: &str, port: u16| io::Result::Ok(look_up(host, port).unwrap_or_default());
+        let mut servers = match parse_servers_with(&path, &text, &mut known) {
+            Err(ClusterFileError::Empty { .. }) => Vec::new(),
+            listed => listed?,
+        };
         let more: Vec<SocketAddr> = self.kept_servers().into_iter().filter(|addr| !servers.contains(addr)).collect();
         servers.extend(more);
-        Ok(servers)
+        // Nobody: this says what is wrong with the list.
+        if servers.is_empty() { parse_servers(&path, &text) } else { Ok(servers) }
+    }
+
+    /// Adds to `bs.list` those that it does not name yet. What people wrote there stays.
+    ///
+    /// # Errors
+    /// [`ClusterFileError::Io`].
+    pub fn add_servers(&self, servers: &[SocketAddr]) -> Result<(), ClusterFileError> {
+        let path = self.bs_list_path();
+        let mut text = match self.read(&path) {
+            Err(ClusterFileError::Unknown { .. }) => String::new(),
+            read => read?,
+        };
+        let mut known = servers_named(&text);
+        let before = known.len();
+        for addr in servers {
+            if !known.contains(addr) {
+                let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+                text.push_str(&format!("{end}{addr}\n"));
+                known.push(*addr);
+            }
+        }
+        if known.len() == before {
+            return Ok(());
+        }
+        write_atomically(&path, text.as_bytes(), 0o644)
     }
 
     fn kept_path(&self) -> PathBuf {
@@ -173,6 +207,40 @@ impl ClusterFiles {
         }
         let lines: String = servers.iter().map(|addr| format!("{addr}\n")).collect();
         write_atomically(&self.kept_path(), lines.as_bytes(), 0o644)
+    }
+
+    fn before_recovery_path(&self) -> PathBuf {
+        self.dir.join("bs.list.before-recovery")
+    }
+
+    /// Keeps both lists, which are about to give way to that of a cluster made anew, with what was kept so before.
+    ///
+    /// # Errors
+    /// [`ClusterFileError::Io`].
+    pub fn keep_lists_of_before(&self) -> Result<(), ClusterFileError> {
+        let path = self.before_recovery_path();
+        let mut lines: Vec<String> = Vec::new();
+        for list in [&path, &self.bs_list_path(), &self.kept_path()] {
+            let text = match self.read(list) {
+                Err(ClusterFileError::Unknown { .. }) => String::new(),
+                read => read?,
+            };
+            for line in text.lines().filter(|line| !line.is_empty()) {
+                if !lines.iter().any(|known| known == line) {
+                    lines.push(line.to_owned());
+                }
+            }
+        }
+        if lines.is_empty() {
+            return Ok(());
+        }
+        write_atomically(&path, format!("{}\n", lines.join("\n")).as_bytes(), 0o644)
+    }
+
+    /// The metadata servers of [`ClusterFiles::keep_lists_of_before`]; a line that names nobody any more counts for
+    /// nothing.
+    pub fn servers_of_before(&self) -> Vec<SocketAddr> {
+        servers_named(&std::fs::read_to_string(self.before_recovery_path()).unwrap_or_default())
     }
 
     /// Forgets what the cluster told: it was made anew elsewhere.
@@ -214,6 +282,13 @@ impl ClusterFiles {
     pub fn write_key(&self, key: &ClusterKey) -> Result<(), ClusterFileError> {
         write_atomically(&self.key_path(), format!("{}\n", key.to_hex()).as_bytes(), 0o600)
     }
+}
+
+/// All that a list names; a line that names nobody counts for nothing.
+fn servers_named(text: &str) -> Vec<SocketAddr> {
+    let entries = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
+    let named = entries.filter(|entry| !entry.is_empty());
+    named.filter_map(|entry| addresses(entry, MDS_PORT_DEFAULT).ok()).flatten().collect()
 }
 
 /// Parses the content of a `bs.list`. A host name stands for all its addresses; a missing port is [`MDS_PORT_DEFAULT`].
@@ -311,11 +386,16 @@ pub fn host_id_under(root: &Path) -> Result<HostId, ClusterFileError> {
             std::fs::create_dir_all(root).map_err(io_error("create directory", root))?;
             // Two daemons may start at once: whoever links first decides, both read what stands there.
             let temporary = root.join(format!("host_id.new.{}", std::process::id()));
-            std::fs::write(&temporary, format!("{drawn}\n")).map_err(io_error("write", &temporary))?;
+            // Durable before it has its name: after a power cut an empty one would stop every verb and server here.
+            let written = std::fs::File::create(&temporary).and_then(|mut file| {
+                file.write_all(format!("{drawn}\n").as_bytes())?;
+                file.sync_all()
+            });
+            written.map_err(io_error("write", &temporary))?;
             let linked = std::fs::hard_link(&temporary, &path);
             let _ = std::fs::remove_file(&temporary);
             match linked {
-                Ok(()) => Ok(drawn),
+                Ok(()) => cairn_env_real::sync_parent(&path).map(|()| drawn).map_err(io_error("sync", &path)),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => host_id_under(root),
                 Err(error) => Err(io_error("create", &path)(error)),
             }
@@ -346,6 +426,46 @@ mod tests {
         assert!(matches!(parse("\n#\n"), Err(ClusterFileError::Empty { .. })));
         let error = parse("127.0.0.1:1\n127.0.0.1:port\n").unwrap_err().to_string();
         assert_eq!(error, "bs.list line 2: `port` is not a port number");
+    }
+
+    #[test]
+    fn servers_of_before_a_recovery_are_known_however_often_it_is_repeated() {
+        let root = tempfile::tempdir().unwrap();
+        let files = ClusterFiles::under(root.path(), "stor1").unwrap();
+        files.keep_lists_of_before().unwrap();
+        assert!(files.servers_of_before().is_empty());
+        let [listed, told, new] = [9, 10, 11].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        files.keep_servers(&[told]).unwrap();
+        std::fs::write(files.bs_list_path(), "# mine\n127.0.0.1:9 # the first\n\n").unwrap();
+        for known in [vec![listed, told], vec![listed, told, new]] {
+            files.keep_lists_of_before().unwrap();
+            assert_eq!(files.servers_of_before(), known);
+            files.forget_kept_servers().unwrap();
+            files.write_servers(&[new]).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_name_that_nobody_knows_keeps_no_one_from_the_other_servers() {
+        let root = tempfile::tempdir().unwrap();
+        let files = ClusterFiles::under(root.path(), "stor1").unwrap();
+        let [listed, added] = [9, 10].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        files.add_servers(&[]).unwrap();
+        assert!(!files.bs_list_path().exists());
+        files.add_servers(&[listed]).unwrap();
+        // No resolver takes a name with an empty label.
+        std::fs::write(files.bs_list_path(), "gone..invalid # the first\n127.0.0.1:9").unwrap();
+        assert_eq!(files.all_servers().unwrap(), [listed]);
+        files.add_servers(&[added, listed, added]).unwrap();
+        assert_eq!(files.all_servers().unwrap(), [listed, added]);
+        let text = std::fs::read_to_string(files.bs_list_path()).unwrap();
+        assert_eq!(text, "gone..invalid # the first\n127.0.0.1:9\n127.0.0.1:10\n");
+        std::fs::write(files.bs_list_path(), "gone..invalid\n").unwrap();
+        assert!(matches!(files.all_servers(), Err(ClusterFileError::Line { line: 1, .. })));
+        files.keep_servers(&[added]).unwrap();
+        assert_eq!(files.all_servers().unwrap(), [added]);
+        std::fs::write(files.bs_list_path(), "127.0.0.1:port\n").unwrap();
+        assert!(matches!(files.all_servers(), Err(ClusterFileError::Line { line: 1, .. })), "a slip is told");
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub(crate) const RELEASE_BATCH: usize = 256;
 /// Damaged copies rewritten at once, per volume; further ones are found again by the next read or by the scrub.
 pub(crate) const REPAIRS_MAX: usize = 16;
 
+/// How long [`crate::LocalClient::connect`] tries at most.
+pub const PATIENCE_MAX: Duration = Duration::from_secs(15);
+
 /// What a write does when the cluster is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnNoSpace {
@@ -82,6 +85,8 @@ pub struct ClientConfig {
     pub kind: SessionKind,
     /// What writes do when the cluster is full.
     pub on_no_space: OnNoSpace,
+    /// How long to try to connect while fewer than a majority of the metadata servers answer; [`PATIENCE_MAX`] at most.
+    pub patience: Duration,
     /// Where the addresses of the metadata servers are kept for the next start on this host when they change.
     pub keep_servers: Option<ClusterFiles>,
 }
@@ -149,11 +154,11 @@ pub enum ConnectError {
     #[error("no metadata server is known; see `bs.list`")]
     NoServers,
     /// Nobody answered as wanted.
-    #[error("no metadata server of cluster {cluster} let this client in: {reason}")]
+    #[error("no metadata server of cluster {cluster} serves this client: {reason}")]
     Unreachable {
         /// The cluster.
         cluster: String,
-        /// What the last attempts ended with.
+        /// What the last attempt at each server ended with.
         reason: String,
         /// The refusal that no further attempt will change, if that was it.
         refused: Option<AuthError>,

@@ -56,6 +56,10 @@ pub enum Notice {
     Resized(VolumeHandle, u64),
     /// As the metadata servers sent it.
     Push(Push),
+    /// The session has ended, and with it every lease and every [`MdsRequest::OpenHandle`]. What is asked from here on
+    /// goes to the next one. Until this was heard a call that is right only in the old one ends with
+    /// [`MdsError::SessionEnded`], and one that may take the last name of a file with [`MdsError::NotSent`].
+    SessionEnded,
     /// The session is open, or open again under another id.
     Session(ClientId, ClusterId),
     /// The session could not be opened, says a metadata server.
@@ -160,8 +164,9 @@ impl ClientCore {
         }
     }
 
-    /// Work finished since the last call, in order.
+    /// Work finished since the last call, in order. Whoever takes it has run all that he took before.
     pub fn take_completions(&mut self) -> Vec<Completion> {
+        self.session.tell();
         std::mem::take(&mut self.done)
     }
 
@@ -173,6 +178,12 @@ impl ClientCore {
     /// The session's id, while one is open.
     pub fn session(&self) -> Option<ClientId> {
         self.session.client()
+    }
+
+    /// The session that an operator revoked: this client opens no other one, and every call and every open is refused
+    /// with [`MdsError::SessionRevoked`].
+    pub fn revoked(&self) -> Option<ClientId> {
+        self.session.revoked()
     }
 
     /// False while no majority of the metadata servers has answered for the term of a lease.
@@ -190,11 +201,21 @@ impl ClientCore {
         self.session.is_linked()
     }
 
-    /// Failed attempts to reach a metadata server since the last success, how the last ones ended, and the refusal
-    /// among them that no further attempt will change.
+    /// Failed attempts to reach a metadata server since the last success, how the last one at each server ended, and
+    /// the refusal among them that no further attempt will change.
     pub fn failures(&self) -> (u64, String, Option<AuthError>) {
         let words = self.session.why_not().trim_start_matches("; ").to_owned();
         (self.session.failed_attempts, words, self.session.refused_for_good().cloned())
+    }
+
+    /// How many of the known metadata servers answer while none serves this client.
+    pub fn answering(&self) -> usize {
+        self.session.answering()
+    }
+
+    /// True when each known metadata server was tried and fewer than a majority of them answer.
+    pub fn lacks_majority(&self) -> bool {
+        self.session.lacks_majority()
     }
 
     /// True after [`ClientCore::shutdown`] has run its course.
@@ -210,6 +231,12 @@ impl ClientCore {
     /// What every volume waits for, in words; nothing of those at rest.
     pub fn explain(&self) -> Vec<String> {
         self.volumes.iter().flat_map(|(_, volume)| volume.explain(&self.servers)).collect()
+    }
+
+    /// True when writes to this volume that were not flushed may be lost: the next flush tells, under this lease or a
+    /// later one.
+    pub fn is_doubtful(&self, volume: VolumeId) -> bool {
+        self.doubts.has(volume)
     }
 
     /// Volume, epoch and size of an open volume.
@@ -442,7 +469,7 @@ impl ClientCore {
                 if volume.is_open() {
                     volume.close(ctx, Box::new(|| ()));
                 } else if !volume.is_releasing() {
-                    volume.die(ctx, BlockError::Closed);
+                    volume.give_up_opening(ctx);
                 }
             });
         }
@@ -501,6 +528,7 @@ impl ClientCore {
         ctx.servers.hang_up(&mut ctx.io);
         self.stopped = true;
         self.left.lost = self.doubts.volumes().collect();
+        self.left.revoked = self.session.revoked();
         out.log.extend(self.left.lines());
         if let Some(closing) = self.shutdown.take() {
             self.done.push(Completion::Closed(closing.done));
@@ -639,12 +667,20 @@ impl ClientCore {
 
     /// Nobody says that any lease was taken over: whether one was shows when it is asked for again.
     fn session_ended(&mut self, now: Now, client: ClientId, out: &mut Effects) {
+        self.done.push(Completion::Notice(Notice::SessionEnded));
         let held: Vec<u64> = self.volumes.keys().into_iter().filter(|key| self.is_held(*key)).collect();
-        out.log.push(format!(
-            "session {client} ended, because this process was stopped, was cut off from the metadata servers for longer \
-             than a session lasts, or was revoked; the leases of {} open volumes ran out with it",
-            held.len()
-        ));
+        out.log.push(match self.session.revoked() {
+            Some(_) => format!(
+                "session {client} was revoked by an operator, and the leases of {} open volumes went with it; this \
+                 process gets nothing more from the cluster until it is started anew",
+                held.len()
+            ),
+            None => format!(
+                "session {client} ended, because this process was stopped, or was cut off from the metadata servers \
+                 for longer than a session lasts; the leases of {} open volumes ran out with it",
+                held.len()
+            ),
+        });
         for key in held {
             self.with_volume(now, out, key, |volume, ctx| volume.die(ctx, BlockError::Fenced));
         }
@@ -735,10 +771,10 @@ impl ClientCore {
 
     fn on_net(&mut self, now: Now, event: NetEvent, out: &mut Effects) {
         match event {
-            NetEvent::Up { link, .. } => {
+            NetEvent::Up { link, peer, .. } => {
                 let (mut ctx, _) = self.ctx(now, out);
                 match ctx.io.links.of(link) {
-                    Some(LinkUse::Mds) => ctx.session.on_up(&mut ctx.io, link),
+                    Some(LinkUse::Mds) => ctx.session.on_up(&mut ctx.io, link, peer),
                     Some(LinkUse::Server(number)) => ctx.servers.on_up(&mut ctx.io, number, link),
                     None => {}
                 }

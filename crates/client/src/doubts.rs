@@ -1,44 +1,82 @@
-//! Writes that were answered and not flushed when the lease of their volume was lost.
+//! Writes that were answered and not flushed when the lease of their volume was lost, or the last server that had them
+//! was given up.
 //!
-//! The next opening finds them in the tails of the replicas, unless every server that had them was restarted before
-//! they were durable there. So it is remembered which processes had them. If none of those is left when the volume is
-//! opened again, the next flush fails, once: whoever relies on it hears that something may be missing, as after a
-//! write-back that failed on a local disk.
+//! After a lost lease the next opening finds them in the tails of the replicas, unless no copy has them any more: its
+//! server was restarted before they were durable there, or left the replica set while somebody else had the volume, and
+//! what it holds now was copied from another one. So it is remembered who had them. If no such copy has stayed when the
+//! volume is opened again, the next flush fails, once: whoever relies on it hears that something may be missing, as
+//! after a write-back that failed on a local disk. What went with a server that was given up is nowhere.
 
 use cairn_types::{CsId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Volumes remembered; the lowest are forgotten beyond it.
 const DOUBTS_MAX: usize = 65_536;
 
-/// A process of a chunk server: its boot number.
-pub(crate) type Run = (CsId, u64);
+/// Who has what was written to a chunk.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Unflushed {
+    /// Index of the chunk.
+    pub index: u64,
+    /// Its version when this was sent: a copy that joined the set later may come from one without it.
+    pub version: u64,
+    /// The servers, each with the boot number of the process that took it; without one where it is durable.
+    pub copies: Vec<(CsId, Option<u64>)>,
+}
 
-/// For each volume the sets of processes one of which has to be left.
+enum Doubt {
+    /// A copy of each of these has to be left when the volume is opened again.
+    Open(BTreeSet<Unflushed>),
+    /// Something may be missing.
+    Lost,
+}
+
+/// What is remembered of each volume.
 #[derive(Default)]
-pub(crate) struct Doubts(BTreeMap<VolumeId, Vec<Vec<Run>>>);
+pub(crate) struct Doubts(BTreeMap<VolumeId, Doubt>);
 
 impl Doubts {
-    /// The lease of a volume is lost, and with it the data of writes that only these processes have.
-    pub(crate) fn lost(&mut self, volume: VolumeId, sets: Vec<Vec<Run>>) {
-        if sets.is_empty() {
+    /// The client does not have the data of these writes any more: only these copies do.
+    pub(crate) fn add(&mut self, volume: VolumeId, writes: BTreeSet<Unflushed>) {
+        if writes.is_empty() {
             return;
         }
-        self.0.entry(volume).or_default().extend(sets);
+        if let Doubt::Open(known) = self.0.entry(volume).or_insert_with(|| Doubt::Open(BTreeSet::new())) {
+            known.extend(writes);
+        }
+        self.forget_surplus();
+    }
+
+    /// Nobody has some write to this volume any more.
+    pub(crate) fn lost(&mut self, volume: VolumeId) {
+        self.0.insert(volume, Doubt::Lost);
+        self.forget_surplus();
+    }
+
+    fn forget_surplus(&mut self) {
         if self.0.len() > DOUBTS_MAX {
             self.0.pop_first();
         }
     }
 
-    /// The volume is open again, served by processes for which `runs` holds. True when writes may be missing.
-    pub(crate) fn judge(&mut self, volume: VolumeId, runs: impl Fn(&Run) -> bool) -> bool {
-        let Some(sets) = self.0.get_mut(&volume) else { return false };
-        sets.retain(|set| !set.iter().any(&runs));
-        let missing = !sets.is_empty();
-        if !missing {
+    /// The volume is open again, and `is_there` tells whether a copy is left. True when writes may be missing.
+    pub(crate) fn judge(&mut self, volume: VolumeId, is_there: impl Fn(&Unflushed) -> bool) -> bool {
+        let missing = match self.0.get(&volume) {
+            None => return false,
+            Some(Doubt::Open(writes)) => !writes.iter().all(is_there),
+            Some(Doubt::Lost) => true,
+        };
+        if missing {
+            self.0.insert(volume, Doubt::Lost);
+        } else {
             self.0.remove(&volume);
         }
         missing
+    }
+
+    /// True when only a flush tells what became of writes to this volume.
+    pub(crate) fn has(&self, volume: VolumeId) -> bool {
+        self.0.contains_key(&volume)
     }
 
     /// Volumes that were not flushed since.

@@ -83,7 +83,7 @@ pub(crate) struct Ctx<'a> {
     pub session: &'a mut Session,
     /// The chunk servers.
     pub servers: &'a mut Servers,
-    /// Writes that may have been lost with a lease.
+    /// Writes that may be lost.
     pub doubts: &'a mut Doubts,
     /// Finished work of the users.
     pub done: &'a mut Vec<Completion>,

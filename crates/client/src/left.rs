@@ -1,7 +1,8 @@
 //! What a client that had to end left behind: said honestly, because nobody else will.
 
 use crate::volume::Volume;
-use cairn_types::{VolumeId, format_size};
+use cairn_types::{ClientId, VolumeId, format_size};
+use cairn_wire::mds::MdsError;
 
 /// Volumes named one by one in the log; the others are counted.
 const NAMED_MAX: usize = 16;
@@ -24,8 +25,11 @@ pub struct LeftVolume {
 pub struct Left {
     /// Volumes whose lease was not given back.
     pub volumes: Vec<LeftVolume>,
-    /// Volumes whose lease was lost before all that was acknowledged was flushed, and which were not flushed since.
+    /// Volumes that lost their lease, or a chunk that was given up, before all that was acknowledged was flushed, and
+    /// which were not flushed since.
     pub lost: Vec<VolumeId>,
+    /// The session that an operator revoked, if that was the end of it.
+    pub revoked: Option<ClientId>,
 }
 
 /// Why the end of a client is a failure.
@@ -33,13 +37,11 @@ pub struct Left {
 pub enum CloseError {
     /// Acknowledged writes were not flushed in time.
     #[error(
-        "{writes} acknowledged writes to {volumes} volumes could not be flushed before the end; they are there unless \
-         all servers that took them lost power"
+        "acknowledged writes to {volumes} volumes could not be flushed before the end; they are there unless all servers \
+         that took them lost power or were given up"
     )]
     Unflushed {
-        /// How many, those of lost leases not counted.
-        writes: u64,
-        /// In how many volumes.
+        /// How many volumes.
         volumes: usize,
     },
     /// Nobody can say what was flushed.
@@ -47,6 +49,9 @@ pub enum CloseError {
         "the client broke off before its end; what it had not flushed is there unless all servers that took it lost power"
     )]
     BrokeOff,
+    /// An operator revoked the client before.
+    #[error("{0}")]
+    Revoked(#[source] MdsError),
 }
 
 impl Left {
@@ -57,7 +62,7 @@ impl Left {
             let ((unflushed, unflushed_bytes), unanswered) = volume.left();
             LeftVolume { volume: volume.id, unflushed, unflushed_bytes, unanswered }
         });
-        Self { volumes: left.collect(), lost: Vec::new() }
+        Self { volumes: left.collect(), ..Self::default() }
     }
 
     /// Lines for the log; none when nothing was left.
@@ -78,13 +83,18 @@ impl Left {
         }
         if !self.volumes.is_empty() {
             lines.push(format!(
-                "the leases of {} volumes could not be given back: the cluster does not answer; they run out by \
-                 themselves, and whoever opens a volume next finds what its servers have",
+                "the leases of {} volumes could not be given back in time: metadata servers, or chunk servers that have \
+                 their chunks, do not answer; they run out by themselves, and whoever opens a volume next finds what its \
+                 servers have",
                 self.volumes.len()
             ));
         }
         if !self.lost.is_empty() {
-            lines.push(format!("{} volumes were not flushed since their lease was lost", self.lost.len()));
+            lines.push(format!(
+                "{} volumes lost their lease, or a chunk that was given up, with writes that were not flushed, and no flush \
+                 has said so since",
+                self.lost.len()
+            ));
         }
         lines
     }
@@ -92,11 +102,12 @@ impl Left {
     /// Whether it was a good end.
     ///
     /// # Errors
-    /// [`CloseError::Unflushed`] when something acknowledged was not flushed.
+    /// [`CloseError::Unflushed`] when something acknowledged was not flushed, [`CloseError::Revoked`].
     pub fn check(&self) -> Result<(), CloseError> {
-        let unflushed = self.volumes.iter().filter(|volume| volume.unflushed > 0);
-        let (writes, volumes) = (unflushed.clone().map(|volume| volume.unflushed).sum(), unflushed.count());
-        let volumes = volumes + self.lost.len();
-        if volumes == 0 { Ok(()) } else { Err(CloseError::Unflushed { writes, volumes }) }
+        if let Some(client) = self.revoked {
+            return Err(CloseError::Revoked(MdsError::SessionRevoked(client)));
+        }
+        let volumes = self.volumes.iter().filter(|volume| volume.unflushed > 0).count() + self.lost.len();
+        if volumes == 0 { Ok(()) } else { Err(CloseError::Unflushed { volumes }) }
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! A server is *unreachable* when its link has been down for [`RECONNECT_WITHIN`] (an attempt under way may take
 //! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`]. It is reported again every second while
-//! somebody waits for it. Who waits decides what to do; the link is tried on as long as the window holds anything.
+//! somebody waits for it, and within a moment when somebody else begins to. Who waits decides what to do; the link is
+//! tried on as long as the window holds anything.
 //!
 //! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
 //! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
@@ -20,7 +21,7 @@ use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, HostId, Instant};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
-use cairn_wire::mds::{CsInfo, HeardLog, MdsError, MdsReply};
+use cairn_wire::mds::{CsInfo, CsState, HeardLog, MdsError, MdsReply};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -29,6 +30,8 @@ use std::rc::Rc;
 const TICK: Duration = Duration::from_millis(100);
 const TICK_UP: Duration = Duration::from_millis(500);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// A server that was out of reach so long ago is given as much time as any other.
+const KNOWN_FOR: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Ids between the oldest unanswered request and the newest.
 const SPAN_MAX: usize = 8 * LINK_WINDOW;
@@ -71,6 +74,14 @@ pub(crate) enum Ask {
 }
 
 impl Ask {
+    /// The part it belongs to, if any.
+    pub(crate) fn part(&self) -> Option<u64> {
+        match *self {
+            Self::Write { part } => Some(part),
+            _ => self.read_part(),
+        }
+    }
+
     /// The part it belongs to, if that is a read, which can be asked elsewhere.
     pub(crate) fn read_part(&self) -> Option<u64> {
         match *self {
@@ -105,6 +116,8 @@ pub(crate) enum ServerEvent {
     Unreachable(u32),
     /// The metadata servers are to hear how long the log was, and are asked whether this process may be used, if any.
     Heard(u32, Option<u64>),
+    /// It was removed from the cluster, and never comes back with what it had.
+    Removed(u32),
 }
 
 struct Sent {
@@ -172,12 +185,16 @@ struct Server {
     down_since: Option<Instant>,
     attempts: u32,
     reported: Option<Instant>,
+    /// When a link to it could not be opened, the last time.
+    refused: Option<Instant>,
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
     /// Number of the disk that process has, and of the one that map entries mean.
     disk: u32,
     disk_meant: u32,
+    /// The metadata servers say that it was removed from the cluster.
+    removed: bool,
     /// The highest durable number of its log that it has said, and that the metadata servers have heard from here.
     heard_lsn: u64,
     told_lsn: u64,
@@ -187,6 +204,17 @@ impl Server {
     /// Somebody waits for an answer.
     fn is_wanted(&self) -> bool {
         self.in_flight > 0 || !self.waiting.is_empty()
+    }
+
+    /// Found out of reach lately, and no link to it could be opened again since a write asked for one: that does not
+    /// wait as long as the first one did.
+    fn is_gone_still(&self, now: Instant) -> bool {
+        let (Some(reported), Some(refused)) = (self.reported, self.refused) else { return false };
+        let is_new = |sent: &Sent| {
+            let is_write = sent.owner.is_some_and(|owner| owner.ask.read_part().is_none());
+            is_write && sent.at > reported && sent.at <= refused
+        };
+        now.saturating_since(reported) < KNOWN_FOR && self.window.iter().flatten().chain(&self.waiting).any(is_new)
     }
 
     /// Takes what nobody waits for out of the window.
@@ -242,10 +270,12 @@ impl Servers {
             down_since: None,
             attempts: 0,
             reported: None,
+            refused: None,
             armed: false,
             boot: 0,
             disk: 0,
             disk_meant: 0,
+            removed: false,
             heard_lsn: 0,
             told_lsn: 0,
         });
@@ -280,10 +310,22 @@ impl Servers {
         self.servers[number as usize].down_since.is_some()
     }
 
+    /// To choose one of several servers: the least is the one to ask. That is whoever has a link. The others get a turn
+    /// each, as the one that was found out of reach last comes last; and one that nobody needed comes before one whose
+    /// link just broke.
+    pub(crate) fn distance(&self, number: u32) -> (bool, Option<Instant>, bool) {
+        (!self.is_up(number), self.servers[number as usize].reported, self.is_connecting(number))
+    }
+
     /// True when this is under way, or waits for its turn.
     pub(crate) fn is_asked(&self, number: u32, owner: Owner) -> bool {
         let server = &self.servers[number as usize];
         server.window.iter().flatten().chain(&server.waiting).any(|sent| sent.owner == Some(owner))
+    }
+
+    /// True when the server was removed from the cluster.
+    pub(crate) fn is_removed(&self, number: u32) -> bool {
+        self.servers[number as usize].removed
     }
 
     /// Requests under way or waiting.
@@ -300,8 +342,10 @@ impl Servers {
     /// New links say hello as this session.
     pub(crate) fn set_session(&mut self, session: ClientId) {
         self.session = Some(session);
-        // Numbers of disks begin anew when metadata are recovered, and no map entry outlives its session.
-        self.servers.iter_mut().for_each(|server| (server.disk, server.disk_meant) = (0, 0));
+        // Numbers of disks may go back when metadata are recovered, and no map entry outlives its session.
+        for server in &mut self.servers {
+            (server.disk, server.disk_meant, server.removed) = (0, 0, false);
+        }
     }
 
     /// What the metadata servers know.
@@ -312,15 +356,27 @@ impl Servers {
             let moved = server.addr != Some(info.addr);
             server.addr = Some(info.addr);
             server.host = Some(info.location.host);
+            let is_removed = info.state == CsState::Dropped;
+            let is_news = is_removed && !server.removed;
+            server.removed = is_removed;
             if moved && !matches!(server.state, State::Idle | State::Up { .. }) {
                 server.state.link().into_iter().for_each(|link| io.close(link));
                 self.connect(io, number);
+            }
+            if is_news {
+                self.events.push_back(ServerEvent::Removed(number));
             }
         }
     }
 
     /// A map entry means a copy on this disk of the server: the process of an earlier one is not listened to any more.
     pub(crate) fn means_disk(&mut self, io: &mut Io<'_>, number: u32, disk: u32) {
+        let server = self.at(number);
+        if server.removed && disk > server.disk_meant {
+            // What is known may be of its earlier disk: it is asked for anew before anybody gives this one up.
+            server.removed = false;
+            self.wants_topology = true;
+        }
         let server = self.at(number);
         server.disk_meant = server.disk_meant.max(disk);
         let greeted = matches!(server.state, State::Judged { .. } | State::Greeted { .. } | State::Up { .. });
@@ -444,10 +500,15 @@ impl Servers {
     fn lost(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
         let server = self.at(number);
         let was_up = matches!(server.state, State::Greeted { .. } | State::Up { .. });
+        if matches!(server.state, State::Connecting { .. }) {
+            server.refused = Some(io.now);
+        }
         server.down_since.get_or_insert(io.now);
         server.bury();
         let wanted = server.is_wanted();
-        let backoff = Duration::from_millis(20).saturating_mul(1 << server.attempts.min(6)).min(BACKOFF_MAX);
+        // Whoever begins to need a server that was found out of reach hears soon whether it is so still.
+        let backoff_max = if server.reported.is_some() { TICK * 2 } else { BACKOFF_MAX };
+        let backoff = Duration::from_millis(20).saturating_mul(1 << server.attempts.min(6)).min(backoff_max);
         server.attempts += 1;
         let first = was_up && server.attempts == 1;
         server.state = if wanted {
@@ -519,7 +580,8 @@ impl Servers {
                 matches!(server.state, State::Connecting { .. } | State::Greeting { .. } | State::Judged { .. })
                     && now.saturating_since(since) < CONNECT_WITHIN;
             let due = server.reported.is_none_or(|at| now.saturating_since(at) >= REPORT_EVERY);
-            if now.saturating_since(since) >= RECONNECT_WITHIN && !hoping && due {
+            let is_overdue = now.saturating_since(since) >= RECONNECT_WITHIN && due;
+            if (is_overdue || server.is_gone_still(now)) && !hoping {
                 server.reported = Some(now);
                 self.wants_topology = true;
                 self.events.push_back(ServerEvent::Unreachable(number));

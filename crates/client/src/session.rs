@@ -12,7 +12,7 @@ use crate::io::{Io, LinkUse};
 use crate::timers::Timer;
 use crate::volume::VolumeCall;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, ClusterId, Duration, Instant};
+use cairn_types::{ClientId, ClusterId, Duration, Instant, NodeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
     CALL_WINDOW, Call, HeardLog, LEASE_TERM, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
@@ -68,12 +68,37 @@ struct Pending {
 enum Link {
     Down { retry_at: Instant },
     Connecting { link: LinkId, since: Instant },
-    Up { link: LinkId, heard: Instant },
+    Up { link: LinkId, peer: NodeId, heard: Instant },
+}
+
+/// Why a metadata server did not serve this client when it was last tried, for people.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// It was not reached, or did not let this client in.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// It knows no leader.
+    #[error("{0} answers, and waits for a majority")]
+    Leaderless(NodeId),
+    /// Another one leads, it says.
+    #[error("{0} answers, and says that {1} leads")]
+    Follows(NodeId, SocketAddr),
+    /// It opens no session now.
+    #[error("{0} answers: {1}")]
+    Unable(NodeId, MdsError),
 }
 
 /// What opens or renews the session goes before all else, which cannot be answered without it, and has no number.
 fn is_of_session(request: &MdsRequest) -> bool {
     matches!(request, MdsRequest::SessionOpen { .. } | MdsRequest::SessionRenew)
+}
+
+/// How a call ends that was made for this session and not sent in it. None when it goes on in the next one.
+fn end_of_unsent(request: &MdsRequest, client: ClientId) -> Option<MdsError> {
+    if request.rests_on_session() {
+        return Some(MdsError::SessionEnded(client));
+    }
+    request.takes_name().then_some(MdsError::NotSent(client))
 }
 
 /// See the module.
@@ -112,9 +137,13 @@ pub(crate) struct Session {
     pub(crate) pushes: VecDeque<Push>,
     /// The session that ended: every lease is lost. Taken by the core.
     pub(crate) ended: Option<ClientId>,
-    /// How the last attempt to reach a server ended, per address, for people.
-    pub(crate) failures: BTreeMap<SocketAddr, LinkError>,
-    /// Attempts that failed since the last success.
+    /// The same one until whoever makes calls has heard of its end; and whether he is just being told.
+    unheard: Option<(ClientId, bool)>,
+    /// The session that an operator revoked: there is no other after it.
+    revoked: Option<ClientId>,
+    /// How the last attempt at each server ended, since one of them last served this client.
+    failures: BTreeMap<SocketAddr, Failure>,
+    /// Attempts to reach a server that failed since the last success.
     pub(crate) failed_attempts: u64,
     /// Why the session could not be opened, when a server said so.
     pub(crate) refused: Option<MdsError>,
@@ -157,6 +186,8 @@ impl Session {
             answers: VecDeque::new(),
             pushes: VecDeque::new(),
             ended: None,
+            unheard: None,
+            revoked: None,
             failures: BTreeMap::new(),
             failed_attempts: 0,
             refused: None,
@@ -166,6 +197,11 @@ impl Session {
     /// The session's id, once open.
     pub(crate) fn client(&self) -> Option<ClientId> {
         self.client
+    }
+
+    /// The session that an operator revoked.
+    pub(crate) fn revoked(&self) -> Option<ClientId> {
+        self.revoked
     }
 
     /// The cluster's identity, once a session was opened.
@@ -232,14 +268,26 @@ impl Session {
 
     /// Asks the metadata servers; the answer comes through [`Session::answers`].
     pub(crate) fn call(&mut self, io: &mut Io<'_>, request: MdsRequest, waiter: Waiter, deadline: Option<Instant>) {
+        if let Some(client) = self.revoked {
+            return self.answers.push_back((waiter, Err(MdsError::SessionRevoked(client))));
+        }
         if self.closing || (matches!(waiter, Waiter::User(_)) && self.calls.len() >= CALLS_MAX) {
             let why = if self.closing { "the client is shutting down" } else { "too many calls are waiting" };
             self.answers.push_back((waiter, Err(MdsError::Unavailable(why.to_owned()))));
             return;
         }
+        // Whoever asks believes that the session stands.
+        if let Some(error) = self.unheard.and_then(|(client, _)| end_of_unsent(&request, client)) {
+            return self.answers.push_back((waiter, Err(error)));
+        }
         self.wanted |= !request.is_read();
         self.enqueue(io, request, waiter, deadline);
         self.pump(io);
+    }
+
+    /// Whoever makes calls is being told what has happened, and has heard all that he was told before.
+    pub(crate) fn tell(&mut self) {
+        self.unheard = self.unheard.filter(|(_, told)| !told).map(|(client, _)| (client, true));
     }
 
     fn enqueue(&mut self, io: &mut Io<'_>, request: MdsRequest, waiter: Waiter, deadline: Option<Instant>) {
@@ -394,8 +442,8 @@ impl Session {
                 io.close(link);
                 self.unlinked(io, "no answer to the connection".into());
             }
-            Link::Up { link, .. } if slept => self.link = Link::Up { link, heard: io.now },
-            Link::Up { link, heard } => {
+            Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
+            Link::Up { link, heard, .. } => {
                 let owed = self.in_flight > 0
                     && self
                         .calls
@@ -422,7 +470,7 @@ impl Session {
         for id in late {
             let call = self.calls.get(&id).expect("just seen");
             let error = call.last_error.clone().unwrap_or_else(|| {
-                MdsError::Unavailable(format!("no metadata server answered in time{}", self.why_not()))
+                MdsError::Unavailable(format!("none of them served this call in time{}", self.why_not()))
             });
             self.finish(id, Err(error));
         }
@@ -434,23 +482,35 @@ impl Session {
         self.failures.iter().map(|(addr, why)| format!("; {addr}: {why}")).collect()
     }
 
-    /// Of the last failures the refusal that no further attempt will change.
+    /// Of the last failures the refusal that no further attempt will change; none while other servers let this client
+    /// in.
     pub(crate) fn refused_for_good(&self) -> Option<&AuthError> {
-        let refusals = self.failures.values().filter_map(|failure| match failure {
-            LinkError::Auth(refusal) => Some(refusal),
-            LinkError::Other(_) => None,
-        });
-        refusals.into_iter().find(|refusal| refusal.is_final())
+        if self.answering() > 0 {
+            return None;
+        }
+        self.failures.values().find_map(|failure| match failure {
+            Failure::Link(LinkError::Auth(refusal)) if refusal.is_final() => Some(refusal),
+            _ => None,
+        })
+    }
+
+    /// How many servers answered when they were last tried, and did not lead.
+    pub(crate) fn answering(&self) -> usize {
+        self.failures.values().filter(|failure| !matches!(failure, Failure::Link(_))).count()
+    }
+
+    /// True when each known server was tried and too few of them answer for one to lead.
+    pub(crate) fn lacks_majority(&self) -> bool {
+        self.addrs.iter().all(|addr| self.failures.contains_key(addr)) && self.answering() <= self.failures.len() / 2
     }
 
     /// The link is up.
-    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, link: LinkId) {
+    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, link: LinkId, peer: NodeId) {
         let Link::Connecting { link: expected, .. } = self.link else { return };
         if expected != link {
             return;
         }
-        self.link = Link::Up { link, heard: io.now };
-        self.failures.clear();
+        self.link = Link::Up { link, peer, heard: io.now };
         self.failed_attempts = 0;
         // A server knows where to push to from the calls on a link: say hello at once.
         self.next_renew = io.now;
@@ -464,13 +524,19 @@ impl Session {
     }
 
     fn unlinked(&mut self, io: &mut Io<'_>, reason: LinkError) {
-        if !self.addrs.is_empty() {
-            let addr = self.addrs[self.next_addr % self.addrs.len()];
-            self.failures.insert(addr, reason);
-        }
+        self.note_failure(reason.into());
         self.failed_attempts += 1;
         self.next_addr = self.next_addr.wrapping_add(1);
         self.reconnect_later(io);
+    }
+
+    /// Notes why the server that is being tried does not serve this client.
+    fn note_failure(&mut self, why: Failure) {
+        if !self.addrs.is_empty() {
+            let addr = self.addrs[self.next_addr % self.addrs.len()];
+            self.failures.insert(addr, why);
+            self.failures.retain(|addr, _| self.addrs.contains(addr));
+        }
     }
 
     fn reconnect_later(&mut self, io: &mut Io<'_>) {
@@ -495,11 +561,11 @@ impl Session {
 
     /// A frame from the metadata server. Garbage closes the link.
     pub(crate) fn on_frame(&mut self, io: &mut Io<'_>, link: LinkId, frame: &Frame) {
-        let Link::Up { link: current, .. } = self.link else { return };
+        let Link::Up { link: current, peer, .. } = self.link else { return };
         if current != link {
             return;
         }
-        self.link = Link::Up { link, heard: io.now };
+        self.link = Link::Up { link, peer, heard: io.now };
         match frame.kind {
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
                 Ok(push) => self.pushes.push_back(push),
@@ -527,18 +593,19 @@ impl Session {
             return;
         }
         match result {
-            Err(MdsError::NotLeader { leader }) => {
-                call.last_error = Some(MdsError::NotLeader { leader });
-                self.follow(io, leader);
-            }
+            Err(MdsError::NotLeader { leader }) => self.follow(io, leader),
             Err(error @ (MdsError::Unavailable(_) | MdsError::Unknown)) => {
+                let is_opening = matches!(call.request, MdsRequest::SessionOpen { .. });
                 call.sent_at = None;
                 call.attempts += 1;
-                call.last_error = Some(error);
+                call.last_error = Some(error.clone());
                 self.in_flight -= 1;
                 let base = BACKOFF_FIRST.saturating_mul(1 << call.attempts.min(4)).min(BACKOFF_MAX);
                 let jitter = Duration::from_nanos(io.rng.below(base.as_nanos() as u64 / 2 + 1));
                 self.delayed.insert((io.now + base + jitter, id));
+                if is_opening && let Link::Up { peer, .. } = self.link {
+                    self.note_failure(Failure::Unable(peer, error));
+                }
             }
             Err(MdsError::SessionEnded(client)) if self.client.is_none_or(|mine| mine == client) => {
                 if self.client.is_some() {
@@ -547,14 +614,26 @@ impl Session {
                     self.finish(id, Err(MdsError::SessionEnded(client)));
                 }
             }
+            Err(MdsError::SessionRevoked(client)) if self.client == Some(client) => self.stay_out(io, client),
             result => self.finish(id, result),
         }
     }
 
+    /// An operator revoked the session, and with it this client: it asks the metadata servers nothing any more. Another
+    /// session could take the same leases again, before those for whom they were freed.
+    fn stay_out(&mut self, io: &mut Io<'_>, client: ClientId) {
+        self.revoked = Some(client);
+        self.wanted = false;
+        let all: Vec<u64> = self.calls.keys().copied().collect();
+        all.into_iter().for_each(|id| self.finish(id, Err(MdsError::SessionRevoked(client))));
+        self.lost_session(io);
+    }
+
     /// Turns to the leader, or to the next server when nobody knows it.
     fn follow(&mut self, io: &mut Io<'_>, leader: Option<SocketAddr>) {
-        let Link::Up { link, .. } = self.link else { return };
+        let Link::Up { link, peer, .. } = self.link else { return };
         io.close(link);
+        self.note_failure(leader.map_or(Failure::Leaderless(peer), |leader| Failure::Follows(peer, leader)));
         match leader {
             Some(addr) => {
                 // Two servers that point at each other must not make us spin: only the first hop is free.
@@ -593,6 +672,7 @@ impl Session {
                         self.renewed_at = call.sent_at;
                         self.next_renew = call.sent_at.unwrap_or_default() + RENEW_EVERY;
                         self.attempts = 0;
+                        self.failures.clear();
                         self.refused = None;
                     }
                     Ok(other) => self.refused = Some(MdsError::Invalid(format!("unexpected answer {other:?}"))),
@@ -604,28 +684,31 @@ impl Session {
                 if result.is_ok() {
                     self.renewed_at = self.renewed_at.max(call.sent_at);
                     self.attempts = 0;
+                    self.failures.clear();
                 }
             }
             waiter => self.answers.push_back((waiter, result)),
         }
     }
 
-    /// The session is over: leases are lost; calls of unknown outcome end, the others go on in a new session.
+    /// The session is over: leases are lost; calls of unknown outcome end, and those that count on what it kept; the
+    /// others go on in a new session.
     fn lost_session(&mut self, io: &mut Io<'_>) {
         let client = self.client.take().expect("only an open session ends");
         self.ended = Some(client);
+        self.unheard = Some((client, false));
         self.renewed_at = None;
         self.nonce = io.rng.next_u64();
-        let over: Vec<u64> = self
-            .calls
-            .iter()
-            .filter(|(_, call)| {
-                let of_session = matches!(call.waiter, Waiter::Volume(..) | Waiter::Released(_));
-                !call.request.is_read() && (call.ever_sent || of_session || call.request.rests_on_lease())
-            })
-            .map(|(id, _)| *id)
-            .collect();
-        over.into_iter().for_each(|id| self.finish(id, Err(MdsError::SessionEnded(client))));
+        let mut over = Vec::new();
+        for (id, call) in self.calls.iter().filter(|(_, call)| !call.request.is_read()) {
+            let of_session = matches!(call.waiter, Waiter::Volume(..) | Waiter::Released(_));
+            if call.ever_sent || of_session {
+                over.push((*id, MdsError::SessionEnded(client)));
+            } else if let Some(error) = end_of_unsent(&call.request, client) {
+                over.push((*id, error));
+            }
+        }
+        over.into_iter().for_each(|(id, error)| self.finish(id, Err(error)));
         self.renewing = false;
         self.unanswered.clear();
         self.next_sequence = 1;

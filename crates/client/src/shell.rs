@@ -4,7 +4,7 @@
 //! out with the next turn. All that is submitted within one turn leaves with one write per socket.
 
 use crate::cluster::ClusterFiles;
-use crate::config::{ClientConfig, ConnectError, OpenError, SizeRule};
+use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
 use crate::core::{ClientCore, Completion, Notice, VolumeHandle};
 use crate::left::CloseError;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
@@ -18,12 +18,16 @@ use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use tokio::sync::oneshot;
 
-/// How long [`LocalClient::connect`] tries.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(15);
+/// How often it is looked whether it is of any use to go on trying to connect.
+const CONNECT_LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Shutting down takes at most this long; the core itself gives up sooner, and much sooner when nobody answers.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(12);
 
-/// What to do where none of the metadata servers this node knows may be left.
+/// What to do where too few of the metadata servers answer for one to lead.
+const MAJORITY_HINT: &str = "; most of them have to run: start those that do not answer, or, if they are lost for good, \
+                             see disaster.md in the guide";
+
+/// And where none of those that this node knows may be left.
 fn replaced_hint(cluster: &str) -> String {
     format!(
         "; if all metadata servers were replaced while this node was off, name one of the present ones: cairn -c {cluster} \
@@ -32,11 +36,14 @@ fn replaced_hint(cluster: &str) -> String {
 }
 
 type PushHook = Box<dyn FnMut(&Push)>;
+/// Called when the session has ended.
+type EndHook = Rc<dyn Fn()>;
 
 struct Inner {
     reactor: Reactor<ClientCore>,
     volumes: RefCell<Opens<VolumeInner>>,
     push_hooks: RefCell<Vec<PushHook>>,
+    end_hooks: RefCell<Vec<EndHook>>,
     connecting: RefCell<Option<Connecting>>,
     keep: Option<Keep>,
     /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
@@ -120,7 +127,8 @@ impl LocalClient {
     /// Connects to the cluster: holders of leases return with a session, mere callers with a link.
     ///
     /// # Errors
-    /// [`ConnectError`]; a wrong password or another cluster is told at once, silence after fifteen seconds.
+    /// [`ConnectError`]; a wrong password or another cluster is told at once, that too few metadata servers answer
+    /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`].
     pub async fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         if config.mds.is_empty() {
             return Err(ConnectError::NoServers);
@@ -145,6 +153,7 @@ impl LocalClient {
             reactor: Reactor::start(reactor, core)?,
             volumes: RefCell::default(),
             push_hooks: RefCell::default(),
+            end_hooks: RefCell::default(),
             connecting: RefCell::new(Some(connecting)),
             keep: config.keep_servers.map(|files| Keep {
                 files,
@@ -159,20 +168,45 @@ impl LocalClient {
                 Self(inner).after_turn();
             }
         });
-        let outcome = match tokio::time::timeout(CONNECT_DEADLINE, connected).await {
-            Ok(Ok(outcome)) => outcome,
-            _ => {
-                let (failed, reason, refused) = client.0.reactor.peek(ClientCore::failures);
-                let cluster = config.cluster_name;
-                let hint = if failed > 0 { replaced_hint(&cluster) } else { String::new() };
-                Err(ConnectError::Unreachable { cluster, reason: reason + &hint, refused })
-            }
-        };
-        if let Err(error) = outcome {
+        let outcome = client.wait_until_connected(connected, config.patience).await;
+        if let Err(error) = outcome.unwrap_or_else(|| Err(client.unreachable(config.cluster_name))) {
             client.0.reactor.stop();
             return Err(error);
         }
         Ok(client)
+    }
+
+    /// How it went to connect; none when nobody has let this client in for too long.
+    async fn wait_until_connected(
+        &self,
+        mut connected: oneshot::Receiver<Result<(), ConnectError>>,
+        patience: Duration,
+    ) -> Option<Result<(), ConnectError>> {
+        let mut waited = Duration::ZERO;
+        while waited < PATIENCE_MAX {
+            if let Ok(outcome) = tokio::time::timeout(CONNECT_LOOK_EVERY, &mut connected).await {
+                return outcome.ok();
+            }
+            waited += CONNECT_LOOK_EVERY;
+            if waited >= patience && self.0.reactor.peek(ClientCore::lacks_majority) {
+                return None;
+            }
+        }
+        None
+    }
+
+    /// Why no metadata server serves this client, one by one, and what to do.
+    fn unreachable(&self, cluster: String) -> ConnectError {
+        let (_, mut reason, refused) = self.0.reactor.peek(ClientCore::failures);
+        let nobody_answers = self.0.reactor.peek(ClientCore::answering) == 0;
+        // Not each one may have been tried by now.
+        if nobody_answers || self.0.reactor.peek(ClientCore::lacks_majority) {
+            reason += MAJORITY_HINT;
+        }
+        if nobody_answers {
+            reason += &replaced_hint(&cluster);
+        }
+        ConnectError::Unreachable { cluster, reason, refused }
     }
 
     fn after_turn(&self) {
@@ -213,6 +247,10 @@ impl LocalClient {
 
     fn notice(&self, notice: Notice) {
         match notice {
+            Notice::SessionEnded => {
+                let hooks = self.0.end_hooks.borrow().clone();
+                hooks.iter().for_each(|hook| hook());
+            }
             Notice::Session(client, cluster) => {
                 self.0.reactor.set_identity_node(NodeId::Client(client));
                 self.0.reactor.set_cluster(cluster);
@@ -283,6 +321,11 @@ impl LocalClient {
         self.0.reactor.peek(|core| core.session())
     }
 
+    /// The session that an operator revoked; see [`ClientCore::revoked`].
+    pub fn revoked(&self) -> Option<ClientId> {
+        self.0.reactor.peek(ClientCore::revoked)
+    }
+
     /// Calls the metadata servers; `done` is called with the answer.
     pub fn call_with(&self, request: MdsRequest, done: impl FnOnce(Result<MdsReply, MdsError>) + 'static) {
         self.0.reactor.with(|core, now, out| core.call(now, request, Box::new(done), out));
@@ -296,6 +339,11 @@ impl LocalClient {
     /// False while no majority of the metadata servers answers.
     pub fn is_served(&self) -> bool {
         self.0.reactor.peek(|core| core.is_served(cairn_env_real::clock::monotonic()))
+    }
+
+    /// True when writes to this volume that were not flushed may be lost: the next flush tells.
+    pub fn is_doubtful(&self, volume: VolumeId) -> bool {
+        self.0.reactor.peek(|core| core.is_doubtful(volume))
     }
 
     /// Calls the metadata servers.
@@ -366,11 +414,16 @@ impl LocalClient {
         self.0.push_hooks.borrow_mut().push(Box::new(hook));
     }
 
+    /// Calls `hook` each time the session has ended, before the calls are answered that ended with it.
+    pub fn on_session_end(&self, hook: impl Fn() + 'static) {
+        self.0.end_hooks.borrow_mut().push(Rc::new(hook));
+    }
+
     /// Flushes, settles and gives back everything, ends the session and the links. Takes five seconds when the cluster
     /// does not answer, and twelve at most. What is left then is in the log.
     ///
     /// # Errors
-    /// [`CloseError`] when something acknowledged could not be flushed.
+    /// [`CloseError`] when something acknowledged could not be flushed, or this client was revoked.
     pub async fn close(self) -> Result<(), CloseError> {
         let (done, closed) = oneshot::channel::<()>();
         let told = Box::new(move || {

@@ -29,9 +29,9 @@ impl Bench {
             messages: 0,
         };
         for voter in &voters {
-            let config = Config { write_through: true, ..Config::new(voter.id, ClusterId([1; 16])) };
+            let config = Config { write_through: true, ..Config::new(*voter, ClusterId([1; 16])) };
             let mut bytes = vec![0; config.log_size_bytes as usize];
-            for op in Consensus::format(&config, voter.instance, &Initial::Bootstrap { voters: voters.clone() }) {
+            for op in Consensus::format(&config, &Initial::Bootstrap { voters: voters.clone() }) {
                 if let DiskOp::Write { offset, bufs } = op {
                     bytes[offset as usize..][..bufs[0].len()].copy_from_slice(&bufs[0]);
                 }

@@ -15,6 +15,9 @@ pub const LOG_SIZE_MAX: u64 = 1 << 30;
 pub struct Config {
     /// This node. Never reused in a cluster, never zero.
     pub id: MdsId,
+    /// Drawn at random for the log of this node, not zero, and told to metadata servers only: it tells the groups of
+    /// the log from what users had written into its entries.
+    pub instance: u64,
     /// The cluster; a log or a message of another one is refused.
     pub cluster: ClusterId,
     /// Size of the log's file or region, a multiple of 4096 bytes.
@@ -37,9 +40,10 @@ pub struct Config {
 
 impl Config {
     /// The defaults: 64 MiB of log, ticks of 50 ms, heartbeats every 100 ms, elections after 0.5 to 1 s.
-    pub fn new(id: MdsId, cluster: ClusterId) -> Self {
+    pub fn new(node: Member, cluster: ClusterId) -> Self {
         Self {
-            id,
+            id: node.id,
+            instance: node.instance,
             cluster,
             log_size_bytes: 64 << 20,
             write_through: false,
@@ -55,6 +59,7 @@ impl Config {
     /// Asserts the relations between the parameters: they come from our own code and configuration, validated there.
     pub fn validate(&self) {
         assert!(self.id.0 != 0 && self.id.0 < NUMBER_MAX, "node id {} is out of range", self.id);
+        assert!(self.instance != 0, "an instance is not zero");
         assert!(
             (LOG_SIZE_MIN..=LOG_SIZE_MAX).contains(&self.log_size_bytes),
             "log size {} is outside {LOG_SIZE_MIN}..={LOG_SIZE_MAX}",

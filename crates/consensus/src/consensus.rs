@@ -53,9 +53,9 @@ enum State {
 
 impl Consensus {
     /// The operations that make a new log, to be carried out one after the other, each after the previous completed.
-    /// `instance` is a fresh random number, not zero; it goes into the [`Member`](crate::Member) of this node.
-    pub fn format(config: &Config, instance: u64, initial: &Initial) -> Vec<DiskOp> {
-        recover::format(config, instance, initial)
+    /// The instance in `config` is a fresh random number; it goes into the [`Member`](crate::Member) of this node.
+    pub fn format(config: &Config, initial: &Initial) -> Vec<DiskOp> {
+        recover::format(config, initial)
     }
 
     /// A node that has not read its log yet.

@@ -39,6 +39,12 @@ pub enum OpenError {
         /// Node asked for.
         expected: MdsId,
     },
+    /// The log was formatted another time than this node was made.
+    #[error("the log and the identity of {node} were made at different times: one of the two was copied here")]
+    OtherInstance {
+        /// The node.
+        node: MdsId,
+    },
     /// A record is bad though later ones are good: rot, not a torn tail. The node must be replaced, not truncated.
     #[error("the log is corrupt at offset {offset} (group {sequence}; later groups are intact): {what}")]
     Corrupt {
@@ -56,6 +62,8 @@ pub enum OpenError {
         applied: u64,
         /// Base of the log.
         base: u64,
+        /// By the log other nodes vote: they have the state.
+        others_vote: bool,
     },
     /// The state machine is newer than the end of the log: the log lost acknowledged entries.
     #[error("the state machine has applied {applied}, but the log ends at {last}: the log lost entries")]
@@ -146,7 +154,8 @@ pub enum ReceiveError {
         expected: MdsId,
     },
     /// The sender lost its log: its vote or acknowledgement must not count.
-    #[error("{from} has instance {found:#x}, the group knows {expected:#x}: its log was wiped, it needs a new id")]
+    /// The message names no instance: logs are read by more people than those who may know it.
+    #[error("{from} has another instance than the group knows: its log was wiped, it needs a new id")]
     OtherInstance {
         /// Sender.
         from: MdsId,
@@ -195,20 +204,17 @@ pub enum SnapshotError {
     /// This node is not in the image's configuration.
     #[error("this node is not a member in the image's configuration")]
     NotMember,
-    /// This node leads and knows nothing of the image.
-    #[error("this node leads, and the image at {index} is not of its log")]
-    NotInLog {
-        /// Index of the image.
-        index: u64,
-    },
-    /// Another installation is under way.
-    #[error("another installation is under way")]
+    /// This node leads.
+    #[error("this node leads: its log has all that its state lacks")]
+    Leads,
+    /// The installation of an image that is as new is under way.
+    #[error("the installation of an image that is as new is under way")]
     Busy,
     /// `install_snapshot` without `snapshot_prepared`, or for another image.
     #[error("this installation was not prepared")]
     NotPrepared,
-    /// Numbers out of range.
-    #[error("the image's index or term is zero or out of range")]
+    /// Numbers out of range, or no members.
+    #[error("the image does not say where in the log it stands")]
     Invalid,
     /// The log is not open or its disk failed.
     #[error("the log is not open")]

@@ -91,11 +91,12 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::members::Member;
     use cairn_types::ClusterId;
 
     #[test]
     fn only_one_and_the_same_group_hangs_and_trust_comes_back_late() {
-        let config = Config::new(MdsId(1), ClusterId([1; 16]));
+        let config = Config::new(Member { id: MdsId(1), instance: 1 }, ClusterId([1; 16]));
         let mut hang = Hang::default();
         for tick in 0..200 {
             hang.look(&config, tick, Some(tick / 30), true); // Busy without a pause, 1.5 s for each group.

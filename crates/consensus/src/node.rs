@@ -2,7 +2,7 @@
 //!
 //! Flow of one turn: proposals and reads enter the library; its changes (entries, term, vote) go into the log in memory
 //! and, as one group, to the disk; messages that promise something wait until that group is durable, a leader's
-//! appends do not wait; committed entries leave for the state machine.
+//! appends only for its term; committed entries leave for the state machine.
 
 use crate::config::Config;
 use crate::entry::{self, Content};
@@ -38,6 +38,8 @@ pub(crate) struct Node {
     pub sync_needed: u64,
     pub sync_written: u64,
     pub sync_durable: u64,
+    /// The batch with the last change of term or vote.
+    pub term_needed: u64,
     pub proposals: Vec<(u64, Entry)>,
     pub proposal_bytes: u64,
     pub change_queued: bool,
@@ -309,13 +311,20 @@ impl Node {
             self.wal.base_dirty = true;
         }
         if let Some(hard) = hard {
+            let known = &self.raw.store().hard;
+            if (hard.term, hard.vote) != (known.term, known.vote) {
+                self.term_needed = self.ready_taken;
+            }
             self.raw.mut_store().hard = hard;
         }
         let early = if planted!("raft_apply_before_commit") { entries.clone() } else { Vec::new() };
         self.raw.mut_store().append(entries, UNWRITTEN);
         self.raw.advance_append_async(ready);
+        // Who was elected by others made its term durable before it asked them. The only voter of a group leads at
+        // once: after a crash it would lead in that term again, with other entries than its learners were sent.
+        let needs = Some(self.term_needed).filter(|needs| *needs > self.sync_durable);
         for message in messages {
-            self.send(message, None, out);
+            self.send(message, needs, out);
         }
         let needs = self.sync_needed;
         for message in promises {

@@ -4,7 +4,7 @@ use crate::config::Config;
 use crate::consensus::Applied;
 use crate::error::OpenError;
 use crate::hang::Hang;
-use crate::members::Change;
+use crate::members::{Change, Members};
 use crate::node::Node;
 use crate::output::{Opened, Output, PeerStatus, Role, RoleChange, SnapshotMeta, Status, WentBack};
 use crate::reads::Reads;
@@ -61,7 +61,8 @@ impl Node {
             applied = base;
         }
         if applied < base {
-            return Err(OpenError::StateBehindLog { applied, base });
+            let others_vote = others_vote(store.members(), &identity);
+            return Err(OpenError::StateBehindLog { applied, base, others_vote });
         }
         if applied > last {
             return Err(OpenError::StateAheadOfLog { applied, last });
@@ -102,6 +103,7 @@ impl Node {
             sync_needed: 0,
             sync_written: 0,
             sync_durable: 0,
+            term_needed: 0,
             proposals: Vec::new(),
             proposal_bytes: 0,
             change_queued: false,
@@ -174,12 +176,17 @@ impl Node {
     }
 }
 
+fn others_vote(members: &Members, identity: &Identity) -> bool {
+    members.voters.keys().any(|id| *id != identity.id)
+}
+
 /// True when the log is older than the state it made, or ends with entries that were replaced, and others have the
 /// rest: then it may begin anew after the image. A log that begins after the image is another matter, and so is a group
 /// of one.
 fn lacks_image(store: &LogStore, identity: &Identity, image: &SnapshotMeta) -> bool {
-    let others_vote = image.members.voters.keys().any(|id| *id != identity.id);
-    others_vote && image.index >= store.base().0 && store.term_at(image.index) != Some(image.term)
+    others_vote(&image.members, identity)
+        && image.index >= store.base().0
+        && store.term_at(image.index) != Some(image.term)
 }
 
 /// Brings the configuration from the base of the log to `applied`, where the library starts.

@@ -26,10 +26,9 @@ const READ_SIZE: u64 = 1 << 20;
 const READS_MAX: usize = 8;
 
 /// The operations that make a new log, to be carried out one after the other. The whole region is written, which
-/// preallocates it and leaves nothing of an older log. `instance` is a fresh random number, not zero.
-pub fn format(config: &Config, instance: u64, initial: &Initial) -> Vec<DiskOp> {
+/// preallocates it and leaves nothing of an older log.
+pub fn format(config: &Config, initial: &Initial) -> Vec<DiskOp> {
     config.validate();
-    assert!(instance != 0, "an instance is not zero");
     let zeros = Buf::zeroed(READ_SIZE.min(config.log_size_bytes) as usize);
     let mut operations: Vec<DiskOp> = (0..config.log_size_bytes)
         .step_by(READ_SIZE as usize)
@@ -48,12 +47,13 @@ pub fn format(config: &Config, instance: u64, initial: &Initial) -> Vec<DiskOp> 
             members = members.after(change).expect("the first voters are distinct and few");
             entries.push(Entry { term: 1, index: i as u64 + 1, ..entry::change_entry(change) });
         }
-        assert_eq!(members.instance_of(config.id), Some(instance), "a node bootstraps a group that contains it");
+        assert_eq!(members.instance_of(config.id), Some(config.instance), "a node bootstraps a group that contains it");
     }
     let mut writer = GroupWriter::new(1024);
     if let Initial::Image(meta) = initial {
         assert!(meta.index > 0 && meta.term > 0, "an image stands at a place in the log");
-        assert_eq!(meta.members.instance_of(config.id), Some(instance), "a node starts a group that contains it");
+        let known = meta.members.instance_of(config.id);
+        assert_eq!(known, Some(config.instance), "a node starts a group that contains it");
         writer.hard_state(&HardState { term: meta.term, vote: 0, commit: meta.index });
         writer.base(meta.index, meta.term, &meta.members);
     } else {
@@ -63,7 +63,7 @@ pub fn format(config: &Config, instance: u64, initial: &Initial) -> Vec<DiskOp> 
     if !entries.is_empty() {
         writer.entries(1, entries.len(), entries.iter());
     }
-    let identity = Identity { cluster: config.cluster, id: config.id, instance };
+    let identity = Identity { cluster: config.cluster, id: config.id, instance: config.instance };
     let place = Place { sequence: 1, offset: 0 };
     let (buf, _) = writer.seal(&identity, place, place, 0);
     operations.push(DiskOp::Write { offset: 0, bufs: vec![buf] });
@@ -123,36 +123,50 @@ struct Scan {
     torn: BTreeMap<u64, (u64, u64)>,
 }
 
+/// Whose group this is, and of which release.
+fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
+    let (offset, found) = (header.offset.get(), header.version.get());
+    if found != LOG_VERSION {
+        return Err(OpenError::Version { offset, found, supported: LOG_VERSION });
+    }
+    if header.cluster_id != config.cluster.0 {
+        return Err(OpenError::OtherCluster { found: ClusterId(header.cluster_id), expected: config.cluster });
+    }
+    if header.node_id.get() != config.id.0 {
+        return Err(OpenError::OtherNode { found: MdsId(header.node_id.get()), expected: config.id });
+    }
+    if header.instance.get() != config.instance {
+        return Err(OpenError::OtherInstance { node: config.id });
+    }
+    Ok(())
+}
+
 /// Finds all groups of the ring, of this lap and of earlier ones.
+///
+/// Between them lie pieces of old groups, and in these what users gave to be kept: bytes that may be made to look like
+/// a group. Only the instance, which no user knows, tells that a header is one. Strangers are reported where nothing
+/// is of this log.
 fn scan(config: &Config, bytes: &[u8]) -> Result<Scan, OpenError> {
     let mut found = Scan { groups: BTreeMap::new(), torn: BTreeMap::new() };
-    let mut instance = None;
+    let mut stranger = None;
     let mut offset = 0;
     while offset < bytes.len() {
         let at = offset as u64;
-        let Some(header) = read_header(&bytes[offset..], at) else {
-            offset += DISK_ALIGNMENT as usize;
-            continue;
+        let header = match read_header(&bytes[offset..], at) {
+            Some(header) if header.instance.get() == config.instance => header,
+            other => {
+                stranger = stranger.or_else(|| check_owner(config, &other?).err());
+                offset += DISK_ALIGNMENT as usize;
+                continue;
+            }
         };
+        check_owner(config, &header)?;
         let sequence = header.sequence.get();
-        let corrupt = |what| Err(OpenError::Corrupt { offset: at, sequence, what });
-        if header.version.get() != LOG_VERSION {
-            return Err(OpenError::Version { offset: at, found: header.version.get(), supported: LOG_VERSION });
-        }
-        if header.cluster_id != config.cluster.0 {
-            return Err(OpenError::OtherCluster { found: ClusterId(header.cluster_id), expected: config.cluster });
-        }
-        if header.node_id.get() != config.id.0 {
-            return Err(OpenError::OtherNode { found: MdsId(header.node_id.get()), expected: config.id });
-        }
-        if *instance.get_or_insert(header.instance.get()) != header.instance.get() || header.instance.get() == 0 {
-            return corrupt("groups of two instances in one log");
-        }
         let start = offset + GROUP_HEADER_SIZE;
         let body = bytes.get(start..start + header.body_size_bytes.get() as usize);
         if body.is_some_and(|body| crc32c(body) == header.body_crc32c.get()) {
             if found.groups.insert(sequence, header).is_some() {
-                return corrupt("two groups of one number");
+                return Err(OpenError::Corrupt { offset: at, sequence, what: "two groups of one number" });
             }
             offset += header.padded_size() as usize;
         } else {
@@ -160,7 +174,10 @@ fn scan(config: &Config, bytes: &[u8]) -> Result<Scan, OpenError> {
             offset += DISK_ALIGNMENT as usize;
         }
     }
-    Ok(found)
+    match stranger {
+        Some(error) if found.groups.is_empty() && found.torn.is_empty() => Err(error),
+        _ => Ok(found),
+    }
 }
 
 /// The groups from the head to the newest, each one linked to its predecessor.
@@ -251,7 +268,7 @@ pub(crate) fn recover(config: &Config, bytes: &[u8], next_io: u64) -> Result<Rec
         })
         .collect();
     let ring = Ring { groups, previous_crc32c: newest.header_crc32c.get(), commit: store.hard.commit, next_io };
-    let identity = Identity { cluster: config.cluster, id: config.id, instance: newest.instance.get() };
+    let identity = Identity { cluster: config.cluster, id: config.id, instance: config.instance };
     let cut_bytes = scan.torn.get(&(newest.sequence.get() + 1)).map_or(0, |(_, size)| *size);
     let at = newest.offset.get();
     let newest = (at, Buf::copy_from(&bytes[at as usize..(at + newest.padded_size()) as usize]));

@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::output::{Output, SnapshotMeta};
 use cairn_types::MdsId;
 use raft::eraftpb::{Message, MessageType, Snapshot};
-use raft::{INVALID_ID, SnapshotStatus, StateRole};
+use raft::{INVALID_ID, ProgressState, SnapshotStatus, StateRole};
 
 /// An installation under way.
 pub(crate) struct Install {
@@ -62,15 +62,23 @@ impl Consensus {
         Some(SnapshotMeta { index, term, members: store.members_at(index).clone() })
     }
 
-    /// The answer to `Output::snapshot_wanted`: the image reached `to`, or did not. Each request must be answered.
-    pub fn snapshot_sent(&mut self, to: MdsId, ok: bool) {
-        if let Some(node) = self.node_mut() {
-            node.raw.report_snapshot(to.0, if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+    /// The answer to `Output::snapshot_wanted`: an image that stands at this index reached `to`, or none did. Each
+    /// request must be answered.
+    pub fn snapshot_sent(&mut self, to: MdsId, index: Option<u64>) {
+        let Some(node) = self.node_mut() else { return };
+        let progress = node.raw.raft.mut_prs().get_mut(to.0).filter(|pr| pr.state == ProgressState::Snapshot);
+        if let (Some(progress), Some(index)) = (progress, index) {
+            // The library knows the least index asked for. The entries behind that may be gone meanwhile, and it would
+            // want another image.
+            progress.pending_snapshot = progress.pending_snapshot.max(index);
         }
+        let status = if index.is_some() { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        node.raw.report_snapshot(to.0, status);
     }
 
     /// Announces the installation of an image that the leader's shell offers. No entry is emitted from now on, until
-    /// `install_snapshot` or `abandon_snapshot`.
+    /// `install_snapshot` or `abandon_snapshot`. An image that has moved on meanwhile is announced again, at its later
+    /// index.
     ///
     /// # Errors
     /// [`SnapshotError`] when the image is of no use here.
@@ -79,7 +87,7 @@ impl Consensus {
         if meta.index == 0 || meta.term == 0 || meta.index >= NUMBER_MAX || meta.term >= NUMBER_MAX {
             return Err(SnapshotError::Invalid);
         }
-        if node.install.is_some() {
+        if node.install.as_ref().is_some_and(|install| install.meta.index >= meta.index) {
             return Err(SnapshotError::Busy);
         }
         if meta.index <= node.emitted {
@@ -92,13 +100,9 @@ impl Consensus {
         if !meta.members.contains(node.identity.id) {
             return Err(SnapshotError::NotMember);
         }
-        // What is committed is in a leader's log: an image of anything else is none of this group.
-        let log = &node.raw.raft.raft_log;
-        if node.raw.raft.state == StateRole::Leader
-            && !log.match_term(meta.index, meta.term)
-            && meta.index > node.raw.store().base().0
-        {
-            return Err(SnapshotError::NotInLog { index: meta.index });
+        // Nothing is emitted meanwhile: a leader would answer nobody, and what it proposed may be in the image.
+        if node.raw.raft.state == StateRole::Leader {
+            return Err(SnapshotError::Leads);
         }
         node.install = Some(Install { meta, phase: Phase::Asked });
         node.wal.intent_dirty = true;

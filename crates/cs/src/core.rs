@@ -19,7 +19,7 @@ mod stall;
 mod volume;
 mod vouch;
 
-use crate::blocks::{no_blocks, set_blocks};
+use crate::blocks::{clear_blocks, merge_runs, no_blocks, set_blocks};
 use crate::lineage::Lineage;
 use crate::links::{Caller, Links};
 use crate::tag::{ChunkTag, CopyState};
@@ -33,7 +33,7 @@ use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect,
 use data::DataCall;
 use flush::{FlushWaiter, Flushes};
 use stall::Stall;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use volume::Volume;
 
@@ -121,6 +121,10 @@ enum Pending {
     Label { acknowledged: bool },
     /// A step of the scrub.
     Verify { chunk: ChunkId },
+    /// What a client could not read is looked at closely.
+    Search,
+    /// A piece of a copy that the metadata servers want to know readable.
+    Check { chunk: ChunkId, first_block: u32 },
 }
 
 /// A copy that is being rebuilt; see [`CopyState::Rebuilding`].
@@ -135,6 +139,38 @@ struct Copy {
     doubts: Vec<(u32, u32)>,
     /// One bit a block: a client wrote it, or it was copied, since this server joined the replica set.
     fresh: Vec<u64>,
+    /// Those of them that no source could give, and that nobody wrote since.
+    lost: BTreeSet<u32>,
+}
+
+impl Copy {
+    /// These blocks are on their way to the store.
+    fn take(&mut self, first: u32, count: u32) {
+        set_blocks(&mut self.fresh, first, count);
+        self.lost.retain(|block| !(first..first + count).contains(block));
+    }
+
+    /// They did not get there.
+    fn miss(&mut self, first: u32, count: u32) {
+        self.take(first, count);
+        clear_blocks(&mut self.fresh, first, count);
+    }
+
+    /// Nobody has this block: there is no more to be done for it than for one that is here.
+    fn give_up(&mut self, block: u32) {
+        self.take(block, 1);
+        self.lost.insert(block);
+    }
+
+    /// Blocks that were given up are to be fetched after all, whether a source lists them as changed or not. False when
+    /// there are none.
+    fn ask_again(&mut self) -> bool {
+        let (lost, mut suspects) = (std::mem::take(&mut self.lost), std::mem::take(&mut self.suspects));
+        lost.iter().for_each(|block| clear_blocks(&mut self.fresh, *block, 1));
+        suspects.extend(lost.iter().map(|block| (*block, 1)));
+        self.suspects = merge_runs(suspects);
+        !lost.is_empty()
+    }
 }
 
 /// The chunk server.
@@ -243,6 +279,12 @@ impl CsCore {
     /// next start.
     pub fn mds_servers(&self) -> &[SocketAddr] {
         self.mds.servers()
+    }
+
+    /// Numbers of the disks of all chunk servers that do not have their first one; none until the metadata servers told
+    /// them. The shell writes them down, for a recovery after all metadata were lost.
+    pub fn replaced_disks(&self) -> Option<&[(CsId, u32)]> {
+        self.mds.disks()
     }
 
     /// True once the metadata servers know this start as the one that follows the last: nothing is served before.
@@ -365,14 +407,18 @@ impl CsCore {
                     // again begins it anew.
                     joined = cairn_types::ChunkVersion(0);
                 }
-                let mut fresh = no_blocks(info.block_count);
-                // Unsettled writes were taken after the rebuild began: older ones were forgotten then.
-                for entry in self.store.tail(info.volume).filter(|entry| entry.chunk == chunk) {
-                    set_blocks(&mut fresh, entry.first_block, entry.block_count);
-                }
                 // The tag does not tell one from the other.
                 let (suspects, doubts) = (tag.suspects.clone(), tag.suspects);
-                self.copies.insert(chunk, Copy { base, joined, suspects, doubts, fresh });
+                let (fresh, lost) = (no_blocks(info.block_count), BTreeSet::new());
+                let mut copy = Copy { base, joined, suspects, doubts, fresh, lost };
+                // Unsettled writes were taken after the rebuild began: older ones were forgotten then.
+                for entry in self.store.tail(info.volume).filter(|entry| entry.chunk == chunk) {
+                    copy.take(entry.first_block, entry.block_count);
+                    if entry.given_up {
+                        copy.give_up(entry.first_block);
+                    }
+                }
+                self.copies.insert(chunk, copy);
             }
         }
         let rebuilding = self.copies.len() as u64;
@@ -406,7 +452,7 @@ impl CsCore {
                 self.stop(format!("the chunk store cannot be written: {error}"), out);
             }
             (true, Ok(_)) => {
-                self.lineage = self.lineage.acknowledge();
+                self.lineage = self.lineage.acknowledge(self.mds.disk);
                 self.mds.label_written();
             }
             // The disk has failed: the cluster hears so, and the pending nonce or the new one is on the disk.
@@ -443,7 +489,7 @@ impl CsCore {
     fn note_damaged(&mut self, chunk: ChunkId, block: u32, out: &mut Effects) {
         self.counters.corruptions += 1;
         if self.mds.note_damaged(chunk, block) {
-            out.log.push(format!("{chunk}: block {block} is damaged on this disk"));
+            out.log.push(format!("{chunk}: block {block} is damaged here"));
         }
     }
 
@@ -494,6 +540,8 @@ impl CsCore {
             }
             Pending::List(listing) => self.on_listed(listing, result, out),
             Pending::Verify { chunk } => self.on_verified(chunk, result, out),
+            Pending::Search => self.on_searched(),
+            Pending::Check { chunk, first_block } => self.on_checked(chunk, first_block, result),
         }
     }
 

@@ -12,7 +12,9 @@ use cairn_wire::mds;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
     /// Starts acknowledged so far.
-    generation: u64,
+    generation: u32,
+    /// Number of this disk among those its server had, as told with the last of them.
+    disk: u32,
     /// Nonce of the last of them; zero before the first.
     acknowledged: u64,
     /// Nonce of the start under way; zero when it is acknowledged.
@@ -24,12 +26,14 @@ pub(crate) struct Lineage {
 impl Lineage {
     pub(crate) fn decode(label: &[u8; LABEL_BYTES]) -> Self {
         let word = |at: usize| u64::from_le_bytes(label[8 * at..8 * at + 8].try_into().expect("eight bytes"));
-        Self { generation: word(0), acknowledged: word(1), pending: word(2), recovered: word(3) }
+        let (generation, disk) = (word(0) as u32, (word(0) >> 32) as u32);
+        Self { generation, disk, acknowledged: word(1), pending: word(2), recovered: word(3) }
     }
 
     pub(crate) fn encode(&self) -> [u8; LABEL_BYTES] {
         let mut label = [0; LABEL_BYTES];
-        let words = [self.generation, self.acknowledged, self.pending, self.recovered];
+        let numbers = (u64::from(self.disk) << 32) | u64::from(self.generation);
+        let words = [numbers, self.acknowledged, self.pending, self.recovered];
         for (bytes, word) in label.chunks_exact_mut(8).zip(words) {
             bytes.copy_from_slice(&word.to_le_bytes());
         }
@@ -52,16 +56,22 @@ impl Lineage {
         self.pending == 0
     }
 
-    /// The label once this start is acknowledged.
-    pub(crate) fn acknowledge(&self) -> Self {
-        Self { generation: self.generation + 1, acknowledged: self.pending, pending: 0, recovered: self.recovered }
+    /// The label once this start is acknowledged, on the disk that has this number.
+    pub(crate) fn acknowledge(&self, disk: u32) -> Self {
+        let generation = self.generation.saturating_add(1);
+        Self { generation, disk, acknowledged: self.pending, pending: 0, recovered: self.recovered }
+    }
+
+    /// The number of the disk; none before the first start was acknowledged, so before anything was served.
+    pub(crate) fn disk(&self) -> Option<u32> {
+        (self.acknowledged != 0).then_some(self.disk)
     }
 
     /// What is told at registration.
     pub(crate) fn told(&self, boot: u64) -> mds::Lineage {
         let (generation, nonce) = match self.pending {
-            0 => (self.generation, self.acknowledged),
-            pending => (self.generation + 1, pending),
+            0 => (u64::from(self.generation), self.acknowledged),
+            pending => (u64::from(self.generation) + 1, pending),
         };
         mds::Lineage { generation, previous: self.acknowledged, nonce, boot, recovered: self.recovered }
     }
@@ -81,12 +91,14 @@ mod tests {
         assert!(!again.begin(8, 101));
         let told = again.told(5);
         assert_eq!((told.generation, told.previous, told.nonce, told.recovered), (1, 0, 7, 100));
-        let done = again.acknowledge();
+        assert_eq!(again.disk(), None);
+        let done = again.acknowledge(1_700_000_000);
         assert!(done.is_acknowledged());
         let told = done.told(5);
         assert_eq!((told.generation, told.previous, told.nonce), (1, 7, 7));
         let mut next = Lineage::decode(&done.encode());
         assert!(next.begin(9, 140));
+        assert_eq!(next.disk(), Some(1_700_000_000));
         let told = next.told(6);
         assert_eq!((told.generation, told.previous, told.nonce, told.recovered), (2, 7, 9, 140));
     }

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! DIR/mds.list  addresses of all metadata servers as they told them last, one a line, replaced as a whole
+//! DIR/disks.list  numbers of the disks of all chunk servers that had theirs replaced, as the metadata servers told
+//!                 them last: `SERVER NUMBER` lines, replaced as a whole; read when all metadata are lost
 //! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `make-cs`
 //! DIR/options.json  how it is to run, for whoever runs it
 //! DIR/store     the chunk store: a preallocated file, or a link to a raw block device
@@ -24,6 +26,9 @@ pub const FREE_SHARE_PERCENT: u64 = 90;
 /// Name of the file with the addresses of the metadata servers, and how many are read.
 const MDS_LIST: &str = "mds.list";
 const MDS_LIST_MAX: usize = 64;
+/// Name of the file with the numbers of replaced disks, and the longest one read.
+const DISKS_LIST: &str = "disks.list";
+const DISKS_BYTES_MAX: u64 = 4 << 20;
 /// How the server is to run: [`MakeCs::options`].
 pub const OPTIONS_FILE: &str = "options.json";
 /// Highest tier.
@@ -44,8 +49,10 @@ pub struct CsIdentity {
     pub cs: Option<CsId>,
     /// Uuid of the store.
     pub store: [u8; 16],
-    /// The host it was made on.
+    /// The host it counts as.
     pub host: HostId,
+    /// An operator chose that host. Else it is the machine that ran the server last.
+    pub host_is_given: bool,
     /// Tier, 0 to 3.
     pub tier: u8,
 }
@@ -61,8 +68,10 @@ pub struct MakeCs {
     pub cluster_name: String,
     /// The removed server whose place it takes, with its id; none for a new one.
     pub replaces: Option<CsId>,
-    /// Identity of this host.
+    /// The host it counts as.
     pub host: HostId,
+    /// An operator chose that host: it stays the same on every machine.
+    pub host_is_given: bool,
     /// Tier, 0 to 3.
     pub tier: u8,
     /// Size of the store; never more than 90 % of the free space, which is also what none means.
@@ -89,7 +98,10 @@ pub enum RepositoryError {
         missing: &'static str,
     },
     /// Made already.
-    #[error("{} is the directory of a chunk server already; choose another, or remove that server first", .dir.display())]
+    #[error("{} is the directory of a chunk server already; choose another. If its cluster lost all metadata servers, \
+             its data are still in there: `cairn recover-metadata` brings them back. Otherwise remove that server with \
+             `cairn rm-cs`, if the cluster still lists it, and then delete this directory",
+            .dir.display())]
     Exists {
         /// The directory.
         dir: PathBuf,
@@ -189,7 +201,7 @@ impl CsIdentity {
         line("cluster", &self.cluster.to_string());
         line("cluster_name", &self.cluster_name);
         line("store", &hex);
-        line("host", &self.host.to_string());
+        line(if self.host_is_given { "host" } else { "machine" }, &self.host.to_string());
         line("tier", &self.tier.to_string());
         if let Some(cs) = self.cs {
             line("cs", &cs.0.to_string());
@@ -216,7 +228,9 @@ impl CsIdentity {
                 "cluster_name" => name = Some(value.to_owned()),
                 // A store uuid is written like every other id of 16 bytes.
                 "store" => store = Some(value.parse::<HostId>().map_err(|error| bad(&error))?.0),
-                "host" => host = Some(value.parse::<HostId>().map_err(|error| bad(&error))?),
+                "host" | "machine" => {
+                    host = Some((value.parse::<HostId>().map_err(|error| bad(&error))?, key == "host"));
+                }
                 "tier" => {
                     let number = value.parse::<u8>().ok().filter(|tier| *tier <= TIER_MAX);
                     tier = Some(number.ok_or_else(|| bad(&format_args!("{value} is no tier; write one from 0 to 3")))?);
@@ -227,12 +241,14 @@ impl CsIdentity {
         }
         let missing = |key: &str| wrong(0, format!("the line `{key} = ...` is missing"));
         format.ok_or_else(|| missing("format"))?;
+        let (host, host_is_given) = host.ok_or_else(|| missing("machine"))?;
         Ok(Self {
             cluster: cluster.ok_or_else(|| missing("cluster"))?,
             cluster_name: name.ok_or_else(|| missing("cluster_name"))?,
             cs,
             store: store.ok_or_else(|| missing("store"))?,
-            host: host.ok_or_else(|| missing("host"))?,
+            host,
+            host_is_given,
             tier: tier.ok_or_else(|| missing("tier"))?,
         })
     }
@@ -279,20 +295,60 @@ impl Repository {
         self.dir.join("store")
     }
 
+    /// Counts the server as on the machine that runs it now, unless an operator chose its host. That holds for this
+    /// start even if it cannot be written down.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn set_machine(&mut self, machine: HostId) -> Result<(), RepositoryError> {
+        if self.identity.host_is_given || self.identity.host == machine {
+            return Ok(());
+        }
+        self.identity.host = machine;
+        write_identity(&self.dir, &self.identity)
+    }
+
     /// Addresses of the metadata servers as [`Repository::set_mds_list`] left them; a file that is missing or holds
     /// something else names none, as `bs.list` of the host still does.
     ///
     /// # Errors
     /// When the file cannot be read.
     pub fn mds_list(&self) -> Result<Vec<SocketAddr>, RepositoryError> {
-        let path = self.dir.join(MDS_LIST);
+        let text = self.kept(MDS_LIST, CONF_BYTES_MAX)?;
+        Ok(text.lines().filter_map(|line| line.trim().parse().ok()).take(MDS_LIST_MAX).collect())
+    }
+
+    /// What is in a file of lists, up to a length; nothing when it is missing.
+    fn kept(&self, name: &str, bytes_max: u64) -> Result<String, RepositoryError> {
+        let path = self.dir.join(name);
         let mut text = Vec::new();
-        match File::open(&path).and_then(|file| file.take(CONF_BYTES_MAX).read_to_end(&mut text)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        match File::open(&path).and_then(|file| file.take(bytes_max).read_to_end(&mut text)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(String::new()),
             read => read.map_err(system("read", &path))?,
         };
-        let text = String::from_utf8_lossy(&text);
-        Ok(text.lines().filter_map(|line| line.trim().parse().ok()).take(MDS_LIST_MAX).collect())
+        Ok(String::from_utf8_lossy(&text).into_owned())
+    }
+
+    /// Numbers of the disks of chunk servers that had theirs replaced, as [`Repository::set_disks`] left them.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn disks(&self) -> Result<Vec<(CsId, u32)>, RepositoryError> {
+        let pair = |line: &str| {
+            let (cs, disk) = line.trim().split_once(' ')?;
+            Some((CsId(cs.parse().ok()?), disk.parse().ok()?))
+        };
+        Ok(self.kept(DISKS_LIST, DISKS_BYTES_MAX)?.lines().filter_map(pair).collect())
+    }
+
+    /// Writes them down, durably.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn set_disks(&mut self, disks: &[(CsId, u32)]) -> Result<(), RepositoryError> {
+        let text: String = disks.iter().map(|(cs, disk)| format!("{} {disk}\n", cs.0)).collect();
+        let path = self.dir.join(DISKS_LIST);
+        cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(system("write", &path))
     }
 
     /// Writes down the addresses of all metadata servers, durably.
@@ -338,7 +394,9 @@ pub fn read_identity(dir: &Path) -> Result<CsIdentity, RepositoryError> {
 
 fn write_identity(dir: &Path, identity: &CsIdentity) -> Result<(), RepositoryError> {
     let path = dir.join("cs.conf");
-    cairn_env_real::replace_file(&path, identity.to_text().as_bytes(), 0o644).map_err(system("write", &path))
+    // Blocks that users write lie between the groups of the store's log, and may be made to look like one. Only the
+    // uuid tells them apart, so no user may know it.
+    cairn_env_real::replace_file(&path, identity.to_text().as_bytes(), 0o600).map_err(system("write", &path))
 }
 
 /// Locks a repository directory for as long as the file stays open.
@@ -411,6 +469,7 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
         cs: make.replaces,
         store: cairn_env_real::random_bytes::<16>(),
         host: make.host,
+        host_is_given: make.host_is_given,
         tier: make.tier,
     };
     // Without `cs.conf` a store here is what an interrupted attempt left.
@@ -499,12 +558,26 @@ mod tests {
             cluster: ClusterId([7; 16]),
             cluster_name: "stor1".into(),
             host: HostId([9; 16]),
+            host_is_given: false,
             tier: 1,
             size: Some(32 << 20),
             device: None,
             force: false,
             fill: false,
             options: String::new(),
+        }
+    }
+
+    #[test]
+    fn only_the_owner_reads_a_store_and_its_uuid() {
+        use std::os::unix::fs::PermissionsExt;
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = scratch.path().join("cs1");
+        make_cs(&make(&dir), |_| {}).unwrap();
+        Repository::open(&dir, "stor1").unwrap().set_cs(CsId(1025)).unwrap();
+        for name in ["cs.conf", "store"] {
+            let mode = std::fs::metadata(dir.join(name)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "{name} has mode {mode:o}");
         }
     }
 
@@ -522,14 +595,34 @@ mod tests {
         let servers: Vec<SocketAddr> = vec!["10.0.0.1:2510".parse().unwrap(), "[fe80::1]:7".parse().unwrap()];
         repository.set_mds_list(&servers[..1]).unwrap();
         repository.set_mds_list(&servers).unwrap();
+        assert_eq!(repository.disks().unwrap(), []);
+        let disks = [(CsId(1025), 1_700_000_000), (CsId(1030), 7)];
+        repository.set_disks(&disks).unwrap();
         drop(repository);
         let repository = Repository::open(&dir, "stor1").unwrap();
         assert_eq!(repository.identity().cs, Some(CsId(1025)));
         assert_eq!(repository.mds_list().unwrap(), servers);
+        assert_eq!(repository.disks().unwrap(), disks);
         std::fs::write(dir.join(MDS_LIST), b"10.0.0.1:2510\n\xff\xff garbage\n").unwrap();
         assert_eq!(repository.mds_list().unwrap(), servers[..1], "what is no address is no reason not to start");
         drop(repository);
         assert!(matches!(make_cs(&make(&dir), |_| {}), Err(RepositoryError::Exists { .. })));
+    }
+
+    #[test]
+    fn a_server_counts_as_on_the_machine_that_runs_it_unless_its_host_was_given() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (made_on, moved_to) = (HostId([9; 16]), HostId([8; 16]));
+        for (name, host_is_given, host) in [("moved", false, moved_to), ("given", true, made_on)] {
+            let dir = scratch.path().join(name);
+            make_cs(&MakeCs { host_is_given, ..make(&dir) }, |_| {}).unwrap();
+            let mut repository = Repository::open(&dir, "stor1").unwrap();
+            repository.set_machine(made_on).unwrap();
+            assert_eq!(repository.identity().host, made_on);
+            repository.set_machine(moved_to).unwrap();
+            assert_eq!(repository.identity().host, host, "{name}");
+            assert_eq!(&read_identity(&dir).unwrap(), repository.identity(), "{name}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What a stopped chunk server holds, for a recovery of metadata (I21): its store is opened as its server would open
 //! it, log and all, over a disk that the caller brings.
 
+use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::FoundCopy;
@@ -25,6 +26,8 @@ pub enum ScanError {
 /// All that a chunk server's store knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
+    /// Number of the disk among those its server had; none when it never served.
+    pub disk: Option<u32>,
     /// Bytes it can store.
     pub capacity: u64,
     /// Bytes taken.
@@ -47,8 +50,8 @@ pub fn scan(size: u64, options: StoreOptions, run: impl FnMut(DiskRequest) -> Di
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
-    let epochs = stopped.epochs();
-    Ok(Held { capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned })
+    let (disk, epochs) = (Lineage::decode(&stopped.store.label()).disk(), stopped.epochs());
+    Ok(Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned })
 }
 
 struct Stopped<F> {
@@ -108,10 +111,18 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         let mut highest: BTreeMap<VolumeId, u64> = BTreeMap::new();
         for (chunk, info) in self.store.chunks() {
             let tag = ChunkTag::decode(&info.tag);
-            let whole = matches!(&tag, Ok(tag) if !matches!(tag.state, CopyState::Rebuilding { .. }));
-            mentioned.extend(tag.into_iter().flat_map(|tag| tag.replicas).map(|replica| replica.cs));
-            let top = highest.entry(info.volume).or_default();
-            *top = (*top).max(info.index);
+            let (whole, lost) = match tag.as_ref().map(|tag| &tag.state) {
+                Ok(CopyState::Whole) => (true, None),
+                Ok(CopyState::Rebuilt { lost, .. }) => (true, *lost),
+                Ok(CopyState::Rebuilding { .. }) | Err(_) => (false, None),
+            };
+            let (set_version, replicas) = tag.map(|tag| (tag.set_version, tag.replicas)).unwrap_or_default();
+            mentioned.extend(replicas.iter().map(|replica| replica.cs));
+            // Chunks are made ahead of writes: the last one may hold nothing, and the data end in one before it.
+            if info.mapped_blocks > 0 {
+                let top = highest.entry(info.volume).or_default();
+                *top = (*top).max(info.index);
+            }
             copies.push(FoundCopy {
                 chunk,
                 volume: info.volume,
@@ -121,9 +132,13 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
                 mapped_blocks: info.mapped_blocks,
                 end_block: None,
                 whole,
+                set_version,
+                replicas,
+                lost,
             });
         }
-        for copy in copies.iter_mut().filter(|copy| highest[&copy.volume] == copy.index) {
+        let is_last = |copy: &&mut FoundCopy| copy.mapped_blocks > 0 && highest[&copy.volume] == copy.index;
+        for copy in copies.iter_mut().filter(is_last) {
             copy.end_block = match self.end_block(copy.chunk) {
                 // It only makes the size of the volume more exact; the copy counts all the same.
                 Err(ScanError::Read(StoreError::Io(_))) => None,

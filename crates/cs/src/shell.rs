@@ -7,7 +7,7 @@ use cairn_env_real::{
 };
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreOptions};
-use cairn_types::{CsId, Duration, NodeId};
+use cairn_types::{CsId, Duration, HostId, NodeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::Location;
 use std::cell::RefCell;
@@ -41,6 +41,8 @@ pub struct CsRunConfig {
     pub listen: Option<SocketAddr>,
     /// Name of this host, for people.
     pub host_name: String,
+    /// Identity of this machine; without it the server counts as on the one that ran it last.
+    pub machine: Option<HostId>,
     /// Rack, row, room, site; empty where none is given.
     pub place: [String; 4],
     /// Every write is durable before its answer.
@@ -57,6 +59,7 @@ impl CsRunConfig {
             mds,
             listen: None,
             host_name: String::new(),
+            machine: None,
             place: Default::default(),
             durable_always: false,
         }
@@ -105,7 +108,10 @@ pub struct RunningCs {
 /// # Errors
 /// [`CsRunError`] saying what is wrong and what to do.
 pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
-    let repository = Repository::open(&config.dir, &config.cluster_name)?;
+    let mut repository = Repository::open(&config.dir, &config.cluster_name)?;
+    if let Some(machine) = config.machine {
+        follow_machine(&mut repository, machine);
+    }
     let identity = repository.identity().clone();
     let mds_known = repository.mds_list()?;
     if config.mds.is_empty() && mds_known.is_empty() {
@@ -152,6 +158,21 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     Ok(RunningCs { reactor, addr })
 }
 
+/// The disk may have been moved here from another machine, or this one got a new identity with its system disk. Copies
+/// are kept apart by where their servers are now.
+fn follow_machine(repository: &mut Repository, machine: HostId) {
+    let before = repository.identity().host;
+    let kept = repository.set_machine(machine);
+    if repository.identity().host != before {
+        cairn_env_real::log::write_line(&format!(
+            "this directory was last run on host {before}; it counts as on this machine now, host {machine}"
+        ));
+    }
+    if let Err(error) = kept {
+        cairn_env_real::log::write_line(&format!("writing down the host: {error}"));
+    }
+}
+
 /// Opens the store file or device. The directory is locked already, so a lock on the file is the kernel's, which is
 /// still taking apart the disk ring of the process before. A device may be somebody else's.
 async fn open_store(repository: &Repository) -> Result<Disk, CsRunError> {
@@ -176,6 +197,8 @@ type Keep = Box<dyn FnOnce(&mut Repository) -> Result<(), RepositoryError> + Sen
 /// not kept is told again after the next start.
 fn keep_what_is_told(reactor: &Reactor<CsCore>, repository: Repository) {
     let mut servers = reactor.peek(|core| core.mds_servers().to_vec());
+    // What cannot be read is written anew.
+    let mut disks = repository.disks().unwrap_or_default();
     let mut id = repository.identity().cs;
     let repository = Arc::new(Mutex::new(repository));
     let mut background = InBackground::default();
@@ -196,6 +219,11 @@ fn keep_what_is_told(reactor: &Reactor<CsCore>, repository: Repository) {
             servers = reactor.peek(|core| core.mds_servers().to_vec());
             let servers = servers.clone();
             keep("the addresses of the metadata servers", Box::new(move |kept| kept.set_mds_list(&servers)));
+        }
+        let told = |core: &CsCore| core.replaced_disks().filter(|told| *told != disks).map(<[_]>::to_vec);
+        if let Some(told) = reactor.peek(told) {
+            disks.clone_from(&told);
+            keep("the numbers of replaced disks", Box::new(move |kept| kept.set_disks(&told)));
         }
         let Some(cs) = reactor.peek(|core| core.id()).filter(|cs| id != Some(*cs)) else { return };
         id = Some(cs);

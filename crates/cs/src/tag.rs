@@ -9,8 +9,9 @@
 //! | 1 | state: 0 whole, 1 rebuilding, 2 rebuilt |
 //! | 2 | number of replicas |
 //! | 3 | number of suspects |
-//! | 4..12 | base version + 1; 0 for none (rebuilding only) |
+//! | 4..12 | rebuilding: base version + 1; rebuilt: first lost block + 1; 0 for none |
 //! | 12..20 | joined version (rebuilding and rebuilt) |
+//! | 20..28 | version of the chunk with these replicas |
 //! | then 16 each | replica: server u32, role u8 (0 current, 1 rebuilding), 3 zero bytes, since u64 |
 //! | then 8 each | suspect run: first block u32, number of blocks u32 |
 
@@ -21,7 +22,7 @@ use cairn_wire::mds::{Replica, ReplicaRole};
 /// Version of the layout.
 const TAG_VERSION: u8 = 1;
 /// Fixed bytes before the lists.
-const FIXED: usize = 20;
+const FIXED: usize = 28;
 /// Bytes of one replica.
 const REPLICA: usize = 16;
 /// Bytes of one suspect run.
@@ -51,6 +52,8 @@ pub enum CopyState {
     Rebuilt {
         /// See [`CopyState::Rebuilding`].
         joined: ChunkVersion,
+        /// The first block that no source could give; there may be others.
+        lost: Option<u32>,
     },
 }
 
@@ -59,6 +62,9 @@ pub enum CopyState {
 pub struct ChunkTag {
     /// State of the copy.
     pub state: CopyState,
+    /// The version of the chunk with these replicas. The copy may be at another one: the tag is written before its
+    /// version changes, and a lease holder raises it without telling the new set.
+    pub set_version: ChunkVersion,
     /// Replica set as this server last heard of it; empty when it never did.
     pub replicas: Vec<Replica>,
     /// Runs of blocks, in order and apart, with writes that other copies may never have got: the next rebuild fetches
@@ -74,7 +80,7 @@ pub struct TagError(&'static str);
 impl ChunkTag {
     /// The tag of a copy made by a lease holder.
     pub fn whole() -> Self {
-        Self { state: CopyState::Whole, replicas: Vec::new(), suspects: Vec::new() }
+        Self { state: CopyState::Whole, set_version: ChunkVersion(0), replicas: Vec::new(), suspects: Vec::new() }
     }
 
     /// The bytes.
@@ -82,7 +88,7 @@ impl ChunkTag {
         let (state, base, joined) = match &self.state {
             CopyState::Whole => (0, 0, 0),
             CopyState::Rebuilding { base, joined } => (1, base.map_or(0, |version| version.0 + 1), joined.0),
-            CopyState::Rebuilt { joined } => (2, 0, joined.0),
+            CopyState::Rebuilt { joined, lost } => (2, lost.map_or(0, |block| u64::from(block) + 1), joined.0),
         };
         let replicas = &self.replicas[..self.replicas.len().min(TAG_REPLICAS_MAX)];
         let suspects = widen_runs(&self.suspects, TAG_SUSPECTS_MAX);
@@ -90,6 +96,7 @@ impl ChunkTag {
         out.extend_from_slice(&[TAG_VERSION, state, replicas.len() as u8, suspects.len() as u8]);
         out.extend_from_slice(&u64::to_le_bytes(base));
         out.extend_from_slice(&u64::to_le_bytes(joined));
+        out.extend_from_slice(&u64::to_le_bytes(self.set_version.0));
         for replica in replicas {
             out.extend_from_slice(&replica.cs.0.to_le_bytes());
             out.extend_from_slice(&[u8::from(replica.role == ReplicaRole::Rebuilding), 0, 0, 0]);
@@ -143,10 +150,13 @@ impl ChunkTag {
         let state = match bytes[1] {
             0 => CopyState::Whole,
             1 => CopyState::Rebuilding { base: base.checked_sub(1).map(ChunkVersion), joined },
-            2 => CopyState::Rebuilt { joined },
+            2 => {
+                let lost = base.checked_sub(1).map(u32::try_from).transpose();
+                CopyState::Rebuilt { joined, lost: lost.map_err(|_| TagError("lost block"))? }
+            }
             _ => return Err(TagError("state")),
         };
-        Ok(Self { state, replicas, suspects })
+        Ok(Self { state, set_version: ChunkVersion(word(20)), replicas, suspects })
     }
 }
 
@@ -162,18 +172,21 @@ mod tests {
             CopyState::Whole,
             CopyState::Rebuilding { base: None, joined: ChunkVersion(3) },
             CopyState::Rebuilding { base: Some(ChunkVersion(0)), joined: ChunkVersion(3) },
-            CopyState::Rebuilt { joined: ChunkVersion(9) },
+            CopyState::Rebuilt { joined: ChunkVersion(9), lost: None },
+            CopyState::Rebuilt { joined: ChunkVersion(9), lost: Some(0) },
         ] {
             for suspects in [vec![], vec![(1, 2), (9, 1)]] {
-                let tag = ChunkTag { state: state.clone(), replicas: vec![replica; 3], suspects };
+                let set_version = ChunkVersion(8);
+                let tag = ChunkTag { state: state.clone(), set_version, replicas: vec![replica; 3], suspects };
                 assert_eq!(ChunkTag::decode(&tag.encode()), Ok(tag));
             }
         }
         assert_eq!(ChunkTag::decode(&[]), Ok(ChunkTag::whole()));
         let largest = ChunkTag {
-            state: CopyState::Whole,
+            set_version: ChunkVersion(7),
             replicas: vec![replica; TAG_REPLICAS_MAX + 1],
             suspects: (0..100).map(|run| (run * 9, 1)).collect(),
+            ..ChunkTag::whole()
         };
         assert_eq!(largest.encode().len(), TAG_MAX);
     }

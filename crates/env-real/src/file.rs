@@ -35,7 +35,10 @@ pub fn put_in_place(fresh: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Makes the directory entry of a file survive a power cut.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// That of the operating system.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
 }

@@ -82,12 +82,14 @@ pub struct Filler {
     /// Ends of the last writes, one for each place; the last one used comes first.
     places: [u64; PLACES],
     busy: Option<(u64, u64)>,
+    /// A piece has ended, and nobody has asked yet.
+    ended: bool,
 }
 
 impl Filler {
     /// Fills `unwritten` up to `ahead` bytes beyond the furthest write.
     pub fn new(unwritten: RangeSet, ahead: u64) -> Self {
-        Self { unwritten, ahead, furthest: 0, places: [0; PLACES], busy: None }
+        Self { unwritten, ahead, furthest: 0, places: [0; PLACES], busy: None, ended: false }
     }
 
     /// True when something is left to fill, now or later.
@@ -123,9 +125,14 @@ impl Filler {
         self.busy
     }
 
+    /// True once for each piece that has ended.
+    pub fn takes_end(&mut self) -> bool {
+        std::mem::take(&mut self.ended)
+    }
+
     /// The piece under way has ended. After a failure no more is filled: it only costs speed.
     pub fn piece_done(&mut self, good: bool) {
-        self.busy = None;
+        (self.busy, self.ended) = (None, true);
         if !good {
             self.unwritten = RangeSet::default();
         }

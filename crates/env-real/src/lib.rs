@@ -30,9 +30,9 @@ mod sys;
 
 pub use device::stable_name;
 pub use disk::{Disk, DiskOptions, OpenDiskError};
-pub use file::{InBackground, put_in_place, replace_file};
+pub use file::{InBackground, put_in_place, replace_file, sync_parent};
 pub use level::release_level;
 pub use offline::OfflineDisk;
 pub use patient::{Patient, wait_for};
 pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local};
-pub use sys::{free_bytes, random_bytes, reserve_range};
+pub use sys::{drop_cached, free_bytes, random_bytes, reserve_range};

@@ -3,7 +3,8 @@
 //! Each link has one task that reads; writing happens in the turn, straight to the socket. Only when a socket is full
 //! does a second task wait for room. A link has one entry in [`Links`] from its [`Connect`](cairn_wire::NetEffect)
 //! (or, if accepted, from its `Up`) until it ends, and whoever removes the entry ends its tasks: so nothing happens on
-//! a link after its `Down`, and nothing at all after a `Close`.
+//! a link after its `Down`, and nothing at all after a `Close`. Until the turn that carries a `Close` out, [`Closing`]
+//! keeps from the process what still comes.
 
 use crate::clock;
 use crate::cutter::Cutter;
@@ -13,8 +14,8 @@ use crate::sys;
 use cairn_env::{Buf, Output};
 use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder};
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
-use cairn_wire::{Event, LinkError, LinkId, NetEvent, Now, Process};
-use std::collections::BTreeMap;
+use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -124,6 +125,27 @@ impl Links {
     }
 }
 
+/// Links that the process has asked to close since effects were last carried out.
+#[derive(Default)]
+pub(crate) struct Closing {
+    links: BTreeSet<LinkId>,
+    /// How many effects were looked at.
+    seen: usize,
+}
+
+impl Closing {
+    /// True when one of the effects that wait closes `link`. Each is looked at once.
+    pub(crate) fn has(&mut self, link: LinkId, waiting: &[NetEffect]) -> bool {
+        for effect in waiting.get(self.seen..).unwrap_or_default() {
+            if let NetEffect::Close { link } = effect {
+                self.links.insert(*link);
+            }
+        }
+        self.seen = waiting.len();
+        self.links.contains(&link)
+    }
+}
+
 /// Accepted sockets whose peers have not proven themselves, the oldest first, with the tasks that wait for them.
 pub(crate) type Handshakes = BTreeMap<u64, AbortHandle>;
 
@@ -141,12 +163,16 @@ struct Shaker {
     read: ReadHalf,
     write: WriteHalf,
     cutter: Cutter,
+    /// The peer has sent something.
+    heard: bool,
+    /// It has closed the link without a word.
+    knocked: bool,
 }
 
 impl Shaker {
     fn new(socket: Socket) -> Result<Self, LinkError> {
         let (read, write) = socket.prepare().map_err(|error| format!("prepare the socket: {error}"))?;
-        Ok(Self { read, write, cutter: Cutter::default() })
+        Ok(Self { read, write, cutter: Cutter::default(), heard: false, knocked: false })
     }
 
     async fn send(&mut self, prefix: &[u8]) -> Result<(), LinkError> {
@@ -169,8 +195,10 @@ impl Shaker {
             let count = self.read.read(&mut buffer[held..]).await.map_err(|error| format!("receive: {error}"))?;
             self.cutter.keep(&buffer[..held + count]);
             if count == 0 {
+                self.knocked = !self.heard;
                 return Err("the peer closed the link during the handshake".into());
             }
+            self.heard = true;
         }
     }
 
@@ -273,7 +301,11 @@ impl<P: Process + 'static> Inner<P> {
     async fn accept_link(self: &Rc<Self>, socket: Socket, counted: Handshaking<P>) -> Result<(), LinkError> {
         let mut shaker = Shaker::new(socket)?;
         let limit = self.state().options.handshake_deadline;
-        let peer = within(limit, "the handshake", shaker.respond(self)).await?;
+        let peer = match within(limit, "the handshake", shaker.respond(self)).await {
+            // Somebody only looked whether this port is open, as `make-cs` does: not worth a line.
+            Err(_) if shaker.knocked => return Ok(()),
+            answered => answered?,
+        };
         drop(counted);
         let link = {
             let state = &mut *self.state();
@@ -312,7 +344,7 @@ impl<P: Process + 'static> Inner<P> {
 
     /// Steps `Up` and starts reading, unless the process has closed the link meanwhile.
     fn link_up(self: &Rc<Self>, link: LinkId, peer: Peer, shaker: Shaker) {
-        let Shaker { read, write, mut cutter } = shaker;
+        let Shaker { read, write, mut cutter, .. } = shaker;
         cutter.set_authenticated();
         let state = &mut *self.state();
         let Some(entry) = state.links.table.get_mut(&link) else { return };

@@ -9,7 +9,7 @@
 
 use crate::reactor::{Reactor, ReactorConfig};
 use crate::sys;
-use cairn_wire::{Effects, Event, Now, Process};
+use cairn_wire::{Effects, Event, LinkId, NetEffect, Now, Process};
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -95,6 +95,12 @@ type Call<P> = Box<dyn FnOnce(&mut P, Now, &mut Effects)>;
 enum Task<P> {
     Step(Event),
     Call(Call<P>),
+}
+
+impl<P> Task<P> {
+    fn is_of(&self, link: LinkId) -> bool {
+        matches!(self, Task::Step(Event::Net(event)) if event.link() == link)
+    }
 }
 
 /// What the two stacks share.
@@ -209,7 +215,14 @@ impl<P: Process + 'static> Patient<P> {
     fn go_on(&mut self, effects: &mut Effects) {
         self.waits = match self.resume() {
             Left::Done => {
-                effects.append(&mut self.shared.effects.borrow_mut());
+                let mut left = self.shared.effects.borrow_mut();
+                for effect in &left.net {
+                    // What came on that link while the step waited must not follow.
+                    if let NetEffect::Close { link } = effect {
+                        self.kept.retain(|task| !task.is_of(*link));
+                    }
+                }
+                effects.append(&mut left);
                 false
             }
             Left::Waits(work) => {
@@ -287,7 +300,10 @@ async fn return_to_steps<P: Process + 'static>(reactor: Reactor<Patient<P>>, mut
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_env::Buf;
     use cairn_types::Instant;
+    use cairn_wire::NetEvent;
+    use cairn_wire::frame::{Frame, FrameKind};
 
     const NOW: Now = Now { mono: Instant(1), wall_ns: 1 };
 
@@ -329,6 +345,36 @@ mod tests {
         assert_eq!(finish(&mut patient), first, "two turns in a row are one, and the second timer waits");
         assert_eq!(finish(&mut patient), ["Timer begins", "SECOND", "Timer ends", "called"]);
         assert!(patient.look(|_| ()).is_some());
+    }
+
+    #[test]
+    fn nothing_that_was_kept_follows_on_a_link_that_is_closed() {
+        /// Closes the link of the first frame; each step waits.
+        struct Closes;
+        impl Process for Closes {
+            fn step(&mut self, _now: Now, event: Event, out: &mut Effects) {
+                let Event::Net(NetEvent::Frame { link, frame }) = event else { return };
+                wait_for(|| ());
+                out.log.push(format!("{} on {}", frame.id, link.0));
+                if frame.id == 1 {
+                    out.net.push(NetEffect::Close { link });
+                }
+            }
+        }
+        let (works, queue) = channel();
+        let mut patient = Patient::new(Closes, works);
+        let mut effects = Effects::default();
+        for (id, link) in [(1, 7), (2, 7), (3, 8), (4, 7)] {
+            let frame = Frame { kind: FrameKind::MdsCall, id, prefix: Vec::new(), payload: Buf::default() };
+            patient.step(NOW, Event::Net(NetEvent::Frame { link: LinkId(link), frame }), &mut effects);
+        }
+        while patient.waits {
+            queue.try_recv().expect("work")();
+            patient.work_done(NOW, &mut effects);
+            // A turn carries them out, and the close with them.
+            effects.net.clear();
+        }
+        assert_eq!(effects.log, ["1 on 7", "3 on 8"]);
     }
 
     /// Nobody can say how often the page cache has what is read; both ways give the same bytes.

@@ -8,7 +8,7 @@
 use crate::awake::{self, Awake};
 use crate::clock;
 use crate::disk::Disk;
-use crate::link::{Handshakes, Links};
+use crate::link::{Closing, Handshakes, Links};
 use crate::log::{LogLimiter, LogSink, stderr_sink};
 use crate::ring::Ring;
 use crate::socket::Listener;
@@ -162,6 +162,7 @@ pub(crate) struct State<P> {
     pub(crate) identity: Identity,
     pub(crate) options: ReactorOptions,
     pub(crate) links: Links,
+    closing: Closing,
     pub(crate) scratch: Box<[u8]>,
     pub(crate) stats: Stats,
     pub(crate) limiter: LogLimiter,
@@ -176,8 +177,10 @@ pub(crate) struct State<P> {
 }
 
 impl<P: Process> State<P> {
+    /// Steps the process, unless the event is of a link that it has asked to close.
     pub(crate) fn step(&mut self, now: Now, event: Event) {
-        if self.stopped.is_none() {
+        let is_over = matches!(&event, Event::Net(net) if self.closing.has(net.link(), &self.effects.net));
+        if self.stopped.is_none() && !is_over {
             whole(|| self.process.step(now, event, &mut self.effects));
         }
     }
@@ -224,6 +227,7 @@ impl<P: Process + 'static> Reactor<P> {
                 identity: config.identity,
                 options: config.options,
                 links: Links::default(),
+                closing: Closing::default(),
                 scratch: vec![0; SCRATCH_SIZE].into_boxed_slice(),
                 stats: Stats::default(),
                 limiter: LogLimiter::new(),
@@ -492,6 +496,7 @@ impl<P: Process + 'static> Inner<P> {
         }
         state.effects.disk = disk;
         let mut net = std::mem::take(&mut state.effects.net);
+        state.closing = Closing::default();
         for effect in net.drain(..) {
             match effect {
                 NetEffect::Connect { link, addr } => self.connect(state, link, addr),

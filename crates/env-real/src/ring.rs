@@ -32,8 +32,10 @@ const IO_VECTORS_MAX: usize = 1024;
 const DROP_WAIT: Duration = Duration::from_secs(2);
 /// A store without requests for so long is quiet: its file may be filled far ahead.
 const QUIET_AFTER: Duration = Duration::from_millis(20);
-/// From the begin of one piece to that of the next in a quiet store: the disk may have other users.
+/// From the begin of one piece to that of the next in a quiet store, at least: the disk may have other users.
 const FILL_PAUSE: Duration = Duration::from_millis(3);
+/// And so many times as long as the last piece took. Where the disk is slow, or others wait for it, it is left to them.
+const FILL_TIMES: u32 = 16;
 /// Lines about failed requests per disk; the process hears of every failure, the log of the first ones.
 const ERROR_LINES_MAX: u32 = 20;
 
@@ -94,6 +96,8 @@ struct DiskState {
     asked: Instant,
     /// When the last piece was begun to be filled.
     filled: Instant,
+    /// The next one is not begun sooner after that.
+    fill_pause: Duration,
     error_lines: u32,
 }
 
@@ -184,6 +188,7 @@ impl Ring {
             in_flight: 0,
             asked: Instant(0),
             filled: Instant(0),
+            fill_pause: FILL_PAUSE,
             error_lines: 0,
         });
         Ok(DiskIndex(index as u8))
@@ -350,8 +355,11 @@ impl Ring {
         if !state.disk.filler.has_work() {
             return;
         }
+        if state.disk.filler.takes_end() {
+            state.fill_pause = now.saturating_since(state.filled).saturating_mul(FILL_TIMES).max(FILL_PAUSE);
+        }
         let busy = state.in_flight + state.queue.len();
-        let quiet_at = (state.asked + QUIET_AFTER).max(state.filled + FILL_PAUSE);
+        let quiet_at = (state.asked + QUIET_AFTER).max(state.filled + state.fill_pause);
         let quiet = busy == 0 && now >= quiet_at;
         // The store goes first: filling takes a turn only when it leaves room.
         if busy < IN_FLIGHT_MAX / 2

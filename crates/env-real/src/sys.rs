@@ -77,7 +77,6 @@ pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> bool {
 }
 
 /// Drops what the page cache has of a file, as far as it is not dirty.
-#[cfg(test)]
 pub fn drop_cached(file: &File) {
     // SAFETY: no pointers are passed.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };

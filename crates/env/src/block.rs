@@ -42,6 +42,14 @@ pub enum BlockOp {
         /// Durable before the answer.
         fua: bool,
     },
+    /// Makes the end of a file read as zeros: behind the range nothing was written, nor is anything being written. The
+    /// device may zero what lies there as well.
+    ZeroRest {
+        /// Byte offset.
+        offset: u64,
+        /// Length in bytes.
+        len: u64,
+    },
     /// Writes `data` only if the range holds exactly `compare`; atomic against every other operation on the device.
     CompareAndWrite {
         /// Byte offset.
@@ -107,10 +115,9 @@ pub enum BlockError {
     /// stopped or cut off.
     #[error("the lease of this volume was lost; the log says why")]
     Fenced,
-    /// Told once, to a flush: what was written and not flushed when an earlier lease was lost may be gone.
-    #[error(
-        "writes that were not flushed when the lease was lost may be gone: all servers that had them were restarted"
-    )]
+    /// Told once, to a flush: what was written and not flushed when an earlier lease was lost, or the last server of a
+    /// chunk given up, may be gone.
+    #[error("writes that were not flushed may be gone: no server is known to have kept them")]
     LostWrites,
     /// [`BlockOp::CompareAndWrite`] found other bytes; `offset` is the first that differs, from the start of the range.
     #[error("compare-and-write found other data at byte {offset} of the range")]

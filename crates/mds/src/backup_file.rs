@@ -166,7 +166,11 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError> {
+/// Reads what a backup says of itself, and nothing behind that.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError> {
     let mut head = [0; HEADER];
     from.read_exact(&mut head)?;
     if head[..8] != MAGIC {

@@ -14,6 +14,8 @@ use std::sync::Arc;
 pub type Changes = Arc<BTreeMap<Vec<u8>, Option<Vec<u8>>>>;
 /// Keys and values, ascending.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+/// What is written one after the other: keys with their values; none deletes the key.
+pub type Records = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// Where in the log an image stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,8 +71,8 @@ pub trait Base: BaseKv {
     /// Begins an installation: a new, empty image beside the current one.
     fn begin_install(&mut self);
 
-    /// Adds keys to the new image; with `mark` it is complete and takes the place of the current one, atomically.
-    fn install(&mut self, pairs: Pairs, mark: Option<ImageMark>);
+    /// Writes into the new image; with `mark` it is complete and takes the place of the current one, atomically.
+    fn install(&mut self, records: Records, mark: Option<ImageMark>);
 
     /// The outcome of the last `begin_flush` or `install`, once it is there; each is given once. Reads, `mark` and
     /// `reader` show the new image only from then on.
@@ -90,6 +92,9 @@ pub trait ImageReader {
 
     /// The next pairs, about `bytes_max` bytes of them; empty at the end.
     fn next_pairs(&mut self, bytes_max: usize) -> Result<Pairs, BaseError>;
+
+    /// Goes on behind this key.
+    fn go_on_after(&mut self, key: &[u8]);
 }
 
 /// An image in memory: for the simulator, where its content is the "disk" that survives a restart.
@@ -151,8 +156,13 @@ impl Base for MemBase {
         self.installing.clear();
     }
 
-    fn install(&mut self, pairs: Pairs, mark: Option<ImageMark>) {
-        self.installing.extend(pairs);
+    fn install(&mut self, records: Records, mark: Option<ImageMark>) {
+        for (key, value) in records {
+            match value {
+                Some(value) => self.installing.insert(key, value),
+                None => self.installing.remove(&key),
+            };
+        }
         self.installed = Some(mark);
     }
 
@@ -217,5 +227,9 @@ impl ImageReader for MemReader {
             self.after = Some(key.clone());
         }
         Ok(out)
+    }
+
+    fn go_on_after(&mut self, key: &[u8]) {
+        self.after = Some(key.to_vec());
     }
 }

@@ -15,8 +15,9 @@ const CALLS_MAX: usize = 65_536;
 
 type Answer = Result<MdsReply, MdsError>;
 
+/// Where an answer goes.
 #[derive(Clone, Copy)]
-struct Asked {
+pub(crate) struct Asked {
     link: LinkId,
     id: u64,
 }
@@ -27,6 +28,8 @@ pub(crate) struct Calls {
     token: u64,
     writes: FixedMap<u64, Asked>,
     reads: FixedMap<u64, (Asked, Call)>,
+    /// Metadata servers that spoke and are not in the state, with their links: whether that is so is a read, too.
+    pub strangers: BTreeMap<u64, (cairn_types::MdsId, LinkId)>,
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
     peers: BTreeMap<LinkId, (NodeId, Level)>,
@@ -99,6 +102,7 @@ impl Calls {
     }
 
     pub fn drop_read(&mut self, token: u64, error: &MdsError, effects: &mut Effects) {
+        self.strangers.remove(&token);
         if let Some((asked, _)) = self.reads.remove(&token) {
             send_answer(asked, &Err(error.clone()), effects);
         }
@@ -131,7 +135,7 @@ impl Calls {
     }
 }
 
-fn send_answer(asked: Asked, answer: &Answer, effects: &mut Effects) {
+pub(crate) fn send_answer(asked: Asked, answer: &Answer, effects: &mut Effects) {
     effects.send(asked.link, FrameKind::MdsReply, asked.id, cairn_wire::encode(answer));
 }
 
@@ -147,6 +151,11 @@ impl<B: Base> MdsCore<B> {
                 return;
             }
         };
+        // Before all that refuses: whoever reports expects no answer, and would close its only link to this server.
+        if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
+            let report = crate::room::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
+            return self.room_reported(link, mds, report, effects);
+        }
         if self.calls.writes.len() + self.calls.reads.len() >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are under way".to_owned());
             return send_answer(asked, &Err(error), effects);
@@ -156,14 +165,8 @@ impl<B: Base> MdsCore<B> {
         }
         match &call.request {
             MdsRequest::Levels => send_answer(asked, &self.levels(call.session), effects),
-            &MdsRequest::MdsReport { mds, short, free, state_wanted, stopping } => {
-                let report = crate::room::Report { heard: now.mono, short, free, state_wanted, stopping };
-                if !self.room_reported(link, mds, report, effects) {
-                    let error = MdsError::Invalid("only a metadata server reports on itself".to_owned());
-                    send_answer(asked, &Err(error), effects);
-                }
-            }
             MdsRequest::MdsStatus => send_answer(asked, &Ok(self.own_status()), effects),
+            &MdsRequest::Probe { addr } => self.probe(now, asked, addr, effects),
             &MdsRequest::StatePage { token, page } => {
                 let answer = self.state_page(now, token, page);
                 send_answer(asked, &answer, effects);
@@ -220,12 +223,21 @@ impl<B: Base> MdsCore<B> {
         if let Some(why) = self.leading.then(|| self.refuse_to_log(&call.request)).flatten() {
             return send_answer(asked, &Err(MdsError::Refused(why)), effects);
         }
+        let missed = match &call.request {
+            MdsRequest::ReplicaFailed { cs, chunks, .. } if chunks.is_empty() => Some(*cs),
+            _ => None,
+        };
         let token = self.calls.next_token();
         let command = Command::Call { call, wall_ns: now.wall_ns };
         self.calls.writes.insert(token, asked);
         let error = match self.consensus.propose(token, command.encode()) {
             // Only a leader looks after what it has heard.
-            Ok(()) => return self.duty.heard_session(session, now.mono),
+            Ok(()) => {
+                if let Some(cs) = missed {
+                    self.duty.missed_server(cs);
+                }
+                return self.duty.heard_session(session, now.mono);
+            }
             Err(ProposeError::NotLeader(_)) => self.not_leader(),
             Err(ProposeError::Size { size, max }) => {
                 MdsError::Invalid(format!("the call takes {size} bytes, at most {max} are allowed"))
@@ -240,7 +252,7 @@ impl<B: Base> MdsCore<B> {
             return Err(self.not_leader());
         }
         if !self.meta.session_alive(client) {
-            return Err(MdsError::SessionEnded(client));
+            return Err(self.meta.why_ended(client));
         }
         self.calls.bind_session(client, link);
         self.duty.heard_session(client, now.mono);
@@ -277,12 +289,13 @@ impl<B: Base> MdsCore<B> {
                 return;
             }
             self.calls.ready.pop_front();
+            self.answer_stranger(token, effects);
             if let Some((asked, call)) = self.calls.reads.remove(&token) {
                 let answer = match call.request {
                     MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
                     request => {
                         let mut answer = self.meta.query(&request);
-                        self.add_volatile(&mut answer);
+                        self.add_volatile(now, &mut answer);
                         answer
                     }
                 };
@@ -292,7 +305,7 @@ impl<B: Base> MdsCore<B> {
     }
 
     /// Adds to an answer what only this server knows: who leads, figures of the last heartbeats.
-    fn add_volatile(&self, answer: &mut Answer) {
+    fn add_volatile(&self, now: Now, answer: &mut Answer) {
         let leader = self.consensus.status().leader;
         match answer {
             Ok(MdsReply::Stat(stat)) => {
@@ -301,7 +314,8 @@ impl<B: Base> MdsCore<B> {
                 if !stat.mds_silent.is_empty() && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
-                if self.leading && self.duty.awaits_first_words(&stat.cs) && stat.health != ClusterHealth::Failed {
+                let awaits = self.leading && self.duty.awaits_first_words(&stat.cs, now.mono);
+                if awaits && stat.health != ClusterHealth::Failed {
                     stat.health = ClusterHealth::Unknown;
                 }
                 self.duty.freshen(&mut stat.cs);

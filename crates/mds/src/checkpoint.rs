@@ -1,16 +1,22 @@
 //! Checkpoints: the memtable moves into the durable image, then the log before it may go.
 
-use crate::base::{Base, ImageMark};
+use crate::base::{Base, Changes, ImageMark};
 use crate::core::MdsCore;
 use cairn_consensus::{Members, PeerStatus, SnapshotMeta, Status};
 use cairn_types::MdsId;
 use cairn_wire::Effects;
+use std::sync::Arc;
 
 /// Entries kept in the log behind the image, so that a server that was away for a moment needs no whole image.
 const LOG_TAIL_ENTRIES: u64 = 4096;
 
 /// Share of the largest log up to which it is kept for servers that catch up.
 const CATCH_UP_SHARE: f64 = 0.75;
+/// Share of the largest log that starts a checkpoint.
+const FULL_SHARE: f64 = 0.5;
+/// The same while a state is sent: its receiver needs the log since the last checkpoint, and has until
+/// [`CATCH_UP_SHARE`] to come for it.
+const SENDING_SHARE: f64 = 0.25;
 
 /// Memtable size that starts a checkpoint where room is short: small ones find it in what earlier ones left free.
 const SHORT_OF_ROOM_BYTES: usize = 256 << 10;
@@ -18,7 +24,17 @@ const SHORT_OF_ROOM_BYTES: usize = 256 << 10;
 /// The checkpoint under way.
 #[derive(Default)]
 pub(crate) struct Checkpoint {
-    flushing: Option<u64>,
+    flushing: Option<Flushing>,
+}
+
+/// What moves the image on.
+pub(crate) struct Flushing {
+    /// Where it stood.
+    pub from: u64,
+    /// Where it will stand.
+    pub to: u64,
+    /// All that changed between the two.
+    pub changes: Changes,
 }
 
 /// The members of a mark, for the image and for a lagging server: pairs of id and instance.
@@ -47,16 +63,10 @@ impl ImageMark {
 impl<B: Base> MdsCore<B> {
     /// Ends a checkpoint that has become durable; begins one when the memtable or the log has grown enough.
     pub(crate) fn look_at_checkpoint(&mut self, effects: &mut Effects) {
-        if let Some(index) = self.checkpoint.flushing {
+        if self.checkpoint.flushing.is_some() {
             match self.meta.kv_mut().base_mut().poll() {
                 None => return,
-                Some(Ok(())) => {
-                    self.checkpoint.flushing = None;
-                    self.meta.kv_mut().flushed();
-                    let status = self.consensus.status();
-                    let live = (status.live_bytes, self.config.log.leader_live_max());
-                    self.consensus.compact(kept_after(index, self.needed_after(&status), live));
-                }
+                Some(Ok(())) => self.checkpoint_ended(),
                 Some(Err(error)) if error.damaged => crate::base::give_up(error),
                 Some(Err(error)) => {
                     effects.fatal = Some(format!("{error}; this server cannot keep its state and stops"));
@@ -68,42 +78,61 @@ impl<B: Base> MdsCore<B> {
             return;
         }
         let status = self.consensus.status();
-        // What is kept for a server that catches up is not given up by another checkpoint before it has to be.
-        let kept = self.needed_after(&status).is_some_and(|needed| needed < self.meta.kv().base().mark().index);
-        let share = if kept { CATCH_UP_SHARE } else { 0.5 };
-        let log_full = status.live_bytes as f64 > self.config.log.leader_live_max() as f64 * share;
-        let changed = self.meta.kv().active_bytes();
         let index = self.meta.kv().base().mark().index;
+        let share = if self.needed_after(&status).is_some_and(|needed| needed < index) {
+            // What is kept for a server that catches up is not given up before it has to be.
+            CATCH_UP_SHARE
+        } else if self.images.sends() {
+            SENDING_SHARE
+        } else {
+            FULL_SHARE
+        };
+        let log_full = status.live_bytes as f64 > self.config.log.leader_live_max() as f64 * share;
+        if log_full {
+            // What the image contains goes at once, so that there is room for what is logged while it is written. After
+            // a start, or the installation of an image, there may be nothing else in the log, and nothing to write.
+            self.consensus.compact(index);
+        }
         let wanted = self.backups.wants_checkpoint(index) || self.images.wants_checkpoint(index);
         let short = self.meta.kv().base().room().short;
         let bytes_max = self.config.checkpoint_bytes.min(if short { SHORT_OF_ROOM_BYTES } else { usize::MAX });
-        if !(wanted || changed > 0 && (log_full || changed > bytes_max)) {
+        // Calls that were refused, and more that changes nothing in the memtable, take room in the log like any other.
+        let log_full = log_full && self.applied > index;
+        if !(wanted || log_full || self.meta.kv().active_bytes() > bytes_max) {
             return;
-        }
-        if kept && log_full {
-            // It has to be given up: at once, so that there is room for what is logged while the image is written.
-            self.consensus.compact(index);
         }
         let Some(meta) = self.consensus.snapshot_meta(self.applied) else { return };
         let (_, changes) = self.meta.freeze();
-        self.meta.kv_mut().base_mut().begin_flush(ImageMark::of(&meta), changes);
-        self.checkpoint.flushing = Some(meta.index);
+        self.meta.kv_mut().base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
+        self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });
     }
 
-    /// The entry after which a server that answers needs the log: it lags behind, or is being sent a state image.
+    /// The image stands further on: so do those that are on their way to others, and the log before may go.
+    fn checkpoint_ended(&mut self) {
+        let Some(flushed) = self.checkpoint.flushing.take() else { return };
+        self.meta.kv_mut().flushed();
+        self.images.move_on(&flushed, || self.meta.kv().base().reader());
+        let status = self.consensus.status();
+        let live = (status.live_bytes, self.config.log.leader_live_max());
+        self.consensus.compact(kept_after(flushed.to, self.needed_after(&status), live));
+    }
+
+    /// The entry after which a server needs the log: it is sent a state image, or has just got one, or it answers and
+    /// lags behind. Entries the log no longer has are not counted.
     fn needed_after(&self, status: &Status) -> Option<u64> {
         let needed = |peer: &PeerStatus| match self.images.sent_to(peer.id) {
-            Some(index) => Some(index),
-            None => (peer.active && !peer.in_snapshot && peer.matched >= status.base).then_some(peer.matched),
+            Some(image) if image > peer.matched => Some(image),
+            _ if peer.active && !peer.in_snapshot => Some(peer.matched),
+            _ => None,
         };
-        status.peers.iter().filter(|peer| peer.id != status.id).filter_map(needed).min()
+        status.peers.iter().filter_map(needed).filter(|index| *index >= status.base).min()
     }
 }
 
 /// The entry after which the log is kept once the image stands at `index`, with `live` bytes in it of at most so many.
 ///
 /// A tail stays for servers that lag a little, and what others need to catch up (`needed`) stays as long as there is
-/// room: a server that was sent an image needs all that was logged meanwhile, or another image, and so on for ever.
+/// room: a server that has got an image needs all that was logged since, or another image.
 fn kept_after(index: u64, needed: Option<u64>, (live, live_max): (u64, u64)) -> u64 {
     let tail = index.saturating_sub(LOG_TAIL_ENTRIES);
     let share = live as f64 / live_max as f64;

@@ -7,6 +7,7 @@ use crate::checkpoint::{Checkpoint, decode_members};
 use crate::duty::Duty;
 use crate::group::Group;
 use crate::image::Images;
+use crate::probe::Probes;
 use crate::room::Rooms;
 use cairn_consensus::{Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
@@ -63,6 +64,7 @@ pub struct MdsCore<B: Base> {
     pub(crate) images: Images,
     pub(crate) backups: Backups,
     pub(crate) rooms: Rooms,
+    pub(crate) probes: Probes,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
@@ -89,6 +91,7 @@ impl<B: Base> MdsCore<B> {
             images: Images::default(),
             backups: Backups::default(),
             rooms: Rooms::default(),
+            probes: Probes::default(),
             leading: false,
             state_lost: false,
             applied,
@@ -249,7 +252,8 @@ impl<B: Base> MdsCore<B> {
                 self.look_for_state(effects);
             }
             // The image is older than what the log still has: another server gives a newer one, if there is another.
-            Err(error @ OpenError::StateBehindLog { .. }) if self.meta.members().nth(1).is_some() => {
+            // The log knows, while the image may be from before the others came.
+            Err(error @ OpenError::StateBehindLog { others_vote: true, .. }) => {
                 let what = format!("it went back: {error}");
                 crate::base::give_up(BaseError { what, no_room: false, damaged: true });
             }
@@ -337,9 +341,10 @@ impl<B: Base> MdsCore<B> {
                 effects.log.push(format!("{} {}", event.code, event.text));
             }
             MetaEffect::Push { to, push } if self.leading => self.calls.push(to, &push, effects),
-            MetaEffect::SessionEnded(client) => self.session_ended(now, client),
+            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client),
             MetaEffect::MdsAdmitted(info) => self.group.know(&info),
-            MetaEffect::Event(_) | MetaEffect::Push { .. } => {}
+            // For a leader only: whoever becomes one finds the sessions in the state.
+            MetaEffect::Event(_) | MetaEffect::Push { .. } | MetaEffect::SessionEnded(_) => {}
         }
     }
 
@@ -352,6 +357,7 @@ impl<B: Base> MdsCore<B> {
             effects.log.push(format!("leads the metadata servers from term {}", self.consensus.status().term));
             self.begin_duty(now);
             self.rooms.begin_to_lead();
+            self.stop_receiving(effects);
         } else {
             effects.log.push("no longer leads the metadata servers".to_owned());
             self.calls.lost_leadership(effects);
@@ -360,6 +366,10 @@ impl<B: Base> MdsCore<B> {
 
     fn net(&mut self, now: Now, event: NetEvent, effects: &mut Effects) {
         match event {
+            NetEvent::Up { link, .. } if self.probes.has(link) => self.probes.reached(link, effects),
+            NetEvent::Down { link, reason } if self.probes.has(link) => {
+                self.probes.failed(link, reason.to_string(), effects);
+            }
             NetEvent::Up { link, peer, level } => {
                 self.group.link_up(link);
                 self.calls.link_up(link, peer, level);
@@ -397,6 +407,7 @@ impl<B: Base> MdsCore<B> {
         }
         if self.duty.due(now.mono, DUTY_PERIOD) {
             self.backups.look(now.mono);
+            self.probes.look(now.mono, effects);
             self.look_at_checkpoint(effects);
             self.look_at_images(effects);
             self.look_at_room(now, effects);
@@ -441,5 +452,7 @@ impl<B: Base> Process for MdsCore<B> {
 
 #[cfg(test)]
 mod duty_tests;
+#[cfg(test)]
+mod image_tests;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! After a disaster: the first repository of a recovered group, and the state in the directory of a lone survivor.
 
-use crate::base::{Base, BaseError, ImageMark, Pairs};
+use crate::base::{Base, BaseError, ImageMark, Pairs, Records};
 use crate::checkpoint::encode_members;
 use crate::core::{MdsConfig, MdsCore};
 use crate::redb_base::RedbBase;
@@ -72,10 +72,10 @@ pub fn fill<B: Base>(
     let mark = ImageMark { index, term, members: encode_members(&members) };
     base.begin_install();
     for step in pairs.chunks(STEP) {
-        base.install(step.to_vec(), None);
+        base.install(step.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(), None);
         written(base)?;
     }
-    base.install(Pairs::new(), Some(mark));
+    base.install(Records::new(), Some(mark));
     written(base)?;
     Ok(Initial::Image(SnapshotMeta { index, term, members }))
 }

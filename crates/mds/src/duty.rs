@@ -8,7 +8,7 @@ use cairn_consensus::{Change, Member, PeerStatus};
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, Instant, Level, MdsId, VolumeId};
-use cairn_wire::mds::{CsInfo, CsOrder, CsState, CsStats, LEASE_TERM, LIST_MAX, Push, SESSION_TERM};
+use cairn_wire::mds::{CsInfo, CsOrder, CsState, CsStats, LEASE_TERM, LIST_MAX, MdsInfo, Push, SESSION_TERM};
 use cairn_wire::{Effects, LinkId, Now};
 use std::collections::BTreeMap;
 
@@ -16,6 +16,9 @@ use std::collections::BTreeMap;
 const FENCE_PATIENCE: Duration = SESSION_TERM;
 /// A chunk server silent for this long is inactive.
 const SERVER_SILENT: Duration = Duration::from_secs(4);
+/// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
+/// (3 s), then try the others with pauses of up to 2 s.
+const FIRST_WORDS: Duration = Duration::from_secs(8);
 /// A chunk server whose link broke gets this long to come back before it counts as inactive.
 const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
 /// Figures of a chunk server enter the log this often at most, unless they moved a lot.
@@ -37,9 +40,18 @@ struct Server {
     heard: Instant,
     link_lost: Option<Instant>,
     boot: u64,
+    /// A client does not reach it.
+    missed: bool,
     stats: CsStats,
     logged: CsStats,
     logged_at: Option<Instant>,
+}
+
+impl Server {
+    /// One that is heard just now. `logged`: its figures in the log.
+    fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
+        Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
+    }
 }
 
 /// A session that has ended and still has its leases.
@@ -88,10 +100,10 @@ impl Duty {
         self.looked.map_or(Instant(0), |at| at + period)
     }
 
-    /// Sessions whose terms are watched.
+    /// Sessions whose terms are watched, those that have ended included.
     #[cfg(test)]
     pub fn sessions_noted(&self) -> usize {
-        self.sessions.len()
+        self.sessions.len() + self.ended.len()
     }
 
     pub fn heard_session(&mut self, client: ClientId, now: Instant) {
@@ -104,14 +116,8 @@ impl Duty {
     /// Notes a heartbeat; true when it enters the log, because it says something that must last (`lasting`), or for its
     /// figures.
     pub fn heard_server(&mut self, cs: CsId, boot: u64, stats: &CsStats, lasting: bool, now: Instant) -> bool {
-        let server = self.servers.entry(cs).or_insert_with(|| Server {
-            heard: now,
-            link_lost: None,
-            boot,
-            stats: *stats,
-            logged: CsStats::default(),
-            logged_at: None,
-        });
+        let new = || Server::new(now, boot, *stats, CsStats::default());
+        let server = self.servers.entry(cs).or_insert_with(new);
         server.heard = now;
         server.link_lost = None;
         server.stats = *stats;
@@ -136,11 +142,21 @@ impl Duty {
         }
     }
 
-    /// True when a server that counts as active has said nothing since this leader began: whether it lives shows when
-    /// its term is over.
-    pub fn awaits_first_words(&self, servers: &[CsInfo]) -> bool {
-        let mut active = servers.iter().filter(|info| info.state.serves());
-        active.any(|info| self.servers.get(&info.cs).is_some_and(|server| server.boot == 0))
+    /// A client gave a server up. If it never spoke to this leader either, it more likely died than looks for it: while
+    /// it counts as active it is given copies, and writes wait for them.
+    pub fn missed_server(&mut self, cs: CsId) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            server.missed = true;
+        }
+    }
+
+    /// True when a server that may live has said nothing since this leader began: whether it does shows when its term
+    /// is over. One that was inactive may have come back with this leader, as all do in a recovered cluster.
+    pub fn awaits_first_words(&self, servers: &[CsInfo], now: Instant) -> bool {
+        servers.iter().any(|info| {
+            let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
+            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_WORDS)
+        })
     }
 
     /// Puts the figures of the last heartbeats in place of those in the log.
@@ -170,15 +186,7 @@ impl<B: Base> MdsCore<B> {
         self.duty.ended = ended.collect();
         self.duty.servers.clear();
         for info in self.meta.cs_infos() {
-            let server = Server {
-                heard: now.mono,
-                link_lost: None,
-                boot: 0,
-                stats: info.stats,
-                logged: info.stats,
-                logged_at: None,
-            };
-            self.duty.servers.insert(info.cs, server);
+            self.duty.servers.insert(info.cs, Server::new(now.mono, 0, info.stats, info.stats));
         }
     }
 
@@ -290,7 +298,8 @@ impl<B: Base> MdsCore<B> {
                 continue;
             };
             let link_gone = server.link_lost.is_some_and(|at| now.mono > at + SERVER_LINK_GRACE);
-            let silent = now.mono > server.heard + SERVER_SILENT || link_gone;
+            let patience = if server.boot == 0 && !server.missed { FIRST_WORDS } else { SERVER_SILENT };
+            let silent = now.mono > server.heard + patience || link_gone;
             let long_silent = now.mono > server.heard + offline_after;
             let state = match info.state {
                 CsState::Active | CsState::Draining if silent => CsState::Inactive,
@@ -307,9 +316,7 @@ impl<B: Base> MdsCore<B> {
         let registry: Vec<_> = self.meta.registry().cloned().collect();
         for entry in registry {
             let id = entry.info.mds;
-            if let Some(addr) = self.group.moved_to(&entry.info).filter(|_| self.meta.level() >= Level::MDS_MOVES) {
-                self.propose_own(&Command::MdsMoved { mds: id, addr, wall_ns: now.wall_ns });
-            }
+            self.look_where_it_is(now, &entry.info);
             let (votes, learns) = (status.members.voters.contains_key(&id), status.members.learners.contains_key(&id));
             if entry.leaving {
                 self.move_out(now, id, votes || learns);
@@ -327,6 +334,15 @@ impl<B: Base> MdsCore<B> {
             } else if !entry.info.voter {
                 self.propose_own(&Command::MdsVoter { mds: id, voter: true, wall_ns: now.wall_ns });
             }
+        }
+    }
+
+    /// A metadata server is where `configure-mds` moved it to, and in the directory that it says itself.
+    fn look_where_it_is(&mut self, now: Now, info: &MdsInfo) {
+        let addr = self.group.moved_to(info).unwrap_or(info.addr);
+        let repository = self.repository_of(info.mds, now.mono).unwrap_or_else(|| info.repository.clone());
+        if self.meta.level() >= Level::MDS_MOVES && self.meta.has_moved(info.mds, addr, &repository) {
+            self.propose_own(&Command::MdsMoved { mds: info.mds, addr, repository, wall_ns: now.wall_ns });
         }
     }
 

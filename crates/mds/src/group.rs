@@ -84,8 +84,16 @@ impl Group {
             let link = LinkId(self.next_link);
             self.next_link += 1;
             peer.link = Some(link);
+            // Also for a link that this server closes itself.
+            peer.retry_at = now + RECONNECT_PAUSE;
             effects.net.push(NetEffect::Connect { link, addr: peer.addr });
         }
+    }
+
+    /// The id of a link that is opened to somebody else than a peer.
+    pub fn new_link(&mut self) -> LinkId {
+        self.next_link += 1;
+        LinkId(self.next_link - 1)
     }
 
     pub fn link_up(&mut self, link: LinkId) {
@@ -101,19 +109,21 @@ impl Group {
         }
     }
 
-    /// Nothing may be sent over a link any more.
+    /// Nothing may be sent over a link any more; one of ours is opened anew.
     pub fn forget_link(&mut self, link: LinkId) {
         self.heard.retain(|_, heard| *heard != link);
-    }
-
-    /// A link ended; one of ours is opened anew after a pause.
-    pub fn link_down(&mut self, link: LinkId, now: Instant) {
-        self.forget_link(link);
         if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
             peer.link = None;
             peer.up = false;
+        }
+    }
+
+    /// A link ended, or could not be opened; one of ours is opened anew after a pause.
+    pub fn link_down(&mut self, link: LinkId, now: Instant) {
+        if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
             peer.retry_at = now + RECONNECT_PAUSE;
         }
+        self.forget_link(link);
     }
 
     /// Drops the peers that are no longer in `keep`.
@@ -174,14 +184,38 @@ impl<B: Base> MdsCore<B> {
             effects.log.push(format!("link {link:?} sent a Raft message and is no metadata server"));
             return self.close(link, effects);
         };
-        if self.leading && self.meta.identity().is_some() && !self.meta.registry().any(|entry| entry.info.mds == from) {
-            // It was away when it was removed, and would ask for votes for ever.
-            let gone: Result<MdsReply, MdsError> = Ok(MdsReply::MdsRemoved { mds: from });
-            return effects.send(link, FrameKind::MdsReply, 0, cairn_wire::encode(&gone));
+        if self.leading && self.meta.identity().is_some() && !self.is_admitted(from) {
+            return self.doubt_stranger(from, link);
         }
         self.group.hear(from, link);
         if let Err(error) = self.consensus.receive(from, bytes, &mut self.out) {
             effects.log.push(format!("Raft message of {from} refused: {error}"));
+        }
+    }
+
+    fn is_admitted(&self, mds: MdsId) -> bool {
+        self.meta.registry().any(|entry| entry.info.mds == mds)
+    }
+
+    /// A server spoke that is not in the state of this leader. It was away when it was removed, and would ask for votes
+    /// for ever. Or this leader was frozen, and a successor has admitted it: only a majority can tell.
+    fn doubt_stranger(&mut self, mds: MdsId, link: LinkId) {
+        if self.calls.strangers.values().any(|(other, _)| *other == mds) {
+            return;
+        }
+        let token = self.calls.next_token();
+        // With too many reads waiting, it is asked when that server speaks again.
+        if self.consensus.read_index(token, &mut self.out).is_ok() {
+            self.calls.strangers.insert(token, (mds, link));
+        }
+    }
+
+    /// A read is ready: if it was about a server that is not in the state, that is the last word.
+    pub(crate) fn answer_stranger(&mut self, token: u64, effects: &mut Effects) {
+        let stranger = self.calls.strangers.remove(&token);
+        if let Some((mds, link)) = stranger.filter(|(mds, _)| !self.is_admitted(*mds)) {
+            let gone: Result<MdsReply, MdsError> = Ok(MdsReply::MdsRemoved { mds });
+            effects.send(link, FrameKind::MdsReply, 0, cairn_wire::encode(&gone));
         }
     }
 }

@@ -3,40 +3,32 @@
 //! Frames of kind `Image`: pieces with a prefix go to the lagging server over the leader's link, and an empty frame
 //! with the piece's number comes back for each, so that only a window of pieces is ever under way. The receiver
 //! announces the image to its log first (`prepare_snapshot`), collects it beside its old state and swaps it in as a
-//! whole.
+//! whole. The image moves on while it is sent (`sending.rs`); the last piece says where it stands then, which is
+//! announced, too.
 
-use crate::base::{Base, ImageMark, ImageReader};
-use crate::checkpoint::{decode_members, encode_members};
+use crate::base::{Base, ImageMark, ImageReader, Records};
+use crate::checkpoint::{Flushing, decode_members};
 use crate::core::MdsCore;
-use cairn_consensus::{SnapshotMeta, SnapshotWanted};
+use crate::sending::{Sending, WINDOW};
+use cairn_consensus::{SnapshotError, SnapshotMeta, SnapshotWanted};
 use cairn_types::{MdsId, NodeId};
 use cairn_wire::mds::ImagePiece;
 use cairn_wire::{Effects, FrameKind, LinkId};
-use std::collections::BTreeMap;
-
-/// Bytes of pairs in one piece.
-const PIECE_BYTES: usize = 256 << 10;
-/// Pieces under way. Those that arrive while others are being written are written together.
-const WINDOW: u64 = 8;
-
-struct Sending {
-    link: LinkId,
-    reader: Box<dyn ImageReader>,
-    mark: ImageMark,
-    sent: u64,
-    acknowledged: u64,
-    finished: bool,
-}
+use std::collections::{BTreeMap, VecDeque};
 
 struct Receiving {
     link: LinkId,
+    /// Where the image stands, as far as it was announced.
     meta: SnapshotMeta,
+    /// The log knows that.
     prepared: bool,
+    /// The new image was begun beside the state.
+    begun: bool,
     /// Pieces that arrived before the intent was durable, or while one was being written.
-    waiting: std::collections::VecDeque<ImagePiece>,
+    waiting: VecDeque<ImagePiece>,
     writing: Option<(u64, bool)>,
     next: u64,
-    /// The sender is gone.
+    /// It will not come to its end.
     cut: bool,
 }
 
@@ -44,6 +36,8 @@ struct Receiving {
 #[derive(Default)]
 pub(crate) struct Images {
     sending: BTreeMap<MdsId, Sending>,
+    /// Where the last image stood that a server got: it needs the log from there on.
+    arrived: BTreeMap<MdsId, u64>,
     receiving: Option<Receiving>,
     broken: Vec<MdsId>,
     /// A server waits for an image that stands at least here.
@@ -58,9 +52,20 @@ impl Images {
         self.sending.contains_key(&to)
     }
 
-    /// Where the image stands that is on its way to a server.
+    /// True while any image is on its way.
+    pub fn sends(&self) -> bool {
+        !self.sending.is_empty()
+    }
+
+    /// Where the image stands that is on its way to a server, or that it got last.
     pub fn sent_to(&self, to: MdsId) -> Option<u64> {
-        self.sending.get(&to).map(|sending| sending.mark.index)
+        let sending = self.sending.get(&to).map(|sending| sending.mark.index);
+        sending.or_else(|| self.arrived.get(&to).copied())
+    }
+
+    /// A checkpoint has ended, and so the images on their way move on.
+    pub fn move_on(&mut self, flushed: &Flushing, reader: impl Fn() -> Box<dyn ImageReader>) {
+        self.sending.values_mut().for_each(|sending| sending.move_on(flushed, &reader));
     }
 
     /// True while a piece is being written: its end tells nobody, so it is looked for.
@@ -80,6 +85,11 @@ impl Images {
     pub fn link_down(&mut self, link: LinkId) {
         self.broken.extend(self.sending.iter().filter(|(_, s)| s.link == link).map(|(id, _)| *id));
         self.declined.take_if(|declined| *declined == link);
+        self.cut(link);
+    }
+
+    /// What comes over a link is no more of the image that came over it before.
+    fn cut(&mut self, link: LinkId) {
         if let Some(receiving) = self.receiving.as_mut().filter(|r| r.link == link) {
             receiving.waiting.clear();
             receiving.cut = true;
@@ -90,44 +100,41 @@ impl Images {
 impl<B: Base> MdsCore<B> {
     /// A follower lacks entries that are gone from the log.
     pub(crate) fn image_wanted(&mut self, wanted: &SnapshotWanted, effects: &mut Effects) {
+        let link = self.group.link(wanted.to);
+        let will_do = |sending: &Sending| Some(sending.link) == link && sending.mark.index >= wanted.index_min;
+        if self.images.sending.get(&wanted.to).is_some_and(will_do) {
+            // The follower's log got full meanwhile, or this server was elected anew and does not know what it began.
+            // The end of the image that is on its way, or its failure, is the answer.
+            return;
+        }
         let reader = self.meta.kv_mut().base_mut().reader();
         let mark = reader.mark();
         // A new server finds itself only in an image that is younger than its admission; without a checkpoint made for
         // it, it would wait until the next one.
         self.images.wanted = self.images.wanted.max(wanted.index_min);
-        let Some(link) = self.group.link(wanted.to).filter(|_| mark.index >= wanted.index_min) else {
-            return self.consensus.snapshot_sent(wanted.to, false);
+        let Some(link) = link.filter(|_| mark.index >= wanted.index_min) else {
+            return self.consensus.snapshot_sent(wanted.to, None);
         };
         effects.log.push(format!("streams the state at {} to {}", mark.index, wanted.to));
-        let sending = Sending { link, reader, mark, sent: 0, acknowledged: 0, finished: false };
-        self.images.sending.insert(wanted.to, sending);
+        self.images.sending.insert(wanted.to, Sending::new(link, reader));
         self.send_pieces(wanted.to, effects);
     }
 
     fn send_pieces(&mut self, to: MdsId, effects: &mut Effects) {
         let Some(sending) = self.images.sending.get_mut(&to) else { return };
-        while !sending.finished && sending.sent < sending.acknowledged + WINDOW {
-            let pairs = match sending.reader.next_pairs(PIECE_BYTES) {
-                Ok(pairs) => pairs,
+        loop {
+            match sending.next_piece() {
+                Ok(Some(piece)) => {
+                    effects.send(sending.link, FrameKind::Image, piece.piece, cairn_wire::encode(&piece));
+                }
+                Ok(None) => return,
                 Err(error) if error.damaged => crate::base::give_up(error),
                 Err(error) => {
                     effects.log.push(format!("streaming the state to {to} failed: {error}"));
                     self.images.broken.push(to);
                     return;
                 }
-            };
-            let last = pairs.is_empty();
-            let piece = ImagePiece {
-                index: sending.mark.index,
-                term: sending.mark.term,
-                piece: sending.sent,
-                conf_state: if sending.sent == 0 { sending.mark.members.clone() } else { Vec::new() },
-                pairs,
-                last,
-            };
-            effects.send(sending.link, FrameKind::Image, sending.sent, cairn_wire::encode(&piece));
-            sending.sent += 1;
-            sending.finished = last;
+            }
         }
     }
 
@@ -148,37 +155,40 @@ impl<B: Base> MdsCore<B> {
             }
         };
         if piece.piece == 0 {
+            self.images.cut(link);
             self.image_offered(link, &piece, effects);
+        } else if piece.last {
+            self.image_moved_on(link, &piece, effects);
         }
-        let wanted = |r: &&mut Receiving| r.meta.index == piece.index && r.link == link;
+        let wanted = |r: &&mut Receiving| r.link == link && !r.cut;
         match self.images.receiving.as_mut().filter(wanted) {
             Some(receiving) if receiving.waiting.len() < 2 * WINDOW as usize => receiving.waiting.push_back(piece),
-            Some(_) => {}
             // It is offered again when there is time for it.
             None if self.images.declined == Some(link) => {}
-            // Another one is on its way, or this one is of no use. Its sender must not hold on to it.
-            None => return self.close(link, effects),
+            // Another one is on its way, this one is of no use, or a piece would be missing. Its sender must not hold
+            // on to it.
+            _ => return self.close(link, effects),
         }
         self.write_piece();
     }
 
     fn piece_acknowledged(&mut self, link: LinkId, piece: u64, effects: &mut Effects) {
         let Some((&to, sending)) = self.images.sending.iter_mut().find(|(_, s)| s.link == link) else { return };
-        sending.acknowledged = sending.acknowledged.max(piece + 1);
-        if sending.finished && sending.acknowledged == sending.sent {
+        if sending.acknowledge(piece) {
+            let index = sending.mark.index;
             self.images.sending.remove(&to);
-            self.consensus.snapshot_sent(to, true);
+            self.images.arrived.insert(to, index);
+            self.consensus.snapshot_sent(to, Some(index));
         } else {
             self.send_pieces(to, effects);
         }
     }
 
     fn image_offered(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
-        let Some(members) = decode_members(&piece.conf_state) else {
+        let Some(meta) = place_of(piece) else {
             effects.log.push("an offered state image carries no members; ignored".to_owned());
             return;
         };
-        let meta = SnapshotMeta { index: piece.index, term: piece.term, members };
         // What is being written to the base cannot be taken back, and without room it takes as long as that lasts: the
         // offer is repeated when the link is closed, afterwards.
         if self.base_is_busy() {
@@ -186,26 +196,65 @@ impl<B: Base> MdsCore<B> {
             return;
         }
         self.images.declined = None;
-        if self.images.receiving.take().is_some() {
+        if let Some(before) = self.images.receiving.take() {
             self.consensus.abandon_snapshot(&mut self.out);
+            if before.link != link {
+                // Its sender would wait for ever, and hold on to what it sends.
+                self.close(before.link, effects);
+            }
         }
         match self.consensus.prepare_snapshot(meta.clone()) {
             Ok(()) => {
                 effects.log.push(format!("receives the state at {}", meta.index));
-                let waiting = std::collections::VecDeque::new();
-                self.images.receiving =
-                    Some(Receiving { link, meta, prepared: false, waiting, writing: None, next: 0, cut: false });
+                self.images.receiving = Some(Receiving {
+                    link,
+                    meta,
+                    prepared: false,
+                    begun: false,
+                    waiting: VecDeque::new(),
+                    writing: None,
+                    next: 0,
+                    cut: false,
+                });
             }
             Err(error) => effects.log.push(format!("an offered state image is of no use: {error}")),
         }
     }
 
-    /// The intent is durable: the installation may begin.
+    /// The last piece says where the image stands now. The log is to know that before it takes the place of the state.
+    fn image_moved_on(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
+        let moved = |r: &&mut Receiving| r.link == link && !r.cut && r.meta.index != piece.index;
+        let Some(receiving) = self.images.receiving.as_mut().filter(moved) else { return };
+        let announced = match place_of(piece) {
+            Some(meta) => self.consensus.prepare_snapshot(meta.clone()).map(|()| meta),
+            None => Err(SnapshotError::Invalid),
+        };
+        match announced {
+            Ok(meta) => (receiving.meta, receiving.prepared) = (meta, false),
+            Err(error) => {
+                effects.log.push(format!("the state that was received is of no use: {error}"));
+                receiving.cut = true;
+            }
+        }
+    }
+
+    /// Who leads has all in its log that its state lacks, and answers nobody while it receives another.
+    pub(crate) fn stop_receiving(&mut self, effects: &mut Effects) {
+        if let Some(link) = self.images.receiving.as_ref().map(|receiving| receiving.link) {
+            // The sender must not hold on to what it sends.
+            self.close(link, effects);
+        }
+    }
+
+    /// The intent is durable: the installation may begin, or end.
     pub(crate) fn image_prepared(&mut self, meta: &SnapshotMeta, effects: &mut Effects) {
         let Some(receiving) = self.images.receiving.as_mut().filter(|r| r.meta.index == meta.index) else { return };
         receiving.prepared = true;
-        self.meta.kv_mut().base_mut().begin_install();
-        effects.log.push(format!("installs the state at {}", meta.index));
+        if !std::mem::replace(&mut receiving.begun, true) {
+            self.meta.kv_mut().base_mut().begin_install();
+            effects.log.push(format!("installs the state at {}", meta.index));
+        }
+        self.write_piece();
     }
 
     fn write_piece(&mut self) {
@@ -213,22 +262,18 @@ impl<B: Base> MdsCore<B> {
         if !receiving.prepared || receiving.writing.is_some() {
             return;
         }
-        let mut pairs = Vec::new();
+        let mut records = Records::new();
         while let Some(piece) = receiving.waiting.pop_front_if(|piece| piece.piece == receiving.next) {
             receiving.next += 1;
             receiving.writing = Some((piece.piece, piece.last));
-            pairs.extend(piece.pairs);
+            records.extend(piece.pairs);
         }
         if cairn_stdx::planted!("image_misses_a_record") {
-            pairs.pop();
+            records.pop();
         }
         let Some((_, last)) = receiving.writing else { return receiving.waiting.clear() };
-        let mark = last.then(|| ImageMark {
-            index: receiving.meta.index,
-            term: receiving.meta.term,
-            members: encode_members(&receiving.meta.members),
-        });
-        self.meta.kv_mut().base_mut().install(pairs, mark);
+        let mark = last.then(|| ImageMark::of(&receiving.meta));
+        self.meta.kv_mut().base_mut().install(records, mark);
     }
 
     fn base_is_busy(&self) -> bool {
@@ -239,7 +284,7 @@ impl<B: Base> MdsCore<B> {
     pub(crate) fn look_at_images(&mut self, effects: &mut Effects) {
         for to in std::mem::take(&mut self.images.broken) {
             if self.images.sending.remove(&to).is_some() {
-                self.consensus.snapshot_sent(to, false);
+                self.consensus.snapshot_sent(to, None);
             }
         }
         if !self.base_is_busy()
@@ -251,7 +296,7 @@ impl<B: Base> MdsCore<B> {
         }
         if !self.base_is_busy() && self.images.receiving.take_if(|receiving| receiving.cut).is_some() {
             // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
-            effects.log.push("the sender of the state is gone: goes on with the state of before".to_owned());
+            effects.log.push("the new state does not come to its end: goes on with the one of before".to_owned());
             self.consensus.abandon_snapshot(&mut self.out);
         }
         loop {
@@ -292,4 +337,10 @@ impl<B: Base> MdsCore<B> {
             Err(error) => effects.fatal = Some(format!("installing the state failed: {error}")),
         }
     }
+}
+
+/// Where the first and the last piece say that the image stands.
+fn place_of(piece: &ImagePiece) -> Option<SnapshotMeta> {
+    let members = decode_members(&piece.conf_state)?;
+    Some(SnapshotMeta { index: piece.index, term: piece.term, members })
 }

@@ -30,6 +30,25 @@ const STEP: u64 = 1 << 20;
 /// How often room is looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
+/// True when the disk reads a file, but not all of it: the rest is lost, where a disk that reads nothing may be back
+/// soon.
+pub fn is_read_in_part(path: &Path) -> bool {
+    let Ok(file) = File::open(path) else { return false };
+    let len = file.metadata().map_or(0, |image| image.len());
+    let mut piece = vec![0; PIECE as usize];
+    reads_in_part(len, |offset| {
+        cairn_env_real::drop_cached(&file);
+        file.read_at(&mut piece, offset).is_ok()
+    })
+}
+
+/// What was not read is tried again, and then what was: the disk may have gone, or come back, in between.
+fn reads_in_part(len: u64, mut read: impl FnMut(u64) -> bool) -> bool {
+    let (good, bad): (Vec<u64>, Vec<u64>) = (0..len).step_by(PIECE as usize).partition(|offset| read(*offset));
+    let Some(last) = good.last() else { return false };
+    bad.into_iter().any(|offset| !read(offset)) && read(*last)
+}
+
 /// Where blocks come from: the file system, or a test.
 pub trait Blocks: Send + Sync + 'static {
     /// Reserves the blocks of a range of a file, whose length stays.
@@ -43,6 +62,12 @@ pub trait Blocks: Send + Sync + 'static {
     /// # Errors
     /// When that cannot be told.
     fn free(&self, path: &Path) -> Result<u64>;
+
+    /// Makes the name of a file survive a power cut.
+    ///
+    /// # Errors
+    /// When its directory cannot be synced.
+    fn keep_name(&self, path: &Path) -> Result<()>;
 }
 
 /// The blocks of the real file system.
@@ -55,6 +80,10 @@ impl Blocks for RealBlocks {
 
     fn free(&self, path: &Path) -> Result<u64> {
         cairn_env_real::free_bytes(path)
+    }
+
+    fn keep_name(&self, path: &Path) -> Result<()> {
+        cairn_env_real::sync_parent(path)
     }
 }
 
@@ -134,6 +163,8 @@ impl ImageFile {
             std::fs::TryLockError::WouldBlock => Error::new(ErrorKind::ResourceBusy, "another process has it open"),
             std::fs::TryLockError::Error(error) => error,
         })?;
+        // The log is cut on the word of this file. Who made it may have died before it had its name for good.
+        blocks.keep_name(path)?;
         Ok(Arc::new(Self {
             file,
             path: path.to_owned(),
@@ -252,6 +283,27 @@ impl ImageFile {
     }
 }
 
+/// Where redb's header has its flags, and two slots with the roots of the trees (`docs/design.md` of redb). One flag
+/// says which slot counts, another that its commit was made in two phases.
+const FLAGS_AT: usize = 9;
+const SECOND_COUNTS: u8 = 1;
+const TWO_PHASES: u8 = 4;
+const SLOTS_AT: usize = 64;
+const SLOT: usize = 128;
+
+/// Has redb compare all checksums before it believes a page of an image. After a commit in two phases it would not, and
+/// a rotted page number in its own tables has it make up to 4 GiB of memory ready. After a commit in one phase it does,
+/// but may go back to the other slot; so both are the one that counts.
+fn distrust(header: &mut [u8]) {
+    if header.len() < SLOTS_AT + 2 * SLOT || header[FLAGS_AT] & TWO_PHASES == 0 {
+        return;
+    }
+    header[FLAGS_AT] &= !TWO_PHASES;
+    let (first, second) = (SLOTS_AT, SLOTS_AT + SLOT);
+    let (counts, other) = if header[FLAGS_AT] & SECOND_COUNTS == 0 { (first, second) } else { (second, first) };
+    header.copy_within(counts..counts + SLOT, other);
+}
+
 /// The backend redb gets.
 pub(crate) struct Backend(pub Arc<ImageFile>);
 
@@ -267,7 +319,11 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
-        cairn_env_real::patient::read_exact_at(&self.0.file, offset, out)
+        cairn_env_real::patient::read_exact_at(&self.0.file, offset, out)?;
+        if offset == 0 {
+            distrust(out);
+        }
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<()> {

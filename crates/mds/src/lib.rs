@@ -7,8 +7,7 @@
 //!
 //! Start at [`core::MdsCore`]; then [`calls`] for what happens to a call, [`duty`] for what a leader does by itself,
 //! [`group`] for the other servers, [`checkpoint`] and [`image`] for the durable state, [`room`] for full disks and
-//! servers that lag, [`backup`] and [`disaster`] for
-//! when it is lost.
+//! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls.
 
 mod backup;
 pub mod backup_file;
@@ -22,9 +21,11 @@ mod group;
 mod image;
 pub mod image_file;
 mod levels;
+mod probe;
 pub mod redb_base;
 pub mod repository;
 mod room;
+mod sending;
 pub mod shell;
 
 pub use base::{Base, MemBase, Room};

@@ -1,41 +1,55 @@
 //! The durable image in a redb file, written by one thread of its own so that the reactor never waits for it.
 //!
-//! redb compares the checksums of its pages after a crash only, and trusts what it reads. So each value here ends with
-//! a checksum of key and value (CRC-32C), and what redb says or does on bytes that are not its own is contained: an
-//! error of it, a panic of it, a value that is not what was written, or keys out of order mean that the image is
-//! damaged. It is given up then ([`ImageDamaged`]), and its server starts anew without one.
+//! redb compares the checksums of its pages when it opens an image, and trusts what it reads later. So each value here
+//! ends with a checksum of key and value (CRC-32C), and what redb says or does on bytes that are not its own is
+//! contained: an error of it, a panic of it, a value that is not what was written, or keys out of order mean that the
+//! image is damaged. It is given up then ([`ImageDamaged`]), and its server starts anew without one.
 //!
 //! Reads go to a read transaction of the last flush: pages come from redb's cache or the page cache. Two tables:
 //! `state` with the pairs, `mark` with the [`ImageMark`]; both change in one transaction. An installation fills
-//! `incoming` and is swapped in by renaming the table.
+//! `incoming` and is swapped in by renaming the table. What it replaces goes bit by bit with later transactions, and so
+//! does what one that was given up had collected: redb reads all of a table to delete it, and the log, or the next
+//! installation, would wait for that.
 
-use crate::base::{Base, BaseError, Changes, ImageDamaged, ImageMark, ImageReader, Pairs, Room, give_up};
+use crate::base::{Base, BaseError, Changes, ImageDamaged, ImageMark, ImageReader, Pairs, Records, Room, give_up};
 use crate::image_file::{Backend, Blocks, ImageFile, RealBlocks};
 use cairn_meta::BaseKv;
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError};
+use redb::{
+    Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
+    TableHandle, WriteTransaction,
+};
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-const STATE: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("state");
-const INCOMING: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("incoming");
+/// The name of a table of pairs.
+type PairsIn<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
+
+const STATE: PairsIn<'static> = PairsIn::new("state");
+const INCOMING: PairsIn<'static> = PairsIn::new("incoming");
+/// How the names of tables begin that are being deleted.
+const REPLACED: &str = "replaced";
 const MARK: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("mark");
 const CACHE_BYTES: usize = 32 << 20;
 /// The values of this format end with their checksum; those of the one before, which had no number, do not.
 const FORMAT: &[u8] = &[2];
 /// Bytes of a checksum.
 const SUM: usize = 4;
+/// Records that are deleted so with one transaction: more than an installation writes with one.
+const CLEARED_AT_ONCE: usize = 50_000;
 
 /// The pairs as a read transaction sees them.
 type StateTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 enum Job {
     Flush(ImageMark, Changes),
-    /// Pairs, the mark of a complete image, and whether these pairs are the first.
-    Install(Pairs, Option<ImageMark>, bool),
+    /// Records, the mark of a complete image, and whether these records are the first.
+    Install(Records, Option<ImageMark>, bool),
 }
 
 /// The image in a redb file.
@@ -45,7 +59,7 @@ pub struct RedbBase {
     shown: ReadTransaction,
     table: StateTable,
     mark: ImageMark,
-    /// The next pairs of an installation are its first.
+    /// The next records of an installation are its first.
     installs_anew: bool,
     file: Arc<ImageFile>,
     keeper: Option<std::thread::JoinHandle<()>>,
@@ -198,12 +212,17 @@ impl RedbBase {
     }
 
     fn open_database(file: &Arc<ImageFile>) -> Result<Database, BaseError> {
+        // Branches of its tree have checksums of redb's only. The backend has redb repair whatever it opens, and that
+        // begins with comparing them all; a new image has none yet. What it takes back to the transaction before has
+        // the mark of then.
+        let compared = Rc::new(Cell::new(false));
+        let noted = Rc::clone(&compared);
         let mut builder = redb::Builder::new();
-        let builder = builder.set_cache_size(CACHE_BYTES);
+        let builder = builder.set_cache_size(CACHE_BYTES).set_repair_callback(move |_| noted.set(true));
         let mut database = builder.create_with_backend(Backend(Arc::clone(file))).map_err(failed)?;
-        // Branches of its tree have checksums of redb's only, which it compares here: all is read once. What it repairs
-        // it takes back to the transaction before, and the mark says so.
-        database.check_integrity().map_err(failed)?;
+        if !compared.get() {
+            database.check_integrity().map_err(failed)?;
+        }
         let shown = database.begin_read().map_err(failed)?;
         let format = match shown.open_table(MARK) {
             Ok(marks) => marks.get("format").map_err(failed)?.map(|format| format.value().to_vec()),
@@ -284,6 +303,11 @@ fn run(database: &Database, job: Job) -> Result<(), BaseError> {
     let mut txn = database.begin_write().map_err(failed)?;
     // A write may wait for room for hours. Until all pages are there, nothing on the disk shall name them.
     txn.set_two_phase_commit(true);
+    if !matches!(job, Job::Install(_, _, false)) {
+        // What is there was collected by an installation that was given up.
+        put_aside(&txn, INCOMING)?;
+    }
+    clear_aside(&txn)?;
     let mark = match job {
         Job::Flush(mark, changes) => {
             let mut state = txn.open_table(STATE).map_err(failed)?;
@@ -295,17 +319,17 @@ fn run(database: &Database, job: Job) -> Result<(), BaseError> {
             }
             Some(mark)
         }
-        Job::Install(pairs, mark, first) => {
-            if first {
-                txn.delete_table(INCOMING).map_err(failed)?;
-            }
+        Job::Install(records, mark, _) => {
             let mut incoming = txn.open_table(INCOMING).map_err(failed)?;
-            for (key, value) in &pairs {
-                incoming.insert(key.as_slice(), seal(key, value).as_slice()).map_err(failed)?;
+            for (key, value) in &records {
+                match value {
+                    Some(value) => incoming.insert(key.as_slice(), seal(key, value).as_slice()).map_err(failed)?,
+                    None => incoming.remove(key.as_slice()).map_err(failed)?,
+                };
             }
             drop(incoming);
             if mark.is_some() {
-                txn.delete_table(STATE).map_err(failed)?;
+                put_aside(&txn, STATE)?;
                 txn.rename_table(INCOMING, STATE).map_err(failed)?;
             }
             mark
@@ -316,6 +340,35 @@ fn run(database: &Database, job: Job) -> Result<(), BaseError> {
         marks.insert("mark", seal(b"mark", &encode_mark(&mark)).as_slice()).map_err(failed)?;
     }
     txn.commit().map_err(failed)
+}
+
+fn table_names(txn: &WriteTransaction) -> Result<Vec<String>, BaseError> {
+    Ok(txn.list_tables().map_err(failed)?.map(|table| table.name().to_owned()).collect())
+}
+
+/// Has a table deleted bit by bit, if it is there.
+fn put_aside(txn: &WriteTransaction, table: PairsIn<'static>) -> Result<(), BaseError> {
+    let names = table_names(txn)?;
+    if !names.iter().any(|name| name == table.name()) {
+        return Ok(());
+    }
+    let mut numbered = (0..=names.len()).map(|number| format!("{REPLACED}{number}"));
+    let free = numbered.find(|name| !names.contains(name)).expect("one more than there are tables");
+    txn.rename_table(table, PairsIn::new(&free)).map_err(failed)
+}
+
+/// Takes some of what was put aside out of the file.
+fn clear_aside(txn: &WriteTransaction) -> Result<(), BaseError> {
+    let Some(name) = table_names(txn)?.into_iter().find(|name| name.starts_with(REPLACED)) else { return Ok(()) };
+    let mut table = txn.open_table(PairsIn::new(&name)).map_err(failed)?;
+    for _ in 0..CLEARED_AT_ONCE {
+        if table.pop_first().map_err(failed)?.is_none() {
+            drop(table);
+            txn.delete_table(PairsIn::new(&name)).map_err(failed)?;
+            return Ok(());
+        }
+    }
+    Ok(())
 }
 
 impl BaseKv for RedbBase {
@@ -352,9 +405,9 @@ impl Base for RedbBase {
         self.installs_anew = true;
     }
 
-    fn install(&mut self, pairs: Pairs, mark: Option<ImageMark>) {
+    fn install(&mut self, records: Records, mark: Option<ImageMark>) {
         let first = std::mem::take(&mut self.installs_anew);
-        self.submit(Job::Install(pairs, mark, first));
+        self.submit(Job::Install(records, mark, first));
     }
 
     fn poll(&mut self) -> Option<Result<(), BaseError>> {
@@ -397,6 +450,10 @@ impl ImageReader for RedbReader {
             self.after = Some(key.clone());
         }
         Ok(out)
+    }
+
+    fn go_on_after(&mut self, key: &[u8]) {
+        self.after = Some(key.to_vec());
     }
 }
 

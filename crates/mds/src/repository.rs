@@ -5,7 +5,7 @@
 //! DIR/log          the Raft log, preallocated            docs/formats/raft-log.md
 //! DIR/image.redb   the durable metadata image            docs/formats/metadata.md
 //! DIR/image.reserve  blocks for the image when the disk is full; may be deleted while the server is stopped
-//! DIR/image.damaged  an image that was put aside, further ones with a number; may be deleted
+//! DIR/image.damaged  an image that was put aside, further ones with a number; may be deleted once the server follows
 //! DIR/lock         locked while a process uses the directory
 //! ```
 
@@ -37,7 +37,7 @@ pub struct Identity {
     pub cluster_name: String,
     /// Id of the server.
     pub id: u64,
-    /// Random number drawn when the log was formatted.
+    /// Random number drawn when the log was formatted. Only metadata servers know it ([`cairn_consensus::Config`]).
     pub instance: u64,
     /// It is the first server of the cluster.
     pub bootstrap: bool,
@@ -181,7 +181,7 @@ pub fn create(dir: &Path, identity: &Identity, initial: &cairn_consensus::Initia
     let file = File::create(&path).map_err(io("create", &path))?;
     let config = log_config(identity);
     // All of the log is written, not only reserved: unwritten extents make every later write a journalled conversion.
-    for op in cairn_consensus::Consensus::format(&config, identity.instance, initial) {
+    for op in cairn_consensus::Consensus::format(&config, initial) {
         match op {
             cairn_env::DiskOp::Write { mut offset, bufs } => {
                 for buf in bufs {
@@ -204,7 +204,8 @@ fn write_identity(dir: &Path, identity: &Identity) -> Result<(), RepositoryError
 /// Parameters of the log of a server.
 pub fn log_config(identity: &Identity) -> cairn_consensus::Config {
     let cluster = identity.cluster_id().unwrap_or_default();
-    let mut config = cairn_consensus::Config::new(MdsId(identity.id), cluster);
+    let node = cairn_consensus::Member { id: MdsId(identity.id), instance: identity.instance };
+    let mut config = cairn_consensus::Config::new(node, cluster);
     config.log_size_bytes = LOG_SIZE;
     config.write_through = true;
     config
@@ -245,7 +246,13 @@ impl Repository {
         Ok(())
     }
 
-    /// Puts a damaged image aside, or removes it where keeping it would take the room for a new one. Says what it did.
+    /// True when the disk has lost a part of the image, and there are other servers to give the state.
+    pub fn has_lost_part_of_image(&self) -> bool {
+        self.identity.servers.len() > 1 && crate::image_file::is_read_in_part(&self.dir.join("image.redb"))
+    }
+
+    /// Puts a damaged image aside. It is kept even where it takes the room for a new one: until another server has
+    /// given its state, nobody knows whether any has it. Says what it did.
     ///
     /// # Errors
     /// [`RepositoryError`] when that fails.
@@ -258,18 +265,14 @@ impl Repository {
         let aside = (1..IMAGES_ASIDE_MAX).map(nth).find(|aside| !aside.exists()).unwrap_or(nth(IMAGES_ASIDE_MAX));
         let len = std::fs::metadata(&path).map_or(0, |image| image.len());
         let free = cairn_env_real::free_bytes(&self.dir).unwrap_or(0);
-        // The last of a group may need what can still be read of it.
-        let is_alone = self.identity.servers.len() <= 1;
-        let done = if !is_alone && free < 2 * len + 4 * crate::image_file::FREE_MIN {
-            // This process may still have it open, and then its blocks would stay taken.
-            let _ = File::options().write(true).open(&path).and_then(|image| image.set_len(0));
-            std::fs::remove_file(&path).map_err(io("remove", &path))?;
-            "it is removed, for there is little room".to_owned()
-        } else {
-            std::fs::rename(&path, &aside).map_err(io("rename", &path))?;
-            format!("it is kept as {}", aside.display())
-        };
+        std::fs::rename(&path, &aside).map_err(io("rename", &path))?;
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io("sync", &self.dir))?;
+        let mut done = format!("it is kept as {}", aside.display());
+        if free < 2 * len + 4 * crate::image_file::FREE_MIN {
+            // This process may still have it open, and then its blocks stay taken until it ends.
+            done += " (there is little room beside it: if this server finds none, move that file to another disk and \
+                     start the server again)";
+        }
         Ok(done)
     }
 
@@ -308,8 +311,9 @@ impl Repository {
         };
         let damaged = |reason: String| RepositoryError::Damaged { path: path.clone(), reason };
         let identity: Identity = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
-        if identity.version != 1 || identity.cluster_id().is_none() || identity.id == 0 {
-            return Err(damaged("its version, cluster or id makes no sense".to_owned()));
+        let is_named = identity.id != 0 && identity.instance != 0;
+        if identity.version != 1 || identity.cluster_id().is_none() || !is_named {
+            return Err(damaged("its version, cluster, id or instance makes no sense".to_owned()));
         }
         Ok(identity)
     }
@@ -364,10 +368,9 @@ mod tests {
         assert!(repository.identity.moved.is_empty());
     }
 
-    #[test]
-    fn damaged_images_do_not_replace_one_another_and_are_bounded() {
-        let scratch = tempfile::tempdir().unwrap();
-        let servers = vec![(1, "127.0.0.1:1".parse().unwrap())];
+    /// The repository of the first of so many servers.
+    fn one_of(dir: &Path, count: u16) -> Repository {
+        let servers: Vec<_> = (1..=count).map(|id| (u64::from(id), SocketAddr::from(([127, 0, 0, 1], id)))).collect();
         let identity = Identity {
             version: 1,
             cluster: ClusterId([7; 16]).to_string(),
@@ -379,8 +382,25 @@ mod tests {
             servers,
             moved: Vec::new(),
         };
-        write_identity(scratch.path(), &identity).unwrap();
-        let repository = Repository::open(scratch.path()).unwrap();
+        write_identity(dir, &identity).unwrap();
+        Repository::open(dir).unwrap()
+    }
+
+    #[test]
+    fn a_damaged_image_is_kept_even_where_there_is_no_room_for_another() {
+        let scratch = tempfile::tempdir().unwrap();
+        let repository = one_of(scratch.path(), 3);
+        // Longer than any disk has room, and without blocks.
+        File::create(scratch.path().join("image.redb")).unwrap().set_len(8 << 40).unwrap();
+        let said = repository.put_image_aside().unwrap();
+        assert!(said.contains("it is kept as") && said.contains("little room"), "{said}");
+        assert_eq!(std::fs::metadata(scratch.path().join("image.damaged")).unwrap().len(), 8 << 40);
+    }
+
+    #[test]
+    fn damaged_images_do_not_replace_one_another_and_are_bounded() {
+        let scratch = tempfile::tempdir().unwrap();
+        let repository = one_of(scratch.path(), 1);
         for incident in 1..=6 {
             std::fs::write(scratch.path().join("image.redb"), format!("{incident}")).unwrap();
             repository.put_image_aside().unwrap();

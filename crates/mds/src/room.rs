@@ -26,8 +26,8 @@ const ACCEPTS_NOTHING: Duration = Duration::from_secs(10);
 /// One that lacks no more than this has caught up.
 const CAUGHT_UP: u64 = 256;
 
-/// What a server said of its disk.
-#[derive(Clone, Copy)]
+/// What a server said of itself.
+#[derive(Clone)]
 pub(crate) struct Report {
     pub heard: Instant,
     pub short: bool,
@@ -36,6 +36,8 @@ pub(crate) struct Report {
     pub state_wanted: u64,
     /// It is about to stop.
     pub stopping: bool,
+    /// The directory it runs in.
+    pub repository: String,
 }
 
 /// How a server follows.
@@ -66,7 +68,7 @@ impl Rooms {
 
     /// The last report of a server, unless it is old.
     fn report(&self, mds: MdsId, now: Instant) -> Option<Report> {
-        self.reports.get(&mds).copied().filter(|report| now <= report.heard + REPORT_TERM)
+        self.reports.get(&mds).filter(|report| now <= report.heard + REPORT_TERM).cloned()
     }
 
     /// How a server follows now, for how long it has accepted nothing, given how it did before.
@@ -132,26 +134,34 @@ impl<B: Base> MdsCore<B> {
         let Some(link) = leader.and_then(|leader| self.group.link(leader)) else { return };
         let Room { short, free, .. } = self.rooms.own;
         let state_wanted = if self.state_lost { self.consensus.status().base + 1 } else { 0 };
-        let stopping = self.rooms.stopping;
-        let request = MdsRequest::MdsReport { mds: self.config.id, short, free, state_wanted, stopping };
+        let (mds, stopping, repository) = (self.config.id, self.rooms.stopping, self.config.repository.clone());
+        let request = MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository };
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
         effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
     }
 
-    /// A server told how it is; false when it is not who it says.
-    pub(crate) fn room_reported(&mut self, link: LinkId, mds: MdsId, report: Report, effects: &mut Effects) -> bool {
-        let is_itself = self.calls.peer(link) == Some(NodeId::Mds(mds));
-        if is_itself {
-            self.rooms.reports.insert(mds, report);
-            if report.stopping {
-                self.rooms.looked = None;
-            }
-            // Consensus does not know of it: its log is whole.
-            if self.leading && report.state_wanted > 0 && !self.images.is_sending(mds) {
-                self.image_wanted(&SnapshotWanted { to: mds, index_min: report.state_wanted }, effects);
-            }
+    /// A server told how it is, which is never answered.
+    pub(crate) fn room_reported(&mut self, link: LinkId, mds: MdsId, report: Report, effects: &mut Effects) {
+        if self.calls.peer(link) != Some(NodeId::Mds(mds)) {
+            return effects.log.push(format!("link {link:?} sent a report on {mds} and is not that server"));
         }
-        is_itself
+        let Report { stopping, state_wanted, .. } = report;
+        self.rooms.reports.insert(mds, report);
+        if stopping {
+            self.rooms.looked = None;
+        }
+        // Consensus does not know of it: its log is whole.
+        if self.leading && state_wanted > 0 && !self.images.is_sending(mds) {
+            self.image_wanted(&SnapshotWanted { to: mds, index_min: state_wanted }, effects);
+        }
+    }
+
+    /// The directory a metadata server runs in, if this leader has heard it lately.
+    pub(crate) fn repository_of(&self, mds: MdsId, now: Instant) -> Option<String> {
+        if mds == self.config.id {
+            return Some(self.config.repository.clone());
+        }
+        self.rooms.report(mds, now).map(|report| report.repository)
     }
 
     fn judge_members(&mut self, now: Now, effects: &mut Effects) {

@@ -106,7 +106,10 @@ pub fn run(config: RunConfig) -> Result<(), RunError> {
     let mut on_ready = Some(config.on_ready);
     let mut damages = 0;
     loop {
-        let ended = run_core(&repository, &config.key, &mut on_ready)?;
+        let ended = match run_core(&repository, &config.key, &mut on_ready) {
+            Err(RunError::Image(error)) if repository.borrow().has_lost_part_of_image() => Ended::Damaged(error.what),
+            ended => ended?,
+        };
         let why = match ended {
             Ended::Asked => return Ok(()),
             Ended::Fatal(why) => return Err(RunError::Fatal(why)),
@@ -167,8 +170,8 @@ fn run_core(
     let seed = u64::from_le_bytes(cairn_env_real::random_bytes());
     let core = match contain(|| MdsCore::new(core_config, base, Rng::new(seed))) {
         Ok(core) => core,
-        Err(error) if !error.damaged && is_alone(&identity) => return Err(RunError::Image(error)),
-        Err(error) => return Ok(Ended::Damaged(error.what)),
+        Err(error) if error.damaged => return Ok(Ended::Damaged(error.what)),
+        Err(error) => return Err(RunError::Image(error)),
     };
     let reactor_config = ReactorConfig {
         identity: Identity {
@@ -200,11 +203,6 @@ fn run_core(
     })
 }
 
-/// True when nobody else has the state.
-fn is_alone(identity: &crate::repository::Identity) -> bool {
-    identity.servers.len() <= 1
-}
-
 /// The core, watched for an image that turns out to be damaged.
 struct Watched {
     /// None once it is: nothing of it is touched any more, not even to free it.
@@ -218,10 +216,10 @@ impl Process for Watched {
     fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         let Some(core) = &mut self.core else { return };
         if let Err(error) = contain(|| core.step(now, event, effects)) {
-            effects.fatal = Some(error.to_string());
-            // With others the state comes back by itself. A lone server keeps its image for as long as it may be whole:
-            // the disk may work again when the process is started anew.
-            if error.damaged || !is_alone(&self.repository.borrow().identity) {
+            // An image that could not be read may be whole, and the only one: the disks of all servers may hang on one
+            // cable. The next start compares all of its checksums.
+            effects.fatal = Some(format!("{error}; the image is kept, and checked when this server starts again"));
+            if error.damaged {
                 *self.damage.borrow_mut() = Some(error.what);
             }
             self.remember_servers();

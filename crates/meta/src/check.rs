@@ -16,8 +16,9 @@ impl<K: Kv> Meta<K> {
     /// Counts everything again and compares. Reads the whole state.
     ///
     /// # Panics
-    /// When a sum, an index or a link count is not what the records say.
+    /// When a sum, an index or a link count is not what the records say, or a refused call has changed something.
     pub fn check(&self) {
+        assert!(!self.is_half_done(), "a refused call changed the state: see event MDS-1060");
         let mut inodes: BTreeMap<InodeId, Inode> = BTreeMap::new();
         for (key, value) in self.table(keys::INODE) {
             inodes.insert(InodeId(keys::number(&key, 1)), decode_record(&value));
@@ -89,7 +90,7 @@ impl<K: Kv> Meta<K> {
             assert_eq!(inode.handles, handles.remove(id).unwrap_or(0), "handles of {id}");
             for holder in lease.holders() {
                 let client = self.sessions.get(&holder).expect("a holder is a session until it is cleared away");
-                if !matches!(client.state, SessionState::Freeing { .. }) {
+                if !matches!(client.state, SessionState::Freeing) {
                     assert!(
                         held.contains(&(holder, VolumeId::of_inode(*id))),
                         "{holder} does not know its lease of {id}"
@@ -100,7 +101,7 @@ impl<K: Kv> Meta<K> {
         }
         assert!(handles.is_empty(), "handles of inodes that are not: {handles:?}");
         for (client, session) in &self.sessions {
-            if !matches!(session.state, SessionState::Freeing { .. }) {
+            if !matches!(session.state, SessionState::Freeing) {
                 assert_eq!(session.leases, leases.get(client).copied().unwrap_or(0), "leases of {client}");
             }
         }
@@ -142,8 +143,8 @@ impl<K: Kv> Meta<K> {
             match decode_record::<Order>(&value).kind {
                 OrderKindRecord::Delete => deleting += 1,
                 OrderKindRecord::Rebuild => *rebuilding.entry(cs).or_default() += 1,
-                OrderKindRecord::Raise => {
-                    assert!(self.place(cs, ChunkId(keys::number(&key, 5))).is_some(), "a raise order without a copy");
+                OrderKindRecord::Raise | OrderKindRecord::Check => {
+                    assert!(self.place(cs, ChunkId(keys::number(&key, 5))).is_some(), "an order without a copy");
                 }
             }
         }
@@ -160,5 +161,20 @@ impl<K: Kv> Meta<K> {
             assert_eq!(inode.chunks, of_volume.remove(id).unwrap_or(0), "chunks of {id}");
         }
         assert!(of_volume.is_empty(), "chunks of volumes that are not: {of_volume:?}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{MemKv, Meta};
+    use cairn_wire::mds::MdsError;
+
+    #[test]
+    #[should_panic(expected = "a refused call changed the state")]
+    fn a_refused_call_that_changed_something_does_not_pass() {
+        let mut meta = Meta::open(MemKv::new());
+        meta.check();
+        meta.tell_half_done(&MdsError::Unavailable("come again".into()));
+        meta.check();
     }
 }

@@ -5,7 +5,7 @@
 //! version never changes.
 
 use crate::command::Answer;
-use crate::jobs::STEP_CHUNKS;
+use crate::jobs::step_chunks;
 use crate::keys;
 use crate::kv::Kv;
 use crate::placement::{self, Wish};
@@ -60,7 +60,7 @@ impl Chunk {
         self.replicas.retain(|replica| replica.cs != cs);
         self.holders.retain(|holder| *holder != cs);
         self.stale.retain(|stale| stale.cs != cs);
-        self.stale.push(StaleCopy { cs, deleting });
+        self.stale.push(StaleCopy { cs, deleting, failed: false });
     }
 
     /// A server of the set has shown its copy.
@@ -71,6 +71,21 @@ impl Chunk {
         }
     }
 
+    /// Keeps [`Chunk::anew`] after a change from `old`.
+    fn note_anew(&mut self, old: Option<&Chunk>) {
+        let is_anew = |cs: &CsId| {
+            let known = old.filter(|old| old.servers().any(|other| other == *cs));
+            known.is_none_or(|old| old.anew.contains(cs))
+        };
+        let being_made = self.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
+        self.anew = being_made.map(|replica| replica.cs).filter(is_anew).collect();
+    }
+
+    /// True when a server has a copy outside the set that may be freshened.
+    pub(crate) fn has_stale(&self, cs: CsId) -> bool {
+        self.stale.iter().any(|stale| stale.cs == cs && !stale.deleting)
+    }
+
     /// True when taking `cs` out would leave no current replica.
     pub(crate) fn is_last_current(&self, cs: CsId) -> bool {
         self.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current) && self.current() == 1
@@ -78,7 +93,7 @@ impl Chunk {
 }
 
 /// The key behind all chunks of a volume below an index.
-fn chunks_end(volume: VolumeId, index: u64) -> Vec<u8> {
+pub(crate) fn chunks_end(volume: VolumeId, index: u64) -> Vec<u8> {
     match index {
         u64::MAX => keys::after(&keys::one(keys::CHUNK, volume.0)),
         index => keys::chunk(volume, index).to_vec(),
@@ -130,6 +145,8 @@ impl<K: Kv> Meta<K> {
         let Some(id) = old.or(new.as_deref()).map(|chunk| chunk.id) else { return };
         let new = new.map(|chunk| {
             self.check_change(old, chunk);
+            chunk.note_anew(old);
+            chunk.note_gathered();
             let (state, work) = self.evaluate(chunk);
             chunk.state = state;
             chunk.queued = match (work, chunk.queued) {
@@ -148,6 +165,9 @@ impl<K: Kv> Meta<K> {
         }
         if let Some(new) = new {
             tally(&mut self.globals.counts, new, true);
+            if new.state == ChunkState::Offline && old.is_none_or(|old| old.state != ChunkState::Offline) {
+                self.note_offline(volume, new);
+            }
         }
         let (old_queued, new_queued) = (old.and_then(|chunk| chunk.queued), new.and_then(|chunk| chunk.queued));
         if old_queued != new_queued {
@@ -160,9 +180,8 @@ impl<K: Kv> Meta<K> {
             }
         }
         self.index_copies(volume, index, id, old, new);
-        if let Some(new) = new.filter(|new| new.current() == 1 && old.is_some_and(|old| old.current() > 1)) {
-            let last = new.replicas.iter().find(|replica| replica.role == ReplicaRole::Current);
-            last.map(|replica| replica.cs).into_iter().for_each(|cs| self.forget_survey(cs));
+        if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
+            self.forget_surveys(new);
         }
         if let Some(old) = old {
             // A rebuild needs its sources at the very version, also when the lease holder that should raise them died.
@@ -209,10 +228,6 @@ impl<K: Kv> Meta<K> {
         let (old_replicas, new_replicas) = (replicas(old), replicas(new));
         for cs in old_replicas.iter().filter(|cs| !new_replicas.contains(cs)) {
             self.delete(&keys::replica(*cs, volume, index));
-            // The copy leaves the set: what comes in its place is made anew.
-            if self.damaged.remove(&(id, *cs)) {
-                self.delete(&keys::damaged(*cs, id));
-            }
         }
         for cs in new_replicas.iter().filter(|cs| !old_replicas.contains(cs)) {
             self.put(&keys::replica(*cs, volume, index), Vec::new());
@@ -220,6 +235,14 @@ impl<K: Kv> Meta<K> {
         let (old_copies, new_copies) = (copies(old), copies(new));
         for cs in old_copies.iter().filter(|cs| !new_copies.contains(cs)) {
             self.delete(&keys::copy(*cs, id));
+        }
+        // What is known to be damaged stays so for as long as the copy may come back into the set: only what changed
+        // meanwhile would be copied to it. What comes after one that is deleted is made anew.
+        let may_return = |cs: CsId| new.is_some_and(|new| new.replica(cs).is_some() || new.has_stale(cs));
+        for cs in old_copies.iter().filter(|cs| !may_return(**cs)) {
+            if self.damaged.remove(&(id, *cs)) {
+                self.delete(&keys::damaged(*cs, id));
+            }
         }
         for cs in new_copies.iter().filter(|cs| !old_copies.contains(cs)) {
             self.put_record(&keys::copy(*cs, id), &(volume, index));
@@ -242,11 +265,14 @@ impl<K: Kv> Meta<K> {
         for cs in servers {
             let standing: Option<Order> = self.record(&keys::order(cs, id));
             let is_raise = standing.is_some_and(|order| order.kind == OrderKindRecord::Raise);
+            let is_check = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
             let part = new.and_then(|chunk| chunk.replica(cs)).map(|replica| replica.role);
             let deleting = new.is_none_or(|chunk| chunk.stale.iter().any(|stale| stale.cs == cs && stale.deleting));
             let kind = match part {
                 Some(ReplicaRole::Rebuilding) => Some(OrderKindRecord::Rebuild),
-                Some(ReplicaRole::Current) => (raise || is_raise).then_some(OrderKindRecord::Raise),
+                // A check that gives way is ordered anew.
+                Some(ReplicaRole::Current) if raise || is_raise => Some(OrderKindRecord::Raise),
+                Some(ReplicaRole::Current) => is_check.then_some(OrderKindRecord::Check),
                 None => deleting.then_some(OrderKindRecord::Delete),
             };
             let gone = self.servers.get(&cs).is_none_or(|server| server.dropped);
@@ -273,7 +299,7 @@ impl<K: Kv> Meta<K> {
                             server.rebuilding.checked_add_signed(delta as i32).expect("orders are counted");
                     }
                 }
-                OrderKindRecord::Raise => {}
+                OrderKindRecord::Raise | OrderKindRecord::Check => {}
             }
         }
         self.orders.replaced(cs, chunk, old, new);
@@ -390,6 +416,8 @@ impl<K: Kv> Meta<K> {
             holders: Vec::new(),
             replicas: chosen.into_iter().map(replica).collect(),
             stale: Vec::new(),
+            anew: Vec::new(),
+            gathered: Vec::new(),
             state: ChunkState::Healthy,
             queued: None,
         })
@@ -449,7 +477,7 @@ impl<K: Kv> Meta<K> {
             self.put_record(&keys::one(keys::DROP, volume.0), &both);
             return Ok(());
         }
-        inode.chunks -= self.free_chunks(volume, indexes.start, indexes.end, STEP_CHUNKS) as u64;
+        inode.chunks -= self.free_chunks(volume, indexes.start, indexes.end, step_chunks()) as u64;
         if let Some(rest) = self.rest_of_drop(volume, indexes) {
             self.put_record(&keys::one(keys::DROP, volume.0), &rest);
         }

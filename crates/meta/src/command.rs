@@ -93,12 +93,14 @@ pub enum Command {
         /// The leader's clock.
         wall_ns: u64,
     },
-    /// A metadata server has another address.
+    /// A metadata server has another address or another directory.
     MdsMoved {
         /// The server.
         mds: MdsId,
-        /// Where it is now.
+        /// Its address now.
         addr: SocketAddr,
+        /// Its directory now.
+        repository: String,
         /// The leader's clock.
         wall_ns: u64,
     },

@@ -89,7 +89,8 @@ pub const PARAMETERS: &[Parameter] = &[
         default: 2,
         min: 0,
         max: 10_000,
-        doc: "Hosts offline as a whole beyond which copying waits for an operator; 5 % of all if that is more; 0: no limit.",
+        doc: "Hosts offline as a whole beyond which copying waits for an operator, a lost rack, row or room counting once; \
+              5 % of all if that is more; 0: no limit.",
     },
     Parameter {
         key: "mds.wd.offline_tout",
@@ -103,7 +104,7 @@ pub const PARAMETERS: &[Parameter] = &[
         default: 32,
         min: 1,
         max: 256,
-        doc: "Copies made on one chunk server at a time.",
+        doc: "Copies made on one chunk server at a time; eight more of chunks whose writes wait.",
     },
     Parameter {
         key: "mds.wd.verify_chunks",

@@ -13,16 +13,22 @@ use crate::keys;
 use crate::kv::Kv;
 use crate::record::{Chunk, ChunkState, Inode};
 use crate::state::{Meta, decode_record};
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId};
 use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Chunks that a call takes a server from; a terabyte of them with chunks of the usual size.
-const CALL_CHUNKS: usize = 16_384;
+fn call_chunks() -> usize {
+    limit!(16_384, 3)
+}
+
 /// The same for a tick, on behalf of a call that has to come again.
-const TICK_CHUNKS: usize = 8192;
+fn tick_chunks() -> usize {
+    limit!(8192, 2)
+}
+
 /// A server that does not answer a client is found silent by the metadata servers, too, within this time of the
 /// client's report (which comes 0.5 s after a broken link or 3 s after the last answer; theirs after 1.5 s and 4 s).
 const SILENCE_NOTICED_NS: u64 = 2_000_000_000;
@@ -88,13 +94,14 @@ impl<K: Kv> Meta<K> {
         cs: CsId,
         answering: Vec<CsId>,
     ) -> Answer {
-        self.forget_answering(volume, cs);
+        // It is true whatever becomes of this call.
+        self.in_steps(|meta| meta.forget_answering(volume, cs));
         let (key, epoch) = (keys::exclusion(volume, cs), inode.lease.epoch);
         let begun: Option<Exclusion> = self.record(&key).filter(|begun: &Exclusion| begun.epoch == epoch);
         let was_begun = begun.is_some();
         let mut exclusion =
             begun.unwrap_or_else(|| Exclusion { epoch, answering, needed: BTreeSet::new(), next: Some(0) });
-        let step = self.in_steps(|meta| meta.exclude_next(volume, cs, &mut exclusion, CALL_CHUNKS));
+        let step = self.in_steps(|meta| meta.exclude_next(volume, cs, &mut exclusion, call_chunks()));
         // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
         let is_told = !was_begun && exclusion.next.is_none() && step.complete;
         if step.changed {
@@ -125,7 +132,7 @@ impl<K: Kv> Meta<K> {
     /// Goes on for holders that were told to come again; all get equal shares of a tick.
     pub(crate) fn run_exclusions(&mut self) {
         let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
-        let share = (TICK_CHUNKS / all.len().max(1)).max(1);
+        let share = (tick_chunks() / all.len().max(1)).max(1);
         for (key, value) in all {
             let (volume, cs) = (VolumeId(keys::number(&key, 1)), CsId(keys::number(&key, 9) as u32));
             let mut exclusion: Exclusion = decode_record(&value);
@@ -169,12 +176,16 @@ impl<K: Kv> Meta<K> {
     fn exclude(&mut self, volume: VolumeId, cs: CsId, mut indexes: Vec<u64>, answering: Option<&[CsId]>) -> Step {
         let dropping = self.dropping(volume);
         indexes.retain(|index| !dropping.contains(index));
+        // A client may still reach a server that was dropped, whose copies are about to leave.
+        let is_here = |cs: &CsId| self.servers.get(cs).is_some_and(|server| !server.dropped);
+        let answering: Option<Vec<CsId>> =
+            answering.map(|answering| answering.iter().copied().filter(is_here).collect());
         let mut step = Step { complete: indexes.len() <= LIST_MAX, ..Step::default() };
         for index in indexes {
             let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
             // Chunks of which the server still has a copy are answered whether they changed or not.
             let mut new = old.clone();
-            if is_needed(&old, cs, answering) {
+            if is_needed(&old, cs, answering.as_deref()) {
                 // What is lost for good by the word of an operator is not waited for.
                 if old.currents().any(|cs| self.servers.get(&cs).is_some_and(|server| !server.dropped)) {
                     step.needed.extend(old.currents());

@@ -10,6 +10,7 @@ use crate::keys;
 use crate::kv::Kv;
 use crate::record::Inode;
 use crate::state::{Meta, errno, posix};
+use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Push, SetAttr, XATTR_VALUE_MAX};
 
@@ -74,7 +75,7 @@ impl<K: Kv> Meta<K> {
 
     /// Drops the whole chunks past `size`.
     pub(crate) fn drop_past(&mut self, volume: VolumeId, record: &mut Inode, size: u64) -> Result<(), MdsError> {
-        let first = size.div_ceil(record.policy.chunk_size());
+        let first = size.div_ceil(record.policy.chunk_size()) + u64::from(planted!("cut_keeps_a_chunk"));
         self.drop_chunks(volume, record, first..u64::MAX)
     }
 

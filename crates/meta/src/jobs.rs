@@ -5,20 +5,39 @@
 
 use crate::keys;
 use crate::kv::Kv;
+use crate::placement::Domains;
 use crate::record::{Chunk, Inode, Presence, Server, SessionState, Standing};
-use crate::sessions::SESSION_CLEAR_STEP;
+use crate::sessions::session_clear_step;
 use crate::state::{Meta, decode_record};
-use cairn_types::{ChunkId, ClientId, CsId, HostId, InodeId, VolumeId};
-use cairn_wire::mds::Severity;
-use std::collections::BTreeMap;
+use cairn_stdx::limit;
+use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, VolumeId};
+use cairn_wire::mds::{Location, Severity};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Chunks looked at by one command for background work of each kind.
-pub(crate) const STEP_CHUNKS: usize = 2048;
+pub(crate) fn step_chunks() -> usize {
+    limit!(2048, 3)
+}
+
 /// Chunks of the repair queue worked on by one tick.
-const STEP_PLANS: usize = 512;
+fn step_plans() -> usize {
+    // More than is kept for later lines, see `looks_reserved`.
+    limit!(512, 6)
+}
+
 /// The clock follows the leader's clock by at most this much per tick.
 const CLOCK_STEP_MAX_NS: u64 = 10_000_000_000;
+
+/// The levels on which what is offline as a whole counts once, the widest first: the host and, while most servers are
+/// there, the named rack, row, room and site around it.
+fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Iterator<Item = FailureDomain> {
+    let Location { rack, row, room, site, .. } = location;
+    let wide = [(FailureDomain::Site, site), (FailureDomain::Room, room)];
+    let named = wide.into_iter().chain([(FailureDomain::Row, row), (FailureDomain::Rack, rack)]);
+    let named = named.filter(move |(_, name)| most_are_there && !name.is_empty());
+    named.map(|(level, _)| level).chain([FailureDomain::Host])
+}
 
 impl<K: Kv> Meta<K> {
     pub(crate) fn tick(&mut self, wall_ns: u64) {
@@ -29,16 +48,17 @@ impl<K: Kv> Meta<K> {
         self.changed();
         self.update_brake();
         self.clear_sessions();
-        self.run_sweeps(STEP_CHUNKS);
-        self.run_garbage(STEP_CHUNKS);
-        self.run_drops(STEP_CHUNKS);
+        self.run_sweeps(step_chunks());
+        self.run_garbage(step_chunks());
+        self.run_drops(step_chunks());
         self.run_exclusions();
         self.run_surveys();
-        self.run_retarget(STEP_CHUNKS);
-        self.run_queue(STEP_PLANS);
+        self.run_retarget(step_chunks());
+        self.run_queue(step_plans());
         self.run_balance();
         self.finish_drains();
         self.report_repair();
+        self.tell_offline();
         self.tell_health();
     }
 
@@ -52,15 +72,15 @@ impl<K: Kv> Meta<K> {
             || any(keys::DROP)
             || self.is_excluding()
             || any(keys::SURVEY)
-            || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing { .. }))
+            || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing))
     }
 
     fn clear_sessions(&mut self) {
         let freeing = |(client, session): (&ClientId, &crate::record::Session)| {
-            matches!(session.state, SessionState::Freeing { .. }).then_some(*client)
+            matches!(session.state, SessionState::Freeing).then_some(*client)
         };
         let clients: Vec<ClientId> = self.sessions.iter().filter_map(freeing).collect();
-        let mut budget = SESSION_CLEAR_STEP;
+        let mut budget = session_clear_step();
         for client in clients {
             if budget == 0 {
                 break;
@@ -206,9 +226,9 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// True when a server may be ordered to make another copy.
-    pub(crate) fn any_takes_copies(&self) -> bool {
-        let limit = self.config("mds.wd.rebuilds_per_cs") as u32;
+    /// True when a server may be ordered to make another copy of this priority.
+    pub(crate) fn any_takes_copies(&self, priority: u8) -> bool {
+        let limit = self.copies_max(priority);
         let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
         self.servers.values().any(takes)
     }
@@ -238,35 +258,14 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn drop_orders(&mut self, cs: CsId) {
         let prefix = keys::server(keys::ORDER, cs);
-        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), STEP_CHUNKS) {
+        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), step_chunks()) {
             self.set_order(cs, ChunkId(keys::number(&key, 5)), Some(decode_record(&value)), None);
         }
     }
 
-    /// Stops copying to new servers when too much is offline: a bigger outage is for an operator. A host that is gone
-    /// as a whole counts as one host; other offline servers count one by one. Both limits grow with the cluster: 2 % of
-    /// the servers, 5 % of the hosts. Zero turns a limit off.
+    /// Stops copying to new servers when too much is offline: a bigger outage is for an operator.
     fn update_brake(&mut self) {
-        let mut hosts: BTreeMap<HostId, (u64, u64)> = BTreeMap::new();
-        for server in self.servers.values().filter(|server| !server.dropped) {
-            let (all, offline) = hosts.entry(server.location.host).or_default();
-            *all += 1;
-            *offline += u64::from(server.presence == Presence::Offline);
-        }
-        let servers: u64 = hosts.values().map(|(all, _)| all).sum();
-        let whole = hosts.values().filter(|(all, offline)| all == offline).count() as u64;
-        let single: u64 = hosts.values().filter(|(all, offline)| all != offline).map(|(_, offline)| offline).sum();
-        let exceeded = |key: &str, found: u64, scaled: u64| {
-            let limit = self.config(key);
-            (limit > 0 && found > limit.max(scaled)).then(|| (limit.max(scaled), found))
-        };
-        let by_host = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() as u64 / 20).map(|(limit, found)| {
-            format!("mds.wd.max_offline_cs_hosts: {found} hosts are offline, {limit} are repaired by itself")
-        });
-        let by_server = exceeded("mds.wd.max_offline_cs", single, servers / 50).map(|(limit, found)| {
-            format!("mds.wd.max_offline_cs: {found} chunk servers of otherwise living hosts are offline, {limit} are repaired by itself")
-        });
-        let brake = by_host.or(by_server);
+        let brake = self.outage();
         if brake.is_some() != self.globals.brake.is_some() {
             match &brake {
                 Some(reason) => {
@@ -277,6 +276,47 @@ impl<K: Kv> Meta<K> {
             }
         }
         self.globals.brake = brake;
+    }
+
+    /// Which limit the servers that are offline exceed. What is gone as a whole counts once
+    /// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
+    /// servers, 5 % of the hosts. Zero turns a limit off.
+    fn outage(&self) -> Option<String> {
+        let in_use = self.servers.values().zip(self.domains()).filter(|(server, _)| !server.dropped);
+        let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
+        if offline.is_empty() {
+            return None;
+        }
+        let living: BTreeSet<u32> = there.iter().flat_map(|(_, domains)| **domains).collect();
+        let host_of = |(_, domains): &(&Server, &Domains)| domains[FailureDomain::Host as usize];
+        let hosts: BTreeSet<u32> = offline.iter().chain(&there).map(host_of).collect();
+        let most_are_there = offline.len() < there.len();
+        let place_of = |(server, domains): &(&Server, &Domains)| {
+            let levels = levels_that_count_once(&server.location, most_are_there);
+            levels.map(|level| domains[level as usize]).find(|domain| !living.contains(domain))
+        };
+        let places: Vec<u32> = offline.iter().filter_map(place_of).collect();
+        let single = (offline.len() - places.len()) as u64;
+        let whole = places.into_iter().collect::<BTreeSet<u32>>().len() as u64;
+        let exceeded = |key: &str, found: u64, scaled: usize| {
+            let limit = self.config(key);
+            Some(limit.max(scaled as u64)).filter(|most| limit > 0 && found > *most)
+        };
+        if let Some(limit) = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() / 20) {
+            let gone = hosts.difference(&living).count() as u64;
+            let counted = match gone == whole {
+                true => String::new(),
+                false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
+            };
+            return Some(format!(
+                "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, {limit} are repaired by itself"
+            ));
+        }
+        let limit = exceeded("mds.wd.max_offline_cs", single, (offline.len() + there.len()) / 50)?;
+        Some(format!(
+            "mds.wd.max_offline_cs: {single} chunk servers of otherwise living hosts are offline, {limit} are repaired by \
+             itself"
+        ))
     }
 
     fn report_repair(&mut self) {

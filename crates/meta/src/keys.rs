@@ -19,8 +19,12 @@ pub const EVENT: u8 = b'E';
 pub const GARBAGE: u8 = b'G';
 /// Server, or server 0 for the cluster: how full it was last said to be.
 pub const FILL: u8 = b'F';
+/// What was last told of the space that the cluster uses: one record.
+pub const USAGE: u8 = b'f';
 /// Server: how often it came and went lately; server 0: what was last said of the cluster's health.
 pub const HEALTH: u8 = b'W';
+/// The first of the chunks that are offline: one record.
+pub const OFFLINE: u8 = b'o';
 /// Open handle: inode, session.
 pub const HANDLE: u8 = b'H';
 /// Inode.
@@ -45,12 +49,18 @@ pub const QUEUE: u8 = b'Q';
 pub const EXCLUSION: u8 = b'S';
 /// What would be lost with a server, while it is being found out: chunk server.
 pub const SURVEY: u8 = b'Z';
+/// Chunks that may be in use though they are not here, as the metadata were recovered: first id.
+pub const UNSEEN: u8 = b'u';
+/// The version with which all chunks went on when the metadata were last recovered: one record.
+pub const RECOVERED: u8 = b'v';
 /// Key-value store of the services.
 pub const USER: u8 = b'U';
 /// Number of the disk of a chunk server that was replaced.
 pub const DISK: u8 = b'd';
-/// Copy of the set with a damaged block: chunk server, chunk.
+/// Copy with a damaged block, in the set or such that may return to it: chunk server, chunk.
 pub const DAMAGED: u8 = b'R';
+/// Session that an operator revoked.
+pub const REVOKED: u8 = b'r';
 /// Last known start of a chunk server's store.
 pub const LINEAGE: u8 = b'T';
 /// Replica: chunk server, volume, index.

@@ -24,21 +24,14 @@ impl<K: Kv> Meta<K> {
 
     /// Takes void holders out of a lease; true when it changed.
     pub(crate) fn lease_settle(&self, lease: &mut Lease) -> bool {
-        // None: still holds. Some(clean): void.
-        let void = |client: &ClientId| match self.sessions.get(client).map(|session| session.state) {
-            Some(SessionState::Live | SessionState::Ended) => None,
-            Some(SessionState::Freeing { clean }) => Some(clean),
-            None => Some(false),
+        let holds = |client: &ClientId| {
+            let state = self.sessions.get(client).map(|session| session.state);
+            matches!(state, Some(SessionState::Live | SessionState::Ended))
         };
-        let mut changed = false;
-        if let Some(clean) = lease.exclusive.as_ref().and_then(void) {
-            lease.exclusive = None;
-            lease.unclean &= !clean;
-            changed = true;
-        }
-        let shared = lease.shared.len();
-        lease.shared.retain(|client| void(client).is_none());
-        changed || lease.shared.len() != shared
+        let before = lease.holders().count();
+        lease.exclusive = lease.exclusive.filter(holds);
+        lease.shared.retain(holds);
+        lease.holders().count() != before
     }
 
     pub(crate) fn lease_acquire(&mut self, client: ClientId, volume: VolumeId, mode: LeaseMode) -> Answer {

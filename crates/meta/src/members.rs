@@ -108,12 +108,24 @@ impl<K: Kv> Meta<K> {
         self.event(Severity::Info, "MDS-1021", text);
     }
 
-    pub(crate) fn mds_moved(&mut self, mds: MdsId, addr: SocketAddr) {
-        let Some(member) = self.globals.members.get_mut(&mds).filter(|member| member.info.addr != addr) else { return };
-        let old = std::mem::replace(&mut member.info.addr, addr);
-        self.digest(&cairn_wire::encode(&(mds, addr)));
+    /// True when a metadata server has another address or directory here.
+    pub fn has_moved(&self, mds: MdsId, addr: SocketAddr, repository: &str) -> bool {
+        let known = self.globals.members.get(&mds).map(|member| &member.info);
+        known.is_some_and(|info| info.addr != addr || info.repository != short(repository))
+    }
+
+    pub(crate) fn mds_moved(&mut self, mds: MdsId, addr: SocketAddr, repository: &str) {
+        if !self.has_moved(mds, addr, repository) {
+            return;
+        }
+        let member = self.globals.members.get_mut(&mds).expect("who has moved is known");
+        let new = MdsInfo { addr, repository: short(repository), ..member.info };
+        let old = std::mem::replace(&mut member.info, new.clone());
+        self.digest(&cairn_wire::encode(&new));
         self.topology_changed();
-        self.event(Severity::Info, "MDS-1023", format!("{mds} is at {addr} now; it was at {old}"));
+        let (was_at, was_in) = (old.addr, old.repository);
+        let text = format!("{mds} is at {addr} in {} now; it was at {was_at} in {was_in}", new.repository);
+        self.event(Severity::Info, "MDS-1023", text);
     }
 
     pub(crate) fn mds_left(&mut self, mds: MdsId) {

@@ -1,11 +1,13 @@
 //! Orders to chunk servers: which of those that are outstanding a server is told of.
 //!
 //! One server may have to delete hundreds of thousands of copies, and a few at a time is enough for that. Copies to be
-//! made and versions to be adopted come first: chunks wait for them.
+//! made, the most urgent first, and versions to be adopted come before them: chunks wait for these. Copies to be read
+//! through take their server long: only a few are named at a time, so that they hold up no deletes.
 
 use crate::keys;
 use crate::kv::Kv;
 use crate::record::{Chunk, Inode, Order, OrderKindRecord};
+use crate::repair::priority_of;
 use crate::state::{Meta, decode_record};
 use cairn_types::{ChunkId, CsId, InodeId};
 use cairn_wire::mds::{CsOrder, ReplicaRole};
@@ -14,12 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Orders read from the store at once when it is opened.
 const LOAD_PAGE: usize = 4096;
+/// Copies that a server is told at once to read through.
+const CHECKS_MAX: usize = 16;
 
-/// What others may wait for, the most urgent first.
+/// Orders kept in memory, the most urgent first: all but deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgent {
     Rebuild,
     Raise,
+    Check,
 }
 
 impl Urgent {
@@ -27,6 +32,7 @@ impl Urgent {
         match order?.kind {
             OrderKindRecord::Rebuild => Some(Self::Rebuild),
             OrderKindRecord::Raise => Some(Self::Raise),
+            OrderKindRecord::Check => Some(Self::Check),
             OrderKindRecord::Delete => None,
         }
     }
@@ -76,26 +82,42 @@ impl<K: Kv> Meta<K> {
 
     /// What a server is to do now, at most `max` orders. They are repeated until their effect is reported.
     pub fn orders_for(&self, cs: CsId, max: usize) -> Vec<CsOrder> {
-        let urgent =
-            self.orders.urgent.range((cs, Urgent::Rebuild, ChunkId(0))..=(cs, Urgent::Raise, ChunkId(u64::MAX)));
-        let mut orders: Vec<CsOrder> =
-            urgent.filter_map(|(_, _, chunk)| self.urgent_order(cs, *chunk)).take(max).collect();
+        // All of these are looked at: a server makes only so many copies at a time.
+        let mut orders: Vec<CsOrder> = self.urgent_orders(cs, Urgent::Rebuild).collect();
+        orders.sort_by_key(|order| match order {
+            CsOrder::Rebuild { priority, .. } => *priority,
+            _ => u8::MAX,
+        });
+        // Sources have to be raised before anything can be copied from them.
+        orders.truncate(max - max / 4);
+        orders.extend(self.urgent_orders(cs, Urgent::Raise).take(max - orders.len()));
+        let checks = CHECKS_MAX.min((max - orders.len()) / 2);
+        orders.extend(self.urgent_orders(cs, Urgent::Check).take(checks));
         if orders.len() < max {
             orders.extend(self.deletes(cs, max).into_iter().take(max - orders.len()));
         }
         orders
     }
 
-    /// Copies to delete among the first `looks` orders of a server.
+    /// The orders of one kind for a server, by chunk.
+    fn urgent_orders(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = CsOrder> {
+        self.chunks_with(cs, kind).filter_map(move |chunk| self.urgent_order(cs, chunk))
+    }
+
+    fn chunks_with(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = ChunkId> {
+        let all = self.orders.urgent.range((cs, kind, ChunkId(0))..=(cs, kind, ChunkId(u64::MAX)));
+        all.map(|(_, _, chunk)| *chunk)
+    }
+
+    /// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
     fn deletes(&self, cs: CsId, looks: usize) -> Vec<CsOrder> {
         let Some(head) = self.orders.heads.get(&cs) else { return Vec::new() };
+        let looks = looks + self.chunks_with(cs, Urgent::Check).count();
         let orders = self.kv.scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
         head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));
-        let deletes = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
-        deletes
-            .filter(|(_, order)| order.kind == OrderKindRecord::Delete)
-            .map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version })
-            .collect()
+        let orders = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
+        let deletes = orders.filter(|(_, order)| order.kind == OrderKindRecord::Delete);
+        deletes.map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version }).collect()
     }
 
     fn urgent_order(&self, cs: CsId, id: ChunkId) -> Option<CsOrder> {
@@ -106,6 +128,7 @@ impl<K: Kv> Meta<K> {
                 let since = chunk.replica(cs)?.since;
                 Some(CsOrder::Raise { chunk: id, since, version: chunk.version })
             }
+            OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
             _ => self.rebuild_order(cs, order, &chunk),
         }
     }
@@ -122,7 +145,7 @@ impl<K: Kv> Meta<K> {
             let place = &server.location;
             let near =
                 [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
-            (self.is_damaged(chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
+            (self.is_marked(chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
         });
         if sources.is_empty() {
             return None;
@@ -134,6 +157,7 @@ impl<K: Kv> Meta<K> {
                 .expect("256 MiB at most"),
             sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
             created: chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
+            priority: priority_of(self.evaluate(chunk).0),
         })
     }
 }

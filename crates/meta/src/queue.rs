@@ -7,20 +7,27 @@
 use crate::keys;
 use crate::kv::Kv;
 use crate::placement;
-use crate::repair::{PRIORITY_BLOCKED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET_NS, SECOND_NS};
+use crate::record::{Server, Standing};
+use crate::repair::{PRIORITY_DEGRADED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET_NS, SECOND_NS};
 use crate::state::Meta;
+use cairn_stdx::limit;
 use cairn_types::{ChunkId, CsId, VolumeId};
-use cairn_wire::mds::ReplicaRole;
+use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
 use std::cell::Cell;
 
 /// Looks of one tick that are left for each of the lines behind.
-const LOOKS_RESERVED: usize = 32;
+fn looks_reserved() -> usize {
+    limit!(32, 1)
+}
+
 /// Chunks of a line looked at by one tick while no server takes another copy.
 const IDLE_LOOKS: usize = 16;
 /// Chunks of a line looked at for the next one of a server.
 const NEXT_LOOKS: usize = 32;
 /// Chunks of a line looked at before their time by a tick that has no others.
 const EARLY_LOOKS: usize = 256;
+/// Chunks of a line looked at to find one that nobody can take.
+const STUCK_LOOKS: usize = 16;
 /// Chunks that wait are looked at again at most this often a second, all together.
 const RETRIES_PER_SECOND: u64 = 1000;
 
@@ -64,16 +71,16 @@ impl<K: Kv> Meta<K> {
 
     /// Looks at up to `budget` chunks that are due.
     pub(crate) fn run_queue(&mut self, mut budget: usize) {
-        if !self.is_queue_due() && self.any_takes_copies() {
+        if !self.is_queue_due() {
             return self.look_early();
         }
         for priority in PRIORITY_BLOCKED..=PRIORITY_TIDY {
-            let reserved = LOOKS_RESERVED * usize::from(PRIORITY_TIDY - priority);
+            let reserved = looks_reserved() * usize::from(PRIORITY_TIDY - priority);
             let due = self.line(priority, self.globals.clock_ns.saturating_add(1), budget.saturating_sub(reserved));
             for (looks, (volume, index)) in due.into_iter().enumerate() {
                 // With all servers at their limit most of the line stays where it is, and is first in line when one of
                 // them has ended a copy; tidying needs no room at a server.
-                if looks >= IDLE_LOOKS && priority != PRIORITY_TIDY && !self.any_takes_copies() {
+                if looks >= IDLE_LOOKS && priority != PRIORITY_TIDY && !self.any_takes_copies(priority) {
                     break;
                 }
                 self.plan(volume, index);
@@ -82,9 +89,12 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// Nothing is due, and servers have nothing to copy: chunks that wait long only because many did have their turn.
+    /// Nothing is due: where servers take copies, chunks that wait long only because many did have their turn.
     fn look_early(&mut self) {
         for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
+            if !self.any_takes_copies(priority) {
+                return;
+            }
             for (volume, index) in self.long_waiting(priority) {
                 self.plan(volume, index);
             }
@@ -97,6 +107,27 @@ impl<K: Kv> Meta<K> {
         let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
         let waiting = self.kv.scan(&from, &to, EARLY_LOOKS);
         waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
+    }
+
+    /// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
+    /// the others.
+    pub(crate) fn stuck(&self) -> Option<String> {
+        let counts = &self.globals.counts;
+        if counts.blocked + counts.urgent + counts.degraded == 0 {
+            return None;
+        }
+        if let Some(brake) = &self.globals.brake {
+            return Some(format!("copying to other servers waits for an operator: {brake}"));
+        }
+        // One that has just become silent may be the one that is missing.
+        let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);
+        if self.servers.values().any(is_silent) {
+            return None;
+        }
+        (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
+            let waiting = self.line(priority, u64::MAX, STUCK_LOOKS);
+            waiting.into_iter().find_map(|(volume, index)| self.why_no_copy(volume, index))
+        })
     }
 
     /// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
@@ -118,8 +149,7 @@ impl<K: Kv> Meta<K> {
         for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
             for (volume, index) in self.line(priority, u64::MAX, NEXT_LOOKS) {
                 let chunk = self.chunk(volume, index).expect("the queue names chunks that exist");
-                let waits = chunk.stale.iter().any(|stale| stale.cs == cs && !stale.deleting);
-                if waits && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
+                if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
                     return self.plan(volume, index);
                 }
             }

@@ -229,6 +229,8 @@ pub struct StaleCopy {
     pub cs: CsId,
     /// The copy is being deleted: no source for a resync.
     pub deleting: bool,
+    /// It could not be brought up to date: other servers come first.
+    pub failed: bool,
 }
 
 /// A chunk.
@@ -250,6 +252,12 @@ pub struct Chunk {
     pub replicas: Vec<Replica>,
     /// Copies outside the set.
     pub stale: Vec<StaleCopy>,
+    /// Servers that had nothing of the chunk when a copy was begun there, which is not complete yet: all of it is from
+    /// the others. Not those that left the set since: their copies may be complete, and the others damaged meanwhile.
+    pub anew: Vec<CsId>,
+    /// While no copy in reach is whole: the server of a copy that was made of all the others named here, and has what
+    /// any of them has. See [`crate::torn`].
+    pub gathered: Vec<CsId>,
     /// What it counts under.
     pub state: ChunkState,
     /// Its place in the repair queue: priority and due time.
@@ -283,6 +291,15 @@ impl Chunk {
     }
 }
 
+/// What is known of a copy with damaged blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    /// The first such block, as far as is known.
+    pub block: u32,
+    /// When the copy was last looked at, on the clock of ticks.
+    pub seen_ns: u64,
+}
+
 /// Kind of an outstanding order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderKindRecord {
@@ -292,6 +309,8 @@ pub enum OrderKindRecord {
     Rebuild,
     /// Delete.
     Delete,
+    /// Read through.
+    Check,
 }
 
 /// An outstanding order; versions of raise and rebuild orders are the chunk's at the time of sending.
@@ -465,11 +484,9 @@ pub enum SessionState {
     Live,
     /// Ended; its leases wait for the end of the term.
     Ended,
-    /// Its leases are void; they are being cleared away.
-    Freeing {
-        /// It closed in order: its leases count as released cleanly.
-        clean: bool,
-    },
+    /// It closed, or its term has passed: its leases are void, and are being cleared away. None of them counts as given
+    /// back: who closes in the middle of a take-over has reconciled nothing.
+    Freeing,
 }
 
 /// A client session.

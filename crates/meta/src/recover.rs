@@ -10,11 +10,16 @@
 //! - Nothing is thrown away: copies that found no place stay where they are until the operator lifts
 //!   `mds.recovery.hold`.
 
+mod damaged;
+mod disks;
+mod freed;
+mod gone;
 mod plausible;
 mod report;
 
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
+use crate::chunks::chunks_end;
 use crate::keys;
 use crate::kv::{BaseKv, Kv, MemKv};
 use crate::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
@@ -26,6 +31,7 @@ use cairn_types::{
 use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replica, ReplicaRole, Severity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The parameter that keeps every copy where it is until the operator has looked at the report.
@@ -37,6 +43,14 @@ const CLIENT_MARGIN: u64 = 1 << 20;
 const EPOCH_MARGIN: u64 = 1 << 20;
 const INDEX_MARGIN: u64 = 1 << 20;
 const MDS_MARGIN: u64 = 100;
+/// Ids of chunk servers go this far for each recovery there was: two that know the same servers give out different ids.
+const CS_MARGIN: u32 = 1024;
+/// At a recovery the versions of all chunks go to one multiple of this, the next but one after the highest: no set
+/// changed as often since a backup. Stores keep 24 bits of it, so 2,048 recoveries are possible.
+const VERSION_STEP: u64 = 4096;
+
+/// In place of the uuid of a store that nobody could tell: no store has it, so none is taken for that of its server.
+pub(crate) const NO_STORE: [u8; 16] = [0; 16];
 
 /// A copy and the server that holds it.
 type Seen<'a> = (CsId, &'a FoundCopy);
@@ -44,6 +58,17 @@ type Seen<'a> = (CsId, &'a FoundCopy);
 type Claims<'a> = BTreeMap<ChunkId, Vec<Seen<'a>>>;
 /// Place of a chunk.
 type Place = (VolumeId, u64);
+
+/// The version with which chunks go on that were at this one: higher than any that was given out and not found.
+fn version_after(found: ChunkVersion) -> ChunkVersion {
+    ChunkVersion((found.0 / VERSION_STEP + 2) * VERSION_STEP)
+}
+
+/// True when the metadata may have been recovered since a copy had this version. Then it may have writes that those in
+/// use never got, without a version that tells which.
+pub fn may_have_parted(copy: ChunkVersion, now: ChunkVersion) -> bool {
+    copy.0 / VERSION_STEP < now.0 / VERSION_STEP
+}
 
 /// Makes the metadata of a cluster anew. See the module.
 ///
@@ -93,12 +118,18 @@ fn make(
     if let Some(level) = meta.too_new() {
         return Err(RecoverError::LaterRelease(level));
     }
+    let past = freed::Past::of(&meta);
+    let version = past.next_version(listings);
     let mut recovery = Recovery {
         meta,
         options,
         report: Report { cluster, from_backup, problems, ..Report::default() },
         read: BTreeSet::new(),
         inodes: BTreeMap::new(),
+        gone: BTreeMap::new(),
+        grown: BTreeMap::new(),
+        version,
+        past,
     };
     recovery.identify(cluster)?;
     recovery.forget_the_living();
@@ -114,7 +145,6 @@ fn make(
 fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
     let first = listings.first().ok_or(RecoverError::NoServers)?;
     let mut stores: BTreeMap<[u8; 16], &str> = BTreeMap::new();
-    let mut ids = BTreeSet::new();
     for listing in listings {
         if listing.cluster != first.cluster {
             let (one, other) = (first.repository.clone(), listing.repository.clone());
@@ -123,11 +153,13 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
         if let Some(one) = stores.insert(listing.store, &listing.repository) {
             return Err(RecoverError::Twice { one: one.to_owned(), other: listing.repository.clone() });
         }
-        if let Some(cs) = listing.cs.filter(|cs| !ids.insert(*cs)) {
-            return Err(RecoverError::TwoStores { cs, repository: listing.repository.clone() });
-        }
     }
     Ok(first.cluster)
+}
+
+/// The chunk servers that a store names: its own, and those its copies mention.
+fn named(listing: &Listing) -> impl Iterator<Item = CsId> {
+    listing.cs.iter().chain(&listing.mentioned).copied()
 }
 
 struct Recovery<'a> {
@@ -138,6 +170,14 @@ struct Recovery<'a> {
     read: BTreeSet<CsId>,
     /// Everything with content, written back at the end.
     inodes: BTreeMap<InodeId, Inode>,
+    /// Chunks of the old state that nobody has, by volume.
+    gone: BTreeMap<VolumeId, u64>,
+    /// Volumes with data beyond their end, with the size they had.
+    grown: BTreeMap<VolumeId, u64>,
+    /// The version with which all chunks go on.
+    version: ChunkVersion,
+    /// What the old state can tell of chunks that it does not have.
+    past: freed::Past,
 }
 
 impl Recovery<'_> {
@@ -180,13 +220,25 @@ impl Recovery<'_> {
         }
     }
 
+    /// A drop of many chunks is answered before all are freed; its record alone hides the rest.
+    fn finish_drops(&mut self) {
+        for (key, value) in self.scan(keys::DROP) {
+            let (volume, indexes): (_, Range<u64>) = (VolumeId(keys::number(&key, 1)), decode_record(&value));
+            let (from, to) = (keys::chunk(volume, indexes.start), chunks_end(volume, indexes.end));
+            for (chunk, _) in self.meta.kv.scan(&from, &to, usize::MAX) {
+                self.meta.kv.delete(&chunk);
+            }
+        }
+    }
+
     /// Sessions, handles, leases, orders and the repair queue are of processes that are no more; the starts of chunk
-    /// servers that the old state knew are behind those their stores know; damage is found again.
+    /// servers that the old state knew are behind those their stores know. Damage is noted anew with the sets.
     fn forget_the_living(&mut self) {
         use keys::{COPY, DAMAGED, DROP, EXCLUSION, HANDLE, HANDLE_OF, LEASE};
-        use keys::{LINEAGE, ORDER, QUEUE, REPLICA, SESSION, SURVEY, SWEEP};
+        use keys::{LINEAGE, OFFLINE, ORDER, QUEUE, REPLICA, SESSION, SURVEY, SWEEP};
+        self.finish_drops();
         let of_servers = [COPY, DAMAGED, EXCLUSION, LINEAGE, ORDER, QUEUE, REPLICA, SURVEY, SWEEP];
-        for table in [DROP, HANDLE, HANDLE_OF, LEASE, SESSION].into_iter().chain(of_servers) {
+        for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers) {
             self.clear(table);
         }
         self.meta.load_orders();
@@ -208,12 +260,19 @@ impl Recovery<'_> {
         }
     }
 
+    /// A server that joins must not get the id of one that was not given: that could never be recovered any more.
+    fn advance_servers(&mut self, listings: &[Listing]) {
+        let replaced = listings.iter().flat_map(|listing| &listing.disks).map(|(cs, _)| *cs);
+        let highest = listings.iter().flat_map(named).chain(replaced).max().map_or(0, |cs| cs.0.saturating_add(1));
+        let recoveries = self.version.0 / version_after(ChunkVersion(0)).0;
+        let margin = CS_MARGIN.saturating_mul(recoveries as u32);
+        self.meta.globals.next_cs = self.meta.globals.next_cs.max(highest).saturating_add(margin);
+    }
+
     /// Puts the chunk servers in; returns the id of each listing, none for those left out.
     fn servers(&mut self, listings: &[Listing]) -> Result<Vec<Option<CsId>>, RecoverError> {
-        let globals = &mut self.meta.globals;
-        let mentioned = listings.iter().flat_map(|listing| listing.cs.iter().chain(&listing.mentioned));
-        let highest = mentioned.clone().max().map_or(0, |cs| cs.0.saturating_add(1));
-        globals.next_cs = globals.next_cs.max(highest);
+        self.advance_servers(listings);
+        let left_out = self.left_out(listings)?;
         for server in self.meta.servers.values_mut() {
             server.presence = Presence::Inactive;
             server.rebuilding = 0;
@@ -221,37 +280,45 @@ impl Recovery<'_> {
             server.report_floor = ChunkId(0);
         }
         let mut ids = Vec::with_capacity(listings.len());
-        for listing in listings {
-            ids.push(self.server(listing)?);
+        for (at, listing) in listings.iter().enumerate() {
+            ids.push((!left_out.contains(&at)).then(|| self.server(listing)));
         }
         let mut missing: BTreeMap<CsId, String> = BTreeMap::new();
-        for cs in mentioned.filter(|cs| !self.meta.servers.contains_key(cs)) {
-            missing.insert(*cs, String::new());
+        // A store that is left out may name servers that are long gone.
+        let read = listings.iter().zip(&ids).filter(|(_, cs)| cs.is_some()).map(|(listing, _)| listing);
+        // Its own server has a later disk, which was not given, unless the old state knows better.
+        let behind = left_out.iter().filter_map(|at| listings[*at].cs);
+        for cs in read.flat_map(named).chain(behind).filter(|cs| !self.meta.servers.contains_key(cs)) {
+            missing.insert(cs, String::new());
         }
-        for (cs, server) in self.meta.servers.iter().filter(|(_, server)| !server.dropped) {
+        for (cs, server) in self.meta.servers.iter_mut().filter(|(_, server)| !server.dropped) {
             if !self.read.contains(cs) {
                 missing.insert(*cs, server.repository.clone());
+                // What it has may be older or newer than what the others have: only another recovery can tell.
+                server.store = NO_STORE;
             }
         }
+        // What the backup has on such a server alone still waits for it: the operator may have named the wrong one.
+        missing.retain(|cs, _| !self.options.removed.contains(cs));
         let problem = |(server, repository)| Problem::ServerNotGiven { server, repository };
         self.report.problems.extend(missing.into_iter().map(problem));
         Ok(ids)
     }
 
-    fn server(&mut self, listing: &Listing) -> Result<Option<CsId>, RecoverError> {
-        let known = self.meta.servers.iter().find(|(_, server)| server.store == listing.store).map(|(cs, _)| *cs);
-        let cs = match (known, listing.cs) {
-            (Some(known), _) => known,
-            (None, Some(cs)) if self.meta.servers.contains_key(&cs) => {
-                return Err(RecoverError::TwoStores { cs, repository: listing.repository.clone() });
-            }
-            (None, Some(cs)) => cs,
-            (None, None) => {
-                let cs = CsId(self.meta.globals.next_cs);
-                self.meta.globals.next_cs += 1;
-                cs
-            }
-        };
+    fn server(&mut self, listing: &Listing) -> CsId {
+        let known = self.server_with(listing.store);
+        let cs = known.or(listing.cs).unwrap_or_else(|| {
+            let new = CsId(self.meta.globals.next_cs);
+            self.meta.globals.next_cs += 1;
+            new
+        });
+        if known.is_none() {
+            self.past.add_stranger(cs);
+            self.forget_disk_before(cs, listing);
+        }
+        if let Some(disk) = listing.disk.filter(|disk| *disk > self.meta.disk(cs)) {
+            self.meta.set_disk(cs, disk);
+        }
         let stats = CsStats {
             capacity: listing.capacity,
             used: listing.used,
@@ -265,14 +332,10 @@ impl Recovery<'_> {
             let new = Server::new(listing.store, addr, location, listing.tier);
             Server { repository: listing.repository.clone(), ..new }
         });
-        if server.dropped {
-            self.report.problems.push(Problem::ServerRemoved { server: cs });
-            return Ok(None);
-        }
         server.stats = stats;
         self.read.insert(cs);
         self.report.servers.push((cs, listing.repository.clone(), listing.copies.len() as u64));
-        Ok(Some(cs))
+        cs
     }
 
     /// No id that was given out before is given out again, whether or not it was found.
@@ -284,7 +347,10 @@ impl Recovery<'_> {
         let globals = &mut self.meta.globals;
         globals.next_chunk = globals.next_chunk.max(chunk.saturating_add(1)).saturating_add(CHUNK_MARGIN);
         globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN);
-        globals.next_client = globals.next_client.saturating_add(CLIENT_MARGIN);
+        // A recovery may be repeated, while a client of the one before still runs: only the time tells them apart. No
+        // cluster opens a session each microsecond.
+        let time = self.options.wall_ns / 1_000;
+        globals.next_client = globals.next_client.max(time).saturating_add(CLIENT_MARGIN);
     }
 
     fn chunks(&mut self, listings: &[Listing], servers: &[Option<CsId>]) {
@@ -301,6 +367,8 @@ impl Recovery<'_> {
                 claims.entry(copy.chunk).or_default().push((cs, copy));
             }
         }
+        self.leave_out_freed(&old, &mut places);
+        self.follow_chunk_sizes(&mut old, &places);
         self.make_nameless_volumes(&places);
         self.drop_odd_copies(&mut places);
         for ((volume, index), claims) in &places {
@@ -325,6 +393,33 @@ impl Recovery<'_> {
         }
     }
 
+    /// The chunk size of a volume may change while it has no chunks: the chunk allocated last has the one in force, and
+    /// what the old state knew before such a change was freed.
+    fn follow_chunk_sizes(&mut self, old: &mut BTreeMap<Place, Chunk>, places: &BTreeMap<Place, Claims<'_>>) {
+        let mut latest: BTreeMap<VolumeId, (ChunkId, Option<u8>)> = BTreeMap::new();
+        let known = old.iter().map(|(place, chunk)| (place.0, self.past.last_use(chunk, &places[place]), None));
+        let found = places.iter().flat_map(|((volume, _), claims)| {
+            claims.iter().filter_map(move |(chunk, seen)| Some((*volume, *chunk, Some(chunk_shift(seen)?))))
+        });
+        for (volume, chunk, shift) in known.chain(found) {
+            let last = latest.entry(volume).or_insert((chunk, shift));
+            if chunk > last.0 {
+                *last = (chunk, shift);
+            }
+        }
+        let mut changed = BTreeSet::new();
+        for (volume, (_, shift)) in latest {
+            let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| inode.has_content());
+            if let (Some(inode), Some(shift)) = (inode, shift)
+                && inode.policy.chunk_shift != shift
+            {
+                inode.policy.chunk_shift = shift;
+                changed.insert(volume);
+            }
+        }
+        old.retain(|(volume, _), _| !changed.contains(volume));
+    }
+
     /// Gives every volume that has chunks and that nothing is known of an inode.
     fn make_nameless_volumes(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
         let mut volumes: BTreeMap<VolumeId, Vec<(&u64, &Claims<'_>)>> = BTreeMap::new();
@@ -338,20 +433,13 @@ impl Recovery<'_> {
         let mut directory: Option<(InodeId, String)> = None;
         for (volume, chunks) in volumes {
             let copies = || chunks.iter().flat_map(|(_, claims)| claims.values().flatten());
-            let block_count = copies().map(|(_, copy)| copy.block_count).max().unwrap_or_default();
-            let size = u64::from(block_count) * BLOCK_SIZE_U64;
+            let sizes = chunks.iter().flat_map(|(_, claims)| claims.iter());
+            let last = sizes.filter_map(|(chunk, seen)| Some((*chunk, chunk_shift(seen)?))).max();
+            let Some((_, shift)) = last else { continue };
             let root: Inode = self.meta.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
             let mut policy = root.policy;
-            let valid = size.is_power_of_two()
-                && (crate::volumes::CHUNK_SIZE_MIN..=crate::volumes::CHUNK_SIZE_MAX).contains(&size);
-            if !valid {
-                continue;
-            }
-            policy.chunk_shift = size.trailing_zeros() as u8;
-            let whole = |claims: &Claims<'_>| {
-                claims.values().map(|seen| seen.iter().filter(|(_, copy)| copy.whole).count()).max().unwrap_or(0)
-            };
-            let found = chunks.iter().map(|(_, claims)| whole(claims)).max().unwrap_or(1).clamp(1, 15) as u8;
+            policy.chunk_shift = shift;
+            let found = usual_copies(&chunks);
             let derived = Redundancy::new(found, Redundancy::derived_minimum(found)).expect("one to fifteen");
             let redundancy = self.options.redundancy.unwrap_or(derived);
             (policy.replicas, policy.minimum) = (redundancy.replicas(), redundancy.minimum());
@@ -432,8 +520,9 @@ impl Recovery<'_> {
             for (chunk, seen) in claims.iter_mut() {
                 let fits =
                     |(_, copy): &Seen<'_>| size.is_some_and(|s| u64::from(copy.block_count) * BLOCK_SIZE_U64 == s);
-                for (server, _) in seen.iter().filter(|one| !fits(one)) {
-                    self.report.problems.push(Problem::Odd { volume: *volume, chunk: *chunk, server: *server });
+                for (server, copy) in seen.iter().filter(|one| !fits(one)) {
+                    let (volume, chunk, server, whole) = (*volume, *chunk, *server, copy.whole);
+                    self.report.problems.push(Problem::Odd { volume, chunk, server, whole });
                 }
                 seen.retain(|one| fits(one));
             }
@@ -445,11 +534,9 @@ impl Recovery<'_> {
     fn place_chunk(&mut self, place: Place, claims: &Claims<'_>, old: Option<&Chunk>, wanted: (usize, usize)) {
         let (volume, index) = place;
         let elsewhere = old.map_or(Vec::new(), |old| self.current_elsewhere(old));
-        let of_old = old.filter(|_| !elsewhere.is_empty()).map(|old| old.id);
-        // Ids rise: the chunk allocated last is the one in use, also when only a piece of it was found.
-        let Some(id) = claims.keys().copied().chain(of_old).max() else {
-            if let Some(old) = old.filter(|old| old.used) {
-                self.report.problems.push(Problem::GoneSinceBackup { volume, index, chunk: old.id });
+        let Some(id) = self.in_use(claims, old, !elsewhere.is_empty()) else {
+            if let Some(old) = old {
+                self.note_gone(place, old);
             }
             return;
         };
@@ -459,17 +546,24 @@ impl Recovery<'_> {
         }
         let seen = claims.get(&id).map_or(&[][..], Vec::as_slice);
         let old = old.filter(|old| old.id == id);
-        let mut replicas = choose(seen, old, &elsewhere);
+        let (mut replicas, outdated) = choose(seen, old, &elsewhere);
+        if outdated || are_behind(&replicas, seen, old) {
+            let servers = replicas.iter().map(|replica| replica.cs).collect();
+            self.report.problems.push(Problem::Outdated { volume, index, chunk: id, servers });
+        }
         let found = replicas.iter().filter(|replica| self.read.contains(&replica.cs)).count();
-        let highest = seen.iter().map(|(_, copy)| copy.version).chain(old.map(|old| old.version)).max();
-        let version = ChunkVersion(highest.expect("a chunk has a copy or a record").0 + 1);
+        // Nobody serves it before its servers are given, and then their copies are held against what the record says.
+        let waits = found == 0 && !replicas.is_empty();
+        let versions = seen.iter().filter(|_| !waits).flat_map(|(_, copy)| [copy.version, copy.set_version]);
+        let highest = versions.chain(old.map(|old| old.version)).max().expect("a chunk has a copy or a record");
+        let version = self.version;
         if replicas.is_empty() {
             // Reads must fail rather than give zeros: the incomplete copies stand for the chunk.
             let at = |(cs, _): &Seen<'_>| Replica { cs: *cs, role: ReplicaRole::Current, since: version };
             replicas = seen.iter().map(at).collect();
             let servers = seen.iter().map(|(cs, _)| *cs).collect();
             self.report.problems.push(Problem::Lost { volume, index, chunk: id, servers });
-        } else if found == 0 {
+        } else if waits {
             let servers = replicas.iter().map(|replica| replica.cs).collect();
             self.report.problems.push(Problem::Waits { volume, index, chunk: id, servers });
         } else if found < wanted.1 {
@@ -478,28 +572,43 @@ impl Recovery<'_> {
         }
         let members: BTreeSet<CsId> = replicas.iter().map(|replica| replica.cs).collect();
         let others = seen.iter().map(|(cs, _)| *cs).filter(|cs| !members.contains(cs));
-        let stale: Vec<StaleCopy> = others.map(|cs| StaleCopy { cs, deleting: false }).collect();
+        let stale: Vec<StaleCopy> = others.map(|cs| StaleCopy { cs, deleting: false, failed: false }).collect();
         self.report.chunks += 1;
         self.report.degraded += u64::from(found < wanted.0);
         self.report.stale_copies += stale.len() as u64;
         let mut before = Chunk {
             id,
-            version: highest.expect("found above"),
+            version: highest,
             replicas_normal: wanted.0 as u8,
             minimum: wanted.1 as u8,
             used: true,
             holders: members.iter().copied().filter(|cs| seen.iter().any(|(other, _)| other == cs)).collect(),
             replicas,
             stale,
+            anew: Vec::new(),
+            gathered: Vec::new(),
             state: ChunkState::Healthy,
             queued: None,
         };
+        self.note_damaged(&before, seen, old);
         // Two steps: the second is a version change, so that the copies are ordered to adopt it and the set of no
         // version there ever was is changed (I7).
         self.meta.set_chunk(volume, index, None, Some(&mut before), false);
-        let mut after = Chunk { version, ..before.clone() };
-        self.meta.set_chunk(volume, index, Some(&before), Some(&mut after), true);
-        self.account(place, seen);
+        if !waits {
+            let mut after = Chunk { version, ..before.clone() };
+            self.meta.set_chunk(volume, index, Some(&before), Some(&mut after), true);
+        }
+        self.account(place, seen, &members);
+    }
+
+    /// The chunk at a place, if there is any. Ids rise: the one allocated last is in use, also when only a piece of it
+    /// was found.
+    fn in_use(&self, claims: &Claims<'_>, old: Option<&Chunk>, old_is_elsewhere: bool) -> Option<ChunkId> {
+        let of_old = old.filter(|_| old_is_elsewhere).map(|old| old.id);
+        claims.keys().copied().chain(of_old).max_by_key(|chunk| match old {
+            Some(old) if old.id == *chunk => self.past.last_use(old, claims),
+            _ => *chunk,
+        })
     }
 
     /// Current replicas of an old record on servers that were not given and are still of the cluster.
@@ -512,13 +621,14 @@ impl Recovery<'_> {
         old.replicas.iter().filter(away).copied().collect()
     }
 
-    /// Counts a chunk in its volume, which grows where it has data beyond its end.
-    fn account(&mut self, (volume, index): Place, seen: &[Seen<'_>]) {
+    /// Counts a chunk in its volume, which grows where it has data beyond its end. A copy outside the set may still
+    /// hold what was cut off since.
+    fn account(&mut self, (volume, index): Place, seen: &[Seen<'_>], set: &BTreeSet<CsId>) {
         let inode = self.inodes.get_mut(&InodeId(volume.0)).expect("chunks are placed in volumes there are");
         inode.chunks += 1;
         let blocks =
             |(_, copy): &Seen<'_>| copy.end_block.unwrap_or(if copy.mapped_blocks > 0 { copy.block_count } else { 0 });
-        let whole = seen.iter().filter(|(_, copy)| copy.whole).map(blocks).max();
+        let whole = seen.iter().filter(|(cs, copy)| copy.whole && set.contains(cs)).map(blocks).max();
         let last = whole.or(seen.iter().map(blocks).max()).unwrap_or(0);
         if last == 0 {
             return;
@@ -527,27 +637,28 @@ impl Recovery<'_> {
         if end <= inode.size.next_multiple_of(BLOCK_SIZE_U64) {
             return;
         }
-        let before = inode.size;
-        inode.size = end;
-        let named = inode.nlink > 0;
-        if named && !self.report.nameless.iter().any(|known| known.volume == volume) {
-            let grown = |problem: &&mut Problem| matches!(problem, Problem::Grown { volume: v, .. } if *v == volume);
-            match self.report.problems.iter_mut().find(grown) {
-                Some(Problem::Grown { now, .. }) => *now = end,
-                _ => self.report.problems.push(Problem::Grown { volume, before, now: end }),
-            }
+        if inode.nlink > 0 {
+            self.grown.entry(volume).or_insert(inode.size);
         }
+        inode.size = end;
     }
 
     /// Writes back what has content and frees what nobody can reach any more.
     fn finish(&mut self) {
+        self.keep_unseen();
+        self.tell_gone();
         for volume in &mut self.report.nameless {
+            self.grown.remove(&volume.volume);
             let inode = self.inodes.get_mut(&InodeId(volume.volume.0)).expect("made above");
             if volume.block_volume {
                 // A block volume ends where its last chunk ends: nobody can say that it was shorter.
                 inode.size = inode.size.next_multiple_of(inode.policy.chunk_size()).max(inode.policy.chunk_size());
             }
             (volume.size, volume.chunks) = (inode.size, inode.chunks);
+        }
+        for (volume, before) in std::mem::take(&mut self.grown) {
+            let now = self.inodes[&InodeId(volume.0)].size;
+            self.report.problems.push(Problem::Grown { volume, before, now });
         }
         for (id, inode) in std::mem::take(&mut self.inodes) {
             self.meta.put_inode(id, &inode);
@@ -569,26 +680,79 @@ impl Recovery<'_> {
     }
 }
 
+/// Size of a chunk as a power of two, if a volume can have chunks of the size of its copies.
+fn chunk_shift(seen: &[Seen<'_>]) -> Option<u8> {
+    let valid = crate::volumes::CHUNK_SIZE_MIN..=crate::volumes::CHUNK_SIZE_MAX;
+    let mut sizes = seen.iter().map(|(_, copy)| u64::from(copy.block_count) * BLOCK_SIZE_U64);
+    let size = sizes.find(|size| size.is_power_of_two() && valid.contains(size))?;
+    Some(size.trailing_zeros() as u8)
+}
+
+/// In how many copies a volume was kept, as far as its chunks show: how many current ones most of them have, of equals
+/// the higher. Neither what a server that was away still has nor a copy being moved makes it more.
+fn usual_copies(chunks: &[(&u64, &Claims<'_>)]) -> u8 {
+    let mut chunks_with: BTreeMap<usize, usize> = BTreeMap::new();
+    for (_, claims) in chunks {
+        let latest = claims.last_key_value().map_or(&[][..], |(_, seen)| seen.as_slice());
+        let (set, _) = choose(latest, None, &[]);
+        if !set.is_empty() {
+            *chunks_with.entry(set.len()).or_default() += 1;
+        }
+    }
+    let usual = chunks_with.into_iter().max_by_key(|(copies, chunks)| (*chunks, *copies));
+    usual.map_or(1, |(copies, _)| copies.clamp(1, 15) as u8)
+}
+
+/// The part of a complete copy in a replica set. Below the version with which its server joined it has none.
+fn part_in(set: &[Replica], (cs, copy): &Seen<'_>) -> Option<Replica> {
+    let replica = set.iter().find(|replica| replica.cs == *cs && copy.version >= replica.since)?;
+    Some(Replica { role: ReplicaRole::Current, ..*replica })
+}
+
 /// The set of a chunk: complete copies that have every acknowledged write.
 ///
-/// A record of the backup that is not older than the copies names the set; a member may stand at any version since it
-/// joined, and one on a server that was not given stays a member. Otherwise the complete copies at the highest version
-/// found are the set: no write was acknowledged at that version without each of its members, nor at an earlier one.
-fn choose(seen: &[Seen<'_>], old: Option<&Chunk>, elsewhere: &[Replica]) -> Vec<Replica> {
+/// A write is acknowledged by all members of a version, and each is at that version by then. So the complete copies at
+/// the highest version found have everything. Lower ones may have it, too: a current copy adopts a version only when it
+/// is written at, or told to. The replica set of a version that is not below any of them tells which: a member counts
+/// from the version with which it joined, as nothing was acknowledged without it since. Such a set is known from
+///
+/// - the old state. Members on servers that were not given count only when there is no other: the set may have changed
+///   since, and they may have less or more than the others.
+/// - servers that were ordered to make a copy. Theirs counts only with a copy at the highest version in it: a recovery
+///   that was not given that copy may have made do with those from before it.
+///
+/// The latest is exact: who is not in it may have left because it had lost something. Without any, the set is the
+/// complete copies at the highest version. True with it: the old state knows a later version, of which nothing is left,
+/// so acknowledged writes may be missing.
+fn choose(seen: &[Seen<'_>], old: Option<&Chunk>, elsewhere: &[Replica]) -> (Vec<Replica>, bool) {
     let whole = || seen.iter().filter(|(_, copy)| copy.whole || planted!("recover_trusts_incomplete_copies"));
     let versions = || whole().map(|(_, copy)| copy.version);
     let top = if planted!("recover_takes_old_copies") { versions().min() } else { versions().max() };
-    if let Some(old) = old.filter(|old| top.is_none_or(|top| old.version >= top)) {
-        let shown = |replica: &Replica| {
-            whole().any(|(cs, copy)| *cs == replica.cs && copy.version >= replica.since)
-                && replica.role == ReplicaRole::Current
-        };
-        let set: Vec<Replica> = old.replicas.iter().filter(|r| shown(r) || elsewhere.contains(r)).copied().collect();
+    let highest = || whole().filter(move |(_, copy)| Some(copy.version) == top);
+    let told = seen.iter().map(|(_, copy)| (copy.set_version, copy.replicas.as_slice()));
+    let told = told.filter(|(_, set)| highest().any(|one| part_in(set, one).is_some()));
+    let known = old.map(|old| (old.version, old.replicas.as_slice()));
+    let records = known.into_iter().chain(told).filter(|(version, _)| Some(*version) >= top);
+    let record = records.max_by_key(|(version, _)| *version).filter(|_| !planted!("recover_trusts_incomplete_copies"));
+    if let Some((_, members)) = record {
+        let set: Vec<Replica> = whole().filter_map(|one| part_in(members, one)).collect();
+        let set = if set.is_empty() { elsewhere.to_vec() } else { set };
         if !set.is_empty() {
-            return set;
+            return (set, false);
         }
     }
-    let Some(top) = top else { return Vec::new() };
-    let best = whole().filter(|(_, copy)| copy.version == top);
-    best.map(|(cs, _)| Replica { cs: *cs, role: ReplicaRole::Current, since: top }).collect()
+    let Some(top) = top else { return (Vec::new(), false) };
+    let set = highest().map(|(cs, _)| Replica { cs: *cs, role: ReplicaRole::Current, since: top }).collect();
+    (set, old.is_some_and(|old| old.version > top))
+}
+
+/// True when a server that was ordered to make a copy knows that the chunk went on without any of these: none is in the
+/// set of a later version. Versions alone do not tell: who is current may not have adopted the last one yet.
+fn are_behind(set: &[Replica], seen: &[Seen<'_>], old: Option<&Chunk>) -> bool {
+    let is_member = |(cs, copy): &&Seen<'_>| copy.whole && set.iter().any(|replica| replica.cs == *cs);
+    let members = || seen.iter().filter(is_member);
+    let Some(found) = members().map(|(_, copy)| copy.version).max() else { return false };
+    let known = old.map_or(found, |old| old.version.max(found));
+    let is_without = |set: &[Replica]| !members().any(|one| part_in(set, one).is_some());
+    seen.iter().any(|(_, copy)| copy.set_version > known && is_without(&copy.replicas))
 }

@@ -6,17 +6,25 @@ use crate::kv::Kv;
 use crate::placement::{self, Wish};
 use crate::record::{Chunk, Inode, Presence, Standing};
 use crate::state::{Meta, decode_record};
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{CsId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Copies looked at for one answer.
 const EXAMINE_MAX: usize = 4096;
+
 /// Copies looked at by the call that removes a server.
-const CALL_COPIES: usize = 16_384;
+fn call_copies() -> usize {
+    limit!(16_384, 3)
+}
+
 /// The same by a tick, on behalf of a call that has to come again.
-const TICK_COPIES: usize = 8192;
+fn tick_copies() -> usize {
+    limit!(8192, 2)
+}
+
 /// What was found is of use for so long: other servers may come or go.
 const SURVEY_KEPT_NS: u64 = 10_000_000_000;
 /// Volumes named in one event or refusal.
@@ -24,7 +32,7 @@ const NAMED_MAX: usize = 5;
 
 /// What becomes of a chunk without one of its copies.
 enum Fate {
-    /// The copy is not current, or another current one is in reach.
+    /// Another current copy is in reach, or it is an old one that is not needed.
     Kept,
     /// There are other current copies, none of which can be reached and is without known damage.
     Unreachable,
@@ -40,6 +48,8 @@ struct Examined {
     next: Option<(VolumeId, u64)>,
     /// A volume with a copy that no other server can take at present: a drain would never end.
     homeless: Option<VolumeId>,
+    /// A volume with an old copy there that may have what no other in reach can give: a drain does not wait for it.
+    needed: Option<VolumeId>,
 }
 
 /// What would be lost with a server.
@@ -61,7 +71,7 @@ struct Survey {
     next: Option<(VolumeId, u64)>,
     /// When it last went on, on the clock of ticks.
     looked_ns: u64,
-    /// Servers that were not in reach when it began.
+    /// Servers that have not been in reach since it began.
     away: Vec<CsId>,
 }
 
@@ -83,7 +93,7 @@ impl<K: Kv> Meta<K> {
             let lost = self.all_lost(cs)?;
             if lost.chunks > 0 {
                 return Err(MdsError::Refused(format!(
-                    "{} have no other current copy in reach than that on {cs}: {}; bring {cs} or the other servers back; \
+                    "{} have no undamaged copy in reach and may need that on {cs}: {}; bring {cs} or the other servers back; \
                      `cairn rm-cs -f --dry-run {}` lists them, and with --lose-data they are given up",
                     lost.count(),
                     lost.names(),
@@ -104,7 +114,7 @@ impl<K: Kv> Meta<K> {
         let answer = self.begin_removal(cs, true, false);
         if answer.is_ok() && lost.chunks > 0 {
             let text = format!(
-                "{cs} was removed although {} had no other current copy in reach: {}; what needs them stays unreadable until \
+                "{cs} was removed although {} had no undamaged copy in reach: {}; what is lost of them stays unreadable until \
                  it is deleted",
                 lost.count(),
                 lost.names()
@@ -166,11 +176,8 @@ impl<K: Kv> Meta<K> {
         }
         self.drop_orders(cs);
         self.forget_starts(cs);
-        // Also higher than any from before the metadata were recovered, if they ever were.
-        let seconds = u32::try_from(self.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
-        let disk = seconds.max(self.disk(cs).saturating_add(1));
-        self.disks.insert(cs, disk);
-        self.put_record(&keys::server(keys::DISK, cs), &disk);
+        let disk = self.next_disk(cs);
+        self.set_disk(cs, disk);
         let server = self.servers.get_mut(&cs).expect("looked up above");
         let was = server.state();
         (server.store, server.dropped, server.draining) = (store, false, false);
@@ -183,29 +190,49 @@ impl<K: Kv> Meta<K> {
         Ok(MdsReply::CsReplaced { left: 0 })
     }
 
+    /// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
+    /// they ever were.
+    pub(crate) fn next_disk(&self, cs: CsId) -> u32 {
+        let seconds = u32::try_from(self.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
+        seconds.max(self.disk(cs).saturating_add(1))
+    }
+
+    pub(crate) fn set_disk(&mut self, cs: CsId, disk: u32) {
+        self.disks.insert(cs, disk);
+        self.put_record(&keys::server(keys::DISK, cs), &disk);
+    }
+
     /// A piece of what removing a server would mean.
     pub(crate) fn cs_examine(&self, cs: CsId, volume: VolumeId, index: u64) -> Answer {
         let server = self.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
         if server.dropped {
             return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
         }
-        let Examined { chunks, lost, next, homeless } = self.examine(cs, (volume, index), EXAMINE_MAX, true);
+        let Examined { chunks, lost, next, homeless, needed } = self.examine(cs, (volume, index), EXAMINE_MAX, true);
         let words = |checked: Result<(), MdsError>| match checked {
             Ok(()) => None,
             Err(MdsError::Refused(why)) => Some(why),
             Err(other) => Some(other.to_string()),
         };
-        let drain = words(self.check_drain(cs)).or_else(|| {
-            let volume = homeless?;
-            let name = match self.volume_name(volume).as_str() {
-                "" => format!("the file with inode {}", volume.0),
-                name => format!("volume {name}"),
-            };
-            Some(format!(
-                "no other chunk server may take the copies that {name} has on {cs}: it has as many copies as there are places \
-                 for them, or the others are full; add servers first, or lower its replicas or its failure domain"
-            ))
-        });
+        let name = |volume: VolumeId| match self.volume_name(volume).as_str() {
+            "" => format!("the file with inode {}", volume.0),
+            name => format!("volume {name}"),
+        };
+        let no_place = |volume| {
+            format!(
+                "no other chunk server may take the copies that {} has on {cs}: it has as many copies as there are places \
+                 for them, or the others are full; add servers first, or lower its replicas or its failure domain",
+                name(volume)
+            )
+        };
+        let not_yet = |volume| {
+            format!(
+                "an old copy on {cs} may have blocks of {} that no other copy in reach can give: start {cs}, so that they can \
+                 be copied",
+                name(volume)
+            )
+        };
+        let drain = words(self.check_drain(cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
         let force = words(self.check_drop(cs));
         Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
     }
@@ -222,7 +249,7 @@ impl<K: Kv> Meta<K> {
             |survey: &Survey| !survey.is_old(self.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs));
         let begun = begun.filter(holds);
         let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: 0, away };
-        let survey = self.go_on(cs, begun.unwrap_or_else(new), CALL_COPIES);
+        let survey = self.go_on(cs, begun.unwrap_or_else(new), call_copies());
         if survey.next.is_some() {
             self.in_steps(|meta| meta.put_record(&key, &survey));
             return Err(MdsError::Unavailable(format!("the copies on {cs} are being looked at")));
@@ -236,6 +263,8 @@ impl<K: Kv> Meta<K> {
     /// Looks at up to `limit` copies more.
     fn go_on(&self, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
         if let Some(from) = survey.next {
+            // What is found beside a server that has returned holds no longer when it goes again.
+            survey.away.retain(|cs| !self.standing(*cs).answers());
             let Examined { lost, next, .. } = self.examine(cs, from, limit, false);
             lost.into_iter().for_each(|lost| survey.lost.add(lost));
             (survey.next, survey.looked_ns) = (next, self.globals.clock_ns);
@@ -243,18 +272,21 @@ impl<K: Kv> Meta<K> {
         survey
     }
 
-    /// A copy has become the only current one of its chunk: what is known of its server so far no longer holds.
-    pub(crate) fn forget_survey(&mut self, cs: CsId) {
-        let key = keys::server(keys::SURVEY, cs);
-        if self.kv.get(&key).is_some() {
-            self.delete(&key);
+    /// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
+    /// for it now no longer holds.
+    pub(crate) fn forget_surveys(&mut self, chunk: &Chunk) {
+        for cs in chunk.servers() {
+            let key = keys::server(keys::SURVEY, cs);
+            if !matches!(self.fate_without(chunk, cs), Fate::Kept) && self.kv.get(&key).is_some() {
+                self.delete(&key);
+            }
         }
     }
 
     /// Goes on for those who were told to come again.
     pub(crate) fn run_surveys(&mut self) {
         let surveys = self.kv.scan(&[keys::SURVEY], &[keys::SURVEY + 1], usize::MAX);
-        let share = (TICK_COPIES / surveys.len().max(1)).max(1);
+        let share = (tick_copies() / surveys.len().max(1)).max(1);
         for (key, value) in surveys {
             let survey: Survey = decode_record(&value);
             if survey.is_old(self.globals.clock_ns) {
@@ -271,12 +303,22 @@ impl<K: Kv> Meta<K> {
     fn examine(&self, cs: CsId, from: (VolumeId, u64), limit: usize, moving: bool) -> Examined {
         let end = keys::after(&keys::server(keys::REPLICA, cs));
         let replicas = self.kv.scan(&keys::replica(cs, from.0, from.1), &end, limit);
-        let mut examined = Examined::default();
-        for (key, _) in &replicas {
-            let (volume, index) = (VolumeId(keys::number(key, 5)), keys::number(key, 13));
+        let place = |key: &[u8]| (VolumeId(keys::number(key, 5)), keys::number(key, 13));
+        let mut places: BTreeSet<(VolumeId, u64)> = replicas.iter().map(|(key, _)| place(key)).collect();
+        let last = places.last().copied().filter(|_| replicas.len() == limit);
+        // An old copy counts where the others are damaged.
+        let damaged = self.damaged.iter().filter_map(|(chunk, _)| self.place(cs, *chunk));
+        places.extend(damaged.filter(|place| *place >= from && last.is_none_or(|last| *place <= last)));
+        let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
+        for (volume, index) in places {
             let Some(chunk) = self.chunk(volume, index) else { continue };
-            let fate = self.fate_without(&chunk, cs);
+            let (fate, is_old) = (self.fate_without(&chunk, cs), chunk.replica(cs).is_none());
+            if is_old && matches!(fate, Fate::Kept) {
+                continue;
+            }
             examined.chunks += 1;
+            let is_away = !self.standing(cs).answers();
+            examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
             if moving && examined.homeless.is_none() && !self.can_move(&chunk, volume, cs) {
                 examined.homeless = Some(volume);
             }
@@ -293,34 +335,43 @@ impl<K: Kv> Meta<K> {
                 None => examined.lost.push(LostChunks { volume, name: self.volume_name(volume), only, unreachable }),
             }
         }
-        if replicas.len() == limit {
-            let last = replicas.last().expect("as many as asked for");
-            examined.next = Some((VolumeId(keys::number(&last.0, 5)), keys::number(&last.0, 13) + 1));
-        }
         examined
     }
 
     /// True when the copy on this server could be made elsewhere, or is one more than wanted.
     fn can_move(&self, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
-        let stays = |other: &CsId| *other != cs && self.standing(*other) == Standing::Good;
-        let members: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).filter(stays).collect();
+        let stays =
+            |other: &CsId| *other != cs && self.standing(*other) == Standing::Good && !self.is_damaged(chunk, *other);
+        let taken: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).collect();
+        let members: Vec<CsId> = taken.iter().copied().filter(stays).collect();
         let Ok(Inode { policy, .. }) = self.inode(InodeId(volume.0)) else { return true };
-        if chunk.replica(cs).is_none() || members.len() >= policy.replicas as usize {
+        let is_spare = members.len() >= policy.replicas as usize;
+        // What only this one may have is gathered in another copy first. One that is covered can make room for it.
+        let is_gathered = || self.may_go(chunk, cs) || self.next_covered(chunk, 0).is_some_and(|other| other != cs);
+        if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
             return true;
         }
-        let wish = Wish { members: &members, excluded: &[cs], ..self.wish(chunk.id, &policy, true) };
+        let wish = Wish { members: &members, excluded: &taken, ..self.wish(chunk.id, &policy, true) };
         !placement::choose(&wish, self.slots()).is_empty()
     }
 
     fn fate_without(&self, chunk: &Chunk, cs: CsId) -> Fate {
-        if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
+        let answers = |cs: CsId| self.standing(cs).answers();
+        let is_source = |cs: CsId| answers(cs) && !self.is_marked(chunk, cs);
+        if self.is_covered(chunk, cs) {
             return Fate::Kept;
         }
         let mut others = chunk.currents().filter(|other| *other != cs).peekable();
+        if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
+            // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
+            // one that left the set may have been complete, and the others were damaged since.
+            let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
+            let is_needed = is_old && self.is_torn(chunk);
+            return if is_needed { Fate::Unreachable } else { Fate::Kept };
+        }
         if others.peek().is_none() {
             return Fate::Lost;
         }
-        let is_source = |cs: CsId| self.standing(cs).answers() && !self.damaged.contains(&(chunk.id, cs));
         if others.any(is_source) { Fate::Kept } else { Fate::Unreachable }
     }
 

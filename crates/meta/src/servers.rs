@@ -3,8 +3,9 @@
 use crate::command::Answer;
 use crate::keys;
 use crate::kv::Kv;
-use crate::placement::{self, Slot, TIER_MAX};
+use crate::placement::{self, Domains, Slot, TIER_MAX};
 use crate::record::{Chunk, OrderKindRecord, Presence, Server, Standing};
+use crate::recover::NO_STORE;
 use crate::state::{Meta, short};
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, CsId, format_size};
@@ -32,10 +33,12 @@ pub(crate) struct Heartbeat {
 impl<K: Kv> Meta<K> {
     /// What placement sees, from the cache.
     pub(crate) fn slots(&self) -> &[Slot] {
-        self.slots.get_or_init(|| {
-            let domains = self.domains.get_or_init(|| placement::domains(&self.servers));
-            placement::slots(&self.servers, domains, self.config("mds.alloc.fill_margin"))
-        })
+        self.slots.get_or_init(|| placement::slots(&self.servers, self.domains(), self.config("mds.alloc.fill_margin")))
+    }
+
+    /// Where the servers stand, in their order.
+    pub(crate) fn domains(&self) -> &[Domains] {
+        self.domains.get_or_init(|| placement::domains(&self.servers))
     }
 
     /// A chunk server joins or comes back.
@@ -49,7 +52,12 @@ impl<K: Kv> Meta<K> {
             return Err(MdsError::Invalid(format!("names and directories have at most {TEXT_MAX} bytes")));
         }
         let by_store = self.servers.iter().find(|(_, server)| server.store == new.store).map(|(cs, _)| *cs);
-        if let Some(cs) = new.cs.filter(|cs| self.on_hold() && by_store != Some(*cs)) {
+        // Without a backup a recovery knows no others than those it was given and those that their copies name.
+        let is_unknown = |cs: &CsId| match self.servers.get(cs) {
+            Some(server) => server.store == NO_STORE,
+            None => self.was_recovered(),
+        };
+        if let Some(cs) = new.cs.filter(|cs| by_store != Some(*cs) && (self.on_hold() || is_unknown(cs))) {
             return Err(MdsError::Refused(format!(
                 "{cs} was not there when the metadata were recovered, and may have the only copy of some data: keep its \
                  directory, and recover again with it"
@@ -63,12 +71,7 @@ impl<K: Kv> Meta<K> {
             }
             (Some(cs), found) if found != Some(cs) => {
                 // Its process may have run since before the disk was replaced: it is to end.
-                let which = match self.disk(cs) {
-                    0 => "keep this directory until you know which of the two is current",
-                    _ => "its disk was replaced, and this directory may be deleted",
-                };
-                let reason = format!("{cs} is known with another store: {which}; make the store anew to use this one");
-                return Ok(MdsReply::CsTurnedAway { reason });
+                return Ok(MdsReply::CsTurnedAway { reason: self.why_not_its_store(cs, &lineage) });
             }
             (_, found) => found,
         };
@@ -116,6 +119,23 @@ impl<K: Kv> Meta<K> {
         }
         let cluster = self.globals.identity.as_ref().expect("checked before dispatch").cluster;
         Ok(MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
+    }
+
+    /// What to do with a directory of a server that is known with another one.
+    fn why_not_its_store(&self, cs: CsId, lineage: &Lineage) -> String {
+        let which = match (lineage.previous, self.disk(cs)) {
+            // Made by `replace-cs`, which did not come to its end.
+            (0, _) => {
+                return format!(
+                    "{cs} is known with another store, and this one never served: run the same `cairn replace-cs {}` again \
+                     to put it in the place of the other",
+                    cs.0
+                );
+            }
+            (_, 0) => "keep this directory until you know which of the two is current",
+            _ => "its disk was replaced, and this directory may be deleted",
+        };
+        format!("{cs} is known with another store: {which}; make the store anew to use this one")
     }
 
     /// Cloned machines share a host id; then copies that should be on different hosts are not placed at all.
@@ -167,15 +187,16 @@ impl<K: Kv> Meta<K> {
             self.topology_changed();
             self.server_state_changed(cs, was);
         }
-        for done in beat.done.into_iter().take(REPORT_MAX) {
-            self.order_done(cs, &done);
-        }
         let mut damaged: BTreeMap<ChunkId, u32> = BTreeMap::new();
         for (chunk, block) in beat.damaged.into_iter().take(REPORT_MAX) {
             damaged.entry(chunk).or_insert(block);
         }
         for (chunk, block) in damaged {
             self.copy_damaged(cs, chunk, block);
+        }
+        // Afterwards: others may go because this copy is complete.
+        for done in beat.done.into_iter().take(REPORT_MAX) {
+            self.order_done(cs, &done);
         }
         Ok(MdsReply::Orders(self.orders_for(cs, ORDERS_MAX)))
     }
@@ -189,18 +210,20 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A block of a copy is bad. The copy is replaced, and stays in the set until another one is complete: another copy
-    /// may have other bad blocks, and then each is the source of what the other lacks.
+    /// may have other bad blocks, and then each is the source of what the other lacks. One that is being made stays,
+    /// too: what it was made of may be damaged since. Of one that has left the set it is remembered for its return.
     fn copy_damaged(&mut self, cs: CsId, id: ChunkId, block: u32) {
         let Some((volume, index)) = self.place(cs, id) else { return };
         let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
-        let Some(role) = old.replica(cs).map(|replica| replica.role) else { return };
-        let is_current = role == ReplicaRole::Current;
-        if is_current && self.damaged.contains(&(id, cs)) {
-            return;
+        let role = old.replica(cs).map(|replica| replica.role);
+        let is_current = role == Some(ReplicaRole::Current);
+        let is_going = role.is_none() && !old.has_stale(cs);
+        if is_going || self.is_marked(&old, cs) {
+            return self.more_damaged(cs, (volume, index), &old, block);
         }
         // Another copy that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
-        let last = !others.map(|other| self.standing(other)).any(Standing::answers);
+        let last = is_current && !others.map(|other| self.standing(other)).any(Standing::answers);
         let fate = if last { "it is the only current copy in reach and stays" } else { "the copy is replaced" };
         let what = format!("block {block} of {id} ({volume}, index {index}) is damaged; {fate}");
         let text = self.hard_error(cs, &what);
@@ -209,12 +232,11 @@ impl<K: Kv> Meta<K> {
         if planted!("damaged_copy_goes_first") && is_current && !last {
             new.bump();
             new.take_out(cs, !self.on_hold());
-        } else if is_current {
-            self.damaged.insert((id, cs));
-            self.put_record(&keys::damaged(cs, id), &block);
-        } else {
-            new.bump();
-            new.take_out(cs, !self.on_hold());
+        }
+        // What stays may come back into the set.
+        if new.replica(cs).is_some() || new.has_stale(cs) {
+            self.mark(&old, cs, block, false);
+            self.forget_surveys(&old);
         }
         self.change_chunk(volume, index, &old, &mut new);
     }
@@ -364,6 +386,7 @@ impl<K: Kv> Meta<K> {
             (OrderKindRecord::Delete, OrderKind::Delete) => self.delete_done(cs, done, order),
             (OrderKindRecord::Raise, OrderKind::Raise) => self.raise_done(cs, done, order),
             (OrderKindRecord::Rebuild, OrderKind::Rebuild) => self.rebuild_done(cs, done),
+            (OrderKindRecord::Check, OrderKind::Check) => self.check_done(cs, done, order),
             // The answer to an order that was replaced meanwhile.
             _ => {}
         }

@@ -8,13 +8,18 @@ use crate::keys;
 use crate::kv::Kv;
 use crate::record::{Session, SessionState};
 use crate::state::{Meta, short};
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::{CALL_WINDOW, Call, MdsError, MdsReply, MdsRequest, SESSION_TERM, SessionKind, Severity};
 use std::collections::BTreeMap;
 
 /// Leases and handles of an ended session cleared in one step.
-pub(crate) const SESSION_CLEAR_STEP: usize = 512;
+pub(crate) fn session_clear_step() -> usize {
+    limit!(512, 2)
+}
+
+/// Revoked sessions remembered: one that was cut off for long is to hear of it, too. The oldest are forgotten first.
+const REVOKED_MAX: usize = 4096;
 
 /// Bytes of answers remembered for a session, from which on its next calls have to wait.
 const REPLIES_BYTES_MAX: usize = 1 << 20;
@@ -62,9 +67,8 @@ impl<K: Kv> Meta<K> {
     /// A call of a session: executed once, however often it arrives.
     pub(crate) fn session_call(&mut self, call: Call) -> Answer {
         let client = call.session;
-        let ended = MdsError::SessionEnded(client);
         let Some(session) = self.sessions.get_mut(&client).filter(|session| session.state == SessionState::Live) else {
-            return Err(ended);
+            return Err(self.why_ended(client));
         };
         match call.request {
             MdsRequest::SessionRenew => return Ok(MdsReply::Done),
@@ -112,13 +116,13 @@ impl<K: Kv> Meta<K> {
     }
 
     fn session_close(&mut self, client: ClientId) -> Answer {
-        self.session_state(client, SessionState::Freeing { clean: true });
-        self.session_clear(client, SESSION_CLEAR_STEP);
+        self.session_state(client, SessionState::Freeing);
+        self.session_clear(client, session_clear_step());
         Ok(MdsReply::Done)
     }
 
-    /// Ends a live session; its leases stay until [`Meta::session_free`].
-    pub(crate) fn session_end(&mut self, client: ClientId) {
+    /// Ends a live session, and says `how`; its leases stay until [`Meta::session_free`].
+    pub(crate) fn session_end(&mut self, client: ClientId, how: &str) {
         let live = self.sessions.get(&client).filter(|session| session.state == SessionState::Live);
         let Some((host, purpose, leases)) =
             live.map(|session| (session.host_name.clone(), session.purpose.clone(), session.leases))
@@ -126,7 +130,7 @@ impl<K: Kv> Meta<K> {
             return;
         };
         self.session_state(client, SessionState::Ended);
-        let text = format!("session {client} ({purpose} on {host}) ended without closing; it held {leases} leases");
+        let text = format!("session {client} ({purpose} on {host}) {how}; it held {leases} leases");
         self.event(Severity::Warning, "MDS-2001", text);
         self.effect(MetaEffect::SessionEnded(client));
     }
@@ -136,15 +140,37 @@ impl<K: Kv> Meta<K> {
             return Err(MdsError::NotFound(format!("session {client}")));
         }
         self.changed();
-        self.session_end(client);
+        self.remember_revoked(client);
+        self.session_end(client, "was revoked by an operator");
         Ok(MdsReply::Done)
+    }
+
+    fn remember_revoked(&mut self, client: ClientId) {
+        let key = keys::one(keys::REVOKED, client.0);
+        if self.kv.get(&key).is_some() {
+            return;
+        }
+        let all = self.kv.scan(&[keys::REVOKED], &[keys::REVOKED + 1], REVOKED_MAX);
+        // The value is the log index of the revocation, so the least one is the oldest.
+        if let Some((oldest, _)) = all.iter().min_by(|a, b| a.1.cmp(&b.1)).filter(|_| all.len() == REVOKED_MAX) {
+            self.delete(oldest);
+        }
+        self.put(&key, self.globals.applied.to_be_bytes().to_vec());
+    }
+
+    /// What a client hears whose session is not alive: whether it may begin another one by itself.
+    pub fn why_ended(&self, client: ClientId) -> MdsError {
+        match self.kv.get(&keys::one(keys::REVOKED, client.0)) {
+            Some(_) => MdsError::SessionRevoked(client),
+            None => MdsError::SessionEnded(client),
+        }
     }
 
     /// The term of an ended session has passed: its leases are void from now on, and cleared away step by step.
     pub(crate) fn session_free(&mut self, client: ClientId) {
         if self.sessions.get(&client).is_some_and(|session| session.state == SessionState::Ended) {
-            self.session_state(client, SessionState::Freeing { clean: false });
-            self.session_clear(client, SESSION_CLEAR_STEP);
+            self.session_state(client, SessionState::Freeing);
+            self.session_clear(client, session_clear_step());
         }
     }
 
@@ -197,7 +223,7 @@ impl<K: Kv> Meta<K> {
         self.sessions.iter().filter_map(|(client, session)| match session.state {
             SessionState::Live => Some((*client, true)),
             SessionState::Ended => Some((*client, false)),
-            SessionState::Freeing { .. } => None,
+            SessionState::Freeing => None,
         })
     }
 }

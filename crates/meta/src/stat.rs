@@ -1,5 +1,6 @@
 //! Summaries: all from sums that are kept as things change; only the few servers are added up.
 
+use crate::keys;
 use crate::kv::Kv;
 use crate::placement;
 use crate::record::{SessionState, Standing};
@@ -38,7 +39,9 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn topology(&self) -> MdsReply {
         let (mds, cs) = (self.members().collect(), self.cs_infos());
-        MdsReply::Topology { revision: self.globals.topology_revision, mds, cs }
+        let is_member = |cs: &CsId| self.servers.get(cs).is_some_and(|server| !server.dropped);
+        let disks = self.disks.iter().filter(|(cs, _)| is_member(cs)).map(|(cs, disk)| (*cs, *disk)).collect();
+        MdsReply::Topology { revision: self.globals.topology_revision, mds, cs, disks }
     }
 
     /// Chunks by state.
@@ -88,6 +91,9 @@ impl<K: Kv> Meta<K> {
             cs: self.cs_infos(),
             clients: self.session_infos(),
             mds_ill: self.ailing.iter().map(|(mds, condition)| (*mds, *condition)).collect(),
+            brake: self.globals.brake.clone(),
+            counting: !self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty(),
+            stuck: self.stuck(),
         }))
     }
 

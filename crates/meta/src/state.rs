@@ -8,7 +8,7 @@ use crate::queue::QueueHeads;
 use crate::record::{Globals, Inode, Server, Session};
 use crate::{config, keys};
 use cairn_stdx::checksum::crc64;
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
 use cairn_wire::mds::{Call, CsState, MdsCondition, MdsError, MdsReply, MdsRequest, Push};
 use serde::Serialize;
@@ -55,7 +55,8 @@ pub struct Meta<K> {
     pub(crate) too_new: Option<Level>,
     pub(crate) sessions: BTreeMap<ClientId, Session>,
     pub(crate) servers: BTreeMap<CsId, Server>,
-    /// Current copies with a damaged block. Each is replaced, and serves its other blocks until then.
+    /// Copies with a damaged block, current or such that may be again. Each is replaced, and serves its other blocks
+    /// until then.
     pub(crate) damaged: BTreeSet<(ChunkId, CsId)>,
     /// Numbers of the disks of chunk servers that do not have their first one.
     pub(crate) disks: BTreeMap<CsId, u32>,
@@ -80,7 +81,9 @@ pub struct Meta<K> {
 }
 
 /// Chunks of a server that changed its state looked at in the same command; the rest is left to ticks.
-const SWEEP_INLINE: usize = 1024;
+fn sweep_inline() -> usize {
+    limit!(1024, 2)
+}
 
 impl<K: Kv> Meta<K> {
     /// Opens the state in `kv`; an empty store is an empty cluster.
@@ -171,7 +174,7 @@ impl<K: Kv> Meta<K> {
         self.writes = 0;
         let reply = self.dispatch(level, command);
         if std::mem::take(&mut self.swept) {
-            self.run_sweeps(SWEEP_INLINE);
+            self.run_sweeps(sweep_inline());
         }
         for (client, volume) in std::mem::take(&mut self.map_pushes) {
             self.push(Recipient::Session(client), Push::MapChanged { volume });
@@ -202,7 +205,7 @@ impl<K: Kv> Meta<K> {
                 self.globals.wall_ns = wall_ns;
                 return self.call(call);
             }
-            Command::SessionExpired { client } => self.session_end(client),
+            Command::SessionExpired { client } => self.session_end(client, "ended without closing"),
             Command::LeasesFree { client } => self.session_free(client),
             Command::CsSilent { cs, state, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -215,9 +218,9 @@ impl<K: Kv> Meta<K> {
                 self.globals.wall_ns = wall_ns;
                 self.mds_voter(mds, voter);
             }
-            Command::MdsMoved { mds, addr, wall_ns } => {
+            Command::MdsMoved { mds, addr, repository, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
-                self.mds_moved(mds, addr);
+                self.mds_moved(mds, addr, &repository);
             }
             Command::MdsLeft { mds, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -258,14 +261,19 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// Executes a call whose session and number were checked. A refused call has changed nothing.
+    /// Executes a call whose session and number were checked. A refused call has changed nothing: should one
+    /// have, that is told ([`Meta::tell_half_done`]).
     pub(crate) fn execute(&mut self, client: ClientId, now_ns: u64, request: MdsRequest) -> Answer {
         if let Some(refused) = self.refuse_without_room(&request) {
             return Err(refused);
         }
         let writes = self.writes;
         let answer = self.execute_inner(client, now_ns, request);
-        assert!(answer.is_ok() || self.writes == writes, "a refused call changed the state: {answer:?}");
+        if let Err(refusal) = &answer
+            && self.writes != writes
+        {
+            self.tell_half_done(refusal);
+        }
         answer
     }
 

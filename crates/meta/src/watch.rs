@@ -6,9 +6,10 @@
 use crate::command::Answer;
 use crate::keys;
 use crate::kv::Kv;
+use crate::record::Chunk;
 use crate::state::Meta;
 use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
-use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsReply, Severity};
+use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsError, MdsReply, Severity};
 use serde::{Deserialize, Serialize};
 
 /// First and longest pause between two events about the health of the cluster. After twice the longest of rest the
@@ -20,6 +21,12 @@ const SWAYS_MAX: u32 = 6;
 const SWAY_NS: u64 = 600_000_000_000;
 /// Marks the record that counts failures of the copies of a server; no id has this bit.
 const COPIES_OF: u32 = 1 << 31;
+/// Marks the record that counts refused calls that had changed something: the copies of no server.
+const HALF_DONE: CsId = CsId(COPIES_OF);
+/// Marks the record that counts how often chunks went offline; chunk servers have higher ids.
+const OUT_OF_REACH_OFTEN: CsId = CsId(COPIES_OF | 2);
+/// Chunks are offline for so long before it is told: a server that restarts is back by then, and others may follow.
+const OFFLINE_WAIT_NS: u64 = 3_000_000_000;
 /// Servers named in one event.
 const NAMED_MAX: usize = 64;
 
@@ -32,6 +39,17 @@ struct Told {
     offline: u32,
     at_ns: u64,
     pause_ns: u64,
+}
+
+/// The first of the chunks that are offline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct OutOfReach {
+    volume: VolumeId,
+    /// A server that has a current copy.
+    cs: CsId,
+    /// When it is to be told.
+    due_ns: u64,
+    told: bool,
 }
 
 /// How often a server was silent and back lately.
@@ -92,6 +110,48 @@ impl<K: Kv> Meta<K> {
         self.event(Severity::Warning, "MDS-1051", text);
     }
 
+    /// A chunk went offline: the first one is remembered, to be told with those that follow.
+    pub(crate) fn note_offline(&mut self, volume: VolumeId, chunk: &Chunk) {
+        let key = [keys::OFFLINE];
+        if self.kv.get(&key).is_some() {
+            return;
+        }
+        let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
+        let due_ns = self.globals.clock_ns + OFFLINE_WAIT_NS;
+        self.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
+    }
+
+    /// Says once that chunks are offline, and once that none is any more.
+    pub(crate) fn tell_offline(&mut self) {
+        let key = [keys::OFFLINE];
+        let Some(first) = self.record::<OutOfReach>(&key) else { return };
+        let (count, now) = (self.globals.counts.offline, self.globals.clock_ns);
+        if count == 0 {
+            self.delete(&key);
+            if first.told {
+                self.event(Severity::Info, "MDS-5051", "no chunk is offline any more".to_owned());
+            }
+            return;
+        }
+        if first.told || now < first.due_ns {
+            return;
+        }
+        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
+        if nth > SWAYS_MAX {
+            // They come and go: again when that may be over.
+            self.put_record(&key, &OutOfReach { due_ns: now + SWAY_NS, ..first });
+            return;
+        }
+        self.put_record(&key, &OutOfReach { told: true, ..first });
+        let (what, cs) = (self.what_is(first.volume), first.cs);
+        let text = format!(
+            "chunks offline: {count}; no server with a copy answers, and what needs them waits. The first is of {what}; \
+             `cairn rm-cs {} -f --dry-run` lists all that need {cs}, and removes nothing",
+            cs.0
+        );
+        self.event(Severity::Error, "MDS-5050", text);
+    }
+
     /// A new leader says how the cluster is, even if nothing changed.
     pub(crate) fn tell_health_again(&mut self) {
         let key = keys::server(keys::HEALTH, CsId(0));
@@ -125,6 +185,22 @@ impl<K: Kv> Meta<K> {
         if nth <= SWAYS_MAX {
             self.event(severity, code, text);
         }
+    }
+
+    /// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
+    /// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
+    /// [`Meta::check`] does not let it pass.
+    pub(crate) fn tell_half_done(&mut self, refusal: &MdsError) {
+        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, HALF_DONE));
+        if nth <= SWAYS_MAX {
+            let text = format!("a call was refused after it had changed something; please report this: {refusal}");
+            self.event(Severity::Error, "MDS-1060", text);
+        }
+    }
+
+    /// True when a refused call has ever changed something.
+    pub(crate) fn is_half_done(&self) -> bool {
+        self.kv.get(&keys::server(keys::HEALTH, HALF_DONE)).is_some()
     }
 
     /// Counts something that may happen over and over. Returns how often it did lately, and how many times before that

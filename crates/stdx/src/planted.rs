@@ -8,6 +8,7 @@
 #[cfg(feature = "planted")]
 thread_local! {
     static ACTIVE: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(None) };
+    static SMALL_LIMITS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 /// Turns one planted bug on for this thread, or all off with `None`. Without the feature this does nothing.
@@ -35,6 +36,26 @@ pub fn is_active(name: &str) -> bool {
     }
 }
 
+/// Makes every [`crate::limit!`] on this thread small, or what it is in a release. Without the feature this does
+/// nothing.
+pub fn set_small_limits(small: bool) {
+    #[cfg(feature = "planted")]
+    SMALL_LIMITS.with(|limits| limits.set(small));
+    #[cfg(not(feature = "planted"))]
+    let _ = small;
+}
+
+/// True when limits are small. Use through [`crate::limit!`].
+#[inline(always)]
+pub fn has_small_limits() -> bool {
+    #[cfg(feature = "planted")]
+    return SMALL_LIMITS.with(std::cell::Cell::get);
+    #[cfg(not(feature = "planted"))]
+    {
+        false
+    }
+}
+
 /// A number that differs between two runs of one seed: what a core may never use, and a planted bug does.
 pub fn unseeded() -> u64 {
     use std::hash::{BuildHasher, Hasher};
@@ -46,5 +67,17 @@ pub fn unseeded() -> u64 {
 macro_rules! planted {
     ($name:literal) => {
         $crate::planted::is_active($name)
+    };
+}
+
+/// `limit!(16_384, 3)`: how much one command, page or message takes at most. It is the first number in normal builds.
+///
+/// A simulated cluster has a few dozen chunks and never reaches such a limit, so what goes on where the last command
+/// ended would never run. In builds with the feature `planted` the simulator chooses the second number for some seeds.
+/// State machines that are replicated use it, too: it must not change while a cluster runs.
+#[macro_export]
+macro_rules! limit {
+    ($usual:expr, $small:expr) => {
+        if $crate::planted::has_small_limits() { $small } else { $usual }
     };
 }

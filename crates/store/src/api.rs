@@ -148,6 +148,23 @@ pub enum StoreRequest {
         /// Taken from another copy, as it is there: its epoch may be below the fence.
         copied: bool,
     },
+    /// Gives up a block that is to be copied, and whose content no other copy can give: it is
+    /// [`StoreError::Corrupt`] until it is written. What is here stays if it has the checksum of that content.
+    GiveUp {
+        /// The chunk.
+        chunk: ChunkId,
+        /// Version the block gets.
+        version: ChunkVersion,
+        /// Epoch of the unsettled write that is lost.
+        epoch: Epoch,
+        /// Its sequence; zero when it is settled. The block enters the unsettled tail under the one before, so that no
+        /// earlier write passes for the lost one, and that is taken should it come again.
+        sequence: Sequence,
+        /// The block.
+        block: u32,
+        /// CRC-64 of the content; zero when nobody knows it.
+        checksum: u64,
+    },
     /// Reads blocks and verifies their checksums.
     Read {
         /// The chunk.
@@ -234,7 +251,7 @@ pub enum StoreReply {
     },
     /// Answer to [`StoreRequest::Verify`].
     Verified {
-        /// Blocks whose data or index entry is damaged.
+        /// Blocks whose data or index entry is damaged, but for those that were given up.
         bad: Vec<u32>,
         /// Where to go on; none at the end of the chunk.
         next: Option<u32>,
@@ -287,7 +304,7 @@ pub enum StoreError {
         /// What is wrong with it.
         what: &'static str,
     },
-    /// No space left for data. Deletes, unmaps, fences and version changes go on.
+    /// No space left for data. Deletes, unmaps of data, fences and version changes go on.
     #[error("no space left on the store")]
     NoSpace,
     /// The volume is fenced above the epoch of the request.
@@ -325,7 +342,7 @@ pub enum StoreError {
 /// Something an operator or the repair machinery should know; no request is waiting for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Blocks are damaged: fetch them from another replica and write them.
+    /// Blocks were found damaged: fetch them from another replica and write them.
     Corrupt {
         /// The chunk.
         chunk: ChunkId,

@@ -269,7 +269,7 @@ impl Engine {
             let leaf = state.cache.snapshot(reference.cached);
             assert!(state.live.set(slot), "a free slot is not live");
             // A slot that is not live here belongs to two leaves on a forged disk: it is left alone.
-            if reference.slot != 0 && state.live.clear(reference.slot) {
+            if reference.slot != 0 && !planted!("store_leaks_slots") && state.live.clear(reference.slot) {
                 state.space.release(reference.slot);
             }
             leaf.encode(&mut bytes);

@@ -54,6 +54,8 @@ pub(crate) struct LeafRef {
 pub(crate) struct Chunk {
     pub info: ChunkInfo,
     pub leaves: Vec<LeafRef>,
+    /// Version of every block in a leaf that was never changed: that of the last unmap there, zero without one.
+    pub blank_version: ChunkVersion,
     pub tail: TailMap,
     /// Entries of this chunk in the tail of its volume.
     pub tail_entries: u32,
@@ -135,6 +137,7 @@ impl ChunkTable {
         let chunk = Chunk {
             leaves: vec![leaf; info.block_count.div_ceil(LEAF_BLOCKS) as usize],
             info,
+            blank_version: ChunkVersion(0),
             tail: TailMap::default(),
             tail_entries: 0,
             inflight: 0,
@@ -248,7 +251,7 @@ impl ChunkTable {
             put.u32(info.mapped_blocks);
             put.u16(info.tag.len() as u16);
             put.u16(chunk.pointer_count() as u16);
-            put.u32(0);
+            put.u32(chunk.blank_version.0 as u32);
             put.bytes(&info.tag);
             for leaf in &chunk.leaves[..chunk.pointer_count()] {
                 put.u40(leaf.slot);
@@ -280,8 +283,12 @@ impl ChunkTable {
         let version = ChunkVersion(u64::from(take.u32()?));
         let (block_count, mapped_blocks) = (take.u32()?, take.u32()?);
         let (tag_len, pointers) = (usize::from(take.u16()?), usize::from(take.u16()?));
-        take.u32()?;
-        if version.0 > VERSION_MAX || block_count == 0 || block_count > CHUNK_BLOCKS_MAX || tag_len > TAG_BYTES_MAX {
+        let blank_version = ChunkVersion(u64::from(take.u32()?));
+        if version.max(blank_version).0 > VERSION_MAX
+            || block_count == 0
+            || block_count > CHUNK_BLOCKS_MAX
+            || tag_len > TAG_BYTES_MAX
+        {
             return None;
         }
         let tag = take.bytes(tag_len)?.to_vec();
@@ -290,6 +297,7 @@ impl ChunkTable {
             return Some(Err("chunk listed twice"));
         }
         let chunk = self.map.get_mut(&id).expect("created above");
+        chunk.blank_version = blank_version;
         for leaf in 0..pointers {
             let (slot, checksum) = (take.u40()?, take.u64()?);
             let leaf = chunk.leaves.get_mut(leaf)?;

@@ -291,7 +291,8 @@ impl Doctor<'_, '_> {
         for (i, entry) in parse_leaf(page).iter().enumerate() {
             let block = number * LEAF_BLOCKS + i as u32;
             if entry.is_damaged() {
-                self.report.add(Severity::Damage, "block", 0, format!("{id} block {block} was lost with its leaf"));
+                let how = if entry.is_given_up() { "no copy had it" } else { "it was lost with its leaf" };
+                self.report.add(Severity::Damage, "block", 0, format!("{id} block {block} is lost: {how}"));
             }
             let Some(slot) = entry.slot() else { continue };
             self.report.blocks += 1;

@@ -393,9 +393,13 @@ impl Engine {
         };
         out.notices.push(Notice::ReadFailed(error.clone()));
         let load = self.loads.get_mut(&(chunk, number)).expect("a load has waiters");
-        let for_change = load.waiters.iter().any(|waiter| matches!(waiter, Waiter::Mutation(_)));
+        let is_needed = load.waiters.iter().any(|waiter| match waiter {
+            Waiter::Mutation(_) => true,
+            // Without it nothing at all could be copied from here.
+            Waiter::Read(read) => self.reads.get(read).is_some_and(ReadOp::is_list),
+        });
         // A device that does not answer in time has lost nothing, and reads can be had from another copy.
-        if error.kind != DiskErrorKind::Io || !for_change {
+        if error.kind != DiskErrorKind::Io || !is_needed {
             return self.end_load(chunk, number, Err(error), out);
         }
         // A chunk whose leaf cannot be read must still be deletable: what the leaf referred to is lost, not in the way.

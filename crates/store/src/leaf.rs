@@ -18,8 +18,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The leaf that described this block was lost: the block is unreadable until it is written again.
+    /// The leaf that described this block was lost, or its content is: it is unreadable until it is written again.
     const DAMAGED: u64 = SLOT_MASK;
+    /// In place of the checksum of a block that was given up, when nobody knows it.
+    const UNKNOWN: u64 = 1;
 
     pub(crate) fn mapped(slot: u64, version: ChunkVersion, checksum: u64) -> Self {
         Self { checksum, word: slot | (version.0 << SLOT_BITS) }
@@ -31,6 +33,18 @@ impl Entry {
 
     pub(crate) fn damaged(version: ChunkVersion) -> Self {
         Self { checksum: 0, word: Self::DAMAGED | (version.0 << SLOT_BITS) }
+    }
+
+    /// A block whose content no copy can give. Its checksum stays known, if it ever was.
+    pub(crate) fn given_up(version: ChunkVersion, checksum: u64) -> Self {
+        // Zero is left to lost leaves.
+        Self { checksum: checksum.max(Self::UNKNOWN), ..Self::damaged(version) }
+    }
+
+    /// Checksum of the content that it has, or had before no copy could give it; none when nobody knows it.
+    pub(crate) fn known_checksum(self) -> Option<u64> {
+        let is_known = self.slot().is_some() || (self.is_given_up() && self.checksum != Self::UNKNOWN);
+        is_known.then_some(self.checksum)
     }
 
     /// The data slot, when the block is mapped.
@@ -45,6 +59,11 @@ impl Entry {
 
     pub(crate) fn is_damaged(self) -> bool {
         self.word & SLOT_MASK == Self::DAMAGED
+    }
+
+    /// Damaged because no copy could give its content, and not by this disk.
+    pub(crate) fn is_given_up(self) -> bool {
+        self.is_damaged() && self.checksum != 0
     }
 
     pub(crate) fn version(self) -> ChunkVersion {

@@ -6,7 +6,7 @@ use crate::engine::{Engine, Io, Waiter};
 use crate::layout::{LEAF_BLOCKS, SLOT, SLOT_U64, leaves_of, segments};
 use crate::leaf::Entry;
 use crate::tail::Mark;
-use cairn_env::{Buf, DiskError, DiskOp};
+use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion};
@@ -126,22 +126,15 @@ impl Engine {
         }
     }
 
-    /// All leaves are in memory and pinned: copies the entries, lets the leaves go, issues the device reads.
+    /// No leaf is waited for any more: copies the entries, lets the leaves go, issues the device reads.
     fn start_read(&mut self, id: u64, mut read: ReadOp, out: &mut StoreOutput) {
-        read.entries.reserve(read.count as usize);
-        let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
-        let end = read.first + read.count;
-        for (number, places) in segments(read.first, end) {
-            let handle = owner.leaves[number as usize].cached;
-            if handle == NOT_CACHED {
-                read.entries.extend(places.map(|_| Entry::default()));
-            } else {
-                self.state.cache.get(handle).leaf.copy_to(places.start, places.len(), &mut read.entries);
+        if read.error.is_none() {
+            self.acquire_late_leaves(id, &mut read, out);
+            if read.waiting > 0 {
+                self.reads.insert(id, read);
+                return;
             }
-        }
-        if read.kind == (ReadKind::Data { labelled: true }) {
-            // Together with the entries: a write that is applied later changes neither.
-            read.labels = owner.tail.labels(read.first, end);
+            self.copy_entries(&mut read);
         }
         for number in leaves_of(read.first, read.count) {
             if !read.unpinned.contains(&number) {
@@ -164,23 +157,63 @@ impl Engine {
         read.ordinal = Some(self.state.space.read_begins());
         read.outstanding = read.runs.len() as u32;
         read.pieces.resize(read.runs.len(), None);
-        for (piece, (first, blocks)) in read.runs.iter().enumerate() {
-            let slot = read.entries[*first as usize].slot().expect("runs are mapped");
-            let op = DiskOp::Read { offset: slot * SLOT_U64, len: *blocks * SLOT as u32 };
-            self.issue(Io::Read { read: id, piece: piece as u32 }, op, out);
+        for piece in 0..read.outstanding {
+            self.issue(Io::Read { read: id, piece }, read.op_of(piece), out);
         }
         self.reads.insert(id, read);
+    }
+
+    /// Asks for leaves that did not exist when the read began, were made while it waited for others, and have left the
+    /// memory again. They are not blank: the tail names their writes already, and whoever copies a hole under the mark
+    /// of a write never takes that write.
+    fn acquire_late_leaves(&mut self, id: u64, read: &mut ReadOp, out: &mut StoreOutput) {
+        let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
+        let is_late = |number: &mut u32| {
+            let leaf = &owner.leaves[*number as usize];
+            leaf.slot != 0 && leaf.cached == NOT_CACHED
+        };
+        let late: Vec<u32> = read.unpinned.extract_if(.., is_late).collect();
+        for number in late {
+            read.waiting += u32::from(self.acquire_leaf(read.chunk, number, Waiter::Read(id), true, out));
+        }
+    }
+
+    /// Copies the entries and what the tail says of them together: a write that is applied later changes neither.
+    fn copy_entries(&self, read: &mut ReadOp) {
+        let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
+        let end = read.first + read.count;
+        read.entries.reserve(read.count as usize);
+        for (number, places) in segments(read.first, end) {
+            let reference = &owner.leaves[number as usize];
+            if self.state.is_blank(reference) {
+                read.entries.extend(places.map(|_| Entry::unmapped(owner.blank_version)));
+            } else {
+                self.state.cache.get(reference.cached).leaf.copy_to(places.start, places.len(), &mut read.entries);
+            }
+        }
+        if read.kind == (ReadKind::Data { labelled: true }) {
+            read.labels = owner.tail.labels(read.first, end);
+        }
     }
 
     pub(crate) fn read_done(&mut self, id: u64, piece: u32, result: Result<Buf, DiskError>, out: &mut StoreOutput) {
         let read = self.reads.get_mut(&id).expect("a read in flight is known");
         match result {
             Ok(buf) => read.pieces[piece as usize] = Some(buf),
+            Err(error) if error.kind == DiskErrorKind::Io && read.kind == ReadKind::Verify => {
+                if let Some(other) = read.halve(piece) {
+                    let halves = [piece, other].map(|half| (half, read.op_of(half)));
+                    read.outstanding += 1;
+                    for (piece, op) in halves {
+                        self.issue(Io::Read { read: id, piece }, op, out);
+                    }
+                    return;
+                }
+                out.notices.push(Notice::ReadFailed(error));
+            }
             Err(error) => {
                 out.notices.push(Notice::ReadFailed(error.clone()));
-                if matches!(read.kind, ReadKind::Data { .. }) {
-                    read.error = Some(StoreError::Io(error));
-                }
+                read.error = Some(StoreError::Io(error));
             }
         }
         read.outstanding -= 1;
@@ -194,14 +227,16 @@ impl Engine {
     /// Everything has arrived: verifies and answers.
     fn finish_read(&mut self, mut read: ReadOp, out: &mut StoreOutput) {
         let bad = read.verify();
-        if !bad.is_empty() {
-            out.notices.push(Notice::Corrupt { chunk: read.chunk, blocks: bad.clone() });
+        let mut news = bad.clone();
+        news.retain(|block| !read.entries[(block - read.first) as usize].is_given_up());
+        if !news.is_empty() {
+            out.notices.push(Notice::Corrupt { chunk: read.chunk, blocks: news.clone() });
         }
-        let result = if read.kind == ReadKind::Verify {
-            let end = read.first + read.count;
-            Ok(StoreReply::Verified { bad, next: (end < read.block_count).then_some(end) })
-        } else if let Some(error) = read.error.take() {
+        let result = if let Some(error) = read.error.take() {
             Err(error)
+        } else if read.kind == ReadKind::Verify {
+            let end = read.first + read.count;
+            Ok(StoreReply::Verified { bad: news, next: (end < read.block_count).then_some(end) })
         } else if !bad.is_empty() {
             Err(StoreError::Corrupt { chunk: read.chunk, blocks: bad })
         } else {
@@ -212,6 +247,11 @@ impl Engine {
 }
 
 impl ReadOp {
+    /// True when it says which blocks changed, and gives no data.
+    pub(crate) fn is_list(&self) -> bool {
+        matches!(self.kind, ReadKind::Changed { .. })
+    }
+
     /// Finds runs of blocks whose slots follow one another: one device read each.
     fn find_runs(&mut self) {
         let mut open: Option<(u32, u32, u64)> = None;
@@ -230,6 +270,27 @@ impl ReadOp {
         self.runs.extend(open.map(|(first, blocks, _)| (first, blocks)));
     }
 
+    /// The device read of a run.
+    fn op_of(&self, piece: u32) -> DiskOp {
+        let (first, blocks) = self.runs[piece as usize];
+        let slot = self.entries[first as usize].slot().expect("runs are mapped");
+        DiskOp::Read { offset: slot * SLOT_U64, len: blocks * SLOT as u32 }
+    }
+
+    /// The disk cannot read a run and does not say which block of it: it becomes two, each read by itself. Returns the
+    /// piece of the second; none when it is a single block.
+    fn halve(&mut self, piece: u32) -> Option<u32> {
+        let (first, blocks) = self.runs[piece as usize];
+        let half = blocks / 2;
+        if half == 0 {
+            return None;
+        }
+        self.runs[piece as usize] = (first, half);
+        self.runs.push((first + half, blocks - half));
+        self.pieces.push(None);
+        Some(self.runs.len() as u32 - 1)
+    }
+
     /// Blocks whose data does not match the index, or that the index lost.
     fn verify(&self) -> Vec<u32> {
         let damaged = self.entries.iter().enumerate().filter(|(_, entry)| entry.is_damaged());
@@ -241,8 +302,8 @@ impl ReadOp {
                     crc64(&buf[i as usize * SLOT..(i as usize + 1) * SLOT]) == expected
                         || planted!("store_read_unverified")
                 });
-                // A block that could not be read at all is an error of the whole read, not a damaged block.
-                if !good && (piece.is_some() || self.kind == ReadKind::Verify) {
+                // What a scrub could not read alone is damaged. Otherwise it is an error of the whole read.
+                if !good && (piece.is_some() || (self.kind == ReadKind::Verify && self.error.is_none())) {
                     bad.push(self.first + first + i);
                 }
             }

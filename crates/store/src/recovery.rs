@@ -475,6 +475,7 @@ impl Recovery {
             match record {
                 Record::Write { chunk, first, checksums, .. } => touch(chunk, leaves_of(first, checksums.len())),
                 Record::Unmap { chunk, first, count, .. } => touch(chunk, leaves_of(first, count)),
+                Record::GiveUp { chunk, block, .. } => touch(chunk, leaves_of(block, 1)),
                 Record::Delete { chunk } => touch(chunk, 0..u32::MAX),
                 Record::SetVersion { chunk, .. } => {
                     let Some(owner) = chunks.get(chunk) else { continue };
@@ -557,15 +558,15 @@ impl Recovery {
         Ok(engine)
     }
 
-    /// Leaves never written to disk come into being with the first record that touches them.
+    /// Leaves never written to disk come into being with the first write that touches them.
     fn make_new_leaves(&mut self, header: &[u8]) {
         for record in records(header).flatten() {
             let (chunk, first, count) = match record {
                 Record::Write { chunk, first, checksums, .. } => (chunk, first, checksums.len()),
-                Record::Unmap { chunk, first, count, .. } => (chunk, first, count),
-                // A write to a chunk comes in a later group than its creation.
+                Record::GiveUp { chunk, block, .. } => (chunk, block, 1),
                 _ => continue,
             };
+            // A write to a chunk comes in a later group than its creation.
             let Some(owner) = self.state.chunks.get(chunk) else { continue };
             if first + count > owner.info.block_count {
                 continue;

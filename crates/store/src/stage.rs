@@ -19,6 +19,7 @@ use std::ops::Range;
 pub(crate) enum Change {
     Write { stamp: Stamp, checksums: Vec<u64>, data: Buf },
     Unmap { stamp: Stamp },
+    GiveUp { stamp: Stamp, checksum: u64 },
     Create(Box<ChunkInfo>),
     Delete,
     SetVersion(ChunkVersion),
@@ -61,7 +62,16 @@ impl Mutation {
 
     /// Takes no space for data: may use the part of the reserve that writes may not.
     pub(crate) fn is_privileged(&self) -> bool {
-        !matches!(self.change, Change::Write { .. } | Change::Create(_))
+        !matches!(self.change, Change::Write { .. } | Change::GiveUp { .. } | Change::Create(_))
+    }
+
+    /// Leaves that change with `blocks` blocks from `first` on, or with a new version.
+    pub(crate) fn leaves_changed(&self, first: u32, blocks: u32) -> u64 {
+        if matches!(self.change, Change::SetVersion(_)) {
+            // Each missing one is one of `leaves`, and named once.
+            return (self.leaves.len() - self.missing.len()) as u64;
+        }
+        leaves_of(first, blocks).filter(|number| !self.missing.contains(number)).count() as u64
     }
 
     fn concerns_chunk(&self) -> bool {
@@ -171,6 +181,14 @@ impl Engine {
                 (mutation.chunk, mutation.first, mutation.count) = (chunk, first_block, block_count);
                 mutation.change = Change::Unmap { stamp: Stamp { version, epoch, sequence } };
                 (mutation.durable, mutation.copied) = (durable, copied);
+            }
+            StoreRequest::GiveUp { chunk, version, epoch, sequence, block, checksum } => {
+                if version.0 > VERSION_MAX {
+                    return invalid("version beyond 24 bits");
+                }
+                (mutation.chunk, mutation.first, mutation.count) = (chunk, block, 1);
+                mutation.change = Change::GiveUp { stamp: Stamp { version, epoch, sequence }, checksum };
+                mutation.durable = false;
             }
             StoreRequest::CreateChunk { chunk, volume, layer, index, block_count, version, tag } => {
                 if block_count == 0 || block_count > CHUNK_BLOCKS_MAX {
@@ -291,26 +309,34 @@ impl Engine {
             }
             owner.inflight += 1;
             mutation.acquired = true;
-            let make = !mutation.is_delete();
             // A version change concerns unsettled blocks only, and these may lie far apart.
             let unsettled: Option<BTreeSet<u32>> = matches!(mutation.change, Change::SetVersion(_)).then(|| {
                 let spans = owner.tail.spans();
                 spans.flat_map(|(first, end, _)| leaves_of(first, end - first)).collect()
             });
-            for number in mutation.leaves.clone() {
-                if unsettled.as_ref().is_some_and(|unsettled| !unsettled.contains(&number)) {
-                    mutation.missing.push(number);
-                    continue;
-                }
-                if make {
-                    self.state.ensure_new_leaf(chunk, number);
-                }
-                mutation.waiting +=
-                    u32::from(self.acquire_leaf(chunk, number, Waiter::Mutation(mutation.id), make, out));
-            }
+            self.acquire_leaves(mutation, unsettled.as_ref(), out);
             if mutation.is_exclusive() {
                 return;
             }
+        }
+    }
+
+    /// Pins the leaves of a mutation, or those of them in `wanted`, and counts what it has to wait for.
+    fn acquire_leaves(&mut self, mutation: &mut Mutation, wanted: Option<&BTreeSet<u32>>, out: &mut StoreOutput) {
+        let chunk = mutation.chunk;
+        let makes = matches!(mutation.change, Change::Write { .. } | Change::GiveUp { .. });
+        let hurried = !mutation.is_delete();
+        for number in mutation.leaves.clone() {
+            if makes {
+                self.state.ensure_new_leaf(chunk, number);
+            }
+            // Nothing but a write makes a leaf. One that comes later pins it for itself.
+            if wanted.is_some_and(|wanted| !wanted.contains(&number)) || !self.state.has_leaf(chunk, number) {
+                mutation.missing.push(number);
+                continue;
+            }
+            let waits = self.acquire_leaf(chunk, number, Waiter::Mutation(mutation.id), hurried, out);
+            mutation.waiting += u32::from(waits);
         }
     }
 
@@ -343,7 +369,7 @@ impl Engine {
         }
         let concerns_chunk = mutation.concerns_chunk();
         let reply = match mutation.change {
-            Change::Write { .. } | Change::Unmap { .. } => StoreReply::Written { lsn },
+            Change::Write { .. } | Change::Unmap { .. } | Change::GiveUp { .. } => StoreReply::Written { lsn },
             _ => StoreReply::Done,
         };
         match mutation.error {

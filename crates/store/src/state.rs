@@ -4,14 +4,14 @@
 use crate::api::Notice;
 use crate::bitmap::LiveMap;
 use crate::cache::Cache;
-use crate::chunks::{ChunkInfo, ChunkTable, NOT_CACHED};
-use crate::layout::group::{Record, Stamp, records};
+use crate::chunks::{ChunkInfo, ChunkTable, LeafRef, NOT_CACHED};
+use crate::layout::group::{Record, records};
 use crate::layout::superblock::LABEL_BYTES;
 use crate::layout::{LEAF_BLOCKS, PageKind, bound_checksum, segments};
 use crate::leaf::{Entry, LEAF_ENTRIES, Leaf, parse_leaf};
 use crate::space::Space;
 use crate::volumes::{TailEntry, Volumes};
-use cairn_types::{ChunkId, ChunkVersion, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, Sequence, VolumeId};
 
 pub(crate) struct State {
     pub slot_count: u64,
@@ -74,6 +74,18 @@ impl State {
         lost.map(|blocks| Notice::Corrupt { chunk, blocks })
     }
 
+    /// True when a leaf was never changed: there is nothing to keep of it but the version of its blocks, and that is
+    /// kept with the chunk. So unmapping where nothing was written takes no slot.
+    pub(crate) fn is_blank(&self, leaf: &LeafRef) -> bool {
+        leaf.slot == 0 && (leaf.cached == NOT_CACHED || !self.cache.get(leaf.cached).is_dirty())
+    }
+
+    /// True when there is a leaf, in memory or on disk.
+    pub(crate) fn has_leaf(&self, chunk: ChunkId, number: u32) -> bool {
+        let reference = &self.chunks.get(chunk).expect("caller checked").leaves[number as usize];
+        reference.slot != 0 || reference.cached != NOT_CACHED
+    }
+
     /// Makes sure that a leaf exists in memory if it was never written to disk. The caller pins it.
     pub(crate) fn ensure_new_leaf(&mut self, chunk: ChunkId, number: u32) {
         let reference = &mut self.chunks.get_mut(chunk).expect("caller checked").leaves[number as usize];
@@ -91,7 +103,8 @@ impl State {
 
     /// Marks a leaf as changed and returns its handle; none when it is not in memory.
     fn dirty_leaf(&mut self, chunk: ChunkId, number: u32) -> Option<u32> {
-        let reference = *self.chunks.get(chunk)?.leaves.get(number as usize)?;
+        let owner = self.chunks.get(chunk)?;
+        let (reference, blank_version) = (*owner.leaves.get(number as usize)?, owner.blank_version);
         if reference.cached == NOT_CACHED {
             return None;
         }
@@ -100,8 +113,30 @@ impl State {
             self.dirty_leaf_count += 1;
             self.unplaced_leaves += u64::from(reference.slot == 0);
             self.chunks.mark_dirty(chunk);
+            if reference.slot == 0 && blank_version > ChunkVersion(0) {
+                // It was blank until now. From here on it says itself what was unmapped.
+                let mut leaf = self.cache.edit(reference.cached, LEAF_ENTRIES);
+                for place in 0..LEAF_ENTRIES {
+                    leaf.update(place, |_| Entry::unmapped(blank_version));
+                }
+            }
         }
         Some(reference.cached)
+    }
+
+    /// Gives all blocks of a leaf a version when it is blank; false when it is not. Other blank leaves of the chunk
+    /// get it, too, so a copy that is brought up to date hears of more holes than are new: holes they are all the same.
+    fn stamp_if_blank(&mut self, chunk: ChunkId, number: u32, version: ChunkVersion) -> bool {
+        let leaf = self.chunks.get(chunk).and_then(|owner| owner.leaves.get(number as usize));
+        let is_blank = leaf.is_some_and(|leaf| self.is_blank(leaf));
+        if is_blank
+            && let Some(owner) = self.chunks.get_mut(chunk)
+            && owner.blank_version < version
+        {
+            owner.blank_version = version;
+            self.chunks.mark_dirty(chunk);
+        }
+        is_blank
     }
 
     /// Applies the records of a group whose header is `header`; `data` gives its data slots in order.
@@ -113,16 +148,24 @@ impl State {
             match record? {
                 Record::Write { chunk, first, stamp, checksums } => {
                     let mut checksums_left = checksums.iter();
-                    let mut replacement = || {
+                    let mut next = || {
                         let checksum = checksums_left.next()?;
                         Some(Entry::mapped(data.next()?, stamp.version, checksum))
                     };
-                    self.replace(chunk, first, checksums.len(), &mut replacement)?;
-                    self.add_tail(chunk, first, checksums.len(), &stamp, false);
+                    self.replace(chunk, first, checksums.len(), Content::Data(&mut next))?;
+                    self.add_tail(&TailEntry::of(chunk, first, checksums.len(), (stamp.epoch, stamp.sequence)));
                 }
                 Record::Unmap { chunk, first, count, stamp } => {
-                    self.replace(chunk, first, count, &mut || Some(Entry::unmapped(stamp.version)))?;
-                    self.add_tail(chunk, first, count, &stamp, true);
+                    self.replace(chunk, first, count, Content::Hole(stamp.version))?;
+                    let entry = TailEntry::of(chunk, first, count, (stamp.epoch, stamp.sequence));
+                    self.add_tail(&TailEntry { unmap: true, ..entry });
+                }
+                Record::GiveUp { chunk, block, stamp, checksum } => {
+                    let is_here = self.give_up(chunk, block, stamp.version, checksum)?;
+                    // No write before the lost one may pass for it. If it comes itself it is to be taken.
+                    let sequence = Sequence(stamp.sequence.0.saturating_sub(u64::from(!is_here)));
+                    let entry = TailEntry::of(chunk, block, 1, (stamp.epoch, sequence));
+                    self.add_tail(&TailEntry { given_up: !is_here, ..entry });
                 }
                 Record::Create { chunk, volume, layer, index, block_count, version, tag } => {
                     let tag = tag.to_vec();
@@ -159,19 +202,29 @@ impl State {
         chunk: ChunkId,
         first: u32,
         count: u32,
-        replacement: &mut dyn FnMut() -> Option<Entry>,
+        mut content: Content<'_>,
     ) -> Result<(), &'static str> {
-        let block_count = self.chunks.get(chunk).ok_or("a write to a chunk that does not exist")?.info.block_count;
-        if first + count > block_count {
+        let info = &self.chunks.get(chunk).ok_or("a write to a chunk that does not exist")?.info;
+        let volume = info.volume;
+        if first + count > info.block_count {
             return Err("a write beyond the end of its chunk");
         }
-        let mut mapped_change = 0i64;
+        let (mut mapped_change, mut was_damaged) = (0i64, false);
         for (number, places) in segments(first, first + count) {
+            if let Content::Hole(version) = content
+                && self.stamp_if_blank(chunk, number, version)
+            {
+                continue;
+            }
             let handle = self.dirty_leaf(chunk, number).ok_or("a write to a leaf that is not loaded")?;
             let mut leaf = self.cache.edit(handle, places.len());
             for place in places {
-                let new = replacement().ok_or("fewer data slots than checksums")?;
+                let new = match &mut content {
+                    Content::Hole(version) => Entry::unmapped(*version),
+                    Content::Data(next) => next().ok_or("fewer data slots than checksums")?,
+                };
                 let old = leaf.update(place, |_| new);
+                was_damaged |= old.is_damaged();
                 if let Some(slot) = new.slot() {
                     if !self.live.set(slot) {
                         return Err("a data slot is used twice");
@@ -184,25 +237,63 @@ impl State {
                     }
                     self.space.release(old);
                     mapped_change -= 1;
+                } else if old.is_given_up() && new.slot().is_none() {
+                    mapped_change -= 1;
                 }
             }
         }
-        let info = &mut self.chunks.get_mut(chunk).expect("checked above").info;
-        let before = info.mapped_blocks;
-        info.mapped_blocks = (i64::from(before) + mapped_change).clamp(0, i64::from(block_count)) as u32;
-        self.mapped_blocks = (self.mapped_blocks + u64::from(info.mapped_blocks)).saturating_sub(u64::from(before));
+        self.count_mapped(chunk, mapped_change);
+        if was_damaged {
+            // What was copied may have no entry of its own in the tail, or one before that of the block given up.
+            self.volumes.tail_recovered(volume, chunk, first..first + count);
+        }
         Ok(())
     }
 
-    fn add_tail(&mut self, chunk: ChunkId, first: u32, count: u32, stamp: &Stamp, unmap: bool) {
-        if stamp.sequence.0 == 0 {
+    fn count_mapped(&mut self, chunk: ChunkId, change: i64) {
+        let info = &mut self.chunks.get_mut(chunk).expect("the caller looked it up").info;
+        let before = info.mapped_blocks;
+        info.mapped_blocks = (i64::from(before) + change).clamp(0, i64::from(info.block_count)) as u32;
+        self.mapped_blocks = (self.mapped_blocks + u64::from(info.mapped_blocks)).saturating_sub(u64::from(before));
+    }
+
+    /// Nobody can give the content of a block, of which the checksum is known. What is here stays if it is that very
+    /// content, and then this returns true; anything else is older, and goes.
+    fn give_up(
+        &mut self,
+        chunk: ChunkId,
+        block: u32,
+        version: ChunkVersion,
+        checksum: u64,
+    ) -> Result<bool, &'static str> {
+        let owner = self.chunks.get(chunk).ok_or("a block given up of a chunk that does not exist")?;
+        if block >= owner.info.block_count {
+            return Err("a block given up beyond the end of its chunk");
+        }
+        let leaf =
+            self.dirty_leaf(chunk, block / LEAF_BLOCKS).ok_or("a block given up in a leaf that is not loaded")?;
+        let is_it = |old: Entry| old.slot().is_some() && old.checksum == checksum;
+        let new = |old: Entry| if is_it(old) { old.with_version(version) } else { Entry::given_up(version, checksum) };
+        let old = self.cache.edit(leaf, 1).update((block % LEAF_BLOCKS) as usize, new);
+        match old.slot() {
+            Some(_) if is_it(old) => return Ok(true),
+            Some(slot) if self.live.clear(slot) => self.space.release(slot),
+            Some(_) => return Err("a slot given up was not in use"),
+            None if old.is_damaged() => {}
+            // It held something elsewhere.
+            None => self.count_mapped(chunk, 1),
+        }
+        Ok(false)
+    }
+
+    fn add_tail(&mut self, entry: &TailEntry) {
+        if entry.sequence.0 == 0 {
             return;
         }
-        let owner = self.chunks.get_mut(chunk).expect("replace() checked it");
-        owner.tail.cover(first, first + count, (stamp.epoch, stamp.sequence));
-        let (epoch, sequence) = (stamp.epoch, stamp.sequence);
-        let entry = TailEntry { chunk, first_block: first, block_count: count, epoch, sequence, unmap };
-        if self.volumes.tail_add(owner.info.volume, &entry) {
+        let owner = self.chunks.get_mut(entry.chunk).expect("replace() checked it");
+        let end = entry.first_block + entry.block_count;
+        owner.tail.cover(entry.first_block, end, (entry.epoch, entry.sequence));
+        if self.volumes.tail_add(owner.info.volume, entry) {
             owner.tail_entries += 1;
         }
     }
@@ -274,6 +365,9 @@ impl State {
         let spans: Vec<(u32, u32)> = owner.tail.spans().map(|(first, end, _)| (first, end)).collect();
         self.chunks.mark_dirty(chunk);
         for (number, places) in spans.into_iter().flat_map(|(first, end)| segments(first, end)) {
+            if self.stamp_if_blank(chunk, number, version) {
+                continue;
+            }
             let handle = self.dirty_leaf(chunk, number).ok_or("a new version without its leaves")?;
             let mut leaf = self.cache.edit(handle, places.len());
             for place in places {
@@ -287,4 +381,12 @@ impl State {
     pub(crate) fn occupied(&self) -> u64 {
         self.live.ones() + self.unplaced_leaves + self.chunks.page_count()
     }
+}
+
+/// What a range of blocks gets.
+enum Content<'a> {
+    /// Nothing, as of this version.
+    Hole(ChunkVersion),
+    /// Data: the entry of each block in order, none when there are too few.
+    Data(&'a mut dyn FnMut() -> Option<Entry>),
 }

@@ -1,9 +1,10 @@
 //! The public face of the store: opening, requests, completions, and getters that answer from memory.
 
 use crate::api::{OpenError, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest, StoreStats};
-use crate::chunks::ChunkInfo;
+use crate::chunks::{ChunkInfo, NOT_CACHED};
 use crate::engine::Engine;
-use crate::layout::SLOT_U64;
+use crate::layout::{LEAF_BLOCKS, SLOT_U64};
+use crate::leaf::Entry;
 use crate::read::ReadKind;
 use crate::recovery::{Progress, Recovery};
 use crate::volumes::TailEntry;
@@ -156,6 +157,29 @@ impl Store {
     /// Epoch and sequence of the highest unsettled write of a block.
     pub fn tail_latest(&self, chunk: ChunkId, block: u32) -> Option<(Epoch, Sequence)> {
         self.engine()?.state.chunks.get(chunk)?.tail.latest(block)
+    }
+
+    /// CRC-64 that the content of a block has, or had before it was damaged. None when nobody knows it, and while that
+    /// part of the index is not in memory: there it is after a read.
+    pub fn checksum(&self, chunk: ChunkId, block: u32) -> Option<u64> {
+        self.entry(chunk, block)?.known_checksum()
+    }
+
+    /// True when a block was [given up](StoreRequest::GiveUp) and not written since; also while that part of the index
+    /// is not in memory.
+    pub fn is_given_up(&self, chunk: ChunkId, block: u32) -> bool {
+        self.entry(chunk, block).is_none_or(Entry::is_given_up)
+    }
+
+    /// The same, and false while that part of the index is not in memory.
+    pub fn is_known_given_up(&self, chunk: ChunkId, block: u32) -> bool {
+        self.entry(chunk, block).is_some_and(Entry::is_given_up)
+    }
+
+    fn entry(&self, chunk: ChunkId, block: u32) -> Option<Entry> {
+        let state = &self.engine()?.state;
+        let leaf = state.chunks.get(chunk)?.leaves.get((block / LEAF_BLOCKS) as usize)?;
+        (leaf.cached != NOT_CACHED).then(|| state.cache.get(leaf.cached).leaf.get((block % LEAF_BLOCKS) as usize))
     }
 
     /// The settled mark of a volume; zero when nothing was settled.

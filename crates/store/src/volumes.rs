@@ -8,12 +8,15 @@ use crate::layout::bytes::{Put, Take};
 use crate::tail::Mark;
 use cairn_types::{ChunkId, Epoch, Sequence, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 const CELL_BYTES: usize = 40;
 const CELLS_PER_PAGE: usize = SLOT / CELL_BYTES;
 const TAIL_BYTES: usize = 32;
 const TAILS_PER_PAGE: usize = SLOT / TAIL_BYTES;
+/// Marks beside the number of blocks of a tail entry.
+const UNMAPPED: u32 = 1 << 31;
+const GIVEN_UP: u32 = 1 << 30;
 
 /// One unsettled write: these blocks of a chunk, at this epoch and sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +33,31 @@ pub struct TailEntry {
     pub sequence: Sequence,
     /// True when the blocks were unmapped rather than written.
     pub unmap: bool,
+    /// True when the first block was [given up](crate::StoreRequest::GiveUp) and not written since: what it had is not
+    /// here.
+    pub given_up: bool,
+}
+
+impl TailEntry {
+    /// A write of `block_count` blocks.
+    pub(crate) fn of(chunk: ChunkId, first_block: u32, block_count: u32, (epoch, sequence): Mark) -> Self {
+        Self { chunk, first_block, block_count, epoch, sequence, unmap: false, given_up: false }
+    }
+
+    fn read(key: &TailKey, word: u32) -> Self {
+        let (epoch, sequence, chunk, first_block) = *key;
+        let entry = Self::of(chunk, first_block, word & !(UNMAPPED | GIVEN_UP), (epoch, sequence));
+        Self { unmap: word & UNMAPPED != 0, given_up: word & GIVEN_UP != 0, ..entry }
+    }
+
+    fn key(&self) -> TailKey {
+        (self.epoch, self.sequence, self.chunk, self.first_block)
+    }
+
+    /// The number of blocks and the marks.
+    fn word(&self) -> u32 {
+        self.block_count | (u32::from(self.unmap) * UNMAPPED) | (u32::from(self.given_up) * GIVEN_UP)
+    }
 }
 
 pub(crate) type TailKey = (Epoch, Sequence, ChunkId, u32);
@@ -39,8 +67,8 @@ pub(crate) struct Volume {
     pub fence: Epoch,
     pub settled: Mark,
     cell: u32,
-    /// Blocks written and whether they were unmapped.
-    pub tail: BTreeMap<TailKey, (u32, bool)>,
+    /// See [`TailEntry::word`].
+    pub tail: BTreeMap<TailKey, u32>,
 }
 
 #[derive(Default)]
@@ -51,11 +79,6 @@ pub(crate) struct Volumes {
     dirty_pages: BTreeSet<u32>,
     tail_len: u64,
     tails_dirty: bool,
-}
-
-fn entry(key: &TailKey, value: &(u32, bool)) -> TailEntry {
-    let (epoch, sequence, chunk, first_block) = *key;
-    TailEntry { chunk, first_block, block_count: value.0, epoch, sequence, unmap: value.1 }
 }
 
 impl Volumes {
@@ -81,7 +104,7 @@ impl Volumes {
     }
 
     pub(crate) fn tail(&self, volume: VolumeId) -> impl Iterator<Item = TailEntry> + '_ {
-        self.map.get(&volume).into_iter().flat_map(|v| v.tail.iter().map(|(key, value)| entry(key, value)))
+        self.map.get(&volume).into_iter().flat_map(|v| v.tail.iter().map(|(key, word)| TailEntry::read(key, *word)))
     }
 
     pub(crate) fn page_count(&self) -> u64 {
@@ -131,8 +154,8 @@ impl Volumes {
         while let Some(first) = volume.tail.first_entry()
             && (first.key().0, first.key().1) <= mark
         {
-            let (key, value) = first.remove_entry();
-            gone.push(entry(&key, &value));
+            let (key, word) = first.remove_entry();
+            gone.push(TailEntry::read(&key, word));
         }
         self.tail_len -= gone.len() as u64;
         self.tails_dirty |= !gone.is_empty();
@@ -147,20 +170,32 @@ impl Volumes {
             self.dirty_pages.insert(cell / CELLS_PER_PAGE as u32);
         }
         self.tails_dirty = true;
-        let key = (new.epoch, new.sequence, new.chunk, new.first_block);
+        let key = new.key();
         let tail = &mut self.map.get_mut(&volume).expect("made above").tail;
         let fresh = match tail.get_mut(&key) {
-            Some(value) => {
-                *value = (value.0.max(new.block_count), new.unmap);
+            Some(word) => {
+                let block_count = new.block_count.max(TailEntry::read(&key, *word).block_count);
+                *word = TailEntry { block_count, ..*new }.word();
                 false
             }
             None => {
-                tail.insert(key, (new.block_count, new.unmap));
+                tail.insert(key, new.word());
                 true
             }
         };
         self.tail_len += u64::from(fresh);
         fresh
+    }
+
+    /// These blocks are here now, whichever write they come from: none of them counts as given up any more.
+    pub(crate) fn tail_recovered(&mut self, volume: VolumeId, chunk: ChunkId, blocks: Range<u32>) {
+        let Some(volume) = self.map.get_mut(&volume) else { return };
+        for (key, word) in &mut volume.tail {
+            if key.2 == chunk && blocks.contains(&key.3) && *word & GIVEN_UP != 0 {
+                *word &= !GIVEN_UP;
+                self.tails_dirty = true;
+            }
+        }
     }
 
     /// Drops the tail entries of a deleted chunk.
@@ -223,7 +258,7 @@ impl Volumes {
                 put.u64(word);
             }
             put.u32(first);
-            put.u32(value.0 | (u32::from(value.1) << 31));
+            put.u32(*value);
             used += 1;
         }
         Some(pages)
@@ -260,21 +295,14 @@ pub(crate) fn parse_tail_page(bytes: &[u8]) -> Result<Vec<TailEntry>, &'static s
     let mut entries = Vec::new();
     for _ in 0..TAILS_PER_PAGE {
         let words = (take.u64(), take.u64(), take.u64(), take.u32(), take.u32());
-        let (Some(chunk), Some(epoch), Some(sequence), Some(first_block), Some(count)) = words else {
+        let (Some(chunk), Some(epoch), Some(sequence), Some(first_block), Some(word)) = words else {
             return Err("tail entry cut short");
         };
-        let block_count = count & !(1 << 31);
-        if block_count == 0 {
+        let entry = TailEntry::read(&(Epoch(epoch), Sequence(sequence), ChunkId(chunk), first_block), word);
+        if entry.block_count == 0 {
             break;
         }
-        entries.push(TailEntry {
-            chunk: ChunkId(chunk),
-            first_block,
-            block_count,
-            epoch: Epoch(epoch),
-            sequence: Sequence(sequence),
-            unmap: count >> 31 == 1,
-        });
+        entries.push(entry);
     }
     Ok(entries)
 }

@@ -6,7 +6,8 @@
 use crate::api::{StoreError, StoreOutput};
 use crate::engine::{Engine, Io};
 use crate::layout::group::{
-    CREATE_RECORD_BYTES, GROUP_BODY_BYTES, GroupHeader, RUN_BYTES, RecordWriter, WRITE_RECORD_BYTES,
+    CREATE_RECORD_BYTES, GIVE_UP_RECORD_BYTES, GROUP_BODY_BYTES, GroupHeader, RUN_BYTES, RecordWriter,
+    WRITE_RECORD_BYTES,
 };
 use crate::layout::{LEAF_BLOCKS, Run, SLOT, SLOT_U64, leaves_of, segments};
 use crate::stage::{Change, Mutation};
@@ -97,17 +98,14 @@ impl Engine {
             let data_slots = if matches!(mutation.change, Change::Write { .. }) { u64::from(blocks) } else { 0 };
             let first = mutation.first + mutation.formed;
             let new_slots = self.new_slots(mutation, first, blocks);
-            let leaves = match mutation.change {
-                Change::SetVersion(_) => PAGES_PER_CHANGE + mutation.leaves.len() as u64,
-                _ => PAGES_PER_CHANGE + leaves_of(first, blocks).len() as u64,
-            };
+            let leaves = PAGES_PER_CHANGE + mutation.leaves_changed(first, blocks);
             if mutation.formed == 0 && mutation.count > blocks && self.is_too_large(mutation) {
                 // All of it or nothing: a write of which a part is in the log cannot be refused any more.
                 self.refuse_front(StoreError::NoSpace, out, &mut sums);
                 continue;
             }
             let admission = self.admit(
-                mutation.is_privileged(),
+                mutation,
                 writer.count > 0,
                 1 + sums.blocks + data_slots,
                 sums.new_slots + new_slots,
@@ -191,14 +189,15 @@ impl Engine {
         let new_slots = self.new_slots(mutation, first, count);
         // What its first pieces replace comes back with a checkpoint before the last ones are written.
         let slots = 1 + u64::from(count.min(PIECE_BLOCKS_MAX)) + new_slots;
-        let admission = self.admit(mutation.is_privileged(), false, slots, new_slots, leaves);
+        let admission = self.admit(mutation, false, slots, new_slots, leaves);
         matches!(admission, Admission::Full)
     }
 
     /// Slots a piece adds to what the store occupies.
     fn new_slots(&self, mutation: &Mutation, first: u32, blocks: u32) -> u64 {
         match &mutation.change {
-            Change::Create(_) => 1,
+            // A page, or a leaf.
+            Change::Create(_) | Change::GiveUp { .. } => 1,
             Change::Write { .. } => {
                 let worst = u64::from(blocks) + u64::from(blocks / LEAF_BLOCKS + 2);
                 if self.state.occupied() + self.inflight_new + worst <= self.capacity() / 2 {
@@ -218,23 +217,23 @@ impl Engine {
         }
     }
 
-    /// Decides whether the group being formed may grow to `slots` slots, `new_slots` more occupied ones and `leaves`
-    /// more dirty leaves.
+    /// Decides whether the group being formed may take in `mutation` and so grow to `slots` slots, `new_slots` more
+    /// occupied ones and `leaves` more dirty leaves.
     ///
     /// Two limits. Occupied slots stay below the capacity: beyond it a write is refused. And at every moment enough
     /// slots are free for a checkpoint of everything dirty: when they run short, writes wait for the checkpoint
-    /// that brings back quarantined slots. Changes that free space may use a part of the reserve that writes may
-    /// not.
+    /// that brings back quarantined slots. Not all may use the last free slots, see [`Self::left_free`].
     ///
     /// `begun`: the group holds changes already. What they replace comes back with a checkpoint too, so a change that
     /// finds too few free slots beside them waits for the next group: an overwrite must never be refused for what
     /// other overwrites take for a while.
-    fn admit(&self, privileged: bool, begun: bool, slots: u64, new_slots: u64, leaves: u64) -> Admission {
+    fn admit(&self, mutation: &Mutation, begun: bool, slots: u64, new_slots: u64, leaves: u64) -> Admission {
         let trims_too = planted!("store_trim_needs_room") && self.state.occupied() + 8 > self.capacity();
         if trims_too {
             return Admission::Full;
         }
-        if !privileged && new_slots > 0 && self.state.occupied() + self.inflight_new + new_slots > self.capacity() {
+        let occupied = self.state.occupied() + self.inflight_new + new_slots;
+        if !mutation.is_privileged() && new_slots > 0 && occupied > self.capacity() {
             return Admission::Full;
         }
         let overloaded = self.state.dirty_leaf_count + self.inflight_leaves + leaves
@@ -244,10 +243,10 @@ impl Engine {
         if overloaded && (self.state.dirty_leaf_count > 0 || self.chain_groups > 0) {
             return Admission::Wait;
         }
-        let floor = 8 + if privileged { 0 } else { self.privileged_reserve() };
-        let needed =
-            self.state.space.group_cost(slots) + self.checkpoint_cost() + self.inflight_leaves + leaves + floor;
-        if self.state.space.free() >= needed {
+        let needed = self.state.space.group_cost(slots) + self.checkpoint_cost() + self.inflight_leaves + leaves + 8;
+        let free = self.state.space.free();
+        // With room for the most that anything leaves free, nobody looks for data in the blocks of an unmap.
+        if free >= needed + self.privileged_reserve() || free >= needed + self.left_free(mutation) {
             return Admission::Yes;
         }
         let more_comes = self.state.space.quarantined() > 0 || self.checkpoint.is_some() || !self.groups.is_empty();
@@ -257,7 +256,33 @@ impl Engine {
         Admission::Full
     }
 
-    /// Slots writes may not use, so that deletes and version changes always go on.
+    /// Free slots that a change leaves to others. Writes leave some to unmaps, and unmaps of holes half of these to
+    /// deletes, fences and version changes: the unsettled tail takes room, and unmaps make it longer. Unmaps of data
+    /// leave nothing: they give back more than they take, and may be what a full store waits for. An unmap of which a
+    /// part is in the log leaves nothing either, as it must not be refused any more. Never more than
+    /// [`Self::privileged_reserve`].
+    fn left_free(&self, mutation: &Mutation) -> u64 {
+        match mutation.change {
+            Change::Write { .. } | Change::GiveUp { .. } | Change::Create(_) => self.privileged_reserve(),
+            Change::Unmap { .. } if mutation.formed == 0 && !self.has_data(mutation) => self.privileged_reserve() / 2,
+            _ => 0,
+        }
+    }
+
+    /// True when there is data in the blocks that a mutation concerns.
+    fn has_data(&self, mutation: &Mutation) -> bool {
+        let owner = self.state.chunks.get(mutation.chunk).expect("acquired mutations keep their chunk");
+        segments(mutation.first, mutation.first + mutation.count).any(|(number, mut places)| {
+            let reference = &owner.leaves[number as usize];
+            if self.state.is_blank(reference) {
+                return false;
+            }
+            let leaf = &self.state.cache.get(reference.cached).leaf;
+            places.any(|place| leaf.get(place).slot().is_some())
+        })
+    }
+
+    /// Slots writes may not use, so that changes that free space or take none always go on.
     fn privileged_reserve(&self) -> u64 {
         32 + (self.state.slot_count / 64).min(512)
     }
@@ -377,6 +402,7 @@ fn piece_of(mutation: &Mutation, room: usize) -> (Option<u32>, usize) {
         }
         Change::Unmap { .. } if WRITE_RECORD_BYTES <= room => (Some(left.min(UNMAP_BLOCKS_MAX)), WRITE_RECORD_BYTES),
         Change::Unmap { .. } => (None, WRITE_RECORD_BYTES),
+        Change::GiveUp { .. } => ((GIVE_UP_RECORD_BYTES <= room).then_some(1), GIVE_UP_RECORD_BYTES),
         Change::Create(info) => (None, CREATE_RECORD_BYTES + info.tag.len()),
         Change::SetTag(tag) => (None, META_RECORD_BYTES + tag.len()),
         Change::SetLabel(label) => (None, META_RECORD_BYTES + label.len()),
@@ -397,6 +423,7 @@ fn record_piece(mutation: &Mutation, first: u32, blocks: u32, writer: &mut Recor
             writer.write(chunk, first, stamp, &checksums[range]);
         }
         Change::Unmap { stamp } => writer.unmap(chunk, first, blocks, stamp),
+        Change::GiveUp { stamp, checksum } => writer.give_up(chunk, first, stamp, *checksum),
         Change::Create(info) => writer.create(chunk, info),
         Change::Delete => writer.delete(chunk),
         Change::SetVersion(version) => writer.set_version(chunk, *version),

@@ -140,3 +140,13 @@ pub enum NodeId {
     /// A client session; zero before the MDS has given it an id.
     Client(ClientId),
 }
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Mds(mds) => fmt::Display::fmt(mds, f),
+            Self::Cs(cs) => fmt::Display::fmt(cs, f),
+            Self::Client(client) => fmt::Display::fmt(client, f),
+        }
+    }
+}

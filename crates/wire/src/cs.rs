@@ -25,13 +25,15 @@ pub enum CsRequest {
         /// The new epoch.
         epoch: Epoch,
     },
-    /// Unsettled writes of a volume known here, after `skip` entries; answered by [`CsReply::Tail`].
+    /// Unsettled writes of a volume known here, after `skip` entries; answered by [`CsReply::Tail`]. They come in order
+    /// of epoch, sequence, chunk and first block. Some may come or go between two pages: whoever asks on does so from
+    /// the last entry it has, and sees by it whether it missed any.
     Tail {
         /// The volume.
         volume: VolumeId,
         /// The caller's epoch.
         epoch: Epoch,
-        /// Entries already seen.
+        /// Entries to leave out.
         skip: u64,
     },
     /// Creates a chunk, if absent, at this version. Idempotent.

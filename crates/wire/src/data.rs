@@ -2,7 +2,8 @@
 //!
 //! A request is a [`DataHeader`], then for writes one CRC-64/NVME per block, then (as payload) the blocks. An answer is
 //! a [`DataReplyHeader`], then for reads one checksum per block, then the blocks; when every block read is a hole the
-//! flag [`FLAG_ZERO`] stands instead of checksums and payload.
+//! flag [`FLAG_ZERO`] stands instead of checksums and payload. An answer [`DataStatus::Corrupt`] has no payload; to a
+//! read with [`FLAG_REPAIR`] it says of the bad block which checksum and label its content has.
 
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Sequence, VolumeId};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -25,6 +26,10 @@ pub const FLAG_REPAIR: u8 = 4;
 /// On a reply to a read with [`FLAG_REPAIR`]: behind the checksums stand epoch and sequence of the unsettled write that
 /// each block comes from, zeros where it is settled.
 pub const FLAG_LABELS: u8 = 8;
+
+/// Detail of [`DataStatus::Corrupt`] when the disk cannot read one of several blocks and does not say which: whoever
+/// wants to know asks for less at a time.
+pub const BLOCK_UNKNOWN: u64 = u64::MAX;
 
 /// What a data request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,9 +94,9 @@ pub struct DataReplyHeader {
     pub block_count: U32,
     /// All writes of this epoch received by this server up to this sequence are durable here.
     pub durable: U64,
-    /// The server's version of the chunk (on [`DataStatus::VersionMismatch`]), its first bad block (on `Corrupt`), the
-    /// highest durable number of its log (on `Ok`): what `durable` rests on, or 1 where it vouches that no acknowledged
-    /// write of the volume is missing here (on `NoSpace`).
+    /// The server's version of the chunk (on [`DataStatus::VersionMismatch`]), its first bad block or
+    /// [`BLOCK_UNKNOWN`] (on `Corrupt`), the highest durable number of its log (on `Ok`): what `durable` rests on, or 1
+    /// where it vouches that no acknowledged write of the volume is missing here (on `NoSpace`).
     pub detail: U64,
     /// The highest epoch the server knows for the volume.
     pub epoch: U64,
@@ -310,7 +315,8 @@ impl DataReply {
             return Err(DataError("the number of blocks is out of range"));
         }
         let carried = if header.flags & FLAG_ZERO != 0 { 0 } else { block_count as usize };
-        if payload_len != carried * BLOCK_SIZE {
+        let blocks = if status == DataStatus::Corrupt { 0 } else { carried };
+        if payload_len != blocks * BLOCK_SIZE {
             return Err(DataError("the payload does not match the number of blocks"));
         }
         let labelled = if header.flags & FLAG_LABELS != 0 { block_count as usize } else { 0 };

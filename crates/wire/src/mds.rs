@@ -22,6 +22,10 @@ pub const LIST_MAX: usize = 4096;
 pub const ALLOCATE_MAX: usize = 64;
 /// Most orders in the answer to one heartbeat or report of a chunk server.
 pub const ORDERS_MAX: usize = 256;
+/// Priority of copies for which writes wait; the higher the number, the longer a copy may wait for others.
+pub const PRIORITY_BLOCKED: u8 = 0;
+/// A chunk server makes so many copies more at a time than it would otherwise, if writes wait for them.
+pub const BLOCKED_COPIES_EXTRA: u32 = 8;
 /// How long a session lasts without renewal.
 pub const SESSION_TERM: Duration = Duration::from_secs(10);
 /// How long after a renewal the holder of a lease may answer reads by one replica or by its map alone; from then on it
@@ -88,9 +92,11 @@ pub enum MdsRequest {
     },
     /// Renews the session and with it all its leases.
     SessionRenew,
-    /// Ends the session; its leases are released cleanly.
+    /// Ends the session. Leases it still has are void, and count as lost: only [`MdsRequest::LeaseRelease`] gives one
+    /// back.
     SessionClose,
-    /// Ends another session by force: `cairn revoke`. Its leases pass on once fenced.
+    /// Ends another session by force: `cairn revoke`. Its leases pass on once fenced, and its client is told so
+    /// whenever it comes back ([`MdsError::SessionRevoked`]).
     SessionRevoke {
         /// The session.
         client: ClientId,
@@ -557,6 +563,8 @@ pub enum MdsRequest {
         state_wanted: u64,
         /// It is about to stop, as it was asked to.
         stopping: bool,
+        /// The directory it runs in.
+        repository: String,
     },
     /// Release levels of the cluster and of everybody in it, as the leader hears them; answered by
     /// [`MdsReply::Levels`].
@@ -599,6 +607,12 @@ pub enum MdsRequest {
         cs: CsId,
         /// Its busiest chunks, the busiest first, and the share of its time each takes, in thousandths.
         chunks: Vec<(ChunkId, u16)>,
+    },
+    /// Has this very server, whether it leads or not, open a link to an address and close it again; answered by
+    /// [`MdsReply::Probed`] within three seconds. Of [`Level::BUSY`].
+    Probe {
+        /// The address.
+        addr: SocketAddr,
     },
 }
 
@@ -679,6 +693,9 @@ pub enum MdsReply {
         mds: Vec<MdsInfo>,
         /// Chunk servers.
         cs: Vec<CsInfo>,
+        /// Numbers of the disks of those that do not have their first one. Chunk servers keep them: when all metadata
+        /// are lost, they tell that the last disk of a server is missing.
+        disks: Vec<(CsId, u32)>,
     },
     /// The summary.
     Stat(Box<ClusterStat>),
@@ -740,9 +757,9 @@ pub enum MdsReply {
     },
     /// What removing a server would mean.
     CsExamined {
-        /// Current copies on it in this piece.
+        /// Copies on it in this piece, but for old ones that nobody needs.
         chunks: u64,
-        /// Volumes and files with chunks that have no other current copy in reach, ascending by volume.
+        /// Volumes and files with chunks that have no other undamaged copy in reach, ascending by volume.
         lost: Vec<LostChunks>,
         /// Where to ask on; none at the end.
         next: Option<(VolumeId, u64)>,
@@ -783,6 +800,11 @@ pub enum MdsReply {
         /// Empty when it was possible everywhere. Else the servers with the current copies of the other chunks: one of
         /// them has to answer first.
         needed: Vec<CsId>,
+    },
+    /// How it went to open a link to an address.
+    Probed {
+        /// Why there was none; nothing when it came up.
+        failure: Option<String>,
     },
 }
 
@@ -840,6 +862,13 @@ pub enum MdsError {
     /// The arguments make no sense; says which.
     #[error("invalid argument: {0}")]
     Invalid(String),
+    /// An operator ended the session (`cairn revoke`): leases are lost, and the client opens no other one by itself.
+    #[error("session {0} was revoked by an operator: this client stays out until it is started anew")]
+    SessionRevoked(ClientId),
+    /// Said by the client itself: the session ended before the call was sent, so nothing came of it. See
+    /// [`MdsRequest::takes_name`].
+    #[error("session {0} ended before the call was sent")]
+    NotSent(ClientId),
 }
 
 fn errno_text(errno: i32) -> String {
@@ -877,16 +906,16 @@ pub enum Push {
 /// A piece of a state image, streamed to a metadata server that lags behind the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImagePiece {
-    /// Log index of the image.
+    /// Log index of the image, which moves on while it is sent: what counts is that of the last piece.
     pub index: u64,
     /// Term of that index.
     pub term: u64,
     /// Number of this piece, from 0.
     pub piece: u64,
-    /// Opaque configuration state, in the first piece.
+    /// Opaque configuration state, in the first piece and in the last.
     pub conf_state: Vec<u8>,
-    /// Keys and values, ascending.
-    pub pairs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Keys and values, in the order in which they are to be written; none for a key that went after it was sent.
+    pub pairs: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// No more pieces follow.
     pub last: bool,
 }
@@ -895,15 +924,31 @@ impl MdsRequest {
     /// The lowest release level that knows the request: it is sent only in clusters at that level.
     pub fn level(&self) -> Level {
         match self {
-            Self::CsBusy { .. } | Self::CsHot { .. } | Self::VolumesGone { .. } | Self::CsMissing { .. } => Level::BUSY,
+            Self::CsBusy { .. }
+            | Self::CsHot { .. }
+            | Self::VolumesGone { .. }
+            | Self::CsMissing { .. }
+            | Self::Probe { .. } => Level::BUSY,
             _ => Level::FIRST,
         }
     }
 
-    /// True when the call is right only under the lease its sender holds: it never goes on in another session.
-    pub fn rests_on_lease(&self) -> bool {
-        let Self::SetAttr { set, .. } = self else { return false };
-        set.size.is_some() || set.grow_to.is_some() || set.allocated.is_some()
+    /// True when the call is right only under the lease or the handle its sender holds: it never goes on in another
+    /// session.
+    pub fn rests_on_session(&self) -> bool {
+        match self {
+            Self::SetAttr { set, .. } => set.size.is_some() || set.grow_to.is_some() || set.allocated.is_some(),
+            // Under this lease the rest of the last chunk was trimmed. Somebody may have written there since.
+            Self::VolumeResize { shrink, .. } => *shrink,
+            Self::CloseHandle { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// True when the call may take the last name of a file. Whoever has the file open sees to it first that the session
+    /// keeps it ([`Self::OpenHandle`]), so the call does not go on in another one by itself.
+    pub fn takes_name(&self) -> bool {
+        matches!(self, Self::Unlink { .. } | Self::Rename { mode: RenameMode::Replace, .. })
     }
 
     /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.
@@ -935,6 +980,7 @@ impl MdsRequest {
                 | StatePage { .. }
                 | Levels
                 | VolumesGone { .. }
+                | Probe { .. }
         )
     }
 }

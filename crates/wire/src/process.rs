@@ -87,6 +87,15 @@ pub enum NetEvent {
     },
 }
 
+impl NetEvent {
+    /// The link it happened on.
+    pub fn link(&self) -> LinkId {
+        match self {
+            NetEvent::Up { link, .. } | NetEvent::Down { link, .. } | NetEvent::Frame { link, .. } => *link,
+        }
+    }
+}
+
 /// What happened.
 #[derive(Clone, Debug)]
 pub enum Event {

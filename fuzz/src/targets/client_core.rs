@@ -63,6 +63,7 @@ fn act(driver: &mut Driver<ClientCore>, piece: &[u8], handle: &Rc<Cell<Option<Vo
         1 => BlockOp::Write { offset, data: blocks.slice(0, len as usize), fua: byte(4) & 1 == 1 },
         2 => BlockOp::Read { offset, len: len as u32 },
         3 => BlockOp::Flush,
+        4 if byte(4) & 1 == 1 => BlockOp::ZeroRest { offset, len: len << 8 },
         4 => BlockOp::Discard { offset, len: len << 8 },
         5 => BlockOp::Extents { offset, len: len << 8 },
         6 => {

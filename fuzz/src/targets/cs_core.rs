@@ -88,6 +88,7 @@ pub fn seeds() -> Seeds {
         block_count: 256,
         sources: vec![(CsId(1026), samples::addr(6002))],
         created: false,
+        priority: 0,
     };
     let raise = CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3) };
     let delete = CsOrder::Delete { chunk: ChunkId(900), version: ChunkVersion(9) };

@@ -27,10 +27,13 @@ fn seeds() -> Seeds {
     let replica = |cs, role| Replica { cs: CsId(cs), role, since: ChunkVersion(u64::from(cs)) };
     let replicas = vec![replica(1025, ReplicaRole::Current), replica(1026, ReplicaRole::Rebuilding)];
     let rebuilding = CopyState::Rebuilding { base: Some(ChunkVersion(4)), joined: ChunkVersion(7) };
-    let tag = |state| ChunkTag { state, replicas: replicas.clone(), suspects: vec![(0, 16), (700, 1)] }.encode();
+    let tag = |state| {
+        let (set_version, replicas) = (ChunkVersion(8), replicas.clone());
+        ChunkTag { state, set_version, replicas, suspects: vec![(0, 16), (700, 1)] }.encode()
+    };
     vec![
         seed("whole", tag(CopyState::Whole)),
         seed("rebuilding", tag(rebuilding)),
-        seed("rebuilt", tag(CopyState::Rebuilt { joined: ChunkVersion(9) })),
+        seed("rebuilt", tag(CopyState::Rebuilt { joined: ChunkVersion(9), lost: Some(7) })),
     ]
 }

@@ -2,7 +2,7 @@
 
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, samples, seed, unsealed};
-use cairn_wire::data::{DataReply, DataRequest};
+use cairn_wire::data::{DataReply, DataRequest, DataStatus};
 
 pub const TARGET: Target = Target {
     name: "data",
@@ -45,7 +45,8 @@ fn seeds() -> Seeds {
     seeds.extend(samples::data_replies().into_iter().map(|(name, reply)| {
         let mut prefix = Vec::new();
         reply.encode(&mut prefix);
-        seed(name, with(reply.checksums.len() as u16, prefix))
+        let blocks = if reply.status == DataStatus::Corrupt { 0 } else { reply.checksums.len() };
+        seed(name, with(blocks as u16, prefix))
     }));
     seeds
 }

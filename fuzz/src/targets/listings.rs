@@ -6,6 +6,7 @@ use cairn_cli::verbs::recover::scan;
 use cairn_meta::recover::{FoundCopy, Listing, Options, recover};
 use cairn_stdx::checksum::crc64;
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, HostId, VolumeId};
+use cairn_wire::mds::{Replica, ReplicaRole};
 
 pub const TARGET: Target = Target {
     name: "listings",
@@ -35,12 +36,14 @@ pub fn options() -> Options {
         redundancy: None,
         block_volumes: [VolumeId(5)].into(),
         all_block_volumes: false,
+        removed: Default::default(),
         wall_ns: 9,
     }
 }
 
 /// Two chunk servers with copies of three volumes, one of them while it was rebuilt.
 pub fn listings() -> Vec<Listing> {
+    let replica = Replica { cs: CsId(1027), role: ReplicaRole::Current, since: ChunkVersion(1) };
     let copy = |chunk, volume, index, version, whole| FoundCopy {
         chunk: ChunkId(chunk),
         volume: VolumeId(volume),
@@ -50,11 +53,15 @@ pub fn listings() -> Vec<Listing> {
         mapped_blocks: 300,
         end_block: (index > 0).then_some(700),
         whole,
+        set_version: ChunkVersion(if whole { 0 } else { version }),
+        replicas: if whole { Vec::new() } else { vec![replica] },
+        lost: (index > 2).then_some(4),
     };
     let listing = |number: u8, copies| Listing {
         cluster: samples::CLUSTER,
         cs: Some(CsId(1024 + u32::from(number))),
         store: [number; 16],
+        disk: Some(0),
         host: HostId([number; 16]),
         tier: 0,
         repository: format!("/c{number}"),
@@ -63,6 +70,7 @@ pub fn listings() -> Vec<Listing> {
         epochs: vec![(VolumeId(5), Epoch(3)), (VolumeId(9), Epoch(1))],
         copies,
         mentioned: vec![CsId(1027)],
+        disks: vec![(CsId(1027), 1_500)],
     };
     vec![
         listing(1, vec![copy(10, 5, 0, 2, true), copy(11, 5, 1, 1, true), copy(12, 9, 0, 1, true)]),

@@ -29,16 +29,18 @@ thread_local! {
     static BASE: RefCell<Option<SimDisk>> = const { RefCell::new(None) };
 }
 
+const NODE: Member = Member { id: MdsId(1), instance: 101 };
+
 fn log_config() -> Config {
-    let mut config = Config::new(MdsId(1), samples::CLUSTER);
+    let mut config = Config::new(NODE, samples::CLUSTER);
     config.log_size_bytes = LOG;
     config
 }
 
 fn formatted() -> SimDisk {
     let mut disk = SimDisk::new(LOG);
-    let initial = Initial::Bootstrap { voters: vec![Member { id: MdsId(1), instance: 101 }] };
-    for op in Consensus::format(&log_config(), 101, &initial) {
+    let initial = Initial::Bootstrap { voters: vec![NODE] };
+    for op in Consensus::format(&log_config(), &initial) {
         if let DiskOp::Write { mut offset, bufs } = op {
             for buf in bufs {
                 disk.poke(offset, &buf);

@@ -13,6 +13,7 @@ mod cs_tag;
 mod cutter;
 mod data;
 mod frames;
+mod image_redb;
 mod listings;
 mod mds_core;
 mod meta_command;
@@ -40,6 +41,7 @@ pub static TARGETS: &[Target] = &[
     store_disk::TARGET,
     cs_tag::TARGET,
     raft_log::TARGET,
+    image_redb::TARGET,
     meta_command::TARGET,
     cs_core::TARGET,
     mds_core::TARGET,

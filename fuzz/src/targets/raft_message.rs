@@ -25,7 +25,7 @@ pub const TARGET: Target = Target {
 
 /// The parameters of the node and of the log of the target `raft_log`.
 pub fn config() -> Config {
-    Config { log_size_bytes: 256 << 10, ..Config::new(MdsId(1), ClusterId([3; 16])) }
+    Config { log_size_bytes: 256 << 10, ..Config::new(member(1), ClusterId([3; 16])) }
 }
 
 fn member(id: u64) -> Member {
@@ -60,10 +60,10 @@ fn disk(bytes: &mut [u8], op: &DiskOp) -> Buf {
 impl Lone {
     /// Node `id` with a fresh log.
     pub fn new(id: u64) -> Self {
-        let config = Config { id: MdsId(id), ..config() };
+        let config = Config { id: MdsId(id), instance: member(id).instance, ..config() };
         let mut log = vec![0; config.log_size_bytes as usize];
         let voters = (1..=3).map(member).collect();
-        for op in Consensus::format(&config, 100 + id, &Initial::Bootstrap { voters }) {
+        for op in Consensus::format(&config, &Initial::Bootstrap { voters }) {
             disk(&mut log, &op);
         }
         Self::over(config, log)

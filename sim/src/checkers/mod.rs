@@ -5,5 +5,6 @@ pub mod holders;
 pub mod names;
 pub mod sent;
 pub mod shadow;
+pub mod sizes;
 pub mod versions;
 pub mod zone;

@@ -48,6 +48,8 @@ pub enum Invariant {
     I21,
     /// Files hold what was written to them, and end where they were made to end.
     Files,
+    /// Volumes are there until they are deleted, and end where they were made to end.
+    Volumes,
     /// Names are linearizable.
     Names,
     /// Space accounting equals a full count.
@@ -129,7 +131,7 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// A write (or, with zero values, an unmap) was submitted.
+    /// A write was submitted; with zero values an unmap, or the end of a volume being cut off.
     pub fn write_submitted(&mut self, now: u64, volume: u64, first_block: u64, values: Vec<u64>) -> OpId {
         self.record(OpRecord {
             volume,
@@ -150,13 +152,14 @@ impl Shadow {
         self.record(OpRecord { volume, first_block, values: Vec::new(), write: false, start: now, end, latest, era })
     }
 
-    /// A compare-and-write that succeeded saw these values.
+    /// A compare-and-write that succeeded, or an answer about holes, saw these values.
     pub fn observed(&mut self, start: u64, end: u64, volume: u64, first_block: u64, values: Vec<u64>) {
         let (latest, era) = (u64::MAX, self.era(volume));
         self.record(OpRecord { volume, first_block, values, write: false, start, end, latest, era });
     }
 
-    fn era(&self, volume: u64) -> u64 {
+    /// How many eras of a volume have ended.
+    pub fn era(&self, volume: u64) -> u64 {
         self.eras.get(&volume).copied().unwrap_or_default()
     }
 

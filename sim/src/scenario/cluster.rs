@@ -63,12 +63,14 @@ impl MdsNode {
 /// A chunk server's machine.
 pub(super) struct CsNode {
     pub node: NodeIndex,
-    /// Written down by the shell as soon as the cluster gives it.
+    /// Written down by the shell as soon as the cluster gives it; none once another disk has it.
     pub id: Option<CsId>,
     /// Out of the cluster: never started again.
     pub retired: bool,
     /// The release its next start is of.
     pub level: Level,
+    /// Numbers of replaced disks, as its shell wrote them down.
+    disks: Vec<(CsId, u32)>,
     config: CsConfig,
 }
 
@@ -89,6 +91,8 @@ pub(super) struct Shape {
     pub clients: usize,
     /// Groups of a store between two checkpoints.
     pub chain_groups_max: u64,
+    /// Bytes of leaves a store keeps in memory, beside what grows with its data.
+    pub cache_bytes: u64,
     /// Bytes of a metadata memtable that start a checkpoint.
     pub checkpoint_bytes: usize,
     pub scrub: u32,
@@ -143,8 +147,8 @@ fn format_disk(size: u64, ops: Vec<DiskOp>) -> SimDisk {
     disk
 }
 
-fn log_config(id: MdsId) -> cairn_consensus::Config {
-    let mut config = cairn_consensus::Config::new(id, CLUSTER);
+fn log_config(node: Member) -> cairn_consensus::Config {
+    let mut config = cairn_consensus::Config::new(node, CLUSTER);
     config.log_size_bytes = MDS_LOG;
     config.write_through = false;
     config
@@ -152,10 +156,18 @@ fn log_config(id: MdsId) -> cairn_consensus::Config {
 
 impl Cluster {
     pub fn new(seed: u64, shape: Shape, rng: Rng) -> Self {
-        let world = World::new(seed);
-        let (mds, cs, clients, addresses) = (Vec::new(), Vec::new(), Vec::new(), BTreeMap::new());
-        let client_levels = Vec::new();
-        Self { world, mds, cs, clients, client_levels, operator: None, shape, addresses, away: BTreeSet::new(), rng }
+        Self {
+            world: World::new(seed),
+            mds: Vec::new(),
+            cs: Vec::new(),
+            clients: Vec::new(),
+            client_levels: Vec::new(),
+            operator: None,
+            shape,
+            addresses: BTreeMap::new(),
+            away: BTreeSet::new(),
+            rng,
+        }
     }
 
     fn next_rng(&mut self) -> Rng {
@@ -191,6 +203,7 @@ impl Cluster {
             cluster: CLUSTER,
             cs: cs.id,
             store: cs.config.store,
+            disk: held.disk,
             host: cs.config.location.host,
             tier: 0,
             repository: format!("cs{index}"),
@@ -199,6 +212,7 @@ impl Cluster {
             epochs: held.epochs,
             copies: held.copies,
             mentioned: held.mentioned,
+            disks: cs.disks.clone(),
         })
     }
 
@@ -225,8 +239,8 @@ impl Cluster {
 
     /// Makes and starts a metadata server; who does not join others is the only one.
     fn make_mds(&mut self, id: MdsId, instance: u64, initial: &Initial, mut servers: Vec<MdsInfo>, base: MemBase) {
-        let (addr, log) = (self.next_mds_addr(), log_config(id));
-        let disk = format_disk(MDS_LOG, Consensus::format(&log, instance, initial));
+        let (addr, log) = (self.next_mds_addr(), log_config(Member { id, instance }));
+        let disk = format_disk(MDS_LOG, Consensus::format(&log, initial));
         let bootstrap = !matches!(initial, Initial::Join);
         if bootstrap {
             servers = vec![MdsInfo { mds: id, addr, voter: true, repository: String::new() }];
@@ -285,8 +299,9 @@ impl Cluster {
         self.world.note(format_args!("the disk of {:?} ({}) is lost", mds.node, mds.config.id));
         self.world.power_cut(mds.node);
         mds.config.bootstrap = false;
+        mds.config.log.instance = instance;
         mds.base = MemBase::default();
-        let log = Consensus::format(&mds.config.log, instance, &Initial::Join);
+        let log = Consensus::format(&mds.config.log, &Initial::Join);
         self.world.nodes[mds.node.0].disks = vec![format_disk(MDS_LOG, log)];
         self.start_mds(index);
     }
@@ -308,7 +323,8 @@ impl Cluster {
         addresses.clone()
     }
 
-    fn knows_somebody(&self, node: NodeIndex) -> bool {
+    /// True when a process knows one of the metadata servers, or was told of one.
+    pub fn knows_somebody(&self, node: NodeIndex) -> bool {
         let present = self.mds_addrs();
         let knows = |a: &Addresses| a.given.iter().chain(&a.known).any(|addr| present.contains(addr));
         self.addresses.get(&node).is_some_and(knows)
@@ -320,23 +336,26 @@ impl Cluster {
         self.is_running(node) && self.away.contains(&node) && !self.knows_somebody(node)
     }
 
-    /// Makes a chunk server on a host of its own.
-    pub fn create_cs(&mut self) {
-        let index = self.cs.len();
+    /// Draws the identity of a store that is to be made.
+    pub fn draw_store(&mut self) -> [u8; 16] {
         let mut store = [0; 16];
         self.rng.fill(&mut store);
+        store
+    }
+
+    /// Makes a chunk server on a host of its own.
+    pub fn create_cs(&mut self) {
+        let store = self.draw_store();
+        self.create_cs_as(None, store);
+    }
+
+    /// As [`Self::create_cs`], with a store that is known already: a server that has its id gets a new disk.
+    pub fn create_cs_as(&mut self, id: Option<CsId>, store: [u8; 16]) {
+        let index = self.cs.len();
         let config = StoreConfig { cluster: CLUSTER, store_uuid: store };
         let size = self.shape.cs_disk;
         let disk = format_disk(size, cairn_store::format(&config, size).expect("the size suits a store"));
-        let none = String::new;
-        let location = Location {
-            host: host(2, index),
-            host_name: format!("cs{index}"),
-            rack: none(),
-            row: none(),
-            room: none(),
-            site: none(),
-        };
+        let location = Location { host: host(2, index), host_name: format!("cs{index}"), ..Location::default() };
         let level = self.shape.level;
         let config = CsConfig {
             cs: None,
@@ -346,14 +365,14 @@ impl Cluster {
             addr: addr(2, index),
             location,
             tier: 0,
-            repository: none(),
+            repository: String::new(),
             mds: Vec::new(),
             mds_known: Vec::new(),
             durable_always: false,
             scrub_chunks_per_minute: self.shape.scrub,
         };
         let node = self.world.add_node(config.addr, NodeId::Cs(CsId(0)), vec![disk]);
-        self.cs.push(CsNode { node, id: None, retired: false, level, config });
+        self.cs.push(CsNode { node, id, retired: false, level, disks: Vec::new(), config });
         self.start_cs(index);
     }
 
@@ -363,6 +382,7 @@ impl Cluster {
             cluster: Some(CLUSTER),
             store_uuid: Some(self.cs[index].config.store),
             chain_groups_max: self.shape.chain_groups_max,
+            cache_bytes: self.shape.cache_bytes,
             ..StoreOptions::default()
         }
     }
@@ -383,7 +403,8 @@ impl Cluster {
         }
     }
 
-    /// What the shells do after each turn: write down the id the cluster gave, and where its metadata servers are.
+    /// What the shells do after each turn: write down the id the cluster gave, where its metadata servers are, and
+    /// which disks were replaced.
     pub fn keep_what_is_told(&mut self) {
         let servers = self.cs.iter().map(|cs| cs.node);
         for node in servers.chain(self.clients.iter().copied()).chain(self.operator).collect::<Vec<_>>() {
@@ -399,11 +420,16 @@ impl Cluster {
                 self.away.remove(&node);
             }
         }
-        for cs in &mut self.cs {
+        // The process of a disk that was replaced still goes by the id that is another one's now.
+        for cs in self.cs.iter_mut().filter(|cs| !cs.retired) {
             let id = self.world.inspect::<CsCore, _>(cs.node, |core| core.id()).flatten();
             if let Some(id) = id {
                 cs.id = Some(id);
                 self.world.nodes[cs.node.0].identity = NodeId::Cs(id);
+            }
+            let disks = self.world.inspect::<CsCore, _>(cs.node, |core| core.replaced_disks().map(<[_]>::to_vec));
+            if let Some(disks) = disks.flatten() {
+                cs.disks = disks;
             }
         }
     }

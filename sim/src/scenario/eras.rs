@@ -63,8 +63,8 @@ impl Eras {
         self.disturbed.push(None);
     }
 
-    /// The disk of a chunk server is gone.
-    pub fn lost_for_good(&mut self, cs: usize, now: u64) {
+    /// The disk of a chunk server is gone, or an older one is in its place.
+    pub fn falls_back(&mut self, cs: usize, now: u64) {
         self.lost_power[cs] = Some(now);
         self.lacking[cs] = true;
     }
@@ -73,6 +73,13 @@ impl Eras {
         self.holder = vec![None; count];
         self.left_open = vec![false; count];
         self.at_risk = vec![None; count];
+    }
+
+    /// One more volume.
+    pub fn add_volume(&mut self) {
+        self.holder.push(None);
+        self.left_open.push(false);
+        self.at_risk.push(None);
     }
 
     pub fn disturb(&mut self, cs: usize, now: u64) {

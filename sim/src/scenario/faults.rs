@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 
 /// So long after a disk was mended an operation may still be answered with what it did before.
 const ANSWERS_LATE: u64 = 5 * SECOND;
+/// A server that was let in, and is turned away for what a client then says, hears of it within this time.
+const HEARD_WITHIN: u64 = 3 * SECOND;
 
 /// What undoes a fault.
 #[derive(Clone, Debug)]
@@ -36,7 +38,8 @@ pub(super) enum Restore {
 /// A copy of a chunk server's disk: taken, then started from while the disk itself lies aside.
 struct OldCopy {
     index: usize,
-    taken: u64,
+    /// When it was taken, or put in.
+    since: u64,
     /// The copy; once it was put in, the right one.
     other: SimDisk,
     is_in: bool,
@@ -56,6 +59,10 @@ pub(super) struct Faults {
     old_copy: Option<OldCopy>,
     /// Volume and block that rotted, and on which server.
     rotten: BTreeMap<(u64, u64), usize>,
+    /// When something that failed was whole again, the last time.
+    restored_at: u64,
+    /// Checkpoints of the stores in which something rotted, as of then.
+    rotten_at: BTreeMap<usize, u64>,
     /// How long the logs of chunk servers were, as only clients knew that died.
     pub(super) forgotten_logs: BTreeMap<usize, u64>,
 }
@@ -71,6 +78,8 @@ impl Faults {
             isolated: None,
             old_copy: None,
             rotten: BTreeMap::new(),
+            restored_at: 0,
+            rotten_at: BTreeMap::new(),
             forgotten_logs: BTreeMap::new(),
         }
     }
@@ -111,7 +120,8 @@ impl Scenario {
         match kind {
             FaultKind::KillCs => {
                 let index = self.faults.rng.below(self.cluster.cs.len() as u64) as usize;
-                if !self.is_on_copy(index) && self.cluster.is_running(self.cluster.cs[index].node) {
+                let may_stop = !self.is_on_copy(index) && self.leaves_a_sound_copy(index);
+                if may_stop && self.cluster.is_running(self.cluster.cs[index].node) {
                     self.cluster.world.kill(self.cluster.cs[index].node);
                     self.later(Restore::StartCs(index));
                 }
@@ -221,6 +231,17 @@ impl Scenario {
         Ok(())
     }
 
+    /// A client that was revoked stays out until its operator starts it anew.
+    pub(super) fn start_revoked_anew(&mut self) -> Verdict {
+        for index in 0..self.cluster.clients.len() {
+            let stays_out = |core: &mut ClientCore| core.revoked().is_some() && !core.is_stopped();
+            if self.cluster.world.inspect(self.cluster.clients[index], stays_out) == Some(true) {
+                self.kill_client(index)?;
+            }
+        }
+        Ok(())
+    }
+
     fn is_on_copy(&self, index: usize) -> bool {
         self.faults.old_copy.as_ref().is_some_and(|copy| copy.is_in && copy.index == index)
     }
@@ -296,6 +317,21 @@ impl Scenario {
         self.faults.restores.is_empty() && !self.cluster.all_nodes().iter().any(slow)
     }
 
+    /// True when a chunk server may stop beside bits that rot: the two other copies of each chunk are there, and one of
+    /// them is sound. What rotted in the newest groups of its log would be taken for what a power cut left of them, and
+    /// the server turned away as one that lost them: there must have been a checkpoint since.
+    fn leaves_a_sound_copy(&mut self, index: usize) -> bool {
+        if !self.plan.faults.contains(&FaultKind::Rot) {
+            return true;
+        }
+        let generation = self.generation_of(self.cluster.cs[index].node);
+        let rotten_at = self.faults.rotten_at.get(&index).copied();
+        let is_log_sound = rotten_at.is_none_or(|at| generation.is_some_and(|now| now > at + 1));
+        // A client may have asked to go on without the server that was down last.
+        let is_calm = self.is_quiet() && self.now() >= self.faults.restored_at + 5 * SECOND;
+        is_log_sound && is_calm && self.is_converged()
+    }
+
     /// True when the process of a chunk server is down for a while only.
     pub(super) fn starts_later(&self, index: usize) -> bool {
         self.faults.restores.values().any(|restore| matches!(restore, Restore::StartCs(at) if *at == index))
@@ -320,6 +356,7 @@ impl Scenario {
 
     /// Undoes a fault whose time has come.
     pub(super) fn restore(&mut self, token: u64) {
+        self.faults.restored_at = self.now();
         match self.faults.restores.remove(&token) {
             Some(Restore::StartMds(index)) => self.cluster.start_mds(index),
             Some(Restore::StartCs(index)) => self.cluster.start_cs(index),
@@ -333,7 +370,12 @@ impl Scenario {
             Some(Restore::Resume(node)) => self.resume(node),
             Some(Restore::FastDisk(node)) => {
                 self.disturb(node);
+                let delay = self.cluster.world.nodes[node.0].disk_delay_ns;
                 self.free_disk(node);
+                if delay > SECOND {
+                    // What it was asked before still takes so long: until then it is not as the others.
+                    self.restore_after(delay, Restore::FastDisk(node));
+                }
             }
             Some(Restore::MendDisk(node)) => self.mend_disk(node),
             Some(Restore::RoomAtMds(index)) => {
@@ -427,6 +469,10 @@ impl Scenario {
         let second = spare && (self.seed / 2).is_multiple_of(2) && self.faults.rng.chance(1, 2);
         let index = (self.seed as usize + usize::from(second)) % servers;
         let node = self.cluster.cs[index].node;
+        let generation = self.generation_of(node);
+        if generation.is_none() && self.plan.faults.contains(&FaultKind::KillCs) {
+            return;
+        }
         let disk = &self.cluster.world.nodes[node.0].disks[0];
         let is_data = |page: &u64| Stamp::is_stamped(&disk.peek(page * BLOCK_SIZE_U64, BLOCK_SIZE as u32));
         let pages: Vec<u64> = disk.written_pages().into_iter().filter(is_data).collect();
@@ -444,6 +490,7 @@ impl Scenario {
         let disk = &mut self.cluster.world.nodes[node.0].disks[0];
         let (byte, bit) = (self.faults.rng.below(BLOCK_SIZE_U64), self.faults.rng.below(8) as u8);
         disk.rot(page * BLOCK_SIZE_U64 + byte, bit);
+        self.faults.rotten_at.insert(index, generation.unwrap_or_default());
         self.cluster.world.note(format_args!("bit rot at {node:?}, page {page}"));
     }
 
@@ -457,15 +504,17 @@ impl Scenario {
             let mut other = self.cluster.world.nodes[node.0].disks[0].clone();
             other.kill(&mut self.faults.rng);
             self.cluster.world.note(format_args!("the disk of {node:?} is copied"));
-            self.faults.old_copy = Some(OldCopy { index, taken: now, other, is_in: false });
+            self.faults.old_copy = Some(OldCopy { index, since: now, other, is_in: false });
             return Ok(());
         };
         let node = self.cluster.cs[copy.index].node;
-        if !copy.is_in && now > copy.taken + SECOND / 10 && self.is_log_known(copy.index) {
+        if !copy.is_in && now > copy.since + SECOND / 10 && self.is_log_known(copy.index) {
+            // It lacks all that was written since, also what was flushed meanwhile and nobody heard of.
+            self.eras.falls_back(copy.index, now);
             self.power_is_lost(&[copy.index])?;
             self.cluster.world.kill(node);
             std::mem::swap(&mut self.cluster.world.nodes[node.0].disks[0], &mut copy.other);
-            copy.is_in = true;
+            (copy.is_in, copy.since) = (true, now);
             self.cluster.world.note(format_args!("{node:?} starts from an older copy of its disk"));
             self.cluster.start_cs(copy.index);
             let after = self.faults.rng.range(SECOND, 6 * SECOND);
@@ -478,8 +527,9 @@ impl Scenario {
     /// A copy that was let in stays, since it lacks nothing; else the right disk comes back.
     fn put_right_disk_back(&mut self, index: usize) {
         let node = self.cluster.cs[index].node;
-        // A client that knows better has to be heard first.
-        let untold = (0..self.cluster.clients.len()).any(|client| self.is_witness(client));
+        // A client that knows better has to be heard first, and the server hears of it with its next heartbeat.
+        let is_early = self.faults.old_copy.as_ref().is_some_and(|copy| self.now() < copy.since + HEARD_WITHIN);
+        let untold = is_early || (0..self.cluster.clients.len()).any(|client| self.is_witness(client));
         match self.cluster.world.inspect::<CsCore, _>(node, |core| core.is_admitted() && !untold) {
             Some(false) => self.restore_after(SECOND, Restore::RightDisk(index)),
             Some(true) => self.faults.old_copy = None,

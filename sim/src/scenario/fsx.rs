@@ -4,6 +4,7 @@
 //! client may go on with it and must see all of it. What faults leave in doubt: `crate::checkers::file`.
 
 use super::load::{Kind, Pending};
+use super::names::create_file;
 use super::{END_WITHIN, Scenario, SimVolume, TOKEN_CLIENT, TOKEN_NAMES, Verdict, broken};
 use crate::checkers::file::FileModel;
 use crate::checkers::shadow::Invariant;
@@ -14,7 +15,7 @@ use cairn_env::Buf;
 use cairn_fuse::driver::Range;
 use cairn_stdx::Rng;
 use cairn_types::{FailureDomain, InodeId, Redundancy, VolumeId};
-use cairn_wire::mds::{Attr, InodeKind, MdsReply, MdsRequest, VolumeInfo};
+use cairn_wire::mds::{Attr, MdsReply, MdsRequest, VolumeInfo};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fmt;
@@ -113,6 +114,7 @@ impl Fsx {
         let Some(Some(mount)) = self.mounts.get(client) else { return };
         match notice {
             Notice::Recall(handle, mode) => mount.recalled(*handle, *mode),
+            Notice::SessionEnded => mount.session_ended(),
             Notice::Fenced(handle) => mount.fenced(*handle),
             Notice::Resized(handle, size) => mount.resized(*handle, *size),
             _ => {}
@@ -133,10 +135,8 @@ impl Scenario {
         let pairs = pairs.map(|(key, value)| (key.to_owned(), value)).to_vec();
         self.call_and_wait(MdsRequest::AttributesSet { inode: InodeId::ROOT, pairs })?;
         for nth in 0..plan.count {
-            let (parent, kind, name) = (InodeId::ROOT, InodeKind::File, format!("f{nth}"));
-            let (mode, uid, gid, rdev, lease) = (0o644, 0, 0, 0, false);
-            let bytes = name.as_bytes().to_vec();
-            let create = MdsRequest::Create { parent, name: bytes, kind, mode, uid, gid, rdev, lease };
+            let name = format!("f{nth}");
+            let create = create_file(name.as_bytes().to_vec());
             let MdsReply::CreatedIn { attr, .. } = self.call_and_wait(create)? else {
                 return Err(broken(Invariant::Files, "Create was answered by something else"));
             };
@@ -152,7 +152,7 @@ impl Scenario {
                 holder: None,
                 created_ns: 0,
             };
-            self.volumes.push(SimVolume { info, unit: 4096 });
+            self.volumes.push(SimVolume::new(info, 4096));
             let fsx = self.fsx.as_mut().expect("files are drawn for it");
             fsx.files.push(SimFile {
                 inode: attr.inode,

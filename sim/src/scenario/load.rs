@@ -2,6 +2,7 @@
 //! namespace.
 
 use super::fsx::FileOp;
+use super::names::create_file;
 use super::{Answer, Scenario, TOKEN_CLIENT, Verdict, broken};
 use crate::checkers::names::{CallId, NameOp};
 use crate::checkers::shadow::{Broken, Invariant, OpId};
@@ -9,10 +10,10 @@ use crate::stamp::Stamp;
 use crate::world::SECOND;
 use cairn_client::{ClientCore, OpenError, SizeRule, VolumeHandle};
 use cairn_env::Buf;
-use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
+use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, VolumeId};
-use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, MdsRequest, RenameMode};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, RenameMode};
 use std::collections::BTreeMap;
 
 /// What a client has in flight.
@@ -25,11 +26,15 @@ pub(super) enum Kind {
     Operator,
     /// The operator's call to raise the cluster.
     Raise,
+    /// A call of the keeper of the volumes.
+    Keeper,
     Open {
         volume: usize,
     },
     Close {
         volume: usize,
+        /// All it wrote is answered, or will be before the volume is closed.
+        in_order: bool,
     },
     Read {
         volume: usize,
@@ -54,6 +59,12 @@ pub(super) enum Kind {
         volume: usize,
     },
     Extents {
+        volume: usize,
+        /// The era of the volume it was asked in.
+        era: u64,
+    },
+    /// Of something that ends behind the end of the volume.
+    Beyond {
         volume: usize,
     },
     Create {
@@ -115,6 +126,13 @@ pub(super) enum Mood {
     Drain,
 }
 
+/// In seeds with these remainders one trim in eight takes whole chunks, which drops them. Few seeds of the regression
+/// list have one.
+const SEEDS_DROP_OF: u64 = 11;
+const SEEDS_DROP: [u64; 2] = [0, 10];
+/// Most chunks that such a trim takes.
+const DROPPED_MAX: u64 = 3;
+
 /// How long a mood lasts.
 const MOOD_NS: u64 = 6 * SECOND;
 
@@ -129,12 +147,16 @@ enum Hold {
 /// One client's state.
 pub(super) struct Load {
     rng: Rng,
+    /// For trims of whole chunks.
+    drops: Rng,
     holds: Vec<Hold>,
     recalled: Vec<bool>,
     /// Opened to read only.
     shared: Vec<bool>,
     /// Under which epoch.
     epochs: Vec<Epoch>,
+    /// When the client asked for that lease.
+    since: Vec<u64>,
     in_flight: usize,
     /// Last value this client wrote or read, by volume and block: what a compare-and-write expects.
     known: BTreeMap<(usize, u64), u64>,
@@ -145,11 +167,13 @@ pub(super) struct Load {
 impl Load {
     pub fn new(rng: Rng) -> Self {
         Self {
+            drops: rng.split(1),
             rng,
             holds: Vec::new(),
             recalled: Vec::new(),
             shared: Vec::new(),
             epochs: Vec::new(),
+            since: Vec::new(),
             in_flight: 0,
             known: BTreeMap::new(),
             files: Vec::new(),
@@ -161,6 +185,16 @@ impl Load {
         self.recalled = vec![false; count];
         self.shared = vec![false; count];
         self.epochs = vec![Epoch(0); count];
+        self.since = vec![0; count];
+    }
+
+    /// One more volume.
+    pub fn add_volume(&mut self) {
+        self.holds.push(Hold::Closed);
+        self.recalled.push(false);
+        self.shared.push(false);
+        self.epochs.push(Epoch(0));
+        self.since.push(0);
     }
 
     /// The process died: handles and operations died with it.
@@ -169,6 +203,23 @@ impl Load {
         self.know_volumes(count);
         self.in_flight = 0;
         self.known.clear();
+    }
+
+    /// The handle of a volume that is open.
+    pub fn handle(&self, volume: usize) -> Option<VolumeHandle> {
+        match self.holds[volume] {
+            Hold::Open(handle) => Some(handle),
+            _ => None,
+        }
+    }
+
+    pub fn has_closed(&self, volume: usize) -> bool {
+        self.holds[volume] == Hold::Closed
+    }
+
+    /// When the client asked for the lease of a volume that it has open.
+    pub fn held_since(&self, volume: usize) -> u64 {
+        self.since[volume]
     }
 
     pub fn volume_of(&self, handle: VolumeHandle) -> Option<usize> {
@@ -225,13 +276,17 @@ impl Scenario {
         if load.rng.chance(1, 25) {
             return self.act_on_names(client);
         }
-        let volume = load.rng.below(load.holds.len() as u64) as usize;
+        let drawn = load.rng.below(self.plan.volumes.len() as u64) as usize;
+        let volume = self.present_volume(client, drawn);
+        let load = &mut self.loads[client];
         let hold = load.holds[volume];
         let leaves = matches!(hold, Hold::Open(_)) && load.rng.chance(1, 120);
         let leaves = leaves && !self.waits_for_room(client, volume);
+        // What is being deleted is left alone, as a rule.
+        let avoids = self.volumes[volume].goes && !self.keeper.rng.chance(1, 10);
         let load = &mut self.loads[client];
         match hold {
-            Hold::Closed if load.rng.chance(1, 4) => self.open(client, volume),
+            Hold::Closed if !avoids && load.rng.chance(1, 4) => self.open(client, volume),
             Hold::Open(handle) if leaves => self.release(client, volume, handle),
             Hold::Open(handle) => self.act_on_blocks(client, volume, handle),
             Hold::Closed | Hold::Opening | Hold::Closing(_) => {}
@@ -266,18 +321,29 @@ impl Scenario {
     /// True when a client has writes under way where disks are full: who closes meanwhile can make no room any more,
     /// and nobody else can while it holds the lease.
     fn waits_for_room(&self, client: usize, volume: usize) -> bool {
-        let writes = |kind: &Kind| matches!(kind, Kind::Write { volume: of, .. } | Kind::CompareAndWrite { volume: of, .. } if *of == volume);
-        self.plan.full
-            && self.pending.values().any(|op| op.client == client && writes(&op.kind) && op.kind.needs_room())
+        self.plan.full && self.writes(client, volume).any(|op| op.kind.needs_room())
+    }
+
+    /// What a client has under way that writes to a volume.
+    fn writes(&self, client: usize, volume: usize) -> impl Iterator<Item = &Pending> {
+        let writes = move |kind: &Kind| matches!(kind, Kind::Write { volume: of, .. } | Kind::CompareAndWrite { volume: of, .. } if *of == volume);
+        self.pending.values().filter(move |op| op.client == client && writes(&op.kind))
     }
 
     fn release(&mut self, client: usize, volume: usize, handle: VolumeHandle) {
+        let lease_too = self.loads[client].rng.chance(3, 4);
+        self.close(client, volume, handle, lease_too);
+    }
+
+    /// Closes a volume, and gives its lease back or keeps it for a while.
+    pub(super) fn close(&mut self, client: usize, volume: usize, handle: VolumeHandle, lease_too: bool) {
+        let writes = self.writes(client, volume).next().is_some();
         let load = &mut self.loads[client];
         load.holds[volume] = Hold::Closing(handle);
         load.recalled[volume] = false;
         load.known.retain(|(of, _), _| *of != volume);
-        let lease_too = load.rng.chance(3, 4);
-        let token = self.begin(client, Kind::Close { volume });
+        // Who keeps the lease flushes what was answered, and goes on with the rest.
+        let token = self.begin(client, Kind::Close { volume, in_order: lease_too || !writes });
         let (node, mailbox) = (self.cluster.clients[client], self.mailbox.clone());
         self.cluster.world.with::<ClientCore, _>(node, |core, now, out| {
             let done = Box::new(move || mailbox.borrow_mut().push((token, Answer::Closed)));
@@ -289,21 +355,21 @@ impl Scenario {
         });
     }
 
-    /// Gives back what others want, sooner or later.
+    /// Gives back what others want, sooner or later. The keeper does so when it is done.
     pub(super) fn release_recalled(&mut self) {
         for client in 0..self.loads.len() {
             for volume in 0..self.loads[client].holds.len() {
                 let load = &mut self.loads[client];
                 let Hold::Open(handle) = load.holds[volume] else { continue };
                 let now = load.recalled[volume] && load.rng.chance(1, 10);
-                if now && !self.is_idle(client) && !self.waits_for_room(client, volume) {
+                if now && !self.keeper.is(client) && !self.is_idle(client) && !self.waits_for_room(client, volume) {
                     self.release(client, volume, handle);
                 }
             }
         }
     }
 
-    fn submit(&mut self, client: usize, handle: VolumeHandle, op: BlockOp, kind: Kind) {
+    pub(super) fn submit(&mut self, client: usize, handle: VolumeHandle, op: BlockOp, kind: Kind) {
         let token = self.begin(client, kind);
         let (node, mailbox) = (self.cluster.clients[client], self.mailbox.clone());
         self.cluster.world.with::<ClientCore, _>(node, |core, now, out| {
@@ -324,9 +390,10 @@ impl Scenario {
 
     /// A range of a volume, most often in one of few hot places; one of them lies across two chunks.
     fn draw_range(&mut self, client: usize, volume: usize) -> (u64, u64) {
-        let SimVolume { units, unit } = self.geometry(volume);
-        let rng = &mut self.loads[client].rng;
-        let hot = [0, (1 << 20) / unit - 3, units / 2 + 1, units - 8];
+        let SimVolume { units, unit } = self.known_geometry(client, volume);
+        let units = units - self.held_back(volume) / unit;
+        let (per_chunk, rng) = (self.volumes[volume].info.chunk_size / unit, &mut self.loads[client].rng);
+        let hot = [0, per_chunk - 3, units / 2 + 1, units - 8];
         let first =
             if rng.chance(4, 5) { hot[rng.below(hot.len() as u64) as usize] + rng.below(4) } else { rng.below(units) };
         let first = first.min(units - 1);
@@ -335,6 +402,9 @@ impl Scenario {
     }
 
     fn act_on_blocks(&mut self, client: usize, volume: usize, handle: VolumeHandle) {
+        if self.goes_beyond(client, volume, handle) {
+            return;
+        }
         let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
         let (first, count) = self.draw_range(client, volume);
         let (offset, len) = (first * unit, count * unit);
@@ -357,6 +427,8 @@ impl Scenario {
             }
             82..88 => self.submit(client, handle, BlockOp::Flush, Kind::Flush { volume }),
             88..93 => {
+                let (first, count) = self.draw_drop(client, volume, 1).unwrap_or((first, count));
+                let (offset, len) = (first * unit, count * unit);
                 let values = vec![0; count as usize];
                 let op = self.shadow.write_submitted(now, id.0, first, values.clone());
                 let durable = choice == 88;
@@ -377,18 +449,38 @@ impl Scenario {
                 let compare = Buf::copy_from(&expected);
                 self.submit(client, handle, BlockOp::CompareAndWrite { offset, compare, data, fua: false }, kind);
             }
-            _ => self.submit(client, handle, BlockOp::Extents { offset, len }, Kind::Extents { volume }),
+            _ => {
+                let kind = Kind::Extents { volume, era: self.shadow.era(id.0) };
+                self.submit(client, handle, BlockOp::Extents { offset, len }, kind);
+            }
         }
     }
 
     /// A place for a long request of whole blocks.
     fn draw_run(&mut self, client: usize, volume: usize) -> (u64, u64) {
-        let SimVolume { units, unit } = self.geometry(volume);
+        let SimVolume { units, unit } = self.known_geometry(client, volume);
         let (per_block, rng) = (BLOCK_SIZE_U64 / unit, &mut self.loads[client].rng);
         let blocks = units / per_block;
         let first = rng.below(blocks);
         let count = rng.range(16, 200).min(blocks - first);
         (first * per_block, count * per_block)
+    }
+
+    /// Now and then a place for a trim of whole chunks, give or take three `steps` of so many units at either end.
+    fn draw_drop(&mut self, client: usize, volume: usize, step: u64) -> Option<(u64, u64)> {
+        let SimVolume { units, unit } = self.known_geometry(client, volume);
+        let units = units - self.held_back(volume) / unit;
+        let (per_chunk, rng) = (self.volumes[volume].info.chunk_size / unit, &mut self.loads[client].drops);
+        if !SEEDS_DROP.contains(&(self.seed % SEEDS_DROP_OF)) || !rng.chance(1, 8) {
+            return None;
+        }
+        let chunks = units.div_ceil(per_chunk);
+        let from = rng.below(chunks);
+        let to = rng.range(from, chunks.min(from + DROPPED_MAX)) + 1;
+        let first = (from * per_chunk + rng.below(7) * step).saturating_sub(3 * step);
+        let end = (to * per_chunk + rng.below(7) * step - 3 * step).min(units);
+        let first = first.min(end - 1);
+        Some((first, end - first))
     }
 
     /// Writes many blocks at once.
@@ -403,8 +495,9 @@ impl Scenario {
 
     /// Trims many blocks at once, but for those that somebody is writing: it would wait for them.
     fn drain(&mut self, client: usize, volume: usize, handle: VolumeHandle) {
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
-        let (first, count) = self.draw_run(client, volume);
+        let unit = self.volumes[volume].unit;
+        let run = self.draw_run(client, volume);
+        let (first, count) = self.draw_drop(client, volume, BLOCK_SIZE_U64 / unit).unwrap_or(run);
         let overlaps = |kind: &Kind| match kind {
             Kind::Write { volume: of, first: other, values, .. } => {
                 *of == volume && first < other + values.len() as u64 && *other < first + count
@@ -417,6 +510,12 @@ impl Scenario {
         if self.pending.values().any(|op| op.client == client && overlaps(&op.kind)) {
             return;
         }
+        self.trim(client, volume, handle, first, count);
+    }
+
+    /// Gives up some units of a volume.
+    pub(super) fn trim(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
+        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
         let values = vec![0; count as usize];
         let op = self.shadow.write_submitted(self.now(), id.0, first, values.clone());
         let kind = Kind::Write { volume, op, first, values, durable: false };
@@ -444,7 +543,9 @@ impl Scenario {
     pub(super) fn read_all(&mut self, client: usize, volume: usize) -> Verdict {
         let SimVolume { units, unit } = self.geometry(volume);
         let (handle, known) = match self.loads[client].holds[volume] {
-            Hold::Open(handle) if self.disaster.happened => (Some(handle), self.found_size(client, handle) / unit),
+            Hold::Open(handle) if self.disaster.happened => {
+                (Some(handle), self.known_size(client, volume).unwrap_or(0) / unit)
+            }
             Hold::Open(handle) => (Some(handle), units),
             Hold::Closed if self.disaster.happened => (None, 0),
             _ => return Err(broken(Invariant::I17, format!("volume {volume} could not be opened after healing"))),
@@ -464,10 +565,17 @@ impl Scenario {
         Ok(())
     }
 
-    fn found_size(&mut self, client: usize, handle: VolumeHandle) -> u64 {
-        let node = self.cluster.clients[client];
+    /// What a client takes for the size of a volume that it has open.
+    pub(super) fn known_size(&mut self, client: usize, volume: usize) -> Option<u64> {
+        let (handle, node) = (self.loads[client].handle(volume)?, self.cluster.clients[client]);
         let known = self.cluster.world.inspect::<ClientCore, _>(node, |core| core.volume(handle)).flatten();
-        known.map_or(0, |(_, _, size)| size)
+        known.map(|(_, _, size)| size)
+    }
+
+    /// As [`Self::geometry`], as far as a client that has the volume open knows.
+    fn known_geometry(&mut self, client: usize, volume: usize) -> SimVolume {
+        let SimVolume { units, unit } = self.geometry(volume);
+        SimVolume { units: self.known_size(client, volume).map_or(units, |size| size / unit), unit }
     }
 
     fn geometry(&self, volume: usize) -> SimVolume {
@@ -482,16 +590,7 @@ impl Scenario {
         let load = &mut self.loads[client];
         let pick = load.rng.below(3);
         let (request, kind) = if load.files.is_empty() || pick == 0 {
-            let create = MdsRequest::Create {
-                parent,
-                name: name(&fresh),
-                kind: InodeKind::File,
-                mode: 0o644,
-                uid: 0,
-                gid: 0,
-                rdev: 0,
-                lease: false,
-            };
+            let create = create_file(name(&fresh));
             (create, Kind::Create { name: fresh })
         } else {
             let at = load.rng.below(load.files.len() as u64) as usize;
@@ -529,25 +628,40 @@ impl Scenario {
         if let (Kind::Operator, Answer::Call(result)) = (&kind, &answer) {
             return self.on_operator(result.clone());
         }
+        if let (Kind::Keeper, Answer::Call(result)) = (&kind, &answer) {
+            return self.on_keeper(client, result.clone());
+        }
         self.loads[client].in_flight = self.loads[client].in_flight.saturating_sub(1);
         match (kind, answer) {
             (Kind::Setup, Answer::Call(result)) => {
                 self.replies.insert(token, result);
                 Ok(())
             }
-            (Kind::Open { volume }, Answer::Open(result)) => self.on_opened(client, volume, result),
-            (Kind::Close { volume }, Answer::Closed) => {
+            (Kind::Open { volume }, Answer::Open(result)) => self.on_opened(client, since, volume, result),
+            (Kind::Close { volume, in_order }, Answer::Closed) => {
                 self.loads[client].holds[volume] = Hold::Closed;
-                self.eras.closed(client, volume);
+                if in_order {
+                    self.eras.closed(client, volume);
+                }
                 Ok(())
             }
-            (kind, Answer::Block(result)) => self.on_block(client, since, kind, result),
+            (Kind::Beyond { volume }, Answer::Block(result)) => self.on_beyond(client, volume, &result),
+            (kind, Answer::Block(result)) => {
+                self.keeper.heard(self.now(), client, result.is_ok());
+                self.on_block(client, since, kind, result)
+            }
             (kind, Answer::Call(result)) => self.on_name(client, kind, result),
             (kind, _) => Err(broken(Invariant::Assertion, format!("{kind:?} was answered by something else"))),
         }
     }
 
-    fn on_opened(&mut self, client: usize, volume: usize, result: Result<VolumeHandle, OpenError>) -> Verdict {
+    fn on_opened(
+        &mut self,
+        client: usize,
+        since: u64,
+        volume: usize,
+        result: Result<VolumeHandle, OpenError>,
+    ) -> Verdict {
         let load = &mut self.loads[client];
         load.recalled[volume] = false;
         load.holds[volume] = match result {
@@ -559,7 +673,10 @@ impl Scenario {
                     core.volume(handle).map(|(_, epoch, _)| (epoch, core.is_read_only(handle)))
                 });
                 if let Some((epoch, only_reads)) = known.flatten() {
-                    self.loads[client].epochs[volume] = epoch;
+                    let load = &mut self.loads[client];
+                    if std::mem::replace(&mut load.epochs[volume], epoch) != epoch {
+                        load.since[volume] = since;
+                    }
                     let id = self.volumes[volume].info.volume.0;
                     self.holders.opened(now, id, client, epoch, only_reads).map_err(Box::new)?;
                 }
@@ -569,9 +686,9 @@ impl Scenario {
             Err(OpenError::Held { .. } | OpenError::Fenced(_) | OpenError::Closed) => Hold::Closed,
             // Nothing was found of it: it had better be empty.
             Err(OpenError::Mds(MdsError::NotFound(_))) if self.disaster.happened => Hold::Closed,
-            Err(OpenError::Mds(MdsError::SessionEnded(_) | MdsError::Unavailable(_) | MdsError::Unknown)) => {
-                Hold::Closed
-            }
+            Err(OpenError::Mds(MdsError::NotFound(_))) if self.volumes[volume].goes => Hold::Closed,
+            Err(OpenError::Mds(MdsError::SessionEnded(_) | MdsError::SessionRevoked(_))) => Hold::Closed,
+            Err(OpenError::Mds(MdsError::Unavailable(_) | MdsError::Unknown)) => Hold::Closed,
             Err(error) => {
                 return Err(broken(Invariant::I17, format!("client {client} opens volume {volume}: {error}")));
             }
@@ -629,7 +746,7 @@ impl Scenario {
                 let BlockReply::Data(pieces) = reply else {
                     return Err(broken(Invariant::I2, "a read was answered without data"));
                 };
-                let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
+                let bytes: Vec<u8> = pieces.iter().map(|piece| &piece[..]).collect::<Vec<_>>().concat();
                 let unit = self.volumes[volume].unit as usize;
                 self.shadow.read_answered(now, op, &bytes, unit).map_err(Box::new)?;
                 for (i, &value) in self.shadow.values(op).iter().enumerate() {
@@ -656,9 +773,28 @@ impl Scenario {
                 self.eras.flushed(volume, since);
                 self.shadow.flush_acknowledged(now, since, self.volumes[volume].info.volume.0);
             }
+            Kind::Extents { volume, era } => {
+                let BlockReply::Extents(runs) = reply else {
+                    return Err(broken(Invariant::I3, "a question about holes was answered without runs"));
+                };
+                self.saw_holes(since, volume, era, &runs);
+            }
             _ => {}
         }
         Ok(())
+    }
+
+    /// Who copies a volume leaves its holes out: a hole is a read of zeros. What was asked before an era ended may have
+    /// seen what is gone since.
+    fn saw_holes(&mut self, since: u64, volume: usize, era: u64, runs: &[Extent]) {
+        let (now, id, unit) = (self.now(), self.volumes[volume].info.volume.0, self.volumes[volume].unit);
+        if self.shadow.era(id) != era {
+            return;
+        }
+        for hole in runs.iter().filter(|run| !run.data) {
+            let zeros = vec![0; (hole.len / unit) as usize];
+            self.shadow.observed(since, now, id, hole.offset / unit, zeros);
+        }
     }
 
     /// I18: names are each client's own, so that every call but an interrupted one must succeed, once.
@@ -680,6 +816,7 @@ impl Scenario {
     pub(super) fn client_died(&mut self, client: usize) -> Verdict {
         self.pending.retain(|_, op| op.client != client);
         self.loads[client].died();
+        self.keeper.died(self.now(), client);
         self.mount_died(client);
         (0..self.volumes.len()).try_for_each(|volume| self.holder_left(client, volume))
     }

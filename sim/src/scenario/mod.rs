@@ -10,6 +10,7 @@ mod disaster;
 mod eras;
 mod faults;
 mod fsx;
+mod keeper;
 mod load;
 mod logs;
 mod members;
@@ -39,12 +40,14 @@ pub(crate) use disaster::{SEEDS_DISASTER, SEEDS_DISASTER_OF};
 use eras::Eras;
 use faults::Faults;
 use fsx::Fsx;
+use keeper::Keeper;
 use load::{Load, Pending};
 use members::Members;
+pub(crate) use members::{SEEDS_DRAINED, SEEDS_REPLACED_OF};
 use plan::Plan;
 pub(crate) use plan::{
-    SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_MEMBERS,
-    SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
+    SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER,
+    SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
 };
 use skew::Skew;
 use std::cell::RefCell;
@@ -91,6 +94,16 @@ type Mailbox = Rc<RefCell<Vec<(u64, Answer)>>>;
 pub(crate) struct SimVolume {
     pub info: VolumeInfo,
     pub unit: u64,
+    /// It is being deleted, or was.
+    goes: bool,
+    /// The volume that has its name now.
+    successor: Option<usize>,
+}
+
+impl SimVolume {
+    fn new(info: VolumeInfo, unit: u64) -> Self {
+        Self { info, unit, goes: false, successor: None }
+    }
 }
 
 /// One seed under way.
@@ -120,6 +133,7 @@ pub(crate) struct Scenario {
     names_rng: Rng,
     holders: Holders,
     disaster: Disaster,
+    keeper: Keeper,
     /// Files that clients work on, in runs of that kind.
     fsx: Option<Fsx>,
     chaos: bool,
@@ -148,6 +162,7 @@ impl Scenario {
         let faults = Faults::new(rng.split(13));
         let wrong = WrongDisk::new(plan.wrong, plan.shape.cs, rng.split(16));
         let wrong_log = WrongLog::new(plan.wrong_log, plan.shape.mds, rng.split(20));
+        let keeper = Keeper::new(plan.keeper.then(|| plan.shape.clients - 1), rng.split(21));
         Self {
             seed,
             plan,
@@ -172,6 +187,7 @@ impl Scenario {
             names_rng: rng.split(15),
             holders: Holders::default(),
             disaster: Disaster::default(),
+            keeper,
             fsx: options.fsx.then(|| Fsx::new(rng.split(17))),
             chaos: false,
             draining: false,
@@ -186,10 +202,14 @@ impl Scenario {
         self.set_up()?;
         self.cluster.world.note(format_args!("chaos begins: {}", self.plan.describe()));
         self.chaos = true;
+        self.keeper.begun = true;
+        self.begin_to_keep();
         if self.fsx.is_some() {
             self.start_files();
         } else {
-            for client in 0..self.loads.len() as u64 {
+            // The keeper, which is the last one, does something else.
+            let clients = self.loads.len() - usize::from(self.plan.keeper);
+            for client in 0..clients as u64 {
                 self.cluster.world.wake_driver(1 + client, TOKEN_CLIENT + client);
                 self.cluster.world.wake_driver(1 + client, TOKEN_NAMES + client);
             }
@@ -210,7 +230,9 @@ impl Scenario {
         }
         self.cluster.world.note(format_args!("healed; {} operations in flight", self.pending.len()));
         self.wait("changes of membership", members::ENDS_WITHIN, |s| s.members.is_idle())?;
+        self.await_old_processes()?;
         self.finish_skew()?;
+        self.finish_keeping()?;
         self.wait("operations in flight", END_WITHIN, |s| s.pending.is_empty())?;
         self.lose_all_metadata()?;
         self.verify().map_err(|broken| self.as_found(broken))
@@ -328,10 +350,12 @@ impl Scenario {
         }
         self.follow_heirs();
         self.check_levels()?;
-        self.tend_members();
+        self.tend_members()?;
+        self.tend_volumes()?;
         self.tend_wrong_disk()?;
         self.tend_wrong_log()?;
         self.check_goes_on()?;
+        self.start_revoked_anew()?;
         self.release_recalled();
         Ok(())
     }
@@ -381,6 +405,7 @@ impl Scenario {
         let Some(load) = self.loads.get_mut(client) else { return Ok(()) };
         match notice {
             Notice::Recall(handle, _) => load.recalled(*handle),
+            Notice::Session(session, _) => self.keeper.has_session(client, *session),
             // A lost lease is given up like a recalled one.
             Notice::Fenced(handle) => {
                 let volume = load.loses(*handle);

@@ -19,19 +19,16 @@ fn name(number: usize) -> Vec<u8> {
     format!("shared{number}").into_bytes()
 }
 
+/// Makes a file in the root directory.
+pub(super) fn create_file(name: Vec<u8>) -> MdsRequest {
+    let (parent, kind, mode) = (InodeId::ROOT, InodeKind::File, 0o644);
+    MdsRequest::Create { parent, name, kind, mode, uid: 0, gid: 0, rdev: 0, lease: false }
+}
+
 fn request(op: NameOp) -> MdsRequest {
     let parent = InodeId::ROOT;
     match op {
-        NameOp::Create(at) => MdsRequest::Create {
-            parent,
-            name: name(at),
-            kind: InodeKind::File,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            lease: false,
-        },
+        NameOp::Create(at) => create_file(name(at)),
         NameOp::Lookup(at) => MdsRequest::Lookup { parent, name: name(at) },
         NameOp::Unlink(at) => MdsRequest::Unlink { parent, name: name(at) },
         NameOp::Rename(from, to) => MdsRequest::Rename {
@@ -87,7 +84,8 @@ impl Scenario {
             Err(MdsError::Posix(errno)) if errno == EEXIST => NameResult::Exists,
             Err(MdsError::NoSpace(_)) if self.plan.faults.contains(&FaultKind::FullMds) => NameResult::Refused,
             // It may have happened, or may yet.
-            Err(MdsError::Unavailable(_) | MdsError::Unknown | MdsError::SessionEnded(_)) => return Ok(()),
+            Err(MdsError::Unavailable(_) | MdsError::Unknown) => return Ok(()),
+            Err(MdsError::SessionEnded(_) | MdsError::SessionRevoked(_) | MdsError::NotSent(_)) => return Ok(()),
             Err(error) => return Err(broken(Invariant::Names, format!("{op:?}: {error}"))),
         };
         self.names.end(self.now(), call, told);

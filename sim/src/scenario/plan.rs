@@ -3,6 +3,7 @@
 
 use super::cluster::{CS_DISK, Shape};
 use super::disaster::is_disaster;
+use super::members::{NEW_GROUND, Replaced};
 use super::stuck::{SEEDS_APART_OF, SEEDS_LATE, SEEDS_STUCK};
 use super::wrong::Wrong;
 use super::wrong_log::LogWrong;
@@ -90,6 +91,12 @@ const SEEDS_REVOKE: u64 = 3;
 /// list what they were.
 const SEEDS_NEWEST: [u64; 3] = [17, 21, SEEDS_REVOKE];
 
+/// In seeds with these remainders stores keep next to no leaves in memory: the few there are would all fit, and none be
+/// evicted and read again. None of the regression list has one, nor any that shows a planted bug.
+const SEEDS_SMALL_CACHE_OF: u64 = 73;
+const SEEDS_SMALL_CACHE: [u64; 22] =
+    [7, 9, 12, 14, 21, 25, 26, 31, 33, 36, 41, 43, 51, 52, 59, 60, 62, 63, 65, 69, 70, 71];
+
 /// What shows gaps that docs/status.md names is drawn only where the build was told so (`CAIRN_SIM_WIDE=1`): clients
 /// that die together with a server while disks are full, after which volumes wait for room before they open; and
 /// clients that die before they could tell how much a server lost.
@@ -102,6 +109,21 @@ const VOLUME_MAX: u64 = 56 << 20;
 /// then data is rightly lost.
 const WITH_ROT: [FaultKind; 6] =
     [FaultKind::Rot, FaultKind::KillMds, FaultKind::KillClient, FaultKind::CutMds, FaultKind::Clock, FaultKind::Reset];
+
+/// Where bits rot in seeds with these remainders, chunk servers are killed, too. All volumes have three copies there,
+/// and one server at a time is down, so a good copy is left. None of the regression list has such a remainder, nor any
+/// that shows a planted bug.
+const SEEDS_ROT_AND_KILLS_OF: u64 = 83;
+const SEEDS_ROT_AND_KILLS: [u64; 26] =
+    [0, 8, 9, 12, 14, 23, 30, 31, 33, 36, 40, 42, 44, 47, 52, 53, 61, 63, 64, 65, 67, 70, 74, 75, 79, 82];
+
+/// Seeds with these remainders that have nothing else of their own: volumes are resized, deleted and made anew while
+/// clients use them (`super::keeper`). None of the regression list has one, nor any that shows a planted bug.
+pub(crate) const SEEDS_KEEPER_OF: u64 = 89;
+pub(crate) const SEEDS_KEEPER: [u64; 32] = [
+    9, 13, 14, 20, 21, 23, 24, 25, 32, 33, 40, 43, 47, 48, 51, 52, 56, 57, 61, 64, 65, 66, 69, 71, 74, 76, 78, 79, 83,
+    85, 86, 87,
+];
 
 /// What may happen beside clients that die while servers are full: nothing after which a server cannot say whether it
 /// lost something.
@@ -184,6 +206,10 @@ pub(super) struct Plan {
     pub wrong_log: Option<LogWrong>,
     /// Processes are restarted with another release.
     pub skew: bool,
+    /// Servers get new disks and keep their ids.
+    pub replaced: Option<Replaced>,
+    /// The last client changes the volumes, and does nothing else.
+    pub keeper: bool,
 }
 
 /// The files of a seed.
@@ -192,6 +218,14 @@ pub(super) struct FilesPlan {
     pub count: usize,
     pub replicas: u8,
     pub minimum: u8,
+}
+
+/// What the stores of a seed may keep of their leaves.
+fn cache_bytes(seed: u64) -> u64 {
+    match SEEDS_SMALL_CACHE.contains(&(seed % SEEDS_SMALL_CACHE_OF)) {
+        true => 0,
+        false => cairn_store::StoreOptions::default().cache_bytes,
+    }
 }
 
 /// Virtual time for which files are worked on.
@@ -204,6 +238,7 @@ impl Plan {
         plan.volumes.clear();
         plan.shape.mounts = true;
         plan.shape.clients = rng.range(1, 4) as usize;
+        plan.keeper = false;
         let replicas = rng.range(1, 4).max(rng.range(1, 4)) as u8;
         let minimum = rng.range(1, u64::from(replicas) + 1) as u8;
         plan.files = Some(FilesPlan { count: rng.range(2, 5) as usize, replicas, minimum });
@@ -228,6 +263,7 @@ impl Plan {
             cs,
             clients: rng.range(2, 4) as usize,
             chain_groups_max: *rng.choose(&[24, 96, 8192]).expect("not empty"),
+            cache_bytes: cache_bytes(seed),
             checkpoint_bytes: *rng.choose(&[16 << 10, 128 << 10, 4 << 20]).expect("not empty"),
             scrub: *rng.choose(&[0, 0, 120]).expect("not empty"),
             cs_disk: CS_DISK,
@@ -254,6 +290,11 @@ impl Plan {
             for volume in &mut volumes {
                 volume.replicas = volume.replicas.max(2);
             }
+            if SEEDS_ROT_AND_KILLS.contains(&(seed % SEEDS_ROT_AND_KILLS_OF)) {
+                // What else fails may keep copies out of their sets beside the server that is down.
+                faults = vec![FaultKind::Rot, FaultKind::KillCs];
+                volumes.iter_mut().for_each(|volume| (volume.replicas, volume.minimum) = (3, 2));
+            }
         }
         let faults_rot = faults.contains(&FaultKind::Rot);
         let mut plan = Self {
@@ -272,6 +313,8 @@ impl Plan {
             wrong: None,
             wrong_log: None,
             skew: false,
+            replaced: None,
+            keeper: false,
         };
         if !faultless && !plan.faults.contains(&FaultKind::Rot) {
             match seed % SEEDS_OF {
@@ -283,7 +326,7 @@ impl Plan {
                     plan.faults =
                         vec![FaultKind::OldCopy, FaultKind::OldCopy, FaultKind::KillCs, FaultKind::KillClient];
                 }
-                SEEDS_MEMBERS => plan.draw_members(rng),
+                SEEDS_MEMBERS => plan.draw_members(Replaced::of(seed), rng),
                 SEEDS_FULL => plan.draw_full(SEEDS_FULL_DYING.contains(&(seed % SEEDS_FULL_DYING_OF)), rng),
                 _ if seed % SEEDS_FULL_MDS_OF == SEEDS_FULL_MDS => {
                     plan.faults.truncate(2);
@@ -316,9 +359,13 @@ impl Plan {
         }
         let is_plain = !faultless && !taken && !faults_rot && plan.wrong.is_none();
         let is_apart = SEEDS_STUCK.iter().chain(&SEEDS_LATE).any(|kind| seed % SEEDS_APART_OF == *kind);
-        if is_plain && !is_apart && seed % SEEDS_SKEW_OF != SEEDS_REVOKE {
+        let is_plain = is_plain && !is_apart && seed % SEEDS_SKEW_OF != SEEDS_REVOKE;
+        if is_plain {
             plan.draw_wrong_log(LogWrong::of(seed), rng);
         }
+        let is_free = if faultless { !is_disaster(seed) } else { is_plain && plan.wrong_log.is_none() };
+        plan.keeper = is_free && SEEDS_KEEPER.contains(&(seed % SEEDS_KEEPER_OF));
+        plan.shape.clients += usize::from(plan.keeper);
         // Restarts could leave the copy alone that rotted, or whose disk does wrong or is stuck, and recovered metadata
         // are of the first level again.
         let only_copy = faults_rot || plan.wrong.is_some() || is_stuck;
@@ -430,7 +477,7 @@ impl Plan {
     }
 
     /// Servers come and go while others fail: no failing disks, as a wiped one is enough to survive.
-    fn draw_members(&mut self, rng: &mut Rng) {
+    fn draw_members(&mut self, replaced: Option<Replaced>, rng: &mut Rng) {
         self.faults.retain(|fault| *fault != FaultKind::DiskFails);
         self.faults.truncate(rng.below(4) as usize);
         let pace = self.faults.len().max(1);
@@ -439,6 +486,14 @@ impl Plan {
         self.shape.mds = self.shape.mds.max(3 * usize::from(rng.chance(3, 4)));
         self.offline_after = Some(10);
         self.chaos_ns = rng.range(30 * SECOND, 80 * SECOND);
+        self.replaced = replaced;
+        if replaced == Some(Replaced::Drained) {
+            // Enough servers to drain one, and a volume with one copy: others would make up for what an old disk took.
+            self.shape.cs = self.shape.cs.max(4);
+            let volume = &mut self.volumes[0];
+            (volume.replicas, volume.minimum) = (1, 1);
+            volume.size += NEW_GROUND;
+        }
     }
 
     /// One line for the report.
@@ -453,15 +508,17 @@ impl Plan {
         let volumes: Vec<String> =
             self.volumes.iter().map(|v| format!("{}:{}/{}", v.replicas, v.minimum, v.unit)).collect();
         format!(
-            "{} MDS, {} CS{}, {} clients, volumes {}, faults {:?}{}{}, release {}{}",
+            "{} MDS, {} CS{}, {} clients, volumes {}{}, faults {:?}{}{}{}, release {}{}",
             shape.mds,
             shape.cs,
             if self.full { format!(" of {} MiB", shape.cs_disk >> 20) } else { String::new() },
             shape.clients,
             volumes.join(" "),
+            if self.keeper { " that change" } else { "" },
             self.faults,
             self.wrong.map_or_else(String::new, |wrong| format!(", {wrong:?}")),
             self.wrong_log.map_or_else(String::new, |wrong| format!(", a log with {wrong:?}")),
+            self.replaced.map_or_else(String::new, |disk| format!(", new disk for one {disk:?}")),
             shape.level,
             if self.skew { " and up" } else { "" }
         )

@@ -13,6 +13,13 @@ use cairn_wire::mds::{MdsReply, MdsRequest, VolumeOptions};
 /// Virtual time any step of the setup may take.
 const STEP_MAX: u64 = 60 * SECOND;
 
+/// In seeds with these remainders a chunk has two leaves of the store's index, in all others one. Few seeds of the
+/// regression list have one.
+const SEEDS_LEAVES_OF: u64 = 13;
+const SEEDS_LEAVES: [u64; 2] = [0, 1];
+/// Bytes of a chunk with one leaf.
+const CHUNK: u64 = 1 << 20;
+
 impl Scenario {
     pub(super) fn set_up(&mut self) -> Verdict {
         self.cluster.create_first_mds();
@@ -58,23 +65,31 @@ impl Scenario {
                 self.call_and_wait(request)?;
             }
         }
+        let (chunk_size, more) = self.chunk_size();
         for (nth, volume) in self.plan.volumes.clone().into_iter().enumerate() {
             let redundancy = Redundancy::new(volume.replicas, volume.minimum).expect("drawn within its range");
             let options = VolumeOptions {
                 redundancy: Some(redundancy),
                 failure_domain: Some(FailureDomain::Host),
                 tier: None,
-                chunk_size: Some(1 << 20),
+                chunk_size: Some(chunk_size),
             };
-            let request = MdsRequest::VolumeCreate { name: format!("v{nth}"), size: volume.size, options };
+            let request = MdsRequest::VolumeCreate { name: format!("v{nth}"), size: volume.size + more, options };
             let MdsReply::Volume(info) = self.call_and_wait(request)? else {
                 return Err(broken(Invariant::I17, "VolumeCreate was answered by something else"));
             };
-            self.volumes.push(SimVolume { info, unit: volume.unit });
+            self.volumes.push(SimVolume::new(info, volume.unit));
         }
         self.loads.iter_mut().for_each(|load| load.know_volumes(self.volumes.len()));
         self.eras.know_volumes(self.volumes.len());
         self.set_up_files()
+    }
+
+    /// Bytes of a chunk, and how much larger volumes are for it. Where disks get full or new ground is held back, sizes
+    /// were drawn for small chunks.
+    fn chunk_size(&self) -> (u64, u64) {
+        let is_large = SEEDS_LEAVES.contains(&(self.seed % SEEDS_LEAVES_OF));
+        if is_large && !self.plan.full && self.plan.replaced.is_none() { (2 * CHUNK, 2 * CHUNK) } else { (CHUNK, 0) }
     }
 
     /// Calls the metadata servers through the first client; setup only.

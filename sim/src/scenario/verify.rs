@@ -1,16 +1,19 @@
-//! After healing: read everything back, wait for full redundancy, compare every copy and every metadata server.
+//! After healing: read everything back, wait for full redundancy, compare every copy and every metadata server, count
+//! every slot.
 
 use super::cluster::SimMds;
+use super::plan::FaultKind;
 use super::{Scenario, Verdict, broken};
-use crate::checkers::shadow::Invariant;
+use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
 use cairn_client::ClientCore;
 use cairn_cs::CsCore;
 use cairn_env_sim::SimDisk;
+use cairn_store::doctor::{self, Severity};
 use cairn_store::{ReadData, Store, StoreOptions, StoreOutput, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, CsId, InodeId};
+use cairn_types::{BLOCK_SIZE_U64, ChunkId, CsId, InodeId};
 use cairn_wire::mds::{ChunkEntry, CsStats, MdsReply, MdsRequest, ReplicaRole};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Virtual time within which redundancy is full again after the last fault (I8).
 const CONVERGED_WITHIN: u64 = 900 * SECOND;
@@ -26,11 +29,12 @@ impl Scenario {
             self.verify_files(reader)?;
             return self.verify_at_rest(reader);
         }
-        for volume in 0..self.volumes.len() {
+        let volumes: Vec<usize> = (0..self.volumes.len()).filter(|at| self.volumes[*at].successor.is_none()).collect();
+        for &volume in &volumes {
             self.open(reader, volume);
         }
         self.wait("a fresh client opens every volume", 2 * super::END_WITHIN, |s| s.pending.is_empty())?;
-        for volume in 0..self.volumes.len() {
+        for volume in volumes {
             self.read_all(reader, volume)?;
         }
         if !self.disaster.happened {
@@ -49,6 +53,7 @@ impl Scenario {
         self.cluster.world.note(format_args!("everything was read back"));
         self.shut_down(reader)?;
         self.check_converged()?;
+        self.check_orphans()?;
         self.check_metadata()?;
         self.check_space()?;
         self.check_copies()
@@ -124,14 +129,50 @@ impl Scenario {
         if !self.may_hold_damage() {
             return Ok(());
         }
-        let rounds = |s: &mut Self| -> Vec<u64> {
-            let nodes: Vec<NodeIndex> = s.cluster.cs.iter().filter(|cs| !cs.retired).map(|cs| cs.node).collect();
-            let count = |node| s.cluster.world.inspect::<CsCore, _>(node, |core| core.scrub_rounds());
-            nodes.into_iter().map(count).map(Option::unwrap_or_default).collect()
-        };
-        let begun = rounds(self);
+        let nodes: Vec<NodeIndex> = self.cluster.cs.iter().filter(|cs| !cs.retired).map(|cs| cs.node).collect();
+        // A server without copies has nothing to verify.
+        let rounds = |core: &mut CsCore| core.store().chunks().next().map(|_| core.scrub_rounds());
+        let begun: Vec<_> = nodes.iter().map(|&node| self.cluster.world.inspect::<CsCore, _>(node, rounds)).collect();
         self.wait("every chunk server has verified its copies", CONVERGED_WITHIN, |s| {
-            rounds(s).iter().zip(&begun).all(|(now, then)| *now >= then + 2)
+            nodes.iter().zip(&begun).all(|(&node, begun)| {
+                let now = s.cluster.world.inspect::<CsCore, _>(node, rounds);
+                now.is_some_and(|now| now.is_none_or(|now| now >= begun.flatten().unwrap_or_default() + 2))
+            })
+        })
+    }
+
+    /// What was dropped or deleted takes no room: no chunk server keeps a copy of a chunk that no map has. One that was
+    /// made just when its chunk went shows in the list of all copies, which servers send each hour, and whenever they
+    /// find the metadata servers anew.
+    fn check_orphans(&mut self) -> Verdict {
+        if self.orphan().is_none() {
+            return Ok(());
+        }
+        let metadata: Vec<NodeIndex> = self.cluster.mds.iter().map(|mds| mds.node).collect();
+        for cs in self.cluster.cs.iter().filter(|cs| !cs.retired) {
+            for mds in &metadata {
+                self.cluster.world.reset_connections(cs.node, *mds);
+            }
+        }
+        let until = self.now() + TOLD_WITHIN;
+        if self.run_until(until, |s| s.orphan().is_none())? {
+            return Ok(());
+        }
+        let what = self.orphan().unwrap_or_default();
+        let what = format!("{what}, {} s after all servers told of all their copies", TOLD_WITHIN / SECOND);
+        Err(broken(Invariant::Accounting, what))
+    }
+
+    /// The first copy on a chunk server of a chunk that no volume has.
+    fn orphan(&mut self) -> Option<String> {
+        let Some(leader) = self.leader() else { return Some("no metadata server leads".to_owned()) };
+        let known: BTreeSet<ChunkId> = self.map_entries(leader).iter().map(|entry| entry.chunk).collect();
+        let servers = self.cluster.cs.iter().filter(|cs| !cs.retired);
+        let servers: Vec<(NodeIndex, Option<CsId>)> = servers.map(|cs| (cs.node, cs.id)).collect();
+        let stray = |core: &mut CsCore| core.store().chunks().map(|(chunk, _)| chunk).find(|id| !known.contains(id));
+        servers.into_iter().find_map(|(node, id)| {
+            let chunk = self.cluster.world.inspect(node, stray).flatten()?;
+            Some(format!("{id:?} has a copy of {chunk}, which is in no volume"))
         })
     }
 
@@ -226,11 +267,9 @@ impl Scenario {
         all
     }
 
-    /// I8: after a stop every store opens, and all current copies of every chunk are alike, block by block.
-    fn check_copies(&mut self) -> Verdict {
-        let Some(leader) = self.leader() else { return Ok(()) };
-        let entries = self.map_entries(leader);
-        let mut stores: BTreeMap<CsId, OpenStore> = BTreeMap::new();
+    /// Stops every chunk server and opens its store, of which every slot is accounted for.
+    fn open_stores(&mut self) -> Result<BTreeMap<CsId, OpenStore>, Box<Broken>> {
+        let mut stores = BTreeMap::new();
         for index in 0..self.cluster.cs.len() {
             let node = self.cluster.cs[index].node;
             self.cluster.world.kill(node);
@@ -239,9 +278,27 @@ impl Scenario {
             }
             let (options, Some(id)) = (self.cluster.store_options(index), self.cluster.cs[index].id) else { continue };
             let disk = self.cluster.world.nodes[node.0].disks[0].clone();
-            let store = OpenStore::open(disk, options).map_err(|why| broken(Invariant::I8, format!("{id}: {why}")))?;
+            let mut store =
+                OpenStore::open(disk, options).map_err(|why| broken(Invariant::I8, format!("{id}: {why}")))?;
+            let counted = store.count(self.may_lose_leaves(node));
+            counted.map_err(|why| broken(Invariant::Accounting, format!("a full count of {id}: {why}")))?;
             stores.insert(id, store);
         }
+        Ok(stores)
+    }
+
+    /// True where reads have failed or returned something else: with a leaf of the index goes who owns the slots that
+    /// it referred to.
+    fn may_lose_leaves(&self, node: NodeIndex) -> bool {
+        let fails = self.plan.faults.contains(&FaultKind::DiskFails) && self.faults.failing.contains_key(&node);
+        fails || self.may_hold_damage()
+    }
+
+    /// I8: after a stop every store opens, and all current copies of every chunk are alike, block by block.
+    fn check_copies(&mut self) -> Verdict {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let entries = self.map_entries(leader);
+        let mut stores = self.open_stores()?;
         for entry in entries {
             let mut first: Option<(CsId, ReadData)> = None;
             for replica in entry.replicas.iter().filter(|replica| replica.role == ReplicaRole::Current) {
@@ -301,6 +358,7 @@ impl Scenario {
             });
             lines.push(format!("CS {index} {id:?}: {}", line.unwrap_or_else(|| "down".to_owned())));
         }
+        lines.extend(self.keeper.explain());
         if let Some(leader) = self.leader() {
             for entry in self.map_entries(leader) {
                 lines.push(format!("{} {} min {}: {:?}", entry.chunk, entry.version, entry.minimum, entry.replicas));
@@ -331,10 +389,35 @@ impl OpenStore {
                 return Err("the store waits for nothing while it opens".to_owned());
             }
         }
-        match out.opened.expect("just seen") {
-            Ok(_) => Ok(this),
-            Err(error) => Err(format!("the store does not open after a kill: {error}")),
+        if let Some(Err(error)) = out.opened.take() {
+            return Err(format!("the store does not open after a kill: {error}"));
         }
+        // It may have begun a checkpoint.
+        while this.pump(&mut out) {}
+        Ok(this)
+    }
+
+    /// Makes a checkpoint and counts it in full, as `cairn doctor cs` does. Where leaves were lost (`lossy`) what they
+    /// referred to stays marked as used, and only what has two owners is an error.
+    fn count(&mut self, lossy: bool) -> Result<(), String> {
+        let mut out = StoreOutput::default();
+        self.next_token += 1;
+        self.store.submit(self.next_token, StoreRequest::Checkpoint, &mut out);
+        while self.pump(&mut out) {}
+        if !matches!(&out.done[..], [(_, Ok(_))]) {
+            return Err(format!("no checkpoint can be made: {:?}", out.done));
+        }
+        let report = doctor::check(&mut |offset, len| Ok(self.disk.peek(offset, len)), self.disk.size(), false);
+        let tolerated = if lossy { Severity::Damage } else { Severity::Note };
+        if let Some(found) = report.findings.iter().find(|found| found.severity > tolerated) {
+            return Err(format!("{} at byte {}: {}", found.structure, found.offset, found.detail));
+        }
+        let (stats, data) = (self.store.stats(), report.blocks * BLOCK_SIZE_U64);
+        if !lossy && (stats.chunks, stats.data_bytes) != (report.chunks, data) {
+            let said = format!("{} chunks with {} bytes", stats.chunks, stats.data_bytes);
+            return Err(format!("{} chunks with {data} bytes, and the store says {said}", report.chunks));
+        }
+        Ok(())
     }
 
     /// Carries out disk requests; false when there was none.

@@ -75,8 +75,8 @@ impl WrongDisk {
     pub fn new(kind: Option<Wrong>, servers: usize, mut rng: Rng) -> Option<Self> {
         let index = rng.below(servers as u64) as usize;
         let patient = rng.chance(1, 2);
-        let (did_wrong, restart, gone) = (false, false, false);
-        kind.map(|kind| Self { rng, kind, index, did_wrong, patient, generation: 0, restart, gone })
+        let kind = kind?;
+        Some(Self { rng, kind, index, did_wrong: false, patient, generation: 0, restart: false, gone: false })
     }
 }
 
@@ -160,7 +160,8 @@ impl Scenario {
         self.cluster.world.inspect::<CsCore, _>(node, |core| core.is_durable_told()) == Some(true)
     }
 
-    fn generation_of(&mut self, node: NodeIndex) -> Option<u64> {
+    /// The checkpoint of a store; none while its server is down.
+    pub(super) fn generation_of(&mut self, node: NodeIndex) -> Option<u64> {
         self.cluster.world.inspect::<CsCore, _>(node, |core| core.store().stats().generation)
     }
 

@@ -13,6 +13,7 @@ use super::faults::Restore;
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::Invariant;
 use crate::world::{MS, NodeIndex, SECOND};
+use cairn_consensus::Role;
 use cairn_env_sim::Fault;
 use cairn_stdx::Rng;
 use cairn_types::BLOCK_SIZE_U64;
@@ -161,7 +162,11 @@ impl Scenario {
     pub(super) fn tend_wrong_log(&mut self) -> Verdict {
         for index in 0..self.cluster.mds.len() {
             let (node, id) = (self.cluster.mds[index].node, self.cluster.mds[index].id());
-            let term = |core: &mut SimMds| core.is_leader().then(|| core.consensus().status().term);
+            // Of the group itself: the server hears a moment later that it does not lead any more.
+            let term = |core: &mut SimMds| {
+                let status = core.consensus().status();
+                (status.role == Role::Leader).then_some(status.term)
+            };
             let Some(Some(term)) = self.cluster.world.inspect::<SimMds, _>(node, term) else { continue };
             let leader = *self.leaders.entry(term).or_insert(id);
             if leader != id {

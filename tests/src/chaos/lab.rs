@@ -3,7 +3,7 @@
 use super::load::Load;
 use crate::cluster::SCRATCH_PREFIX;
 use crate::fault_disk::FaultDisk;
-use crate::hosts::{Host, Network};
+use crate::hosts::{Fabric, Host, Network};
 use crate::process::{self, HANGS, Outcome, poll};
 use cairn_sim::stamp::Stamp;
 use cairn_stdx::Rng;
@@ -22,7 +22,7 @@ pub const HOSTS: [&str; 6] = ["a", "b", "c", "d", "x", "y"];
 /// Hosts with servers.
 pub const SERVER_HOSTS: usize = 4;
 /// Hosts with a metadata server.
-const MDS_HOSTS: usize = 3;
+pub const MDS_HOSTS: usize = 3;
 /// Hosts whose disk can fail on command: one with both servers, one with a chunk server.
 pub const FAULT_DISK_HOSTS: [usize; 2] = [0, 3];
 /// Port of the export on either client host.
@@ -67,10 +67,10 @@ pub struct Lab {
 
 impl Lab {
     /// Makes hosts and cluster in `root`; the disks of `failing` hosts can fail on command.
-    pub fn new(root: &Path, failing: &[usize]) -> io::Result<Self> {
+    pub fn new(root: &Path, fabric: Fabric, failing: &[usize]) -> io::Result<Self> {
         unmount_what_dead_runs_left();
         std::fs::write(root.join(OWNER), std::process::id().to_string())?;
-        let network = Network::new(&HOSTS)?;
+        let network = Network::new(fabric, &HOSTS)?;
         let mut lab = Self {
             root: root.to_path_buf(),
             network,
@@ -362,6 +362,33 @@ impl Lab {
         }
         self.start(&format!("cs-{}", HOSTS[host]));
         Ok(true)
+    }
+
+    /// Makes a metadata server at another address of a host that has one, and does not run it yet. Gives its directory
+    /// and the id of the present one.
+    pub fn make_next_mds(&self, host: usize) -> (String, u64) {
+        let addr = self.addr(host);
+        let present = poll("the cluster answers", HANGS, || {
+            let stat = self.stat()?;
+            let is_here = |mds: &&Value| mds["addr"].as_str().is_some_and(|at| at.split(':').next() == Some(&*addr));
+            stat["mds"].as_array()?.iter().find(is_here)?["id"].as_u64()
+        });
+        // Ids are never used twice, so neither are ports and directories.
+        let (at, dir) = (format!("{addr}:{}", 2510 + present), self.dir(host, &format!("mds-after-{present}")));
+        self.done(host, &["make-mds", "-a", &at, "-r", &dir]);
+        (dir, present)
+    }
+
+    /// Runs what [`Lab::make_next_mds`] made, and removes the one that was there once it votes.
+    pub fn move_mds(&mut self, host: usize, dir: &str, present: u64) {
+        let label = format!("mds-{}", HOSTS[host]);
+        let process = self.process(&label);
+        let mut leaves = process.child.take().expect("it runs");
+        process.words = ["mds", "run", "-r", dir].map(str::to_owned).to_vec();
+        self.start(&label);
+        self.wait_for("the new metadata server votes", host, |stat| voters(stat) == MDS_HOSTS + 1);
+        self.done(host, &["rm-mds", &present.to_string()]);
+        poll("the removed metadata server ends", HANGS, || leaves.try_wait().expect("wait for a child"));
     }
 
     /// True when every server is there and every chunk has all its copies.

@@ -11,6 +11,7 @@ pub mod names;
 pub mod plan;
 pub mod timeline;
 
+use crate::hosts::Fabric;
 use crate::process;
 use cairn_stdx::Rng;
 use lab::{EXPORT, Lab, NBD_PORT, SERVER_HOSTS};
@@ -51,8 +52,8 @@ pub struct Report {
 /// # Errors
 /// What was wrong, in words; the diary says what happened before.
 pub fn run(root: &Path, seed: u64, lasts: Duration) -> Result<Report, (String, Vec<String>)> {
-    let mut lab =
-        Lab::new(root, &lab::FAULT_DISK_HOSTS).map_err(|error| (format!("make the hosts: {error}"), Vec::new()))?;
+    let mut lab = Lab::new(root, Fabric::Switch, &lab::FAULT_DISK_HOSTS)
+        .map_err(|error| (format!("make the hosts: {error}"), Vec::new()))?;
     let place = Place::Nbd { host: SERVER_HOSTS, port: NBD_PORT, export: EXPORT.to_owned() };
     let nbd = Arc::new(Load::new("export", 1, seed ^ 1, place, WORKERS));
     let file = Place::File(lab.mountpoint().join(EXPORT));

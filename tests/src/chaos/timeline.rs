@@ -1,13 +1,13 @@
-//! Timelines: what clients feel of one fault at a time, printed and not judged by speed. Data is judged as ever.
+//! Timelines: what clients feel of one fault at a time, printed and held against its limits. Data is judged as ever.
 //!
 //! Single 4 KiB blocks are written through the export, 32 at a time; a client of the mount makes and removes names, one
 //! after another. A scene prints how many of both were answered in each tenth of a second, the longest time in which
-//! none was, and the longest single operation. The command stands in `docs/performance.md`.
+//! none was, and the longest single operation. Limits and command stand in `docs/performance.md`.
 
 use super::history::History;
-use super::lab::{EXPORT, Lab, NBD_PORT, SERVER_HOSTS};
+use super::lab::{EXPORT, Lab, MDS_HOSTS, NBD_PORT, SERVER_HOSTS};
 use super::load::{Gate, Load, Place};
-use crate::hosts::Host;
+use crate::hosts::{Fabric, Host};
 use crate::process::{self, HANGS};
 use serde_json::Value;
 use std::fs::File;
@@ -17,11 +17,32 @@ use std::time::{Duration, Instant};
 
 /// Writes under way at a time.
 const DEPTH: usize = 32;
-/// Load before each fault.
-const BEFORE: Duration = Duration::from_secs(3);
-/// Load that is printed before the fault.
-const PRINTED_BEFORE: Duration = Duration::from_secs(1);
+/// Load that is printed before each fault.
+const BEFORE: Duration = Duration::from_secs(1);
 const TENTH: Duration = Duration::from_millis(100);
+/// Load that is printed after a fault, or more, until all goes on.
+const AFTER: Duration = Duration::from_secs(3);
+/// The same where a chunk server counts as failed only after three seconds of silence.
+const AFTER_SILENCE: Duration = Duration::from_secs(5);
+/// Who exports the volume, and on which host: first the one that does at the beginning.
+const EXPORTS: [(&str, usize); 2] = [("nbd-x", SERVER_HOSTS), ("nbd-y", SERVER_HOSTS + 1)];
+
+/// Writes stand still for less than this when the connection to a chunk server breaks.
+const SERVER_KILLED: Duration = Duration::from_secs(1);
+/// ... and when a chunk server is silent.
+const SERVER_SILENT: Duration = Duration::from_secs(5);
+/// Calls about names stand still for less than this when the leading metadata server dies, or one moves.
+const LEADER_KILLED: Duration = Duration::from_secs(3);
+/// Writes ask no metadata server. An election takes half a second at least: a write that waits for one shows.
+const WRITES_WITHOUT_LEADER: Duration = Duration::from_millis(200);
+/// From the moment when a client is known to be dead until another one writes to its volume.
+const TAKEN_OVER: Duration = Duration::from_secs(2);
+/// The limits are for a machine with nothing else to do. In the whole check two tests run side by side on as few as two
+/// cores, with one disk for all servers of both.
+const SLACK: u32 = 2;
+/// A scene that takes too long is played again, so many times in all: such a machine stands still for a second now and
+/// then, and a cluster that is too slow is so each time.
+const ATTEMPTS_MAX: u32 = 3;
 
 /// When each operation began and when it was answered.
 pub struct Meter {
@@ -65,19 +86,20 @@ impl Meter {
         answered.iter().map(|(_, end)| self.begun + *end).filter(|end| *end >= at).min()
     }
 
-    /// What was answered from `from` to `to`, and forgets all before.
-    fn show(&self, from: Instant, to: Instant) -> Shown {
-        let (from, to) = (from - self.begun, to - self.begun);
+    /// What was answered from shortly before a fault to `to`, and forgets it. Times without an answer and operations
+    /// count from the fault on.
+    fn show(&self, fault: Instant, to: Instant) -> Shown {
+        let (from, fault, to) = (fault - BEFORE - self.begun, fault - self.begun, to - self.begun);
         let mut all = std::mem::take(&mut *self.answered.lock().expect("not poisoned"));
         all.retain(|(_, end)| *end >= from && *end < to);
         all.sort_unstable_by_key(|(_, end)| *end);
         let mut tenths = vec![0; (to - from).as_millis().div_ceil(TENTH.as_millis()) as usize];
-        let mut last = from;
+        let mut last = fault;
         let (mut gap, mut still, mut longest) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
         for (_, end) in &all {
             tenths[((*end - from).as_millis() / TENTH.as_millis()) as usize] += 1;
         }
-        for (begin, end) in all.into_iter().chain([(to, to)]) {
+        for (begin, end) in all.into_iter().filter(|(_, end)| *end >= fault).chain([(to, to)]) {
             gap = gap.max(end - last);
             still += if end - last >= TENTH { end - last } else { Duration::ZERO };
             longest = longest.max(end.saturating_sub(begin));
@@ -87,18 +109,44 @@ impl Meter {
     }
 }
 
+/// How long clients waited for something, and how long they may.
+struct Stall {
+    what: &'static str,
+    took: Duration,
+    limit: Duration,
+}
+
+impl Stall {
+    /// Says so when it took too long, with `slack` times the limit.
+    fn late(&self, slack: u32) -> Option<String> {
+        let (took, limit) = (self.took, self.limit * slack);
+        let text =
+            || format!("{} for {:.2} s, the limit is {:.2} s", self.what, took.as_secs_f64(), limit.as_secs_f64());
+        (took >= limit).then(text)
+    }
+}
+
+type Played = Result<Vec<Stall>, String>;
+
 struct Scenes<'a> {
     lab: &'a mut Lab,
     data: &'a Load,
     names: &'a Meter,
+    /// The limits hold as they are, at the first attempt.
+    strict: bool,
+    /// Who exports the volume now, and who is next.
+    exports: [(&'static str, usize); 2],
+    /// What took too long each time.
+    late: Vec<String>,
 }
 
-/// Shows all scenes.
+/// Shows all scenes. On a machine with nothing else to do it may be `strict`: no slack, no second attempt.
 ///
 /// # Errors
-/// Something was stuck or wrong, in words; and what happened before.
-pub fn run(root: &Path) -> Result<(), (String, Vec<String>)> {
-    let mut lab = Lab::new(root, &[]).map_err(|error| (format!("make the hosts: {error}"), Vec::new()))?;
+/// Something was stuck, too slow or wrong, in words; and what happened before.
+pub fn run(root: &Path, strict: bool) -> Result<(), (String, Vec<String>)> {
+    let mut lab =
+        Lab::new(root, Fabric::Router, &[]).map_err(|error| (format!("make the hosts: {error}"), Vec::new()))?;
     let place = Place::Nbd { host: SERVER_HOSTS, port: NBD_PORT, export: EXPORT.to_owned() };
     let data = Arc::new(Load::new("export", 1, 1, place, DEPTH).measured(Meter::default()));
     let file = Arc::new(Load::new("file", 2, 2, Place::File(lab.mountpoint().join(EXPORT)), 0));
@@ -113,9 +161,11 @@ pub fn run(root: &Path) -> Result<(), (String, Vec<String>)> {
         }
         scope.spawn(|| make_names(&dir, &gate, &names));
         let shown = std::panic::AssertUnwindSafe(|| {
-            let mut scenes = Scenes { lab: &mut lab, data: &data, names: &names };
+            let (lab, exports, late) = (&mut lab, EXPORTS, Vec::new());
+            let mut scenes = Scenes { lab, data: &data, names: &names, strict, exports, late };
             scenes.all()?;
-            scenes.judge(&gate, &hosts)
+            scenes.judge(&gate, &hosts)?;
+            if scenes.late.is_empty() { Ok(()) } else { Err(scenes.late.join("; ")) }
         });
         let outcome = std::panic::catch_unwind(shown);
         // Whoever waits for a front end ends with it.
@@ -155,18 +205,71 @@ fn make_names(dir: &Path, gate: &Gate, meter: &Meter) {
 
 impl Scenes<'_> {
     fn all(&mut self) -> Result<(), String> {
-        self.healthy()?;
-        self.scene("a chunk server is killed", Duration::from_secs(6), |lab| lab.kill("cs-b", false))?;
+        let scenes: [fn(&mut Self) -> Played; 5] = [
+            Self::server_dies,
+            Self::server_is_silent,
+            Self::leader_dies,
+            Self::metadata_servers_move,
+            Self::export_moves,
+        ];
+        scenes.into_iter().try_for_each(|scene| self.play(scene))
+    }
+
+    /// Plays a scene on a healthy cluster, again if it took too long.
+    fn play(&mut self, scene: fn(&mut Self) -> Played) -> Result<(), String> {
+        let (attempts, slack) = if self.strict { (1, 1) } else { (ATTEMPTS_MAX, SLACK) };
+        let mut late: Vec<String> = Vec::new();
+        for _ in 0..attempts {
+            self.healthy()?;
+            late = scene(self)?.iter().filter_map(|stall| stall.late(slack)).collect();
+            if late.is_empty() {
+                break;
+            }
+            self.lab.note(&format!("too long: {}", late.join("; ")));
+        }
+        self.late.append(&mut late);
+        Ok(())
+    }
+
+    fn server_dies(&mut self) -> Played {
+        let [writes, _] = self.scene("a chunk server is killed", AFTER, |lab| lab.kill("cs-b", false))?;
         self.lab.start("cs-b");
-        self.healthy()?;
-        self.scene("a chunk server stops (SIGSTOP)", Duration::from_secs(9), |lab| lab.signal("cs-c", libc::SIGSTOP))?;
+        let what = "a chunk server was killed: no write was answered";
+        Ok(vec![Stall { what, took: writes, limit: SERVER_KILLED }])
+    }
+
+    fn server_is_silent(&mut self) -> Played {
+        let stop = |lab: &mut Lab| lab.signal("cs-c", libc::SIGSTOP);
+        let [writes, _] = self.scene("a chunk server stops (SIGSTOP)", AFTER_SILENCE, stop)?;
         self.lab.signal("cs-c", libc::SIGCONT);
-        self.healthy()?;
+        let what = "a chunk server was silent: no write was answered";
+        Ok(vec![Stall { what, took: writes, limit: SERVER_SILENT }])
+    }
+
+    fn leader_dies(&mut self) -> Played {
         let leader = self.leader()?;
-        self.scene("the leading metadata server is killed", Duration::from_secs(6), |lab| lab.kill(&leader, false))?;
+        let kill = |lab: &mut Lab| lab.kill(&leader, false);
+        let [writes, names] = self.scene("the leading metadata server is killed", AFTER, kill)?;
         self.lab.start(&leader);
-        self.healthy()?;
-        self.take_over()
+        let what = "the leading metadata server was killed: no call about names was answered";
+        let of_names = Stall { what, took: names, limit: LEADER_KILLED };
+        let what = "the leading metadata server was killed: no write was answered";
+        Ok(vec![of_names, Stall { what, took: writes, limit: WRITES_WITHOUT_LEADER }])
+    }
+
+    /// All metadata servers go to other addresses, one at a time, as the guide says. Writes have no limit here: the new
+    /// servers begin to use the disk that all share.
+    fn metadata_servers_move(&mut self) -> Played {
+        let mut stalls = Vec::new();
+        for host in 0..MDS_HOSTS {
+            self.healthy()?;
+            let (dir, present) = self.lab.make_next_mds(host);
+            let replace = |lab: &mut Lab| lab.move_mds(host, &dir, present);
+            let [_, names] = self.scene("a metadata server moves to another address", BEFORE, replace)?;
+            let what = "a metadata server moved: no call about names was answered";
+            stalls.push(Stall { what, took: names, limit: LEADER_KILLED });
+        }
+        Ok(stalls)
     }
 
     fn linger(&mut self, time: Duration) {
@@ -213,23 +316,23 @@ impl Scenes<'_> {
         Ok(leader.expect("waited for"))
     }
 
-    fn scene(&mut self, what: &str, lasts: Duration, fault: impl FnOnce(&mut Lab)) -> Result<(), String> {
+    /// The longest times in which no write and no call about names was answered after a fault.
+    fn scene(&mut self, what: &str, lasts: Duration, fault: impl FnOnce(&mut Lab)) -> Result<[Duration; 2], String> {
         self.linger(BEFORE);
         let at = process::now();
         fault(self.lab);
         self.linger(lasts);
-        // What is still stalled now shows up as a gap up to here, and ends before the next scene.
-        let ended = process::now();
-        self.print(what, at, ended);
-        let data = self.data;
-        let names = self.names;
-        self.until("writes and names go on", |_| data.meter().answered_since(ended) && names.answered_since(ended))?;
-        Ok(())
+        // What is still stalled now counts until it goes on.
+        let (data, names, later) = (self.data, self.names, process::now());
+        let goes_on = |_: &mut Self| data.meter().answered_since(later) && names.answered_since(later);
+        let ended = self.until("writes and names go on", goes_on)?;
+        Ok(self.print(what, at, ended))
     }
 
-    fn print(&mut self, what: &str, at: Instant, to: Instant) {
-        let from = at - PRINTED_BEFORE;
-        let (data, names) = (self.data.meter().show(from, to), self.names.show(from, to));
+    /// Prints what clients felt from shortly before a fault on; the longest times without an answer to either of them.
+    fn print(&mut self, what: &str, fault: Instant, to: Instant) -> [Duration; 2] {
+        let (data, names) = (self.data.meter().show(fault, to), self.names.show(fault, to));
+        let gaps = [data.gap, names.gap];
         self.lab.note(&format!(
             "{what}: 4 KiB writes at depth {DEPTH}: none answered for {:.2} s at most, {:.2} s in all, longest write \
              {:.2} s; names: none answered for {:.2} s at most, longest call {:.2} s",
@@ -241,35 +344,41 @@ impl Scenes<'_> {
         ));
         let row = |tenths: &[usize]| tenths.iter().map(|count| format!("{count:5}")).collect::<String>();
         for (second, (data, names)) in data.tenths.chunks(10).zip(names.tenths.chunks(10)).enumerate() {
-            let second = second as i64 - PRINTED_BEFORE.as_secs() as i64;
+            let second = second as i64 - BEFORE.as_secs() as i64;
             self.lab.note(&format!("{second:+4} s  writes {}", row(data)));
             self.lab.note(&format!("        names  {}", row(names)));
         }
+        gaps
     }
 
     /// The client that holds the volume dies with its host, and another one on another host takes it over.
-    fn take_over(&mut self) -> Result<(), String> {
+    fn export_moves(&mut self) -> Played {
+        let [(dies, _), (follows, host)] = self.exports;
+        self.exports.swap(0, 1);
         self.linger(BEFORE);
         let before = last_end(&self.lab.events());
         let at = process::now();
-        self.lab.kill("nbd-x", false);
-        let place = Place::Nbd { host: SERVER_HOSTS + 1, port: NBD_PORT, export: EXPORT.to_owned() };
-        self.data.moved(Some(place));
+        self.lab.kill(dies, false);
+        self.data.moved(Some(Place::Nbd { host, port: NBD_PORT, export: EXPORT.to_owned() }));
         let moved = process::now();
-        self.lab.start("nbd-y");
+        self.lab.start(follows);
         let known = self.until("the dead client is noticed", |scenes| last_end(&scenes.lab.events()) > before)?;
         let data = self.data;
         self.until("the volume is taken over", |_| data.meter().answered_since(moved))?;
         let first = data.meter().first_since(moved).expect("waited for");
-        self.linger(Duration::from_secs(2));
+        self.linger(BEFORE);
         self.print("the host of the export dies, another one takes the volume", at, process::now());
-        let after = |later: Instant, earlier: Instant| later.saturating_duration_since(earlier).as_secs_f64();
+        let took = first.saturating_duration_since(known);
         self.lab.note(&format!(
             "known to be dead {:.2} s after the kill; first write through the other host {:.2} s after that",
-            after(known, at),
-            after(first, known)
+            (known - at).as_secs_f64(),
+            took.as_secs_f64()
         ));
-        Ok(())
+        Ok(vec![Stall {
+            what: "a client was known to be dead: its volume was not taken over",
+            took,
+            limit: TAKEN_OVER,
+        }])
     }
 
     /// Every block holds its last answered write.

@@ -1,6 +1,7 @@
 //! A cluster set up by hand as the guide says, on one machine; what is refused, with which words and exit code.
 
 use cairn_tests::cluster::scratch;
+use cairn_tests::hosts::{self, Fabric, Host, Network};
 use cairn_tests::process::{self, HANGS, Outcome, little_space, poll};
 use serde_json::Value;
 use std::fs::File;
@@ -9,7 +10,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-const PASSWORD: &str = "correct horse\n";
+pub const PASSWORD: &str = "correct horse\n";
 
 /// One node: its own `/etc/cairn`, and the servers it runs.
 pub struct Node {
@@ -18,15 +19,21 @@ pub struct Node {
     pub running: Vec<(String, Child)>,
     /// What it runs is of this release level; none for the present one.
     pub level: Option<u32>,
+    /// Where it runs that; none for this machine itself.
+    pub host: Option<Host>,
 }
 
 impl Node {
     pub fn new(root: &Path, name: &str) -> Self {
-        Self { etc: root.join(name), root: root.to_path_buf(), running: Vec::new(), level: None }
+        Self { etc: root.join(name), root: root.to_path_buf(), running: Vec::new(), level: None, host: None }
     }
 
     fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(process::binary());
+        let program = process::binary();
+        let mut command = match &self.host {
+            Some(host) => host.command(program),
+            None => Command::new(program),
+        };
         command
             .args(words)
             .args(little_space(words))
@@ -189,11 +196,18 @@ fn metadata_servers_move_to_other_addresses() {
     ["cs1", "mds1", "mds2"].into_iter().for_each(|name| node.stop(name));
     node.cairn(&["configure-mds", "-r", "mds1", "-n", "7@10.0.0.1"]).must_fail("a stranger", 1, "there are 1 at");
     ["mds1", "mds2"].into_iter().for_each(|dir| drop(configure(&node, dir).must_succeed("configure-mds")));
-    ["mds1", "mds2"].into_iter().for_each(|dir| node.run("mds", dir));
+    // Its directory moves, too.
+    std::fs::rename(scratch.path().join("mds2"), scratch.path().join("elsewhere")).expect("rename a directory");
+    ["mds1", "elsewhere"].into_iter().for_each(|dir| node.run("mds", dir));
     node.run("cs", "cs1");
     node.wait_for("all of them are where they were sent", |stat| {
         let at = |addr: &String| stat["mds"].as_array().is_some_and(|all| all.iter().any(|mds| mds["addr"] == **addr));
         active(stat) == 1 && at(&addrs[3]) && at(&addrs[4])
+    });
+    poll("the directory that moved is listed where it is", HANGS, || {
+        let listed = node.json(&["list-services"]);
+        let second = listed["mds"].as_array()?.iter().find(|mds| mds["id"] == 2)?["repository"].as_str()?.to_owned();
+        second.ends_with("/elsewhere").then_some(())
     });
 }
 
@@ -398,6 +412,31 @@ fn mistakes_are_refused_with_their_reason() {
     node.wait_for("the chunk server is active", |stat| active(stat) == 1);
     node.cairn(&["cs", "run", "-r", "cs1"]).must_fail("a second process", 1, "in use");
     places_are_told(&mut node);
+}
+
+#[test]
+fn a_metadata_server_at_an_address_for_a_limited_time_is_warned_of() {
+    if !hosts::available(Fabric::Switch) {
+        return;
+    }
+    let scratch = scratch();
+    let network = Network::new(Fabric::Switch, &["one"]).expect("it could be done a moment ago");
+    let host = &network.hosts()[0];
+    let ip = process::find_tool("ip").expect("looked for before");
+    let lend = ["addr", "add", "10.1.1.1/24", "dev", "lo", "valid_lft", "3600", "preferred_lft", "3600"];
+    process::run(host.command(ip).args(lend), HANGS).must_succeed("ip addr add");
+    let make = |addr: &str, dir: &str| {
+        let words = ["-c", "hand", "make-mds", "-I", "-p", "-a", addr, "-r", dir, "--little-space"];
+        let mut command = host.command(process::binary());
+        command.args(words).env("CAIRN_CONFIG_DIR", scratch.path().join(format!("etc-{dir}")));
+        let made = process::run_with_input(command.current_dir(scratch.path()), PASSWORD, HANGS);
+        assert_eq!(made.code, 0, "{}", made.text());
+        made.stderr
+    };
+    let said = make("10.1.1.1", "lent");
+    assert!(said.contains("warning: this machine has 10.1.1.1 for a limited time only"), "{said}");
+    let said = make(&host.addr, "own");
+    assert!(!said.contains("limited time"), "{said}");
 }
 
 /// A directory on a file system that the kernel has made read-only, as it does when a disk fails.

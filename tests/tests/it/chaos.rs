@@ -1,12 +1,14 @@
 //! Chaos over six hosts in network namespaces.
 //!
 //! A longer run, with another seed:
-//! `CAIRN_CHAOS_SECONDS=3600 CAIRN_CHAOS_SEED=7 cargo test --release -p cairn-tests chaos:: -- --nocapture`. Figures:
-//! `cargo test --release -p cairn-tests timelines -- --ignored --nocapture`.
+//! `CAIRN_CHAOS_SECONDS=3600 CAIRN_CHAOS_SEED=7 cargo test --release -p cairn-tests chaos:: -- --nocapture`. Figures of
+//! single faults, and their limits without slack:
+//! `CAIRN_STRICT=1 cargo test --release -p cairn-tests single_faults -- --nocapture`.
 
 use crate::needs_fuse;
 use cairn_tests::cluster::scratch;
-use cairn_tests::{chaos, fault_disk, hosts};
+use cairn_tests::hosts::{self, Fabric};
+use cairn_tests::{chaos, fault_disk};
 use std::time::Duration;
 
 /// Rounds are begun for this time in CI; the last one ends up to 40 seconds later.
@@ -19,7 +21,7 @@ fn number(name: &str) -> Option<u64> {
 #[test]
 fn whatever_happens_to_six_hosts_nothing_is_lost_and_nothing_stays_stuck() {
     needs_fuse!();
-    if !fault_disk::available() || !hosts::available() {
+    if !fault_disk::available() || !hosts::available(Fabric::Switch) {
         return;
     }
     let seed = number("CAIRN_CHAOS_SEED").unwrap_or_else(|| {
@@ -43,16 +45,16 @@ fn whatever_happens_to_six_hosts_nothing_is_lost_and_nothing_stays_stuck() {
     }
 }
 
+/// On hosts in different subnets, with a router between them.
 #[test]
-#[ignore = "prints figures; takes two minutes"]
-fn what_clients_feel_of_single_faults_is_shown_as_timelines() {
+fn single_faults_make_clients_wait_no_longer_than_promised() {
     needs_fuse!();
-    if !fault_disk::available() || !hosts::available() {
+    if !fault_disk::available() || !hosts::available(Fabric::Router) {
         return;
     }
     let scratch = scratch();
     let root = std::fs::canonicalize(scratch.path()).expect("the directory exists");
-    if let Err((why, diary)) = chaos::timeline::run(&root) {
+    if let Err((why, diary)) = chaos::timeline::run(&root, number("CAIRN_STRICT") == Some(1)) {
         let kept = scratch.keep();
         panic!("{why}; what happened:\n{}\nlogs and stores: {}", diary.join("\n"), kept.display());
     }

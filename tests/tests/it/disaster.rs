@@ -220,6 +220,9 @@ fn one_surviving_metadata_directory_brings_every_name_back() {
     let mut loaded = load();
     let words = loaded.strike(&["mds2"]);
     let survivor = loaded.cluster.dir().join("mds2").display().to_string();
+    let mut without_one: Vec<&str> = words[..words.len() - 1].iter().map(String::as_str).collect();
+    without_one.extend(["--from-mds", &survivor, "--dry-run"]);
+    loaded.cluster.cairn(&without_one).must_fail("a dry run without one server", 1, "something is missing");
     let report = loaded.recover(&words, &["--from-mds", &survivor]);
     assert!(!report.contains("LOST"), "{report}");
     loaded.start(&[]);

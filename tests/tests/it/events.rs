@@ -4,6 +4,7 @@ use crate::by_hand::{Node, active, first_mds, free_addrs, voters};
 use cairn_tests::cluster::scratch;
 use cairn_tests::process::{HANGS, poll};
 use serde_json::Value;
+use std::net::TcpListener;
 
 #[test]
 fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
@@ -91,7 +92,11 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
         let who = format!("MDS#{number} at {} was stopped", addrs[number - 1]);
         said(&node, &who);
         let words = ["make-mds", "-a", &addrs[4], "-r", "mds4"];
-        node.cairn(&words).must_fail("a fourth beside one that does not run", 1, "does not run");
+        node.cairn(&words).must_fail("a fourth beside one that does not run", 1, "none is added while");
+        // Where something else accepts connections there, the cluster itself refuses it.
+        let other = TcpListener::bind(&addrs[number - 1]).expect("bind");
+        node.cairn(&words).must_fail("the same by the cluster", 1, "a majority would be harder to reach");
+        drop(other);
         let state = |node: &Node| {
             let all = node.json(&["list-services"]);
             all["mds"].as_array()?.iter().find(|mds| mds["id"] == number).map(|mds| mds["state"].clone())

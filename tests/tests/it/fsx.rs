@@ -172,7 +172,7 @@ impl Drop for Mapping {
 }
 
 #[expect(unsafe_code, reason = "fallocate(2)")]
-fn fallocate(file: &File, mode: libc::c_int, offset: u64, length: u64) -> std::io::Result<()> {
+pub fn fallocate(file: &File, mode: libc::c_int, offset: u64, length: u64) -> std::io::Result<()> {
     // SAFETY: plain system call on an open descriptor.
     match unsafe { libc::fallocate(file.as_raw_fd(), mode, offset as i64, length as i64) } {
         0 => Ok(()),

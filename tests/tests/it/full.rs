@@ -75,6 +75,10 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     // The operator sees it.
     let said = cluster.cairn(&["get-event"]).must_succeed("get-event");
     assert!(said.contains("MDS-3002") && said.contains("MDS-3001"), "{said}");
+    let history = cluster.cairn(&["get-event", "--code", "MDS-3005"]).must_succeed("get-event --code");
+    let told: Vec<&str> = history.lines().skip(1).collect();
+    let is_told = |line: &&str| line.contains(" MDS-3005 the cluster is ") && line.contains(" % full");
+    assert!(!told.is_empty() && told.iter().all(is_told), "how the used space grew, and nothing else: {history}");
     let stat = cluster.cairn(&["stat"]).must_succeed("stat");
     assert!(stat.contains("chunk servers are"), "{stat}");
 

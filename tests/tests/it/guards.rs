@@ -1,11 +1,14 @@
 //! Removals that would lose data or the majority are refused, with what would be lost.
 
+use crate::fsx::fallocate;
 use crate::needs_fuse;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{HANGS, poll};
 use serde_json::Value;
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 
 /// Label and id of each chunk server.
 fn servers(cluster: &Cluster) -> Vec<(String, u64, String)> {
@@ -23,6 +26,61 @@ fn mds_state(cluster: &Cluster, id: u64) -> Option<String> {
     Some(one["state"].as_str()?.to_owned())
 }
 
+/// Reads the first block of a file from its server, whatever the kernel has cached.
+fn read_block(path: &Path) -> std::io::Result<()> {
+    let mut store = vec![0u8; 8192];
+    let skip = store.as_ptr().align_offset(4096);
+    let mut file = fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(path)?;
+    file.read_exact(&mut store[skip..skip + 4096])
+}
+
+/// Kills a chunk server and waits until the cluster has seen it.
+fn kill(cluster: &Cluster, label: &str) {
+    cluster.kill(label);
+    let is_silent = || servers(cluster).iter().any(|(other, _, state)| other == label && state != "active");
+    poll("the killed server is silent", HANGS, || is_silent().then_some(()));
+}
+
+/// Punches a file of 8 KiB whose chunk was given up: as a whole it reads as zeros from then on.
+fn punch_lost(path: &Path) {
+    let hole = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    let file = fs::File::options().read(true).write(true).open(path).expect("open a lost file");
+    let error = fallocate(&file, hole, 4096, 4096).expect_err("the first half stays lost, and the chunk with it");
+    assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+    fallocate(&file, hole, 0, 8192).expect("punch all of it");
+    assert_eq!(fs::read(path).expect("read"), [0; 8192]);
+}
+
+/// Gives up the only copies on a dead server while one of them is read: the read ends with an error, the verb waits
+/// until the other chunks have all their copies again, and the files can be punched and deleted, which frees their
+/// chunks although they were used on this mount.
+fn give_up_and_delete(cluster: &Cluster, id: &str, lost: &[String]) {
+    let paths: Vec<PathBuf> = lost.iter().map(|name| cluster.mount().join(&name[1..])).collect();
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| read_block(&paths[0]));
+        let removed = cluster.cairn(&["rm-cs", id, "-f", "--lose-data", "--wait"]);
+        assert!(lost.iter().all(|name| removed.stderr.contains(name.as_str())), "{}", removed.text());
+        removed.must_succeed("rm-cs -f --lose-data --wait");
+        let stat = cluster.json(&["stat"]).expect("stat");
+        let lacking = ["degraded", "urgent"].map(|state| stat["chunks"][state].as_u64().expect("a count"));
+        assert_eq!(lacking, [0, 0], "it returns when the next server may go");
+        let error = reader.join().expect("the reader ends").expect_err("what it reads is lost");
+        assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+    });
+    punch_lost(&paths[0]);
+    paths.iter().for_each(|path| fs::remove_file(path).expect("delete a lost file"));
+    let offline = || Some(cluster.json(&["stat"])?["chunks"]["offline"].as_u64().expect("a count"));
+    poll("the lost chunks are freed", HANGS, || offline().filter(|count| *count == 0));
+}
+
+/// With two servers left there is no place for a third copy: nobody waits for that.
+fn remove_one_too_many(cluster: &Cluster) {
+    let (label, id, _) = servers(cluster).into_iter().find(|(.., state)| state == "active").expect("a server");
+    kill(cluster, &label);
+    let removed = cluster.cairn(&["rm-cs", &id.to_string(), "-f", "--lose-data", "--wait"]);
+    removed.must_fail("rm-cs --wait", 1, "3 replicas are needed on different hosts and 2 can be placed");
+}
+
 #[test]
 fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost() {
     needs_fuse!();
@@ -35,10 +93,15 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
         file.write_all(&[7; 8192]).expect("write");
         file.sync_all().expect("sync");
     }
+    for number in 0..8 {
+        fs::write(cluster.mount().join(format!("copied{number}")), [7; 8192]).expect("write");
+    }
     let (label, id, lost) = servers(&cluster)
         .into_iter()
         .find_map(|(label, id, _)| {
-            let plan = cluster.json(&["rm-cs", &id.to_string(), "-f", "--dry-run"])?;
+            let plan = cluster.cairn(&["rm-cs", &id.to_string(), "-f", "--dry-run", "-o", "json"]);
+            assert_eq!(plan.code, 1, "as the real one: {}", plan.text());
+            let plan: Value = serde_json::from_str(&plan.stdout).expect("the output is JSON");
             assert!(plan["refused"].as_str()?.contains("answers"), "{plan}");
             let names: Vec<String> =
                 plan["lost"].as_array()?.iter().filter_map(|lost| lost["name"].as_str()).map(str::to_owned).collect();
@@ -52,19 +115,16 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     assert!(lost.iter().all(|name| refused.stderr.contains(name.as_str())), "{}", refused.text());
     let refused = cluster.cairn(&["rm-cs", &id, "-f", "--lose-data"]);
     assert!(refused.code != 0 && refused.stderr.contains("answers"), "{}", refused.text());
-    cluster.kill(&label);
-    let silent =
-        |cluster: &Cluster| servers(cluster).iter().any(|(other, _, state)| *other == label && state != "active");
-    poll("the killed server is silent", HANGS, || silent(&cluster).then_some(()));
+    kill(&cluster, &label);
     let refused = cluster.cairn(&["rm-cs", &id, "-f"]);
     assert!(refused.code != 0 && refused.stderr.contains("--lose-data"), "{}", refused.text());
     assert!(lost.iter().all(|name| refused.stderr.contains(name.as_str())), "{}", refused.text());
     assert_eq!(cluster.cairn(&["rm-cs", &id, "--lose-data"]).code, 2, "only with -f");
-    cluster.cairn(&["rm-cs", &id, "-f", "--lose-data"]).must_succeed("rm-cs -f --lose-data");
+    assert_eq!(cluster.cairn(&["rm-cs", &id, "--cancel", "--wait"]).code, 2, "there is nothing to wait for");
+    give_up_and_delete(&cluster, &id, &lost);
     let events = cluster.cairn(&["get-event"]).stdout;
     assert!(events.contains("MDS-4014"), "{events}");
-    // What was given up can be deleted.
-    fs::remove_file(cluster.mount().join(&lost[0][1..])).expect("delete a lost file");
+    remove_one_too_many(&cluster);
 
     // Of three metadata servers one dies: no other may leave, the dead one may.
     let leader = cluster.leader();
@@ -74,5 +134,10 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     let refused = cluster.cairn(&["rm-mds", &followers[1].to_string()]);
     assert!(refused.code != 0 && refused.stderr.contains("a majority is 2"), "{}", refused.text());
     cluster.cairn(&["rm-mds", &followers[0].to_string()]).must_succeed("rm-mds of the dead one");
+
+    // Of the two that are left one dies: who asks the other hears what it waits for.
+    cluster.kill(&format!("mds{}", followers[1]));
+    let waits = format!("MDS#{} answers, and waits for a majority", leader.trim_start_matches("mds"));
+    cluster.cairn(&["stat"]).must_fail("no majority", 3, &waits);
     cluster.kill_everything();
 }

@@ -2,7 +2,8 @@
 //!
 //! Run with `cargo build --release -p cairn && cargo test --release -p cairn-tests -- --test-threads=1`; `CAIRN_BIN`
 //! names another executable, `CAIRN_TEST_DIR` another place for the clusters, `CAIRN_FSX_SECONDS` how long the random
-//! operations of `fsx` go on. Long variants: `-- --ignored`.
+//! operations of `fsx` go on, `CAIRN_STRICT=1` holds clients' waiting against its limits without slack. Long variants:
+//! `-- --ignored`.
 
 mod by_hand;
 mod chaos;
@@ -10,6 +11,7 @@ mod crash;
 mod disaster;
 mod ending;
 mod events;
+mod firewall;
 mod fsx;
 mod full;
 mod full_mds;
@@ -22,6 +24,7 @@ mod postgres;
 mod quickstart;
 mod replaced;
 mod revoked;
+mod scrub;
 mod stopped;
 mod tools;
 mod upgrade;

@@ -70,7 +70,10 @@ fn mounts_take_options_come_by_fstab_and_replace_a_dead_one() {
     assert!(dir.line().contains(" fuse.cairn ro,"), "{}", dir.line());
     assert_eq!(fs::read(dir.0.join("f")).expect("read"), b"content");
     assert_eq!(fs::write(dir.0.join("f"), b"x").expect_err("read-only").kind(), ErrorKind::ReadOnlyFilesystem);
-    assert!(log.exists());
+    // The one place for all it says, whichever part of the mount speaks.
+    let server = server_of(&dir.0);
+    let said = fs::read_link(format!("/proc/{server}/fd/2")).expect("standard error of the mount");
+    assert_eq!(said, fs::canonicalize(&log).expect("the log is there"));
     dir.unmount();
 
     let refused = cluster.cairn(&["mount", dir.text(), "-o", "ro,frobnicate"]);

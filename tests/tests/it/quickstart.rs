@@ -2,7 +2,7 @@
 
 use crate::needs_fuse;
 use cairn_tests::cluster::{Cluster, scratch};
-use cairn_tests::process::{HANGS, binary, run};
+use cairn_tests::process::{HANGS, binary, poll, run};
 use cairn_tests::tree;
 use std::process::Command;
 
@@ -84,8 +84,9 @@ fn damaged_servers_are_named_and_the_cluster_starts_without_them() {
     let blocks = model.check_all(&mut cluster.nbd(), false);
     model.run_steps(&mut cluster.nbd(), 4096, 100);
     eprintln!("{blocks} blocks are the same without two servers, and more can be written");
-    let stat = cluster.json(&["stat"]).expect("the cluster answers");
-    assert_eq!(stat["health"], "degraded", "{stat}");
+    // The servers that do not start have some seconds to say a word.
+    let is_degraded = || cluster.json(&["stat"]).is_some_and(|stat| stat["health"] == "degraded").then_some(());
+    poll("the cluster is known to be degraded", HANGS, is_degraded);
     cluster.stop();
 }
 

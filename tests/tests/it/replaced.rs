@@ -28,6 +28,13 @@ fn holders(cluster: &Cluster) -> Vec<(String, u64)> {
     })
 }
 
+/// Identity of the host a chunk server counts as.
+fn host_of(cluster: &Cluster, id: u64) -> Value {
+    let stat = cluster.json(&["stat"]).expect("stat");
+    let servers = stat["cs"].as_array().expect("servers");
+    servers.iter().find(|cs| cs["id"] == id).expect("a server of that id")["host_id"].clone()
+}
+
 fn assert_filled(cluster: &Cluster) {
     let mut nbd = cluster.nbd();
     for at in 0..64 {
@@ -48,6 +55,7 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     drop(nbd);
     let held = holders(&cluster);
     let ((lost, lost_id), (worn, worn_id)) = (&held[0], &held[1]);
+    let hosts = [*lost_id, *worn_id].map(|id| host_of(&cluster, id));
     let words = |dir: &Path, id: u64| {
         ["replace-cs", &id.to_string(), "-r", dir.to_str().expect("UTF-8"), "--size", "1G"].map(str::to_owned)
     };
@@ -70,13 +78,22 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     let taken = cluster.cairn(&["replace-cs", &worn_id.to_string(), "-r", first.to_str().expect("UTF-8")]);
     assert!(taken.code != 0 && taken.stderr.contains("another chunk server"), "{}", taken.text());
     run(&mut cluster, "first", &first, *lost_id);
+    poll("the others keep that its disk was replaced, should all metadata be lost", HANGS, || {
+        let kept = std::fs::read_to_string(cluster.dir().join(worn).join("disks.list")).ok()?;
+        kept.starts_with(&format!("{lost_id} ")).then_some(())
+    });
 
     // The other still works: its chunks go elsewhere before.
     let second = cluster.beside("second");
+    let too_large = ["replace-cs", &worn_id.to_string(), "-r", second.to_str().expect("UTF-8"), "--size", "9000T"];
+    let refused = cluster.cairn(&too_large);
+    assert!(refused.code != 0 && refused.stderr.contains("has only"), "{}", refused.text());
+    assert_eq!(server(&cluster, *worn_id).1, "active", "a store that cannot be made costs nothing");
     let command = words(&second, *worn_id);
     let command: Vec<&str> = command.iter().map(String::as_str).collect();
     cluster.cairn(&command).must_succeed("replace-cs of a server that answers");
     run(&mut cluster, "second", &second, *worn_id);
+    assert_eq!([*lost_id, *worn_id].map(|id| host_of(&cluster, id)), hosts, "each stands where it stood");
 
     // The old directory has no way back.
     cluster.restart(lost);

@@ -1,6 +1,8 @@
 //! `cairn revoke`: what it promises when it returns, for clients that live and for dead ones.
 
-use crate::stopped::read_once;
+use crate::mounting::MountPoint;
+use crate::needs_fuse;
+use crate::stopped::{Writer, log_of, read_once};
 use cairn_tests::cluster::Cluster;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, poll};
@@ -9,15 +11,28 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const BLOCK: usize = 4096;
 
-fn revoke_the_export(cluster: &Cluster) {
+/// Revokes the client whose purpose begins so.
+fn revoke(cluster: &Cluster, purpose: &str) {
     let stat = cluster.json(&["stat"]).expect("stat");
     let clients = stat["clients"].as_array().expect("a list");
-    let export = clients.iter().find(|client| client["purpose"].as_str().is_some_and(|text| text.starts_with("nbd ")));
-    let id = export.expect("the export is a client")["id"].to_string();
+    let client = clients.iter().find(|client| client["purpose"].as_str().is_some_and(|text| text.starts_with(purpose)));
+    let id = client.expect("it is a client")["id"].to_string();
     let begun = process::now();
     // It asks to be run again where a chunk server takes long.
     poll("the client is revoked", HANGS, || (cluster.cairn(&["revoke", &id]).code == 0).then_some(()));
     eprintln!("revoked within {:.1} s", begun.elapsed().as_secs_f64());
+}
+
+/// Serves the volume on another host, as an operator does after `revoke`; returns the port once it has the volume.
+fn serve_elsewhere(cluster: &mut Cluster, label: &str) -> u16 {
+    let (port, begun) = (crate::nbd::free_port(), process::now());
+    let listen = format!("127.0.0.1:{port}");
+    cluster.run_by_hand(label, &["nbd", "serve", "demo", "--listen", &listen]);
+    poll("another has the volume", HANGS, || NbdClient::connect(port, "demo").ok());
+    eprintln!("taken over within {:.2} s", begun.elapsed().as_secs_f64());
+    let said = log_of(cluster, label);
+    assert!(!said.contains("is in use by"), "it had to wait for the lease: {said}");
+    port
 }
 
 fn block_of(value: u64) -> Vec<u8> {
@@ -27,7 +42,7 @@ fn block_of(value: u64) -> Vec<u8> {
 #[test]
 fn a_revoked_client_writes_no_more_and_the_next_one_has_all_that_was_flushed() {
     let mut cluster = Cluster::start(HANGS);
-    let port = cluster.nbd_port();
+    let (first, first_port) = (cluster.processes()["nbd"], cluster.nbd_port());
     let (flushed, revoked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let mut client = cluster.nbd();
     let (count, is_over) = (Arc::clone(&flushed), Arc::clone(&revoked));
@@ -43,30 +58,57 @@ fn a_revoked_client_writes_no_more_and_the_next_one_has_all_that_was_flushed() {
     };
     let writer = std::thread::Builder::new().spawn(write).expect("start a thread");
     poll("the client is at work", HANGS, || (flushed.load(Ordering::SeqCst) > 50).then_some(()));
-    revoke_the_export(&cluster);
+    revoke(&cluster, "nbd ");
     revoked.store(true, Ordering::SeqCst);
-    writer.join().expect("nothing is taken any more");
 
-    // The process lives, and may begin anew like anybody else.
-    let found = poll("the export is served again", HANGS, || read_once(port, "demo", 0).ok());
+    // The process lives, and leaves the volume to whoever comes.
+    let port = serve_elsewhere(&mut cluster, "second");
+    writer.join().expect("nothing is taken any more");
+    let found = read_once(port, "demo", 0).expect("read");
     let (found, last) = (u64::from_le_bytes(found[..8].try_into().expect("8 bytes")), flushed.load(Ordering::SeqCst));
     assert!(found == last || found == last + 1, "{last} was flushed, {found} is there");
-    let mut again = cluster.nbd();
-    again.write_at(&block_of(7), 0).expect("write");
-    again.flush().expect("flush");
+    poll("the revoked server ends", HANGS, || (!process::is_alive(first)).then_some(()));
+    read_once(first_port, "demo", 0).expect_err("nobody serves there any more");
+    let said = log_of(&cluster, "nbd");
+    assert!(said.contains("was revoked by an operator") && !said.contains("is open again"), "{said}");
+    // By this a supervisor knows that it is not to start it again.
+    let told = || std::fs::read_to_string(cluster.dir().with_extension("log")).ok();
+    poll("its exit code", HANGS, || told().filter(|text| text.contains("ended with exit status: 5")));
+    let mut second = NbdClient::connect(port, "demo").expect("it is still served there");
+    second.write_at(&block_of(7), 0).expect("write");
+    second.flush().expect("flush");
 
-    cluster.kill("nbd");
-    revoke_the_export(&cluster);
-    let begun = process::now();
-    let other_port = crate::nbd::free_port();
-    let listen = format!("127.0.0.1:{other_port}");
-    cluster.run_by_hand("second", &["nbd", "serve", "demo", "--listen", &listen]);
-    let mut other = poll("another has the volume", HANGS, || NbdClient::connect(other_port, "demo").ok());
-    let mut bytes = vec![0; BLOCK];
-    other.read_at(&mut bytes, 0).expect("read");
-    eprintln!("taken over within {:.2} s", begun.elapsed().as_secs_f64());
-    assert_eq!(bytes, block_of(7));
-    let said = std::fs::read_to_string(cluster.dir().join("log/second.log")).expect("it has a log");
-    assert!(!said.contains("is in use by"), "it had to wait for the lease: {said}");
+    cluster.kill("second");
+    revoke(&cluster, "nbd ");
+    let port = serve_elsewhere(&mut cluster, "third");
+    assert_eq!(read_once(port, "demo", 0).expect("read"), block_of(7));
     cluster.cairn(&["revoke", "77"]).must_fail("revoke", 1, "does not exist");
+}
+
+#[test]
+fn a_revoked_mount_stays_out_until_it_is_mounted_anew() {
+    needs_fuse!();
+    let cluster = Cluster::start(HANGS);
+    let (here, there) = (MountPoint(cluster.beside("here")), MountPoint(cluster.beside("there")));
+    let mount = |point: &MountPoint| cluster.cairn(&["mount", point.0.to_str().expect("UTF-8")]).must_succeed("mount");
+    for point in [&here, &there] {
+        std::fs::create_dir(&point.0).expect("make a mount point");
+        mount(point);
+    }
+    let mut writer = Writer::open(&here.0.join("f"));
+    assert!(writer.writes("first"));
+    revoke(&cluster, &format!("mount {}", here.0.display()));
+    std::fs::write(there.0.join("f"), b"second").expect("others can open what it held");
+
+    assert!(!writer.writes("late"));
+    let errno = |result: std::io::Result<Vec<u8>>| result.err().and_then(|error| error.raw_os_error());
+    let refused = || errno(std::fs::read(here.0.join("f"))).filter(|errno| *errno == libc::ESHUTDOWN);
+    poll("it serves nothing any more", HANGS, refused);
+    std::fs::write(here.0.join("new"), b"x").expect_err("nor does it take anything");
+    drop(writer);
+
+    // The operator lets it in again.
+    poll("it is seen to be of no use", HANGS, || std::fs::metadata(&here.0).is_err().then_some(()));
+    mount(&here);
+    assert_eq!(std::fs::read(here.0.join("f")).expect("read"), b"second");
 }

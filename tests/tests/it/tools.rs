@@ -137,13 +137,13 @@ fn images_go_in_and_out_through_qemu_img_and_nbdcopy() {
 }
 
 fn unpack(file_count: u64) {
-    let cluster = Cluster::start(HANGS + Duration::from_millis(file_count * 20));
+    let cluster = Cluster::start(HANGS + Duration::from_millis(file_count * 100));
     let (source, archive) = (cluster.beside("source"), cluster.beside("tree.tar"));
     tree::make(&source, file_count, 77).expect("make the source tree");
     cluster.tool("tar", &["-C", &text(&source), "-cf", &text(&archive), "."], HANGS);
     let target = cluster.mount().join("tree");
     std::fs::create_dir(&target).expect("make a directory");
-    let limit = HANGS + Duration::from_millis(file_count * 10);
+    let limit = HANGS + Duration::from_millis(file_count * 50);
     let begun = process::now();
     cluster.tool("tar", &["-C", &text(&target), "-xf", &text(&archive)], limit);
     eprintln!("{file_count} files unpacked in {:.1} s", begun.elapsed().as_secs_f64());

@@ -99,7 +99,7 @@ fn cold_start_line(cluster: &Cluster, lines: &mut Vec<Line>) -> Result<()> {
 
 /// Waits until the chunk servers write nothing more by themselves: a young store file is filled with zeros once.
 pub fn wait_until_settled() {
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const PATIENCE: Duration = Duration::from_secs(300);
     const REST: Duration = Duration::from_secs(2);
     let servers = cpu::servers(&["cs"]);
     let written = || servers.iter().map(|server| cpu::written_bytes(server.pid)).sum::<u64>();

@@ -329,6 +329,7 @@ impl Layout {
             cluster,
             cluster_name: self.state.cluster.clone(),
             host: HostId(cairn_env_real::random_bytes()),
+            host_is_given: true,
             tier: 0,
             size: Some(self.state.cs_size),
             device: None,

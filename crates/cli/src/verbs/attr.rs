@@ -5,7 +5,7 @@ use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::LocalClient;
 use cairn_types::InodeId;
-use cairn_wire::mds::{MdsReply, MdsRequest};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
 use clap::Args;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -107,6 +107,10 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
         let mut changed = 0u64;
         while let Some(inode) = queue.pop() {
             let outcome = client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await;
+            // The first one is the path that was given; what was below it may be removed meanwhile.
+            if changed > 0 && matches!(outcome, Err(MdsError::Posix(libc::ENOENT))) {
+                continue;
+            }
             outcome.with_context(|| {
                 if changed == 0 {
                     "nothing was changed".to_owned()
@@ -128,7 +132,6 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
 }
 
 async fn children(client: &LocalClient, inode: InodeId) -> Result<Vec<InodeId>> {
-    use cairn_wire::mds::{InodeKind, MdsError};
     let (mut found, mut cookie) = (Vec::new(), 0);
     loop {
         match client.call(MdsRequest::ReadDir { inode, cookie, limit: 1000, attributes: false }).await {
@@ -140,7 +143,8 @@ async fn children(client: &LocalClient, inode: InodeId) -> Result<Vec<InodeId>> 
                     return Ok(found);
                 }
             }
-            Err(MdsError::Posix(libc::ENOTDIR)) => return Ok(found),
+            // A file, or a directory that was removed meanwhile.
+            Err(MdsError::Posix(libc::ENOTDIR | libc::ENOENT)) => return Ok(found),
             Ok(other) => return Err(unexpected(&other)),
             Err(error) => return Err(error.into()),
         }

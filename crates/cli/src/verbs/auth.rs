@@ -26,7 +26,7 @@ pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     context.mds()?;
     let password = password::ask(args.password_file.as_deref(), false)?;
     let key = ClusterKey::derive(name, &password)?;
-    let config = context.client_config_with_key(key.clone(), SessionKind::Admin, "auth-node")?;
+    let config = context.client_config_with_key(key.clone(), SessionKind::Client, "auth-node")?;
     block_on_config(config, async |client| Ok(client.call(MdsRequest::Topology).await?))?;
     let files = context.files()?;
     // Nothing is kept before the cluster has agreed: a mistake leaves nothing behind.

@@ -1,14 +1,15 @@
 //! `backup-metadata`: the state of a running cluster at one moment, in a file.
 
 use crate::context::{Context, unexpected};
+use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::LocalClient;
-use cairn_mds::backup_file::{BackupHeader, BackupWriter};
+use cairn_mds::backup_file::{self, BackupHeader, BackupWriter};
 use cairn_types::ClusterId;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use clap::Args;
 use std::fs::File;
-use std::io::BufWriter;
+use std::io::{BufWriter, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,9 +30,11 @@ pub struct BackupArgs {
 /// Runs `backup-metadata`.
 pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
     let name = context.name()?.to_owned();
-    let temporary = args.file.with_extension(format!("new.{}", std::process::id()));
+    let file = target(&args.file)?;
+    let temporary = file.with_extension(format!("new.{}", std::process::id()));
     let made = context.block_on(async |client| {
         let cluster = client.cluster().context("the cluster says who it is")?;
+        refuse_other_cluster(&file, cluster)?;
         let mut tries = 0;
         loop {
             tries += 1;
@@ -44,7 +47,7 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
         }
     });
     let outcome = made.and_then(|made| {
-        let placed = cairn_env_real::put_in_place(&temporary, &args.file);
+        let placed = cairn_env_real::put_in_place(&temporary, &file);
         placed.with_context(|| format!("write {}", args.file.display())).map(|()| made)
     });
     let (index, count) = outcome.inspect_err(|_| {
@@ -52,6 +55,37 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
     })?;
     eprintln!("the metadata of {name} at index {index} ({count} records) are in {}", args.file.display());
     Ok(())
+}
+
+/// The file to write or replace. A link stays what it is: `/dev/stdout` is one, to a file or to something that cannot
+/// be replaced.
+fn target(file: &Path) -> Result<PathBuf> {
+    match std::fs::metadata(file) {
+        Ok(found) if found.is_file() => {
+            std::fs::canonicalize(file).with_context(|| format!("resolve {}", file.display()))
+        }
+        Ok(_) => Err(usage(format!(
+            "{} is no regular file: a backup is written beside its file, which it replaces once it is complete; give \
+             the name of a file, and copy that",
+            file.display()
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(file.to_owned()),
+        Err(error) => Err(error).with_context(|| format!("look at {}", file.display())),
+    }
+}
+
+/// A cluster made anew under the name of a lost one must not replace the backups that bring that one back.
+fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
+    let older = File::open(file).ok().and_then(|mut older| backup_file::read_header(&mut older).ok());
+    match older {
+        Some(older) if older.cluster != cluster => bail!(
+            "{} is a backup of another cluster that was called {}, too, and may be the last one: move it elsewhere, or \
+             delete it if nothing of that cluster is needed any more",
+            file.display(),
+            older.name
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// Writes the state, page by page. The file is made before anything is asked: who cannot write it begins nothing.
@@ -89,5 +123,36 @@ async fn write(client: &LocalClient, cluster: ClusterId, name: &str, path: &Path
         }
         writer.as_mut().expect("made above").pairs(&pairs).context("write the backup")?;
         page += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_regular_file_is_replaced_and_a_link_to_one_stays() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = std::fs::canonicalize(scratch.path()).unwrap();
+        let (file, link) = (dir.join("stor1.cairn"), dir.join("newest"));
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert_eq!(target(&file).unwrap(), file);
+        std::fs::write(&file, b"older").unwrap();
+        assert_eq!(target(&link).unwrap(), file);
+        for other in [dir.as_path(), Path::new("/dev/null")] {
+            assert!(target(other).unwrap_err().to_string().contains("is no regular file"));
+        }
+    }
+
+    #[test]
+    fn a_backup_of_another_cluster_is_not_replaced() {
+        let scratch = tempfile::tempdir().unwrap();
+        let path = scratch.path().join("stor1.cairn");
+        let [old, new] = [3, 4].map(|id| ClusterId([id; 16]));
+        refuse_other_cluster(&path, new).unwrap();
+        let header = BackupHeader { cluster: old, name: "stor1".into(), index: 9, term: 1, wall_ns: 7 };
+        BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap().end().unwrap();
+        refuse_other_cluster(&path, old).unwrap();
+        assert!(refuse_other_cluster(&path, new).unwrap_err().to_string().contains("of another cluster"));
     }
 }

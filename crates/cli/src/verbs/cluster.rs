@@ -4,7 +4,7 @@ use crate::context::{Context, topology, unexpected};
 use crate::exit::usage;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
-use cairn_types::{ClientId, Duration, format_size};
+use cairn_types::{ClientId, Duration, HostId, format_size};
 use cairn_wire::mds::{
     ClusterEvent, ClusterHealth, ClusterStat, CsFlags, CsInfo, CsState, MdsCondition, MdsError, MdsInfo, MdsLag,
     MdsReply, MdsRequest, Severity,
@@ -12,9 +12,7 @@ use cairn_wire::mds::{
 use clap::Args;
 use serde_json::json;
 use std::collections::VecDeque;
-
-/// Events among which the reason for the present health is looked for.
-const EVENTS_SEARCHED: usize = 10_000;
+use std::net::{SocketAddr, TcpListener};
 
 /// Options of `list-services`.
 #[derive(Args, Debug)]
@@ -44,6 +42,9 @@ pub struct GetEventArgs {
     /// At most so many, the newest.
     #[arg(short = 'n', long, default_value_t = 100)]
     count: u32,
+    /// Only events with this code: MDS-3005 is the history of the space that is used.
+    #[arg(long)]
+    code: Option<String>,
 }
 
 /// How often `revoke` looks whether it is over, and how many times: as long as a chunk server may take to answer, and a
@@ -122,15 +123,24 @@ fn cs_json(cs: &CsInfo) -> serde_json::Value {
     })
 }
 
+/// True when an address is one of this machine.
+pub fn is_local(addr: SocketAddr) -> bool {
+    TcpListener::bind((addr.ip(), 0)).is_ok()
+}
+
+/// The servers that `list-services` shows: all, or those of the kinds asked for that run on this machine.
+fn services<'a>(stat: &'a ClusterStat, args: &ListServicesArgs, host: HostId) -> (Vec<&'a MdsInfo>, Vec<&'a CsInfo>) {
+    let local = args.mds || args.cs;
+    let mds = stat.mds.iter().filter(|m| !local || (args.mds && is_local(m.addr))).collect();
+    let is_here = |cs: &CsInfo| cs.location.host == host || is_local(cs.addr);
+    let cs = stat.cs.iter().filter(|c| !local || (args.cs && is_here(c))).collect();
+    (mds, cs)
+}
+
 /// Runs `list-services`.
 pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
     let stat = stat_of(context)?;
-    let local = args.mds || args.cs;
-    let host = context.host()?;
-    let local_addr = |addr: std::net::SocketAddr| std::net::TcpListener::bind((addr.ip(), 0)).is_ok();
-    let mds: Vec<_> = stat.mds.iter().filter(|m| !local || (args.mds && local_addr(m.addr))).collect();
-    let is_here = |cs: &CsInfo| cs.location.host == host || local_addr(cs.addr);
-    let cs: Vec<_> = stat.cs.iter().filter(|c| !local || (args.cs && is_here(c))).collect();
+    let (mds, cs) = services(&stat, args, context.host()?);
     if context.json() {
         let mds: Vec<_> = mds
             .iter()
@@ -160,14 +170,8 @@ pub fn stat(context: &Context) -> Result<()> {
         return stat_json(&stat);
     }
     println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(stat.health));
-    if stat.health == ClusterHealth::Failed {
-        let events = context.block_on(async |client| newest_events(&client, 0, EVENTS_SEARCHED).await)?;
-        events
-            .iter()
-            .rev()
-            .find(|event| event.code == "MDS-5020")
-            .into_iter()
-            .for_each(|event| println!("{}", event.text));
+    if let Some(reason) = &stat.brake {
+        println!("Copying to other servers waits for an operator: {reason}");
     }
     let free = stat.capacity.saturating_sub(stat.used);
     let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
@@ -286,6 +290,7 @@ fn stat_json(stat: &ClusterStat) -> Result<()> {
         .collect();
     let value = json!({
         "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat.health),
+        "copying_waits": stat.brake,
         "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
         "chunks": counts, "chunk_verdicts": verdicts,
         "mds": mds, "cs": stat.cs.iter().map(cs_json).collect::<Vec<_>>(), "clients": clients,
@@ -325,8 +330,7 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
 
 /// Runs `get-event`.
 pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
-    let (after, count) = (args.after, args.count as usize);
-    let events = context.block_on(async |client| newest_events(&client, after, count).await)?;
+    let events = context.block_on(async |client| newest_events(&client, args).await)?;
     if !context.json() {
         println!("{:<19} {:<3} {:<7} {:<8} MESSAGE", "TIME", "SYS", "SEV", "CODE");
     }
@@ -347,9 +351,11 @@ pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
     Ok(())
 }
 
-/// The last `count` events after one.
-async fn newest_events(client: &LocalClient, mut after: u64, count: usize) -> Result<VecDeque<ClusterEvent>> {
-    let mut newest = VecDeque::new();
+/// The newest of the events asked for.
+async fn newest_events(client: &LocalClient, args: &GetEventArgs) -> Result<VecDeque<ClusterEvent>> {
+    let is_wanted =
+        |event: &ClusterEvent| args.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code));
+    let (mut after, mut newest) = (args.after, VecDeque::new());
     loop {
         let page = match client.call(MdsRequest::Events { after, limit: 1000 }).await? {
             MdsReply::Events(page) => page,
@@ -357,8 +363,8 @@ async fn newest_events(client: &LocalClient, mut after: u64, count: usize) -> Re
         };
         let Some(last) = page.last() else { return Ok(newest) };
         after = last.number;
-        newest.extend(page);
-        newest.drain(..newest.len().saturating_sub(count));
+        newest.extend(page.into_iter().filter(is_wanted));
+        newest.drain(..newest.len().saturating_sub(args.count as usize));
     }
 }
 
@@ -405,9 +411,51 @@ async fn silent_servers(session: &LocalClient) -> Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+    use crate::verbs::fixtures::{cluster, cs};
+    use cairn_types::MdsId;
+
+    const HERE: &str = "127.0.0.1";
+    /// An address for documentation (RFC 5737), which no machine has.
+    const ELSEWHERE: &str = "192.0.2.1";
+
+    fn mds(id: u64, ip: &str) -> MdsInfo {
+        let addr = format!("{ip}:2510").parse().unwrap();
+        MdsInfo { mds: MdsId(id), addr, voter: true, repository: "/mds".to_owned() }
+    }
+
+    #[test]
+    fn each_state_of_a_metadata_server_has_its_word() {
+        let mut stat = cluster((1..=8).map(|id| mds(id, HERE)).collect(), Vec::new());
+        let ill = |id: u64, lag: MdsLag| (MdsId(id), MdsCondition { no_room: false, lag });
+        stat.leader = Some(MdsId(1));
+        // One that said that it stops does not answer either.
+        stat.mds_silent = vec![MdsId(3), MdsId(4)];
+        stat.mds_ill = vec![ill(4, MdsLag::Stopped), ill(5, MdsLag::Behind), ill(6, MdsLag::Silent)];
+        stat.mds_ill.push(ill(7, MdsLag::Resync));
+        stat.mds[7].voter = false;
+        let words: Vec<&str> = stat.mds.iter().map(|server| mds_word(&stat, server)).collect();
+        assert_eq!(words, ["leader", "follower", "silent", "stopped", "stale", "stale", "resyncing", "learner"]);
+    }
+
+    #[test]
+    fn services_of_other_machines_are_left_out_when_those_of_this_one_are_asked_for() {
+        let (host, other) = (HostId([1; 16]), HostId([2; 16]));
+        let servers = vec![cs(1025, HERE, other), cs(1026, ELSEWHERE, host), cs(1027, ELSEWHERE, other)];
+        let stat = cluster(vec![mds(1, HERE), mds(2, ELSEWHERE)], servers);
+        let shown = |mds: bool, cs: bool| -> (Vec<u64>, Vec<u32>) {
+            let (mds, cs) = services(&stat, &ListServicesArgs { mds, cs }, host);
+            (mds.iter().map(|server| server.mds.0).collect(), cs.iter().map(|server| server.cs.0).collect())
+        };
+        assert_eq!(shown(false, false), (vec![1, 2], vec![1025, 1026, 1027]));
+        assert_eq!(shown(true, false), (vec![1], vec![]));
+        assert_eq!(shown(false, true), (vec![], vec![1025, 1026]));
+        assert_eq!(shown(true, true), (vec![1], vec![1025, 1026]));
+    }
+
     #[test]
     fn times_are_printed_in_utc() {
-        assert_eq!(super::utc(0), "1970-01-01 00:00:00");
-        assert_eq!(super::utc(1_709_210_096_000_000_000), "2024-02-29 12:34:56");
+        assert_eq!(utc(0), "1970-01-01 00:00:00");
+        assert_eq!(utc(1_709_210_096_000_000_000), "2024-02-29 12:34:56");
     }
 }

@@ -1,11 +1,11 @@
 //! Verbs of chunk servers: `make-cs`, `rm-cs`, `replace-cs`, `cs run`.
 
-use crate::context::{Context, address, key_of, unexpected};
-use crate::exit::usage;
-use crate::verbs::{preflight, removal};
+use crate::context::{Context, address, key_of, topology, unexpected};
+use crate::exit::{self, usage};
+use crate::verbs::{cluster, preflight, removal, waits};
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::repository::OPTIONS_FILE;
-use cairn_cs::{CsRunConfig, MakeCs};
+use cairn_cs::{CsIdentity, CsRunConfig, MakeCs};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
@@ -14,6 +14,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Where a chunk server keeps its chunks and how it serves them: `make-cs`, `replace-cs`.
 #[derive(Args, Debug)]
@@ -74,6 +75,7 @@ pub struct MakeCsArgs {
 #[derive(Args, Debug)]
 pub struct ReplaceCsArgs {
     /// Id of the server, as `list-services` shows it.
+    #[arg(value_parser = server_id)]
     id: u32,
     #[command(flatten)]
     store: StoreArgs,
@@ -98,6 +100,11 @@ pub struct PlaceArgs {
 
 /// Longest name of a rack, row, room or site.
 const PLACE_NAME_MAX: usize = 64;
+
+fn server_id(text: &str) -> Result<u32, String> {
+    let digits = text.strip_prefix("CS#").unwrap_or(text);
+    digits.parse().map_err(|_| "give the id of the chunk server, a number that `cairn list-services` shows".to_owned())
+}
 
 fn place_name(text: &str) -> Result<String, String> {
     if text.len() > PLACE_NAME_MAX || text.chars().any(char::is_control) {
@@ -131,9 +138,10 @@ impl PlaceArgs {
 #[derive(Args, Debug)]
 pub struct RmCsArgs {
     /// Id of the server, as `list-services` shows it.
+    #[arg(value_parser = server_id)]
     id: u32,
-    /// Waits until all its data is elsewhere.
-    #[arg(long)]
+    /// Waits until all its data is elsewhere; with -f until no chunk lacks copies any more.
+    #[arg(long, conflicts_with = "cancel")]
     wait: bool,
     /// Stops an ongoing removal.
     #[arg(long, conflicts_with = "force")]
@@ -141,7 +149,7 @@ pub struct RmCsArgs {
     /// Drops an irrecoverably lost server at once.
     #[arg(short = 'f')]
     force: bool,
-    /// With -f: even if chunks have no other current copy in reach; what needs them is lost.
+    /// With -f: even if chunks have no undamaged copy in reach; what needs them is lost.
     #[arg(long, requires = "force")]
     lose_data: bool,
     /// Changes nothing; shows what would be moved or lost, and what speaks against it.
@@ -183,6 +191,8 @@ pub fn free_space(path: &Path) -> Option<u64> {
 /// Who a new store is for.
 struct Role {
     replaces: Option<CsId>,
+    /// The host it counts as for good; the machine that runs it when there is none.
+    host: Option<HostId>,
     tier: u8,
     place: Place,
 }
@@ -190,7 +200,7 @@ struct Role {
 /// Runs `make-cs`.
 pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
     args.store.check_device()?;
-    let mut role = Role { replaces: None, tier: args.tier, place: Place::default() };
+    let mut role = Role { replaces: None, host: None, tier: args.tier, place: Place::default() };
     args.place.apply(&mut role.place);
     make_store(context, &args.store, role)?;
     let dir = args.store.repository.display();
@@ -204,20 +214,21 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
     let cluster = context.block_on(async |client| client.cluster().context("the cluster says who it is"))?;
     let addr = match &args.addr {
         Some(text) => address(text, 0)?,
-        None => std::net::SocketAddr::new(route_to(context.mds()?[0])?, 0),
+        None => SocketAddr::new(context.own_ip()?, 0),
     };
     // One that takes the place of another may listen where that one does until it is drained.
     if role.replaces.is_none() {
         super::mds::check_address(addr)?;
     }
-    let host = args.host_id.map_or_else(|| context.host(), Ok)?;
+    let given = args.host_id.or(role.host);
+    let host = given.map_or_else(|| context.host(), Ok)?;
     let free = free_space(&args.repository).unwrap_or(u64::MAX);
     if let Some(size) = args.size.filter(|size| args.device.is_none() && *size > free) {
         let (size, free) = (cairn_types::format_size(size), cairn_types::format_size(free));
         bail!("--size {size}: {} has only {free} free", args.repository.display());
     }
     preflight::warn_about_alignment(args.device.as_deref().unwrap_or(&args.repository));
-    preflight::warn_about_reachability(context);
+    preflight::warn_about_reachability(context, cluster, addr, role.replaces);
     if args.size.is_none() && args.device.is_none() && free != u64::MAX {
         let takes = cairn_types::format_size(free / 100 * cairn_cs::FREE_SHARE_PERCENT);
         let (free, dir) = (cairn_types::format_size(free), args.repository.display());
@@ -229,6 +240,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
         cluster_name: name.to_owned(),
         replaces: role.replaces,
         host,
+        host_is_given: given.is_some(),
         tier: role.tier,
         size: args.size,
         device: args.device.clone(),
@@ -245,7 +257,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
 pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     args.store.check_device()?;
     let (cs, dir) = (CsId(args.id), &args.store.repository);
-    let old = server(context, cs)?.with_context(|| format!("{cs} does not exist"))?;
+    let old = server(context, cs)?;
     let made = match cairn_cs::read_identity(dir) {
         Ok(found) if found.cs != Some(cs) || found.cluster_name != context.name()? => {
             bail!("{} is of another chunk server; name an empty directory on the new disk", dir.display())
@@ -261,29 +273,26 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         eprintln!("{} is the store of {cs} already. For another disk name an empty directory there", dir.display());
         return Ok(());
     }
+    let old = waits::until_noticed(context, old)?;
     // Asked first, so that what is refused leaves no directory behind.
     let works = old.state.serves();
     match old.state {
         CsState::Dropped => {}
-        _ if works => {
-            removal::check_drain(context, cs)?;
-            eprintln!("{cs} answers: its chunks are copied to other servers first");
-            context.call(MdsRequest::CsRemove { cs, force: false, cancel: false })?;
-        }
+        _ if works && old.draining => {}
+        _ if works => removal::check_drain(context, cs)?,
         _ => removal::check(context, cs)?,
     }
     let made = match made {
         Some(made) => made,
-        None => {
-            let [rack, row, room, site] =
-                [&old.location.rack, &old.location.row, &old.location.room, &old.location.site].map(String::clone);
-            let place = Place { rack, row, room, site };
-            make_store(context, &args.store, Role { replaces: Some(cs), tier: old.tier, place })?;
-            cairn_cs::read_identity(dir)?
-        }
+        None => make_replacement(context, &args.store, &old)?,
     };
     if works {
-        wait_until_drained(context, cs)?;
+        // Not before the new store is there: one that cannot be made must not cost the one that works.
+        if !old.draining {
+            begin_drain(context, cs)?;
+        }
+        eprintln!("{cs} answers: its chunks are copied to other servers first");
+        waits::until_drained(context, cs, true)?;
     } else if old.state != CsState::Dropped {
         context.call(MdsRequest::CsRemove { cs, force: true, cancel: false })?;
     }
@@ -294,10 +303,35 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
                 MdsReply::CsReplaced { left } => eprintln!("{left} copies of the old store are being taken out"),
                 other => return Err(unexpected(&other)),
             }
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     })?;
     replaced(cs, dir)
+}
+
+/// Makes the new store of a server, in its tier and place.
+fn make_replacement(context: &Context, args: &StoreArgs, old: &CsInfo) -> Result<CsIdentity> {
+    let [rack, row, room, site] =
+        [&old.location.rack, &old.location.row, &old.location.room, &old.location.site].map(String::clone);
+    let place = Place { rack, row, room, site };
+    let (_, servers) = context.block_on(async |client| topology(&client).await)?;
+    let host = kept_host(old, &servers, context.host()?);
+    make_store(context, args, Role { replaces: Some(old.cs), host, tier: old.tier, place })?;
+    Ok(cairn_cs::read_identity(&args.repository)?)
+}
+
+/// The host a new store keeps from the old one of its server; none when it counts as on the machine that runs it.
+///
+/// It keeps one only where this machine is seen to play several. A single other host at its addresses may be what the
+/// machine itself was before its system disk was replaced.
+fn kept_host(old: &CsInfo, servers: &[CsInfo], machine: HostId) -> Option<HostId> {
+    let host = old.location.host;
+    if host == machine || !cluster::is_local(old.addr) {
+        return None;
+    }
+    let others = servers.iter().filter(|cs| cs.state != CsState::Dropped && cluster::is_local(cs.addr));
+    let plays_another = others.map(|cs| cs.location.host).any(|other| other != host && other != machine);
+    plays_another.then_some(host)
 }
 
 fn replaced(cs: CsId, dir: &Path) -> Result<()> {
@@ -306,11 +340,12 @@ fn replaced(cs: CsId, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn server(context: &Context, cs: CsId) -> Result<Option<CsInfo>> {
-    match context.call(MdsRequest::Topology)? {
-        MdsReply::Topology { cs: servers, .. } => Ok(servers.into_iter().find(|info| info.cs == cs)),
-        other => Err(unexpected(&other)),
-    }
+fn server(context: &Context, cs: CsId) -> Result<CsInfo> {
+    let found = match context.call(MdsRequest::Topology)? {
+        MdsReply::Topology { cs: servers, .. } => servers.into_iter().find(|info| info.cs == cs),
+        other => return Err(unexpected(&other)),
+    };
+    found.with_context(|| format!("{cs} does not exist; `cairn list-services` shows those that do"))
 }
 
 /// What `make-cs` was told that only the daemon needs: `options.json` in the repository.
@@ -375,66 +410,52 @@ pub fn make_with_options(make: &MakeCs, options: &CsOptions) -> Result<()> {
     Ok(())
 }
 
-/// The own address from which `to` is reached.
-fn route_to(to: std::net::SocketAddr) -> Result<std::net::IpAddr> {
-    let any: std::net::SocketAddr = if to.is_ipv4() { "0.0.0.0:0".parse()? } else { "[::]:0".parse()? };
-    let socket = std::net::UdpSocket::bind(any)?;
-    socket.connect(to).with_context(|| format!("find the route to {to}"))?;
-    Ok(socket.local_addr()?.ip())
-}
-
-/// Runs `rm-cs`.
-pub fn remove(context: &Context, args: &RmCsArgs) -> Result<()> {
-    let cs = CsId(args.id);
+/// Runs `rm-cs`; the exit code is 1 when it would be refused, with `--dry-run` too.
+pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
+    let cs = server(context, CsId(args.id))?.cs;
     if args.dry_run {
         return removal::show(context, cs, args.force, args.lose_data);
     }
-    match (args.force, args.lose_data) {
-        (true, false) => removal::check(context, cs)?,
-        (false, _) if !args.cancel => removal::check_drain(context, cs)?,
-        _ => {}
+    if !args.force && !args.cancel {
+        begin_drain(context, cs)?;
+    } else {
+        match (args.force, args.lose_data) {
+            (true, false) => removal::check(context, cs)?,
+            (true, true) => removal::tell_given_up(context, cs)?,
+            _ => {}
+        }
+        context.call(match args.lose_data {
+            true => MdsRequest::CsAbandon { cs },
+            false => MdsRequest::CsRemove { cs, force: args.force, cancel: args.cancel },
+        })?;
     }
-    context.call(match args.lose_data {
-        true => MdsRequest::CsAbandon { cs },
-        false => MdsRequest::CsRemove { cs, force: args.force, cancel: args.cancel },
-    })?;
+    if args.wait && args.force {
+        waits::until_copied(context, cs)?;
+        return Ok(exit::DONE);
+    }
     if args.wait {
-        return wait_until_drained(context, cs);
+        waits::until_drained(context, cs, false)?;
+        return Ok(exit::DONE);
     }
-    if !(args.force || args.lose_data || args.cancel) {
+    if args.cancel {
+        eprintln!("{cs} is no longer being removed; it stays, with what it still has");
+    } else if !args.force {
         eprintln!(
             "{cs} is being emptied: its copies are made on other servers first; `cairn stat` shows how far it is"
         );
     }
-    Ok(())
+    Ok(exit::DONE)
 }
 
-fn wait_until_drained(context: &Context, cs: CsId) -> Result<()> {
-    context.block_on(async |client| {
-        let mut told = None;
-        loop {
-            let MdsReply::Topology { cs: servers, .. } = client.call(MdsRequest::Topology).await? else {
-                bail!("unexpected answer to Topology");
-            };
-            let Some(info) = servers.iter().find(|info: &&CsInfo| info.cs == cs) else { return Ok(()) };
-            let chunks = info.stats.chunks;
-            match info.state {
-                CsState::Dropped => return Ok(()),
-                _ if !info.draining => bail!("the removal of {cs} was cancelled"),
-                CsState::Draining if told.replace((info.state, chunks)) != Some((info.state, chunks)) => {
-                    eprintln!("{chunks} chunks left");
-                }
-                CsState::Draining => {}
-                // It goes on: what has copies elsewhere is copied from these.
-                state if told.replace((state, 0)) != Some((state, 0)) => {
-                    let state = super::cluster::state_word(state);
-                    eprintln!("{cs} is {state}: chunks with other copies are copied from these, the rest wait for it");
-                }
-                _ => {}
-            }
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        }
-    })
+/// Begins to empty a server. One that is being emptied goes on, whatever has come to speak against it since.
+fn begin_drain(context: &Context, cs: CsId) -> Result<()> {
+    let info = server(context, cs)?;
+    if info.draining && info.state != CsState::Dropped {
+        return Ok(());
+    }
+    removal::check_drain(context, cs)?;
+    context.call(MdsRequest::CsRemove { cs, force: false, cancel: false })?;
+    Ok(())
 }
 
 /// Runs a verb of the daemon.
@@ -504,13 +525,48 @@ fn serve(repository: &Path) -> Result<()> {
     config.listen = Some(options.listen);
     config.durable_always = options.durable_always;
     config.host_name = cairn_client::cluster::host_name();
+    config.machine = machine();
     cairn_cs::run(&config)?;
     Ok(())
+}
+
+/// Identity of this machine. A file that cannot be read is no reason not to serve.
+fn machine() -> Option<HostId> {
+    let found = cairn_client::cluster::host_id().context("this chunk server counts as on the host it had before");
+    found.inspect_err(|error| eprintln!("{error:#}")).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::verbs::fixtures;
+
+    #[test]
+    fn a_new_store_keeps_its_host_only_where_one_machine_plays_several() {
+        let [machine, first, second] = [1, 2, 3].map(|byte| HostId([byte; 16]));
+        let (here, elsewhere) = ("127.0.0.1", "192.0.2.1");
+        let (active, dropped) = (CsState::Active, CsState::Dropped);
+        let cases = [
+            (here, first, vec![(here, second, active)], Some(first)),
+            // One that was made without `--host-id` beside them changes nothing for the others.
+            (here, first, vec![(here, second, active), (here, machine, active)], Some(first)),
+            (here, machine, vec![(here, first, active), (here, second, active)], None),
+            // Another machine, whatever its name.
+            (elsewhere, first, vec![(here, second, active)], None),
+            // This machine had another identity when the old disk was last run.
+            (here, first, vec![(here, machine, active)], None),
+            (here, first, vec![(here, first, active), (elsewhere, second, active)], None),
+            (here, first, vec![(here, second, dropped)], None),
+        ];
+        for (ip, host, others, kept) in cases {
+            let old = CsInfo { state: dropped, ..fixtures::cs(1025, ip, host) };
+            let mut servers = vec![old.clone()];
+            for (ip, host, state) in &others {
+                servers.push(CsInfo { state: *state, ..fixtures::cs(1026, ip, *host) });
+            }
+            assert_eq!(kept_host(&old, &servers, machine), kept, "{ip}, {host}, {others:?}");
+        }
+    }
 
     #[test]
     fn a_file_is_no_device_and_missing_options_come_with_their_form() {

@@ -3,6 +3,7 @@
 use crate::context::{Context, address, block_on_config, key_of, topology, unexpected};
 use crate::exit::usage;
 use crate::password;
+use crate::verbs::preflight;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::MDS_PORT_DEFAULT;
 use cairn_consensus::{Initial, Member};
@@ -10,7 +11,7 @@ use cairn_mds::repository::{self, Identity};
 use cairn_mds::shell::{RunConfig, run as run_daemon};
 use cairn_types::{ClusterId, MdsId};
 use cairn_wire::auth::ClusterKey;
-use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
+use cairn_wire::mds::{MdsInfo, MdsReply, MdsRequest, SessionKind};
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -105,13 +106,16 @@ fn refuse_known_name(context: &Context) -> Result<()> {
     if path.exists() {
         let dir = path.parent().unwrap_or(&path).display();
         bail!(
-            "this node belongs to a cluster called {name}: give the new one another name, or, if the old one is gone, remove {dir}"
+            "this node belongs to a cluster called {name}: give the new one another name. If all metadata servers of the \
+             old one are lost, its data are still on its chunk servers, and `cairn recover-metadata` brings them back. \
+             Only if nothing of it is needed any more, remove {dir}"
         );
     }
     Ok(())
 }
 
-/// The address `-a` gives a metadata server: one that others reach, and on which this machine can listen.
+/// The address `-a` gives a metadata server: one that others reach, and on which this machine can listen. That it may
+/// change brings a warning.
 pub(super) fn own_address(text: &str) -> Result<SocketAddr> {
     let addr = address(text, MDS_PORT_DEFAULT)?;
     if addr.ip().is_unspecified() {
@@ -123,6 +127,7 @@ pub(super) fn own_address(text: &str) -> Result<SocketAddr> {
         )));
     }
     check_address(addr)?;
+    preflight::warn_about_lent_address(addr.ip());
     Ok(addr)
 }
 
@@ -214,7 +219,12 @@ pub fn join(context: &Context, key: &ClusterKey, addr: SocketAddr, dir: &Path) -
     let instance = fresh_instance();
     let request = MdsRequest::MdsAdd { addr, repository: dir.display().to_string(), nonce: instance };
     let config = context.client_config_with_key(key.clone(), SessionKind::Client, "make-mds")?;
-    let reply = block_on_config(config, async |client| Ok(client.call(request).await?));
+    let reply = block_on_config(config, async |client| {
+        let (known, _) = topology(&client).await?;
+        // The session goes on meanwhile.
+        tokio::task::spawn_blocking(move || check_voters(&known)).await??;
+        Ok(client.call(request).await?)
+    });
     let (id, cluster, name, servers) = match reply.context("ask the cluster for admission")? {
         MdsReply::MdsAdmitted { mds, cluster, name, servers } => (mds, cluster, name, servers),
         other => return Err(unexpected(&other)),
@@ -233,6 +243,21 @@ pub fn join(context: &Context, key: &ClusterKey, addr: SocketAddr, dir: &Path) -
     repository::create(dir, &identity, &Initial::Join)?;
     context.files()?.write_key(key)?;
     Ok(id)
+}
+
+/// Refuses to add a server beside a dead one: that still counts for the majority, and one more may then be missing. The
+/// cluster refuses it, too, but only once it has noticed.
+fn check_voters(known: &[MdsInfo]) -> Result<()> {
+    let voters = known.iter().filter(|info| info.voter).map(|info| (info.mds.to_string(), info.addr));
+    let silent = preflight::unreachable(&voters.collect::<Vec<_>>());
+    if silent.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "{}: none is added while a metadata server does not run or cannot be reached. Start it, or open the way; if it is \
+         lost, remove it first with `cairn rm-mds`",
+        silent.join("; ")
+    )
 }
 
 pub(super) fn fresh_instance() -> u64 {
@@ -303,6 +328,22 @@ pub fn run(verb: &MdsVerb) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_server_is_added_beside_a_voter_that_accepts_no_connection() {
+        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let server = |id, addr, voter| MdsInfo { mds: MdsId(id), addr, voter, repository: String::new() };
+        let first = server(1, open.local_addr().unwrap(), true);
+        check_voters(&[first.clone(), server(2, closed, false)]).expect("one that does not vote yet does not matter");
+        let refused = check_voters(&[first, server(2, closed, true)]).unwrap_err().to_string();
+        let who = format!("this machine cannot reach MDS#2 at {closed}");
+        assert!(refused.starts_with(&who), "{refused}");
+        assert!(
+            refused.contains("none is added while a metadata server does not run or cannot be reached"),
+            "{refused}"
+        );
+    }
 
     #[test]
     fn too_little_space_for_a_metadata_server_is_refused_unless_it_will_do() {

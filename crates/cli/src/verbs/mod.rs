@@ -6,6 +6,8 @@ pub mod backup;
 pub mod cluster;
 pub mod cs;
 pub mod doctor;
+#[cfg(test)]
+mod fixtures;
 pub mod kv;
 pub mod mds;
 pub mod mount;
@@ -16,3 +18,4 @@ pub mod removal;
 pub mod sim;
 pub mod upgrade;
 pub mod volume;
+mod waits;

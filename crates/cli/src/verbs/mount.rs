@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::exit;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{Client, OnNoSpace};
+use cairn_client::{Client, OnNoSpace, PATIENCE_MAX};
 use cairn_fuse::{Ender, MountOptions};
 use cairn_wire::mds::SessionKind;
 use clap::Args;
@@ -55,28 +55,25 @@ pub fn run(context: &Context, args: &MountArgs) -> Result<()> {
     context.key()?;
     prepare(&args.dir)?;
     let options = options_of(context, args)?;
-    if args.foreground {
-        serve(context, &options)
-    } else {
-        go_to_background(&options.mountpoint, std::env::args_os().skip(1))
-    }
+    if args.foreground { serve(context, &options) } else { go_to_background(&options, std::env::args_os().skip(1)) }
 }
 
-/// Checks the mount point. What a mount left there whose process died is taken away: nothing could be reached through
-/// it any more.
+/// Checks the mount point. A mount whose process died, or that was revoked, is taken away: nothing could be reached
+/// through it any more.
 fn prepare(dir: &Path) -> Result<()> {
-    match std::fs::metadata(dir) {
+    let fate = match std::fs::metadata(dir) {
         Ok(known) if known.is_dir() && is_ours(dir) => {
             bail!("{} is mounted already; use it, or run `umount {}` first", dir.display(), dir.display())
         }
         Ok(known) if known.is_dir() => return Ok(()),
-        Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {}
+        Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => "whose process died",
+        Err(error) if error.raw_os_error() == Some(libc::ESHUTDOWN) && is_ours(dir) => "that was revoked",
         _ => bail!("{} is not a directory; make it first", dir.display()),
-    }
+    };
     if !is_ours(dir) {
         bail!("{} is a mount whose process died; run `umount {}` first", dir.display(), dir.display());
     }
-    eprintln!("{} was a mount whose process died: it is taken away", dir.display());
+    eprintln!("{} was a mount {fate}: it is taken away", dir.display());
     cairn_fuse::mount::unmount(dir, true).with_context(|| format!("run `fusermount3 -u {}` first", dir.display()))?;
     prepare(dir)
 }
@@ -148,6 +145,8 @@ fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()
     let mut config = context.client_config(SessionKind::Client, &purpose)?;
     // Where writes wait for room, the mount does the waiting.
     config.on_no_space = OnNoSpace::Fail;
+    // By fstab it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
     let mounted = cairn_fuse::mount(Client::spawn(config)?, options)?;
     unmount_on_signal(mounted.mountpoint().to_owned(), mounted.ender())?;
     tell!("{READY}");
@@ -197,26 +196,33 @@ fn take_away(mountpoint: &Path) {
 
 /// The process ends under its mount; whoever uses that is cut off, which is a failure.
 fn end_at_once(ender: &Ender) -> ! {
-    if let Err(error) = ender.end() {
-        eprintln!("cairn: {error}");
-    }
-    std::process::exit(exit::FAILED)
+    let code = match ender.end() {
+        Ok(()) => exit::FAILED,
+        Err(error) => {
+            eprintln!("cairn: {error}");
+            exit::code_of(&anyhow::Error::from(error))
+        }
+    };
+    std::process::exit(code)
 }
 
-/// What a mount in the background has to say, unless `log=` names another file: `/var/log/cairn/mount-mnt-stor1.log`,
-/// for ordinary users in `~/.local/state/cairn`.
-fn log_for(mountpoint: &Path) -> std::io::Result<File> {
+/// Where a mount in the background says what it has to say: the file that `log=` names, else
+/// `/var/log/cairn/mount-mnt-stor1.log`, for ordinary users in `~/.local/state/cairn`.
+fn log_for(options: &MountOptions) -> std::io::Result<File> {
+    if let Some(path) = &options.log_file {
+        return File::options().create(true).append(true).open(path);
+    }
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".local/state/cairn");
     let open = |dir: &Path| {
         std::fs::create_dir_all(dir)?;
-        let place = std::path::absolute(mountpoint)?.display().to_string().trim_matches('/').replace('/', "-");
+        let place = std::path::absolute(&options.mountpoint)?.display().to_string().trim_matches('/').replace('/', "-");
         File::options().create(true).append(true).open(dir.join(format!("mount-{place}.log")))
     };
     open(Path::new("/var/log/cairn")).or_else(|_| open(&home()))
 }
 
 /// Starts this command again with `--foreground` and waits until its mount works.
-fn go_to_background(mountpoint: &Path, words: impl Iterator<Item = std::ffi::OsString>) -> Result<()> {
+fn go_to_background(options: &MountOptions, words: impl Iterator<Item = std::ffi::OsString>) -> Result<()> {
     use std::os::unix::process::CommandExt;
     let mut command = Command::new(std::env::current_exe()?);
     // Under the same name: the mount helper takes its own kind of arguments.
@@ -224,7 +230,7 @@ fn go_to_background(mountpoint: &Path, words: impl Iterator<Item = std::ffi::OsS
     command.args(words).arg("--foreground");
     // Whoever started this one may wait until nobody has its standard error any more.
     command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
-    command.stderr(log_for(mountpoint).map_or_else(|_| Stdio::null(), Stdio::from));
+    command.stderr(log_for(options).map_or_else(|_| Stdio::null(), Stdio::from));
     command.env(BACKGROUND, "1");
     let mut child = command.spawn().context("start the mount in the background")?;
     let stdout = child.stdout.take().context("the child has a pipe")?;
@@ -262,7 +268,7 @@ fn mount_from_fstab(arguments: &[String]) -> Result<()> {
     if request.foreground || arguments.iter().any(|word| word == "--foreground") {
         return serve(&context, &request.options);
     }
-    go_to_background(&request.options.mountpoint, std::env::args_os().skip(1))
+    go_to_background(&request.options, std::env::args_os().skip(1))
 }
 
 #[cfg(test)]

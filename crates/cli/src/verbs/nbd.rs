@@ -3,7 +3,7 @@
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{LocalClient, LocalVolume, OpenError, SizeRule};
+use cairn_client::{LocalClient, LocalVolume, OpenError, PATIENCE_MAX, SizeRule};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, Tls};
 use cairn_types::{ClientId, Epoch, VolumeId};
@@ -14,6 +14,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// Longest path of a Unix socket: `sun_path` less the zero byte at its end (unix(7)).
 pub const UNIX_PATH_MAX: usize = 107;
@@ -75,7 +76,9 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let addrs = wanted.map(|text| crate::context::address(text, 10809)).collect::<Result<Vec<_>>>()?;
     refuse_open_port(verb, &addrs)?;
     let purpose = format!("nbd {}", volumes.join(" "));
-    let config = context.client_config(SessionKind::Client, &purpose)?;
+    let mut config = context.client_config(SessionKind::Client, &purpose)?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
     block_on_config(config, async |client| serve(&client, verb, &addrs).await)
 }
 
@@ -96,14 +99,14 @@ fn refuse_open_port(verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
 async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
     let NbdVerb::Serve { volumes, unix, read_only, .. } = verb;
     let exports = Exports::new();
-    let mut keepers = Vec::new();
+    let mut keepers = JoinSet::new();
     for name in volumes {
         let volume = open_volume(client, name, *read_only).await.with_context(|| format!("open volume {name}"))?;
         let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
         exports.insert(name, Rc::new(volume.clone()), options.clone())?;
         let (client, exports, name) = (client.clone(), exports.clone(), name.clone());
         let keeper = Keeper { client, exports, name, volume: volume.id(), options };
-        keepers.push(tokio::task::spawn_local(async move { keeper.keep(volume).await }));
+        keepers.spawn_local(async move { keeper.keep(volume).await });
     }
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
     let server = NbdServer::with_config(exports, config);
@@ -122,18 +125,29 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
         let server = server.clone();
         tokio::task::spawn_local(async move { server.serve_unix(listener).await });
     }
-    stop_signal().await?;
-    // The client flushes and gives the leases back as it closes, and knows when to give up: nobody else waits here for
-    // a cluster that may be gone.
-    keepers.iter().for_each(tokio::task::JoinHandle::abort);
+    let revoked = tokio::select! {
+        biased;
+        stop = stop_signal() => {
+            stop?;
+            // The client flushes and gives the leases back as it closes, and knows when to give up: nobody else waits
+            // here for a cluster that may be gone.
+            keepers.abort_all();
+            None
+        }
+        // The others withdraw their exports, too, while the server ends.
+        Some(Ok(session)) = keepers.join_next() => Some(session),
+    };
     server.shutdown(STOP_GRACE).await;
     if let Some(path) = unix.as_ref().filter(|path| is_socket(path)) {
         let _ = std::fs::remove_file(path);
     }
-    Ok(())
+    match revoked {
+        Some(session) => Err(MdsError::SessionRevoked(session).into()),
+        None => Ok(()),
+    }
 }
 
-/// Sees to it that an export whose lease was lost comes back.
+/// Sees to it that an export whose lease was lost comes back, unless an operator took it away.
 struct Keeper {
     client: LocalClient,
     exports: Exports,
@@ -146,11 +160,17 @@ impl Keeper {
     /// Whenever the lease is lost: everybody is disconnected, because what they wrote and did not flush may be lost
     /// with it and they must hear of it; then the volume is opened again. Until another client is seen to have it,
     /// clients that connect wait for that; then the export is withdrawn until the volume is free.
-    async fn keep(&self, mut volume: LocalVolume) {
+    ///
+    /// Ends with the session once an operator has revoked that: the volume is for others now, and only an operator
+    /// brings this export back.
+    async fn keep(&self, mut volume: LocalVolume) -> ClientId {
         loop {
             let (lost, gate) = (volume.epoch(), self.wait_for_loss(&volume).await);
             drop(volume);
-            volume = self.open_again(&gate, lost).await;
+            volume = match self.open_again(&gate, lost).await {
+                Ok(volume) => volume,
+                Err(revoked) => return revoked,
+            };
         }
     }
 
@@ -162,8 +182,8 @@ impl Keeper {
         let placed = Rc::clone(&gate);
         volume.on_lost(move || {
             eprintln!(
-                "export {name}: the lease of its volume is lost; requests under way fail with EIO, clients are \
-                 disconnected and may connect again"
+                "export {name}: the lease of its volume is lost; requests under way fail with EIO, and clients are \
+                 disconnected"
             );
             exports.replace(&name, placed);
             let _ = sender.send(());
@@ -174,7 +194,8 @@ impl Keeper {
         gate
     }
 
-    async fn open_again(&self, gate: &Rc<Gate>, lost: Epoch) -> LocalVolume {
+    /// The volume, or the session that was revoked.
+    async fn open_again(&self, gate: &Rc<Gate>, lost: Epoch) -> Result<LocalVolume, ClientId> {
         let mut said = String::new();
         let mut offered = true;
         loop {
@@ -187,14 +208,19 @@ impl Keeper {
                     } else if let Err(error) = self.exports.insert(&self.name, device, self.options.clone()) {
                         eprintln!("export {}: {error}", self.name);
                     }
-                    return volume;
+                    return Ok(volume);
                 }
                 Err(why) => why,
             };
-            if offered && !matches!(why, Obstacle::Ours | Obstacle::Unreachable(_)) {
+            let revoked = self.client.revoked();
+            if offered && (revoked.is_some() || !matches!(why, Obstacle::Ours | Obstacle::Unreachable(_))) {
                 offered = false;
                 gate.fail();
                 self.exports.remove(&self.name);
+            }
+            if let Some(session) = revoked {
+                eprintln!("export {}: it is withdrawn, because an operator revoked session {session}", self.name);
+                return Err(session);
             }
             let text = why.to_string();
             if text != said {

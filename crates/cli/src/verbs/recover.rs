@@ -16,7 +16,7 @@ use cairn_mds::{
 };
 use cairn_meta::recover::{Listing, Options, Report, recover};
 use cairn_meta::{BaseKv, MemKv, Pairs};
-use cairn_types::{ClusterId, Redundancy, VolumeId};
+use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
 use clap::Args;
@@ -45,12 +45,18 @@ pub struct RecoverArgs {
     /// Takes the state of that server as it was at its last checkpoint: when its log cannot be read.
     #[arg(long, requires = "from_mds")]
     without_log: bool,
-    /// Shows what would come back and changes nothing.
+    /// Shows what would come back and changes nothing; the exit code is that of the real run.
     #[arg(long)]
     dry_run: bool,
     /// Goes on although chunk servers are missing or chunks have no complete copy.
     #[arg(long)]
     incomplete: bool,
+    /// Files of the backup whose data no chunk server has were removed or cut since: they may read as zeros.
+    #[arg(long)]
+    accept_gone: bool,
+    /// Chunk servers that `rm-cs` removed for good, by id: they are not missing.
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    removed: Vec<u32>,
     /// Copies and minimum of volumes of which nothing else is known; by default as many copies as were found.
     #[arg(long, value_name = "N[:M]")]
     replicas: Option<Redundancy>,
@@ -90,7 +96,7 @@ pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `recover-metadata`; the exit code is 1 when it stops because something is missing.
+/// Runs `recover-metadata`; the exit code is 1 when something is missing that stops it, with `--dry-run` too.
 pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     let name = context.name()?;
     let ask = args.password || args.password_file.is_some();
@@ -98,7 +104,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         true => ClusterKey::derive(name, &password::ask(args.password_file.as_deref(), false)?)?,
         false => context.key()?,
     };
-    refuse_if_alive(context)?;
+    refuse_if_alive(context, &args.sources)?;
     let addr = own_address(&args.addr)?;
     let mut fresh = None;
     if !args.dry_run {
@@ -113,21 +119,30 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         redundancy: args.replicas,
         block_volumes: block_volumes(&args.block_volumes)?,
         all_block_volumes: args.block_volumes.iter().any(|word| word == "all"),
+        removed: args.removed.iter().copied().map(CsId).collect(),
         wall_ns: cairn_env_real::clock::wall_ns(),
     };
     let (state, report) = recover(&options, &listings, backup)?;
     show(context, &report)?;
+    if !report.is_whole() && !args.incomplete {
+        eprintln!(
+            "cairn: something is missing, and nothing was changed: give all chunk servers, name those that were removed \
+             from the cluster with --removed, or --incomplete to go on without"
+        );
+        return Ok(exit::FAILED);
+    }
+    if !report.gone.is_empty() && !args.accept_gone {
+        eprintln!(
+            "cairn: no chunk server has the data of {} files or volumes of the backup, and nothing was changed: give the \
+             servers that may have them, or --accept-gone if all of these were removed, cut or trimmed since",
+            report.gone.len()
+        );
+        return Ok(exit::FAILED);
+    }
     let Some(mut fresh) = fresh else {
         eprintln!("nothing was changed (--dry-run)");
         return Ok(exit::DONE);
     };
-    if !report.is_whole() && !args.incomplete {
-        eprintln!(
-            "cairn: nothing was changed, because something is missing: give all chunk servers, or --incomplete to go on \
-             without"
-        );
-        return Ok(exit::FAILED);
-    }
     let dir = std::fs::canonicalize(&args.repository).context("resolve the repository directory")?;
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();
@@ -140,24 +155,37 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
 }
 
 /// Two groups of one cluster would be the end of its data: there must be nobody left who could serve.
-fn refuse_if_alive(context: &Context) -> Result<()> {
-    let Ok(known) = context.mds() else {
-        eprintln!("warning: this node knows no metadata server of the cluster; make sure that none runs");
-        return Ok(());
-    };
-    let Some(alive) = known.iter().find(|addr| TcpStream::connect_timeout(addr, PROBE_LIMIT).is_ok()) else {
-        return Ok(());
-    };
-    match context.call(MdsRequest::Topology) {
+fn refuse_if_alive(context: &Context, sources: &[PathBuf]) -> Result<()> {
+    let Some(alive) = find_alive(context, sources)? else { return Ok(()) };
+    let lists =
+        format!("{}, a list beside it or the mds.list of a chunk server", context.files()?.bs_list_path().display());
+    match context.with_bootstrap(&[alive.to_string()])?.call(MdsRequest::Topology) {
         Ok(_) => bail!("the metadata servers answer: there is nothing to recover"),
         Err(error) if exit::code_of(&error) == exit::REFUSED => {
-            Err(error.context(format!("ask {alive} whether it serves")))
+            Err(error.context(format!("ask {alive}, which {lists} names, whether it serves")))
         }
         Err(_) => bail!(
             "something listens at {alive}, where a metadata server was. If it is one without a majority, stop it for good \
-             and give its directory with --from-mds"
+             and give its directory with --from-mds; if it is something else, take it out of the list that \
+             names it: {lists}"
         ),
     }
+}
+
+/// The first metadata server that takes a connection, of all that this node knows or knew before a recovery, and that
+/// the chunk servers knew last.
+fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAddr>> {
+    let mut known = context.mds_if_known()?;
+    known.extend(context.files()?.servers_of_before());
+    for source in sources {
+        known.extend(scan::servers_of(source, context.name()?)?);
+    }
+    if known.is_empty() {
+        eprintln!("warning: no metadata server of the cluster is known here; make sure that none runs");
+    }
+    known.sort();
+    known.dedup();
+    Ok(known.into_iter().find(|addr| TcpStream::connect_timeout(addr, PROBE_LIMIT).is_ok()))
 }
 
 fn read_sources(sources: &[PathBuf], name: &str) -> Result<Vec<Listing>> {
@@ -224,15 +252,70 @@ fn make(dir: &Path, addr: SocketAddr, name: &str, report: &Report, term: u64, st
     disaster::create(dir, &identity, report.index, term, &pairs).context("write the new state")
 }
 
-/// The new server is the only one this node knows; the list of before stays beside it.
+/// The new server is the only one this node knows; those of before stay beside it.
 fn keep_on_this_node(context: &Context, key: &ClusterKey, addr: SocketAddr) -> Result<()> {
     let files = context.files()?;
     files.write_key(key)?;
-    let path = files.bs_list_path();
-    if path.exists() {
-        let before = path.with_extension("list.before-recovery");
-        std::fs::copy(&path, &before).with_context(|| format!("copy {} to {}", path.display(), before.display()))?;
-    }
+    files.keep_lists_of_before()?;
     files.forget_kept_servers()?;
     Ok(files.write_servers(&[addr])?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_cs::{MakeCs, Repository, make_cs};
+    use cairn_types::HostId;
+    use std::net::TcpListener;
+
+    #[test]
+    fn a_metadata_server_of_before_is_found_however_often_the_recovery_is_repeated() {
+        let root = tempfile::tempdir().unwrap();
+        let context = Context::of("try", root.path());
+        let files = context.files().unwrap();
+        let old = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = old.local_addr().unwrap();
+        let new = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let key = ClusterKey::from_hex(&"ab".repeat(32)).unwrap();
+        files.write_servers(&[addr]).unwrap();
+        for _ in 0..3 {
+            assert_eq!(find_alive(&context, &[]).unwrap(), Some(addr));
+            keep_on_this_node(&context, &key, new).unwrap();
+            assert_eq!(files.servers().unwrap(), [new]);
+        }
+        drop(old);
+        assert_eq!(find_alive(&context, &[]).unwrap(), None);
+    }
+
+    #[test]
+    fn a_metadata_server_that_only_a_chunk_server_knows_is_found_and_a_bad_list_is_told() {
+        let root = tempfile::tempdir().unwrap();
+        let context = Context::of("try", root.path());
+        let running = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = running.local_addr().unwrap();
+        let dir = root.path().join("cs1");
+        let make = MakeCs {
+            dir: dir.clone(),
+            cluster: ClusterId([7; 16]),
+            cluster_name: "try".into(),
+            replaces: None,
+            host: HostId([9; 16]),
+            host_is_given: false,
+            tier: 1,
+            size: Some(32 << 20),
+            device: None,
+            force: false,
+            fill: false,
+            options: String::new(),
+        };
+        make_cs(&make, |_| {}).unwrap();
+        assert_eq!(find_alive(&context, std::slice::from_ref(&dir)).unwrap(), None);
+        Repository::open(&dir, "try").unwrap().set_mds_list(&[addr]).unwrap();
+        assert_eq!(find_alive(&context, &[root.path().join("file"), dir]).unwrap(), Some(addr));
+        let list = context.files().unwrap().bs_list_path();
+        std::fs::create_dir_all(list.parent().unwrap()).unwrap();
+        std::fs::write(&list, "gone..invalid\n").unwrap();
+        let told = find_alive(&context, &[]).unwrap_err().to_string();
+        assert!(told.contains("bs.list line 1"), "{told}");
+    }
 }

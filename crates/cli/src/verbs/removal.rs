@@ -1,6 +1,7 @@
 //! What removing a chunk server would mean: `rm-cs --dry-run`, and the list behind a refused `rm-cs -f`.
 
 use crate::context::{Context, unexpected};
+use crate::exit;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
 use cairn_types::{CsId, InodeId, VolumeId};
@@ -108,7 +109,7 @@ fn describe(lost: &Lost) -> String {
         words.push(format!("{only} chunks have no other copy"));
     }
     if unreachable > 0 {
-        words.push(format!("{unreachable} chunks have their other copies on servers that do not answer"));
+        words.push(format!("{unreachable} chunks have no undamaged copy on servers that answer"));
     }
     format!("{}: {}", lost.name, words.join(", "))
 }
@@ -131,23 +132,38 @@ pub fn check(context: &Context, cs: CsId) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "refused: dropping {cs} would lose the data above. Bring {cs}, or the servers that do not answer, back if there is any \
-         way; if there is none, `cairn rm-cs -f --lose-data {}` gives it up, and what is listed stays unreadable until it is \
+        "refused: dropping {cs} may lose data of the above. Bring {cs}, or the servers that do not answer, back if there is any \
+         way; if there is none, `cairn rm-cs -f --lose-data {}` gives it up, and what is lost stays unreadable until it is \
          deleted",
         cs.0
     )
 }
 
+/// Why a server cannot be emptied as things stand, if so.
+pub async fn against_drain(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
+    Ok(examine(client, cs).await?.drain)
+}
+
+/// Tells what is given up with a server that is dropped whatever is lost: nobody can ask for it afterwards.
+pub fn tell_given_up(context: &Context, cs: CsId) -> Result<()> {
+    let removal = context.block_on(async |client| examine(&client, cs).await)?;
+    if removal.force.is_none() && !removal.lost.is_empty() {
+        eprintln!("given up with {cs}; what is lost of these is unreadable until it is deleted:");
+        removal.lost.iter().for_each(|lost| eprintln!("{}", describe(lost)));
+    }
+    Ok(())
+}
+
 /// Refuses to empty a server whose data have nowhere to go: that would never end.
 pub fn check_drain(context: &Context, cs: CsId) -> Result<()> {
-    match context.block_on(async |client| examine(&client, cs).await)?.drain {
+    match context.block_on(async |client| against_drain(&client, cs).await)? {
         Some(why) => bail!("refused: {why}"),
         None => Ok(()),
     }
 }
 
-/// Shows what a removal would mean.
-pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result<()> {
+/// Shows what a removal would mean; the exit code is that of the real one.
+pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result<i32> {
     let removal = context.block_on(async |client| examine(&client, cs).await)?;
     let against = match force {
         true if !removal.lost.is_empty() && !lose_data => {
@@ -156,6 +172,7 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
         true => removal.force.clone(),
         false => removal.drain.clone(),
     };
+    let code = if against.is_some() { exit::FAILED } else { exit::DONE };
     if context.json() {
         let lost: Vec<_> = removal
             .lost
@@ -167,10 +184,13 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
             .collect();
         let value = json!({"cs": cs.0, "force": force, "chunks": removal.chunks, "lost": lost, "refused": against});
         println!("{}", serde_json::to_string_pretty(&value)?);
-        return Ok(());
+        return Ok(code);
     }
+    let lost: u64 = removal.lost.iter().map(|lost| lost.chunks.only + lost.chunks.unreachable).sum();
     match force {
-        true => println!("{cs} would be dropped at once; {} chunks would be copied from the others", removal.chunks),
+        true => {
+            println!("{cs} would be dropped at once; {} chunks would be copied from the others", removal.chunks - lost)
+        }
         false => {
             println!("{} chunks would be copied from {cs} to others; it is dropped when none is left", removal.chunks)
         }
@@ -182,5 +202,5 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
         Some(why) => println!("it would be refused: {why}"),
         None => println!("nothing speaks against it; nothing was changed"),
     }
-    Ok(())
+    Ok(code)
 }

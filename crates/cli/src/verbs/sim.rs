@@ -53,7 +53,8 @@ pub struct SimArgs {
 /// Runs the verb.
 pub fn run(args: &SimArgs) -> Result<i32> {
     if let Some(name) = &args.planted {
-        return cairn_sim::planted::prove(name, None).map_err(anyhow::Error::msg).map(i32::from);
+        let proven = cairn_sim::planted::prove(name, None).map_err(anyhow::Error::msg)?;
+        return Ok(i32::from(proven.missed > 0));
     }
     let options = Options { faultless: args.faultless, fsx: args.fsx, ..Options::default() };
     if let Some(seed) = args.seed {

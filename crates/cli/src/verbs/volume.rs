@@ -191,6 +191,8 @@ fn shrink_to(context: &Context, info: &VolumeInfo, size: u64) -> Result<()> {
         let volume = opened.with_context(|| format!("open volume {}", info.name))?;
         if len > 0 {
             volume.run(BlockOp::Discard { offset: size, len }).await?;
+            // The new size is durable at once, and so must this be by then.
+            volume.run(BlockOp::Flush).await?;
         }
         client.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: true }).await?;
         Ok(())

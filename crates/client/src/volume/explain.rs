@@ -49,7 +49,7 @@ impl Volume {
         for id in ops {
             let op = &self.ops[&id];
             let kind = match &op.kind {
-                Kind::Flush { waiting, upto } => format!("flush up to {upto} waits for slots {waiting:?}"),
+                Kind::Flush { waiting, upto, .. } => format!("flush up to {upto} waits for slots {waiting:?}"),
                 Kind::Read { offset, len } => format!("read {offset}+{len}"),
                 Kind::Write { offset, data, .. } => format!("write {offset}+{}", data.len()),
                 Kind::Zero { offset, len, .. } => format!("zero {offset}+{len}"),

@@ -46,7 +46,8 @@ impl Volume {
         let (ServerEvent::Lost(number)
         | ServerEvent::Up(number, _)
         | ServerEvent::Unreachable(number)
-        | ServerEvent::Heard(number, _)) = event;
+        | ServerEvent::Heard(number, _)
+        | ServerEvent::Removed(number)) = event;
         let Some(slot) = self.slot_by_number(number) else { return };
         if self.death().is_some() {
             return;
@@ -73,6 +74,7 @@ impl Volume {
                 }
             }
             ServerEvent::Unreachable(_) => self.on_unreachable(ctx, slot),
+            ServerEvent::Removed(_) => self.on_removed(ctx),
             // Between the core and the metadata servers.
             ServerEvent::Heard(..) => {}
         }
@@ -112,7 +114,8 @@ impl Volume {
         let needed = mine.iter().any(|ask| match ask {
             Ask::Write { .. } | Ask::Flush { .. } | Ask::Confirm { .. } => true,
             Ask::Call(call) => matches!(call, CallFor::Fence | CallFor::Prepare { .. } | CallFor::Tail),
-            Ask::Read { .. } => false,
+            // It would go to the same server again for as long as that is in the set.
+            Ask::Read { part } => self.has_sources(*part),
         });
         if needed {
             self.fail_server(ctx, slot);

@@ -4,7 +4,7 @@
 //! server that failed is waited for until its chunks are raised without it; one that restarted until it was sent again
 //! what it may have lost.
 
-use super::ops::{Done, Kind};
+use super::ops::{Done, Kind, Op};
 use super::{Fence, State, Volume};
 use crate::config::{UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX};
 use crate::io::Ctx;
@@ -30,7 +30,7 @@ impl Volume {
             done.finish(ctx, Err(error));
             return;
         }
-        self.add_op(ctx, Kind::Flush { waiting: Vec::new(), upto: 0 }, done, false);
+        self.add_op(ctx, Kind::flush(0, 0), done, false);
         self.pump(ctx);
     }
 
@@ -38,16 +38,17 @@ impl Volume {
     pub(super) fn flush_for_room(&mut self, ctx: &mut Ctx<'_>) {
         if !self.settling {
             self.settling = true;
-            self.add_op(ctx, Kind::Flush { waiting: Vec::new(), upto: 0 }, Done::Idle, false);
+            self.add_op(ctx, Kind::flush(0, 0), Done::Idle, false);
         }
     }
 
     pub(super) fn start_flush(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let upto = self.tracker.last();
+        let (upto, covered) = (self.tracker.last(), self.tracker.all_acknowledged());
         let op = self.ops.get_mut(&id).expect("the caller holds it");
-        op.kind = Kind::Flush { waiting: Vec::new(), upto };
+        op.kind = Kind::flush(upto, covered);
         let by_user = matches!(op.done, Done::User(_));
         if by_user && ctx.doubts.take(self.id) && !planted!("flush_vouches_for_lost_writes") {
+            self.loss_told_upto = covered;
             return self.finish_op(ctx, id, Err(BlockError::LostWrites));
         }
         self.check_flush(ctx, id);
@@ -56,7 +57,7 @@ impl Volume {
     /// Asks every server that something acknowledged is not durable on; ends the flush when there is none. What is
     /// being sent again is waited for.
     fn check_flush(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let Some(Kind::Flush { waiting, upto }) = self.ops.get(&id).map(|op| &op.kind) else { return };
+        let Some(Kind::Flush { waiting, upto, .. }) = self.ops.get(&id).map(|op| &op.kind) else { return };
         let (slots, revived) = self.tracker.undurable(*upto);
         let by_user = || self.ops.get(&id).is_some_and(|op| matches!(op.done, Done::User(_)));
         if slots.is_empty() || (planted!("flush_ignores_marks") && by_user()) {
@@ -91,7 +92,7 @@ impl Volume {
             DataStatus::DiskFailed => self.fail_server(ctx, slot),
             _ => {}
         }
-        let Some(Kind::Flush { waiting, upto }) = self.ops.get_mut(&id).map(|op| &mut op.kind) else { return };
+        let Some(Kind::Flush { waiting, upto, .. }) = self.ops.get_mut(&id).map(|op| &mut op.kind) else { return };
         if self.tracker.undurable(*upto).0.contains(&slot) {
             // It could not, or what it lacks is still on the way to it: it stays among those waited for until the
             // timer, so that nothing else asks it at once.
@@ -130,6 +131,24 @@ impl Volume {
                 waiting.retain(|slot| Some(*slot) != lost);
             }
             self.check_flush(ctx, id);
+        }
+    }
+
+    /// Acknowledged writes are gone, the first and the last of them with these numbers. Every flush under way that
+    /// covers one says so. Where none covered them all the next to begin does, also under another lease.
+    pub(super) fn fail_flushes(&mut self, ctx: &mut Ctx<'_>, (first, last): (u64, u64)) {
+        for id in self.flush_ops() {
+            let Some(Op { kind: Kind::Flush { upto, covered, .. }, done: Done::User(_), .. }) = self.ops.get(&id)
+            else {
+                continue;
+            };
+            if *upto >= first {
+                self.loss_told_upto = self.loss_told_upto.max(*covered);
+                self.finish_op(ctx, id, Err(BlockError::LostWrites));
+            }
+        }
+        if self.loss_told_upto < last {
+            ctx.doubts.lost(self.id);
         }
     }
 

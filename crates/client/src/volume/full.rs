@@ -4,7 +4,9 @@
 //! for another place for the copy. Is there one, the write ends in the new set. Is there none, the write waits, or
 //! fails where the client was told so. A write that fails after some replicas took it is *undone* first: what a replica
 //! that refused it still holds is written to all of them, zeros as holes; that needs no room where the blocks were
-//! refused, since it only overwrites what is mapped there. So a failed write leaves equal copies and the old content.
+//! refused, since it only overwrites what is mapped there. So a failed write leaves equal copies and the old content;
+//! where a block is damaged on all who refused, the new one, as nobody has the old one any more. The same is true of
+//! blocks that were not given back yet when the last one who refused was lost: the others are only made equal.
 //!
 //! The failed write keeps its place among the unsettled ones until then: were it settled before, a holder that takes
 //! over in the middle would not see that the replicas differ.
@@ -23,18 +25,28 @@ use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 const LATER: Duration = Duration::from_secs(1);
 
 impl Volume {
-    /// Goes on with a write for which a server has no room, once all replicas have answered.
-    pub(super) fn on_no_space(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+    /// Goes on with a write that a server did not take, once all replicas have answered.
+    pub(super) fn on_refused(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
         if !write.is_refused() {
             return;
         }
-        let index = *index;
-        let refused = || write.targets.iter().filter(|target| target.at == At::Refused).map(|target| target.slot);
+        let (index, is_damaged) = (*index, write.is_damaged());
+        let is_full = write.targets.iter().any(|target| target.at == At::Refused);
+        let kind = match is_damaged {
+            true => At::Damaged,
+            false if is_full => At::Refused,
+            false => At::Unread,
+        };
+        let refused = || write.targets.iter().filter(|target| target.at == kind).map(|target| target.slot);
         // Copies being made first: those simply go elsewhere.
         let Some(slot) = refused().find(|slot| !self.is_current(index, *slot)).or(refused().next()) else { return };
         if self.state == State::Fencing && self.is_current(index, slot) {
-            self.on_no_space_at_opening(ctx, id);
+            self.on_refused_at_opening(ctx, id);
+        } else if kind == At::Unread {
+            self.retry_soon(ctx, id, LATER);
+        } else if is_damaged {
+            self.on_undeliverable(ctx, id, slot);
         } else {
             self.ask_for_room(ctx, slot, index);
         }
@@ -42,23 +54,30 @@ impl Volume {
 
     /// The same while a volume is taken over. A current copy may leave the set as soon as there is room elsewhere, and
     /// may have something that no other copy has: so everything else is copied before.
-    fn on_no_space_at_opening(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let Some(Part { index, revived, .. }) = self.parts.get(id) else { return };
-        let (index, revived) = (*index, *revived);
+    pub(super) fn on_refused_at_opening(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let Some(Part { index, revived, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
+        let (index, revived, is_damaged) = (*index, *revived, write.is_damaged());
+        let is_spoiled = is_damaged && !write.is_whole();
         if revived {
-            // The server lost it with its power and has no room for it any more. New tails say so.
+            // The server lost it with its power and does not take it any more. New tails say so.
             self.drop_revived(|other, _| other == id);
             self.drive(ctx, index);
             self.recheck_flushes(ctx, None);
             self.abort_reconcile(ctx);
-        } else if self.is_plan_void() {
+        } else if self.is_plan_void() || is_spoiled {
             // What it left is seen in the tails when all begins anew.
-            self.end_write(ctx, id, BlockError::Other("the plan it belongs to is void".to_owned()));
+            self.end_write(ctx, id, BlockError::Other("it has to be planned anew".to_owned()));
         } else if !self.vouching(id).is_empty() {
             // Somebody who lost nothing lacks it, so it was never acknowledged.
             self.undo(ctx, id);
         } else {
             self.start_copies(ctx);
+            if let Some(slot) = self.unreadable(index) {
+                return self.fail_copy(ctx, slot, index);
+            }
+            if is_damaged {
+                return self.leave_out_full(ctx, index);
+            }
             match self.replaceable(index) {
                 Some(slot) => self.ask_for_room(ctx, slot, index),
                 None => self.retry_refused(ctx, index),
@@ -75,7 +94,7 @@ impl Volume {
         slots.filter(|slot| self.is_current(*index, *slot)).collect()
     }
 
-    fn is_current(&self, index: u64, slot: u16) -> bool {
+    pub(super) fn is_current(&self, index: u64, slot: u16) -> bool {
         let entry = self.chunks.get(&index).and_then(|chunk| chunk.entry.as_ref());
         entry.and_then(|entry| entry.rep(slot)).is_some_and(|rep| rep.current)
     }
@@ -124,7 +143,7 @@ impl Volume {
         }
     }
 
-    /// Writes that every replica has answered and some have no room for: part, chunk, targets.
+    /// Writes that every replica has answered and some did not take: part, chunk, targets.
     fn refused_writes(&self) -> impl Iterator<Item = (u64, u64, &[Target])> {
         self.parts.iter().filter_map(|(id, part)| match &part.body {
             Body::Write(write) if write.is_refused() => Some((id, part.index, &write.targets[..])),
@@ -146,8 +165,8 @@ impl Volume {
         entry.is_some_and(|entry| entry.current().count() > entry.minimum)
     }
 
-    /// A take-over that waits for room alone goes on without a copy that has none and cannot vouch for itself: it lacks
-    /// what may have been acknowledged, so it is stale.
+    /// A take-over that waits for nothing else goes on without a copy that has no room and cannot vouch for itself, or
+    /// gets damaged what it lacks: it lacks what may have been acknowledged, so it is stale.
     fn leave_out_full(&mut self, ctx: &mut Ctx<'_>, index: u64) {
         match self.replaceable(index).filter(|_| self.has_spare(index)) {
             Some(slot) => self.fail_copy(ctx, slot, index),
@@ -158,18 +177,30 @@ impl Volume {
     /// A current copy without room that may leave its set in a take-over: everything else of the chunk is copied, and
     /// others have all that it has. Without a spare copy it stays until another is complete.
     fn replaceable(&self, index: u64) -> Option<u16> {
+        let is_full = |at: At| matches!(at, At::Refused | At::Damaged);
+        self.find_leaver(index, is_full, !self.has_spare(index))
+    }
+
+    /// A current copy whose server cannot read its index, once others have all that it has. Its disk may only have been
+    /// slow for a moment, so until then it is asked again.
+    fn unreadable(&self, index: u64) -> Option<u16> {
+        self.find_leaver(index, |at| at == At::Unread, false)
+    }
+
+    /// A current copy that answered so, once all of the chunk is copied. `always`: also where others lack something.
+    fn find_leaver(&self, index: u64, answered: impl Fn(At) -> bool, always: bool) -> Option<u16> {
         let rests = |part: &Part| matches!(&part.body, Body::Write(write) if write.undoing || write.is_refused());
         if !self.is_copied(index) || !self.parts.iter().all(|(_, part)| part.index != index || rests(part)) {
             return None;
         }
         let writes = || self.refused_writes().filter(|(_, of, _)| *of == index).map(|(.., targets)| targets);
-        let is_full = |slot: &u16| writes().flatten().any(|target| target.slot == *slot && target.at == At::Refused);
+        let is_meant = |slot: &u16| writes().flatten().any(|target| target.slot == *slot && answered(target.at));
         let others_have_all = |slot: &u16| {
             let has = |target: &Target| target.slot != *slot && target.at == At::Ok;
             writes().all(|targets| targets.iter().any(|target| has(target) && self.is_current(index, target.slot)))
         };
         let entry = self.chunks.get(&index)?.entry.as_ref()?;
-        entry.current().find(|slot| is_full(slot) && (others_have_all(slot) || !self.has_spare(index)))
+        entry.current().find(|slot| is_meant(slot) && (always || others_have_all(slot)))
     }
 
     fn retry_refused(&mut self, ctx: &mut Ctx<'_>, index: u64) {
@@ -196,6 +227,10 @@ impl Volume {
         for id in self.refused(index) {
             let Some(part) = self.parts.get_mut(id) else { continue };
             let Body::Write(write) = &mut part.body else { continue };
+            if write.is_damaged() {
+                // Room would not help it.
+                continue;
+            }
             let refused = write.targets.iter().find(|target| target.at == At::Refused).map(|target| target.slot);
             let taken = write.targets.iter().any(|target| target.at == At::Ok);
             if let Some(slot) = refused.filter(|_| part.revived && taken) {
@@ -214,8 +249,10 @@ impl Volume {
         }
     }
 
-    fn end_refused(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        self.end_write(ctx, id, BlockError::NoSpace);
+    pub(super) fn end_refused(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let Some(Body::Write(write)) = self.parts.get(id).map(|part| &part.body) else { return };
+        let error = write.why_refused();
+        self.end_write(ctx, id, error);
         self.advance(ctx);
     }
 
@@ -227,37 +264,58 @@ impl Volume {
     }
 
     /// Gives those who took a write back what the others still hold. The range lock of the failed write covers it.
-    fn undo(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let chunk_blocks = self.chunk_blocks;
-        let vouching = (self.state == State::Fencing).then(|| self.vouching(id));
+    pub(super) fn undo(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let (chunk_blocks, sources) = (self.chunk_blocks, self.undo_sources(id));
         let Some(part) = self.parts.get_mut(id) else { return };
         let (block, count) = (part.index * chunk_blocks + u64::from(part.first), part.count);
         let Body::Write(write) = &mut part.body else { return };
         write.undoing = true;
-        let refused = write.targets.iter().filter(|target| target.at == At::Refused);
-        let sources = vouching.unwrap_or_else(|| refused.map(|target| target.slot).collect());
-        ctx.log(format!("{}: taking back write {} for lack of room", self.id, write.sequence));
+        let why = match write.is_damaged() {
+            _ if sources.is_empty() => "as far as it can be: who held the rest is gone, and the others are made equal",
+            true => "as its data are damaged",
+            false => "for lack of room",
+        };
+        ctx.log(format!("{}: taking back write {} {why}", self.id, write.sequence));
         let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: true, sources };
         self.add_op(ctx, kind, Done::Undo(id), true);
     }
 
-    /// A write was taken back. `acted`: something was written for it.
-    pub(super) fn on_undone(&mut self, ctx: &mut Ctx<'_>, id: u64, acted: bool, ok: bool) {
+    /// Who holds what was there before a write: those who refused it. Nobody in particular once they are gone and some
+    /// of it was given back.
+    fn undo_sources(&self, id: u64) -> Vec<u16> {
+        if self.state == State::Fencing {
+            return self.vouching(id);
+        }
+        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return Vec::new() };
+        let refused = write.targets.iter().filter(|target| target.at.is_refusal()).map(|target| target.slot);
+        let mut sources: Vec<u16> = refused.collect();
+        if write.given_back && !sources.iter().any(|slot| self.is_current(*index, *slot)) {
+            sources.clear();
+        }
+        sources
+    }
+
+    /// A write was taken back, unless there is an `error`. `acted`: something was written for it.
+    pub(super) fn on_undone(&mut self, ctx: &mut Ctx<'_>, id: u64, acted: bool, error: Option<BlockError>) {
         let Some(part) = self.parts.get_mut(id) else { return };
         let index = part.index;
         let Body::Write(write) = &mut part.body else { return };
-        if ok {
-            self.end_refused(ctx, id);
-        } else if self.state == State::Fencing {
+        write.given_back |= acted;
+        match error {
+            None => self.end_refused(ctx, id),
             // Who held the old content may have lost some of it by now. All is judged anew from the tails.
-            self.end_write(ctx, id, BlockError::Other("a write could not be taken back".to_owned()));
-        } else if acted {
-            self.undo(ctx, id);
-        } else {
-            // Who held the old content is out of reach. As nothing was taken back yet, the write may still succeed.
-            write.undoing = false;
-            self.chunk(index).ready = false;
-            self.drive(ctx, index);
+            Some(_) if self.state == State::Fencing => {
+                self.end_write(ctx, id, BlockError::Other("a write could not be taken back".to_owned()));
+            }
+            Some(_) if !write.given_back => {
+                // Who held the old content is out of reach. As nothing was taken back yet, the write may still succeed.
+                write.undoing = false;
+                self.chunk(index).ready = false;
+                self.drive(ctx, index);
+            }
+            // The chunk was given up, or nobody can read it: it would be the same each time.
+            Some(error @ BlockError::Damaged { .. }) => self.end_write(ctx, id, error),
+            Some(_) => self.undo(ctx, id),
         }
     }
 }

@@ -84,6 +84,8 @@ pub(super) struct Chunk {
     /// A hole that is to be allocated.
     pub want: bool,
     allocating: bool,
+    /// It was trimmed or cut off since it was asked for: the answer may name the chunk that is gone.
+    dropped: bool,
     /// Allocated by us and not created everywhere yet.
     pub create: bool,
     /// Replicas may be below the entry's version.
@@ -98,6 +100,12 @@ pub(super) struct Chunk {
     missing: Vec<u16>,
     /// All current replicas said that they have no such chunk.
     absent: Option<Absent>,
+    /// It has seemed to be lost since this look at the map was begun: only the answer to a later one tells for certain.
+    pub seems_lost_since: Option<u64>,
+    /// The log says that it is lost by this entry.
+    pub loss_logged: bool,
+    /// The last look at the map for it that was answered.
+    pub last_look: u64,
     delayed: bool,
     /// Usable as it stands.
     pub ready: bool,
@@ -125,6 +133,7 @@ impl Chunk {
             (self.create, "to be created"),
             (self.raise, "to be raised"),
             (self.failing, "a copy being reported as failed"),
+            (self.seems_lost_since.is_some(), "lost unless the map says otherwise"),
             (self.calls > 0, "being prepared"),
             (self.delayed, "looked at again soon"),
         ];
@@ -188,6 +197,7 @@ impl Volume {
             let chunk = self.chunks.get_mut(index).expect("the order names what is cached");
             chunk.entry = None;
             chunk.ready = false;
+            chunk.dropped = chunk.allocating;
             chunk.known = holes || self.virgin;
             chunk.fetch = false;
             // Preparations under way were for a chunk that is gone: their answers mean nothing, and nobody else would
@@ -197,7 +207,8 @@ impl Volume {
             chunk.raise = false;
             chunk.calls = 0;
             chunk.round = chunk.round.wrapping_add(1);
-            if !chunk.waiting.is_empty() {
+            // Parts wait for it, or a take-over that prepares it.
+            if chunk.active > 0 {
                 self.forgotten.push(*index);
             }
         }
@@ -242,6 +253,8 @@ impl Volume {
         }
         let first = chunk.entry.is_none();
         chunk.absent = None;
+        chunk.seems_lost_since = None;
+        chunk.loss_logged = false;
         chunk.known = true;
         chunk.ready = false;
         chunk.want = false;
@@ -299,16 +312,21 @@ impl Volume {
         }
         let Some(entry) = &chunk.entry else {
             if chunk.want {
-                chunk.allocating = true;
+                (chunk.allocating, chunk.dropped) = (true, false);
                 self.allocate.push(index);
             } else {
                 chunk.ready = true;
                 self.run_waiting(ctx, index);
+                self.leave_out(ctx, index);
             }
             return;
         };
         let entry = entry.clone();
         let (create, raise) = (chunk.create, chunk.raise);
+        if self.is_lost(ctx, &entry) {
+            self.judge_lost(ctx, index, &entry);
+            return;
+        }
         let mut blocked = false;
         for rep in &entry.reps {
             if self.server(rep.slot).fence != Fence::Yes {
@@ -550,6 +568,7 @@ impl Volume {
         };
         chunk.fetch = false;
         chunk.known = true;
+        chunk.last_look = chunk.last_look.max(nth);
         let mut found = false;
         let mut others = Vec::new();
         for entry in entries {
@@ -574,7 +593,8 @@ impl Volume {
         let absent =
             chunk.absent.as_mut().filter(|absent| found && Some(absent.version) == version && nth > absent.after);
         let answered = absent.map(|absent| absent.sure = true).is_some();
-        let urgent = chunk.raise || !unchanged || answered;
+        let judged = chunk.seems_lost_since.is_some_and(|since| nth > since);
+        let urgent = chunk.raise || !unchanged || answered || judged;
         if urgent {
             self.drive(ctx, index);
         } else {
@@ -628,7 +648,14 @@ impl Volume {
         }
         match result {
             Ok(MdsReply::Chunks(entries)) => {
-                entries.into_iter().for_each(|entry| self.adopt_entry(ctx, entry, true));
+                for entry in entries {
+                    let chunk = self.chunk(entry.index);
+                    if std::mem::take(&mut chunk.dropped) {
+                        chunk.known = false;
+                    } else {
+                        self.adopt_entry(ctx, entry, true);
+                    }
+                }
                 indexes.into_iter().for_each(|index| self.drive(ctx, index));
             }
             Err(MdsError::NoSpace(why)) => {
@@ -659,11 +686,14 @@ impl Volume {
         }
     }
 
-    /// Gives up chunks that were to be created on a lost server alone: nobody ever wrote to them, so they are holes,
-    /// and what waits for them gets them elsewhere. They would bind a lost server to the cluster, too.
+    /// Gives up chunks that were to be created on lost servers alone: nobody ever wrote to them, since a write starts
+    /// only when every server has created the chunk. So they are holes, and what waits for them gets them elsewhere.
+    /// They would bind lost servers to the cluster, too. A server that comes back with an empty copy has it deleted.
     pub(super) fn give_up_uncreated(&mut self, ctx: &mut Ctx<'_>, slot: u16) {
+        // The others had to stay in a set as well, and have not answered since. Copies being made have no source.
+        let is_silent = |other: u16| other == slot || !self.server(other).needed.is_empty();
         let is_lost = |chunk: &Chunk| {
-            let alone = chunk.entry.as_ref().is_some_and(|entry| entry.reps.iter().all(|rep| rep.slot == slot));
+            let alone = chunk.entry.as_ref().is_some_and(|entry| entry.current().all(is_silent));
             chunk.create && alone && chunk.unsettled == 0 && !chunk.allocating && !chunk.fetching
         };
         let mut lost: Vec<u64> = self.chunks.iter().filter(|(_, chunk)| is_lost(chunk)).map(|(at, _)| *at).collect();

@@ -2,16 +2,19 @@
 //!
 //! - [`ops`]: what users ask, cut into *parts* of one chunk and at most 1 MiB; range locks order them ([`locks`]).
 //! - [`map`]: the chunk map cache and the preparation of a chunk (fence, create, raise) before it is used.
-//! - [`write`], [`read`]: one part at the replicas. [`flush`]: durability and settling ([`tracker`]).
+//! - [`write`], [`read`]: one part at the replicas, [`damaged`]: where bits flip on the way. [`flush`]: durability and
+//!   settling ([`tracker`]).
 //! - [`explain`]: what it waits for, in words. [`fail`]: replicas that fail, [`full`]: that have no room.
-//! - [`reconcile`]: making replicas equal after a take-over.
+//! - [`reconcile`]: making replicas equal after a take-over. [`lost`]: chunks that were given up.
 //! - this file: the state, opening and closing.
 
+mod damaged;
 mod explain;
 mod fail;
 mod flush;
 mod full;
 mod locks;
+mod lost;
 mod map;
 mod ops;
 mod read;
@@ -21,7 +24,7 @@ mod write;
 
 use crate::config::{OpenError, SizeRule};
 use crate::core::{Completion, Notice, OpenDone, VolumeHandle};
-use crate::doubts::Run;
+use crate::doubts::Unflushed;
 use crate::io::Ctx;
 use crate::servers::{Answer, Ask, CallFor, Owner};
 use crate::session::Waiter;
@@ -146,7 +149,7 @@ pub(crate) struct Volume {
 
     chunks: FixedMap<u64, Chunk>,
     chunk_order: VecDeque<u64>,
-    /// Chunks that were forgotten while parts waited for them: driven again by the next pump.
+    /// Chunks that were forgotten while they were in use: driven again by the next pump.
     forgotten: Vec<u64>,
     /// No chunk existed when the lease was granted: what is not in the cache is a hole.
     virgin: bool,
@@ -181,6 +184,8 @@ pub(crate) struct Volume {
     unequal: bool,
     /// Damaged blocks that a reconciliation met: index, replica, block.
     rotten: BTreeSet<(u64, u16, u32)>,
+    /// A flush that covered the writes up to this number has failed: it is known that some of them may be lost.
+    loss_told_upto: u64,
 }
 
 impl Volume {
@@ -235,6 +240,7 @@ impl Volume {
             reconcile: None,
             unequal: false,
             rotten: BTreeSet::new(),
+            loss_told_upto: 0,
         }
     }
 
@@ -489,12 +495,10 @@ impl Volume {
 
     fn finish_open(&mut self, ctx: &mut Ctx<'_>) {
         self.state = State::Open;
-        let is_fenced = |server: &VolServer| server.fence == Fence::Yes && !server.excused;
-        let runs = |run: &Run| self.servers.iter().any(|own| is_fenced(own) && (own.cs, own.boot) == *run);
-        if ctx.doubts.judge(self.id, runs) {
+        if ctx.doubts.judge(self.id, |written| self.is_left(written)) {
             ctx.log(format!(
-                "what was written to {} and not flushed before its lease was lost may be gone: every server that had it was \
-                 restarted since; the next flush fails",
+                "what was written to {} under an earlier lease and not flushed may be gone: no server is known to have \
+                 kept it; the next flush fails",
                 self.id
             ));
         }
@@ -502,6 +506,18 @@ impl Volume {
         self.advance(ctx);
         self.answer_openers(ctx);
         self.unpause(ctx);
+    }
+
+    /// True when a copy that took these writes is part of the set that was just made equal, and was part of every set
+    /// since. Where somebody had the volume in between and gave it back, no tail names their chunk: then nobody knows.
+    fn is_left(&self, written: &Unflushed) -> bool {
+        let Some(entry) = self.chunks.get(&written.index).and_then(|chunk| chunk.entry.as_ref()) else { return false };
+        let has_stayed = |rep: &map::Rep| rep.current && rep.since.0 <= written.version;
+        entry.reps.iter().filter(|rep| has_stayed(rep)).map(|rep| self.server(rep.slot)).any(|server| {
+            let took =
+                |(cs, boot): &(CsId, Option<u64>)| *cs == server.cs && boot.is_none_or(|boot| boot == server.boot);
+            server.fence == Fence::Yes && !server.excused && written.copies.iter().any(took)
+        })
     }
 
     fn unpause(&mut self, ctx: &mut Ctx<'_>) {
@@ -554,6 +570,16 @@ impl Volume {
         assert!(self.ops.is_empty(), "a lease is given back only at rest");
     }
 
+    /// Ends the volume before it was open. A lease that came clean goes back as it came, and the next holder finds
+    /// nothing to reconcile. Any other one ends with the session, and the volume stays unclean.
+    pub(crate) fn give_up_opening(&mut self, ctx: &mut Ctx<'_>) {
+        if self.state == State::Fencing && self.clean && !self.unequal {
+            let leases = vec![(self.id, self.epoch)];
+            ctx.call(MdsRequest::LeaseRelease { leases }, Waiter::Nobody);
+        }
+        self.die(ctx, BlockError::Closed);
+    }
+
     /// A server knows a later epoch than ours.
     pub(super) fn taken_over(&mut self, ctx: &mut Ctx<'_>) {
         if self.death().is_none() {
@@ -567,12 +593,13 @@ impl Volume {
         if matches!(self.state, State::Dead(_)) {
             return;
         }
-        let was_ours = !matches!(self.state, State::Acquiring { .. });
-        self.state = State::Dead(error.clone());
-        if error == BlockError::Fenced && was_ours {
-            let run = |slot: &u16| (self.server(*slot).cs, self.server(*slot).boot);
-            let sets = self.tracker.at_risk().iter().map(|set| set.iter().map(run).collect()).collect();
-            ctx.doubts.lost(self.id, sets);
+        let was = std::mem::replace(&mut self.state, State::Dead(error.clone()));
+        if error == BlockError::Fenced && !matches!(was, State::Acquiring { .. }) {
+            // Before it was open nothing was written but copies of what is there.
+            if was != State::Fencing {
+                let process = |slot| (self.server(slot).cs, self.server(slot).boot);
+                ctx.doubts.add(self.id, self.tracker.at_risk(process));
+            }
             ctx.done.push(Completion::Notice(Notice::Fenced(VolumeHandle(self.key))));
         }
         for (_, done) in std::mem::take(&mut self.openers) {
@@ -616,7 +643,9 @@ impl Volume {
             return;
         }
         match &result {
-            Err(MdsError::SessionEnded(_)) if !self.is_acquiring() => return self.die(ctx, BlockError::Fenced),
+            Err(MdsError::SessionEnded(_) | MdsError::SessionRevoked(_)) if !self.is_acquiring() => {
+                return self.die(ctx, BlockError::Fenced);
+            }
             Err(MdsError::StaleEpoch { .. }) if !self.is_acquiring() => return self.taken_over(ctx),
             _ => {}
         }

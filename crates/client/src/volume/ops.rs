@@ -11,6 +11,7 @@ use crate::core::Completion;
 use crate::io::Ctx;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_env::{Buf, BufMut};
+use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
@@ -62,6 +63,7 @@ pub(super) enum Kind {
         offset: u64,
         len: u64,
         fua: bool,
+        if_lost: IfLost,
     },
     Compare {
         offset: u64,
@@ -77,8 +79,10 @@ pub(super) enum Kind {
     Flush {
         waiting: Vec<u16>,
         upto: u64,
+        /// Everything up to this number was acknowledged when it began.
+        covered: u64,
     },
-    /// Reads blocks of one chunk, from `sources` first, and writes them to every replica.
+    /// Reads blocks of one chunk, from `sources` first, and writes them to every replica. Without sources anybody does.
     Copy {
         block: u64,
         count: u32,
@@ -87,6 +91,24 @@ pub(super) enum Kind {
         zeros_as_holes: bool,
         sources: Vec<u16>,
     },
+}
+
+/// What zeroing does where a chunk was given up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum IfLost {
+    /// It fails.
+    Fail,
+    /// It has nothing to do there: it is a mere trim.
+    Skip,
+    /// It drops the chunk it ends in, `index`, as it takes all there is in that one. In others it fails.
+    Drop { index: u64 },
+}
+
+impl Kind {
+    /// A flush that has asked nobody yet.
+    pub(super) fn flush(upto: u64, covered: u64) -> Self {
+        Self::Flush { waiting: Vec::new(), upto, covered }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -178,11 +200,13 @@ impl Volume {
             return Err(Err(BlockError::Closed));
         }
         let (offset, len, writes) = match &op {
-            BlockOp::Flush => return Ok(Kind::Flush { waiting: Vec::new(), upto: 0 }),
+            BlockOp::Flush => return Ok(Kind::flush(0, 0)),
             BlockOp::Read { offset, len } => (*offset, u64::from(*len), false),
             BlockOp::Extents { offset, len } => (*offset, *len, false),
             BlockOp::Write { offset, data, .. } => (*offset, data.len() as u64, true),
-            BlockOp::Discard { offset, len } | BlockOp::WriteZeroes { offset, len, .. } => (*offset, *len, true),
+            BlockOp::Discard { offset, len }
+            | BlockOp::WriteZeroes { offset, len, .. }
+            | BlockOp::ZeroRest { offset, len } => (*offset, *len, true),
             BlockOp::CompareAndWrite { offset, compare, data, .. } => {
                 if compare.len() != data.len() || data.len() > COMPARE_MAX {
                     let why = "compare-and-write wants two buffers of one length, at most 4 MiB";
@@ -192,7 +216,7 @@ impl Volume {
             }
         };
         let size = if self.rule == SizeRule::File { RANGE_END_MAX } else { self.size };
-        if offset > size || len > size - offset {
+        if (offset > size || len > size - offset) && !planted!("client_goes_beyond_the_end") {
             return Err(Err(BlockError::OutOfRange { offset, len, size }));
         }
         if writes && self.mode != LeaseMode::Exclusive {
@@ -208,12 +232,22 @@ impl Volume {
         Ok(match op {
             BlockOp::Read { offset, .. } => Kind::Read { offset, len },
             BlockOp::Write { offset, data, fua } => Kind::Write { offset, data, fua },
-            BlockOp::Discard { offset, len } => Kind::Zero { offset, len, fua: false },
-            BlockOp::WriteZeroes { offset, len, fua } => Kind::Zero { offset, len, fua },
+            BlockOp::Discard { offset, len } => Kind::Zero { offset, len, fua: false, if_lost: IfLost::Skip },
+            BlockOp::WriteZeroes { offset, len, fua } => Kind::Zero { offset, len, fua, if_lost: IfLost::Fail },
+            BlockOp::ZeroRest { offset, len } => self.zero_rest(offset, len),
             BlockOp::CompareAndWrite { offset, compare, data, fua } => Kind::Compare { offset, compare, data, fua },
             BlockOp::Extents { offset, len } => Kind::Extents { offset, len, next: offset / BLOCK_SIZE_U64 },
             BlockOp::Flush => unreachable!("answered above"),
         })
+    }
+
+    /// Zeroes whole blocks at the end, as nothing lies behind: the last one need not be read.
+    fn zero_rest(&self, offset: u64, len: u64) -> Kind {
+        let end = (offset + len).next_multiple_of(BLOCK_SIZE_U64);
+        let chunk_size = self.chunk_blocks * BLOCK_SIZE_U64;
+        let last = (end - 1) / chunk_size;
+        let if_lost = if offset <= last * chunk_size { IfLost::Drop { index: last } } else { IfLost::Fail };
+        Kind::Zero { offset, len: end - offset, fua: false, if_lost }
     }
 
     /// Queues an operation behind those it overlaps.
@@ -227,7 +261,15 @@ impl Volume {
             Kind::Write { offset, data, .. } | Kind::Compare { offset, data, .. } => {
                 Some((cover(*offset, data.len() as u64), true))
             }
-            Kind::Zero { offset, len, .. } => Some((cover(*offset, *len), true)),
+            Kind::Zero { offset, len, if_lost, .. } => {
+                let (first, end) = cover(*offset, *len);
+                let end = match if_lost {
+                    // Nobody writes behind the range while the chunk may be dropped.
+                    IfLost::Drop { index } => (index + 1) * self.chunk_blocks,
+                    IfLost::Fail | IfLost::Skip => end,
+                };
+                Some(((first, end), true))
+            }
             Kind::Flush { .. } => None,
             // The reconciliation runs alone.
             Kind::Copy { .. } if internal => None,
@@ -348,12 +390,16 @@ impl Volume {
         let mut rest = vec![(first, end)];
         if whole_first < whole_end {
             rest = vec![(first, whole_first * self.chunk_blocks), (whole_end * self.chunk_blocks, end)];
-            self.ops.get_mut(&id).expect("still here").left += 1;
-            let count = whole_end - whole_first;
-            let request = MdsRequest::ChunkDrop { volume: self.id, epoch: self.epoch, index: whole_first, count };
-            ctx.call(request, self.waiter(super::VolumeCall::Drop { op: id, first: whole_first, count }));
+            self.drop_chunks(ctx, id, whole_first, whole_end - whole_first);
         }
         rest.into_iter().for_each(|(first, end)| self.unmap_at_replicas(ctx, id, first, end, fua));
+    }
+
+    /// Takes whole chunks out of the map for an operation that holds the lock on them.
+    pub(super) fn drop_chunks(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, count: u64) {
+        self.ops.get_mut(&id).expect("still here").left += 1;
+        let request = MdsRequest::ChunkDrop { volume: self.id, epoch: self.epoch, index: first, count };
+        ctx.call(request, self.waiter(super::VolumeCall::Drop { op: id, first, count }));
     }
 
     fn unmap_at_replicas(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, end: u64, fua: bool) {
@@ -433,7 +479,8 @@ impl Volume {
                 self.write_end = (offset + data.len() as u64).div_ceil(BLOCK_SIZE_U64);
                 self.add_writes(ctx, id, offset / BLOCK_SIZE_U64, blocks, fua);
             }
-            Kind::Zero { offset, len, fua } => {
+            Kind::Zero { offset, len, fua, if_lost } => {
+                assert!(*if_lost == IfLost::Skip || pieces.iter().all(Option::is_some), "every piece was read");
                 let (offset, len, fua) = (*offset, *len, *fua);
                 self.act_zero(ctx, id, offset, len, fua, &pieces);
             }
@@ -477,23 +524,24 @@ impl Volume {
     fn act_zero(&mut self, ctx: &mut Ctx<'_>, id: u64, offset: u64, len: u64, fua: bool, pieces: &[Option<Buf>]) {
         let end = offset + len;
         let (whole_first, whole_end) = (offset.div_ceil(BLOCK_SIZE_U64), end / BLOCK_SIZE_U64);
-        let mut edge = 0;
+        let mut pieces = pieces.iter();
         let mut zero_edge = |block: u64| {
-            let mut bytes = BufMut::copy_from(pieces[edge].as_ref().expect("every piece was read"));
-            edge += 1;
+            // Only a trim may lack one, and leaves it alone: its chunk was given up.
+            let held = pieces.next().expect("each edge has a piece").as_ref()?;
+            let mut bytes = BufMut::copy_from(held);
             let base = block * BLOCK_SIZE_U64;
             let from = offset.saturating_sub(base).min(BLOCK_SIZE_U64) as usize;
             let to = (end - base).min(BLOCK_SIZE_U64) as usize;
             bytes[from..to].fill(0);
-            (block, bytes.freeze())
+            Some((block, bytes.freeze()))
         };
         let mut edges = Vec::new();
         if !offset.is_multiple_of(BLOCK_SIZE_U64) {
-            edges.push(zero_edge(offset / BLOCK_SIZE_U64));
+            edges.extend(zero_edge(offset / BLOCK_SIZE_U64));
         }
         let one_block = whole_first > whole_end;
         if !end.is_multiple_of(BLOCK_SIZE_U64) && !one_block {
-            edges.push(zero_edge(end / BLOCK_SIZE_U64));
+            edges.extend(zero_edge(end / BLOCK_SIZE_U64));
         }
         for (block, bytes) in edges {
             if bytes.iter().all(|byte| *byte == 0) {
@@ -554,7 +602,9 @@ impl Volume {
             Done::Repair => self.repairs -= 1,
             // Without room the blocks were given back what they held before, everywhere: the replicas agree as well.
             Done::Reconcile => self.on_reconcile_step(ctx, matches!(result, Ok(_) | Err(BlockError::NoSpace))),
-            Done::Undo(part) => self.on_undone(ctx, *part, op.stage == Stage::Acting, result.is_ok()),
+            Done::Undo(part) => {
+                self.on_undone(ctx, *part, op.stage == Stage::Acting, result.as_ref().err().cloned());
+            }
             Done::User(_) | Done::Closed(_) => {}
         }
         let settle = result.is_ok() && matches!(op.done, Done::Idle | Done::Closed(_));
@@ -642,14 +692,14 @@ impl Volume {
     }
 
     /// Rewrites blocks whose copy is damaged somewhere, with what a good copy holds, under the lock of an ordinary
-    /// write.
+    /// write. Holes stay holes: a full server has no room to fill them.
     pub(super) fn repair(&mut self, ctx: &mut Ctx<'_>, index: u64, first: u32, count: u32, good: u16) {
         if self.mode != LeaseMode::Exclusive || self.repairs as usize >= REPAIRS_MAX {
             return;
         }
         self.repairs += 1;
         let block = index * self.chunk_blocks + u64::from(first);
-        let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: false, sources: vec![good] };
+        let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: true, sources: vec![good] };
         self.add_op(ctx, kind, Done::Repair, false);
     }
 }

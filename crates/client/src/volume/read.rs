@@ -1,12 +1,13 @@
 //! One read at a replica (rules 10 and 11), and the mapped ranges of a chunk.
 //!
-//! A replica that cannot answer well is remembered with what it said and the next one is asked. When the lease is not
-//! known to be alive by the clock, the other current replicas are asked in the same round trip to confirm that our
-//! epoch is still the highest; a hole, which no replica holds, is confirmed by every server of the volume.
+//! A replica that cannot answer well is remembered with what it said and the next one is asked. Data that arrive
+//! damaged say nothing yet of the copy: only the second time they count as if the server had found the damage. When the
+//! lease is not known to be alive by the clock, the other current replicas are asked in the same round trip to confirm
+//! that our epoch is still the highest; a hole, which no replica holds, is confirmed by every server of the volume.
 
 use super::map::Entry;
 use super::ops::Done;
-use super::write::{Body, Part, ReadPart};
+use super::write::{At, Body, Part, ReadPart, WritePart};
 use super::{Fence, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, CallFor, Owner, Packet};
@@ -38,6 +39,11 @@ impl Volume {
             Some(Part { body: Body::Read(read), index, first, count, .. }) => Some((read, *index, *first, *count)),
             _ => None,
         }
+    }
+
+    /// True for a read that is to come from certain copies, as it is written to the others.
+    pub(super) fn has_sources(&self, id: u64) -> bool {
+        matches!(self.parts.get(id), Some(Part { body: Body::Read(read), .. }) if !read.sources.is_empty())
     }
 
     /// What a read was answered or is still to be answered counts no more.
@@ -74,7 +80,7 @@ impl Volume {
             self.read_zeros(ctx, id, zeros, fresh);
             return;
         };
-        let strict = self.parts.get(id).is_some_and(|part| part.internal);
+        let strict = !sources.is_empty() && self.parts.get(id).is_some_and(|part| part.internal);
         let Some(slot) = self.choose(ctx, &entry, &bad, &sources, strict) else {
             if strict {
                 self.source_lost(ctx, id, &bad);
@@ -160,8 +166,8 @@ impl Volume {
         self.ask_confirms(ctx, id, attempt, &slots);
     }
 
-    /// The replica to ask: one with a link, on this host, with little to do; equals take turns. `sources` come first;
-    /// with `strict` nobody else will do.
+    /// The replica to ask: one with a link, on this host, with little to do; equals take turns, and so do all when none
+    /// has a link. `sources` come first; with `strict` nobody else will do.
     fn choose(
         &mut self,
         ctx: &Ctx<'_>,
@@ -172,48 +178,92 @@ impl Volume {
     ) -> Option<u16> {
         self.read_cursor = self.read_cursor.wrapping_add(1);
         let count = entry.reps.len();
-        let mut best: Option<((bool, bool, usize), u16)> = None;
-        for turn in 0..count {
-            let rep = &entry.reps[(turn + self.read_cursor) % count];
-            let candidate = rep.current && !bad.iter().any(|(slot, _)| *slot == rep.slot);
-            if !candidate || (strict && !sources.contains(&rep.slot)) {
-                continue;
-            }
-            let number = self.server(rep.slot).number;
-            let local = ctx.servers.is_on(number, ctx.config.host);
-            let load = ctx.servers.load(number) + if local { 0 } else { 2 };
-            let cost = (!sources.contains(&rep.slot) && !sources.is_empty(), !ctx.servers.is_up(number), load);
-            if best.is_none_or(|(least, _)| cost < least) {
-                best = Some((cost, rep.slot));
-            }
-        }
-        best.map(|(_, slot)| slot)
+        let in_turn = (0..count).map(|turn| &entry.reps[(turn + self.read_cursor) % count]);
+        let current = in_turn.filter(|rep| rep.current).map(|rep| rep.slot);
+        let is_bad = |slot: u16| bad.iter().any(|(other, _)| *other == slot);
+        let candidates = current.filter(|slot| !is_bad(*slot) && (!strict || sources.contains(slot)));
+        candidates.min_by_key(|slot| {
+            let number = self.server(*slot).number;
+            let load = ctx.servers.load(number) + if ctx.servers.is_on(number, ctx.config.host) { 0 } else { 2 };
+            (!sources.is_empty() && !sources.contains(slot), ctx.servers.distance(number), load)
+        })
     }
 
-    /// No holder of the winning write of a reconciliation can be read: it is judged anew from what is left. A damaged
-    /// block is found out, and wins nothing from then on; the rest of that copy may be the only good one. A holder that
-    /// is of no use otherwise is taken out first, or it would win again.
+    /// None of the copies that a block is to come from can be read. In a take-over it is judged anew from what is left:
+    /// a damaged block is found out, and wins nothing from then on; the rest of that copy may be the only good one. A
+    /// copy that is of no use otherwise is taken out first, or it would win again.
     fn source_lost(&mut self, ctx: &mut Ctx<'_>, id: u64, bad: &[(u16, DataStatus)]) {
         let Some((_, index, first, count)) = self.read_part(id) else { return };
-        let op = self.parts.get(id).and_then(|part| self.ops.get(&part.op));
-        let taking_over = self.reconcile.is_some();
-        let reconciles = op.is_some_and(|op| match op.done {
-            Done::Reconcile => true,
-            Done::Undo(_) => taking_over,
-            _ => false,
-        });
-        if reconciles && count > 1 && bad.iter().any(|(_, status)| *status == DataStatus::Corrupt) {
+        let is_rotten = |(_, status): &(u16, DataStatus)| *status == DataStatus::Corrupt;
+        if count > 1 && bad.iter().any(is_rotten) {
             self.split_read(ctx, id);
             return;
         }
+        let taking_over = self.reconcile.is_some();
+        if !taking_over && !bad.is_empty() && bad.iter().all(is_rotten) {
+            return self.keep_new_block(ctx, id, bad);
+        }
         for (slot, status) in bad {
-            if reconciles && *status == DataStatus::Corrupt {
-                self.rotten.insert((index, *slot, first));
-            } else {
+            if *status != DataStatus::Corrupt {
                 self.fail_copy(ctx, *slot, index);
+            } else if taking_over {
+                self.rotten.insert((index, *slot, first));
             }
         }
-        self.finish_part(ctx, id, Err(BlockError::Other("the source of a reconciliation is lost".to_owned())));
+        self.finish_part(ctx, id, Err(BlockError::Other("the source of a copy is lost".to_owned())));
+    }
+
+    /// A write is being taken back, and what this block held before can be read nowhere: the others have overwritten
+    /// it, and where the write found no room it is damaged. So the block keeps what was written.
+    fn keep_new_block(&mut self, ctx: &mut Ctx<'_>, id: u64, bad: &[(u16, DataStatus)]) {
+        let Some(Part { index, first, .. }) = self.parts.get(id) else { return };
+        let (index, first) = (*index, *first);
+        let Some((write, start)) = self.undone_write(id) else {
+            let error = BlockError::Other("the write to take back is gone".to_owned());
+            return self.finish_part(ctx, id, Err(error));
+        };
+        let Some(block) = write.whole_block((first - start) as usize, ctx.zeros) else {
+            let takers = write.targets.iter().filter(|target| target.at == At::Ok).map(|target| target.slot).collect();
+            return self.read_from_takers(ctx, id, takers, bad);
+        };
+        ctx.log(format!(
+            "{}: block {first} of chunk {index} is damaged wherever a write was refused, so it keeps what the others took \
+             of that write",
+            self.id
+        ));
+        self.finish_part(ctx, id, Ok(Some(block)));
+    }
+
+    /// The block of the write changed in the memory of this machine: only those who took it have what was meant. Can
+    /// none of them give it, one leaves the set, until nobody is left who took it and nothing is to be taken back.
+    fn read_from_takers(&mut self, ctx: &mut Ctx<'_>, id: u64, takers: Vec<u16>, bad: &[(u16, DataStatus)]) {
+        let Some((_, index, first, _)) = self.read_part(id) else { return };
+        let takers: Vec<u16> = takers.into_iter().filter(|slot| self.is_current(index, *slot)).collect();
+        let is_left = |slot: &u16| !bad.iter().any(|(tried, _)| tried == slot);
+        let left: Vec<u16> = takers.iter().copied().filter(is_left).collect();
+        if left.is_empty() {
+            let detail = "nobody has what a write put in a damaged block".to_owned();
+            let offset = (index * self.chunk_blocks + u64::from(first)) * BLOCK_SIZE_U64;
+            let error = match takers.first() {
+                Some(slot) => {
+                    self.fail_copy(ctx, *slot, index);
+                    BlockError::Other(detail)
+                }
+                None => BlockError::Damaged { offset, detail },
+            };
+            return self.finish_part(ctx, id, Err(error));
+        }
+        if let Some((read, ..)) = self.read_part(id) {
+            read.sources = left;
+        }
+        self.start_part(ctx, id);
+    }
+
+    /// The write that is being taken back by the operation of this part, and its first block.
+    fn undone_write(&self, id: u64) -> Option<(&WritePart, u32)> {
+        let Done::Undo(undone) = self.ops.get(&self.parts.get(id)?.op)?.done else { return None };
+        let Part { first, body: Body::Write(write), .. } = self.parts.get(undone)? else { return None };
+        Some((write, *first))
     }
 
     /// No replica is left to ask.
@@ -269,27 +319,37 @@ impl Volume {
     /// A server answered a read.
     pub(super) fn on_read(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16, reply: &DataReply, data: Buf) {
         self.note_durable(ctx, slot, reply);
-        let Some((read, index, first, count)) = self.read_part(id) else { return };
+        let Some((read, .., count)) = self.read_part(id) else { return };
         if read.at != Some(slot) {
             return;
         }
         read.at = None;
-        let status = match reply.status {
+        match reply.status {
             DataStatus::Ok if is_good(reply, &data, count) => {
                 let zero = reply.flags & FLAG_ZERO != 0;
                 read.data = Some(if zero { ctx.zeros.slice(0, count as usize * BLOCK_SIZE) } else { data });
                 self.check_read(ctx, id, slot);
-                return;
             }
-            // Damaged on the way or by a server that did not notice.
-            DataStatus::Ok => DataStatus::Corrupt,
-            status => status,
-        };
+            DataStatus::Ok if !read.garbled.contains(&slot) => {
+                read.garbled.push(slot);
+                let cs = self.server(slot).cs;
+                ctx.log(format!("data of {} arrived damaged from {cs} and are asked for again", self.id));
+                self.start_part(ctx, id);
+            }
+            // By a server that does not notice.
+            DataStatus::Ok => self.on_read_failed(ctx, id, slot, DataStatus::Corrupt, reply.detail),
+            status => self.on_read_failed(ctx, id, slot, status, reply.detail),
+        }
+    }
+
+    /// A server did not read what it was asked for: the read begins anew, there or elsewhere.
+    fn on_read_failed(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16, status: DataStatus, detail: u64) {
+        let Some((_, index, first, count)) = self.read_part(id) else { return };
         let Some(entry) = self.chunks[&index].entry.clone() else {
             self.start_part(ctx, id);
             return;
         };
-        let detail = ChunkVersion(reply.detail);
+        let detail = ChunkVersion(detail);
         match status {
             DataStatus::StaleEpoch => {
                 self.taken_over(ctx);
@@ -513,7 +573,7 @@ impl Volume {
         }
     }
 
-    fn end_extents(&mut self, ctx: &mut Ctx<'_>, id: u64, runs: Vec<(u32, u32)>) {
+    pub(super) fn end_extents(&mut self, ctx: &mut Ctx<'_>, id: u64, runs: Vec<(u32, u32)>) {
         let Some(Part { body: Body::Extents { next, .. }, op, index, first, count, .. }) = self.parts.get(id) else {
             return;
         };

@@ -53,7 +53,7 @@ pub(super) struct Reconcile {
     asked: BTreeSet<u16>,
     tails: BTreeMap<u16, Vec<TailEntry>>,
     unresolved: BTreeSet<ChunkId>,
-    /// Chunks that tails name and the map does not know.
+    /// Chunks that tails name and the map does not know, or that were given up.
     dropped: BTreeSet<ChunkId>,
     /// The chunks are known and raised, and the tails asked for anew: only these count. A server may have joined a set
     /// after it was asked first, and what its tail said then was of a copy that is gone.
@@ -191,6 +191,22 @@ fn differences(
     copies
 }
 
+/// Adds a page to a tail, asked for from the last entry held on. False when it begins behind that one: entries have
+/// left the tail meanwhile, with a copy that was deleted or is made anew, and some never seen may have taken their
+/// places. What came meanwhile moves entries the other way, so that some come twice.
+fn add_page(tail: &mut Vec<TailEntry>, page: Vec<TailEntry>) -> bool {
+    let place = |entry: &TailEntry| (entry.epoch, entry.sequence, entry.chunk, entry.first_block);
+    let Some(last) = tail.last().map(place) else {
+        tail.extend(page);
+        return true;
+    };
+    let joins = page.first().is_some_and(|first| place(first) <= last);
+    if joins {
+        tail.extend(page.into_iter().filter(|entry| place(entry) > last));
+    }
+    joins
+}
+
 impl Volume {
     /// Begins: asks every server for its tail.
     pub(super) fn begin_reconcile(&mut self, ctx: &mut Ctx<'_>) {
@@ -252,17 +268,20 @@ impl Volume {
         match result {
             Ok(CsReply::Tail { entries, end }) => {
                 let tail = reconcile.tails.entry(slot).or_default();
-                let stuck = entries.is_empty() && !end;
-                tail.extend(entries);
-                if stuck || tail.len() > TAIL_MAX {
+                let held = tail.len();
+                let joins = add_page(tail, entries);
+                let stuck = tail.len() == held && !end;
+                if (stuck && held == 0) || tail.len() > TAIL_MAX {
                     self.fail_server(ctx, slot);
+                } else if stuck || !joins {
+                    self.reconcile_again(ctx);
                 } else if end {
                     reconcile.asked.remove(&slot);
                     if reconcile.asked.is_empty() {
                         self.resolve(ctx);
                     }
                 } else {
-                    let skip = tail.len() as u64;
+                    let skip = tail.len() as u64 - 1;
                     self.ask_tail(ctx, slot, skip);
                 }
             }
@@ -386,6 +405,22 @@ impl Volume {
         }
     }
 
+    /// A chunk that was given up, or has left the map meanwhile, has no copies to make equal: what tails say of it
+    /// means nothing.
+    pub(super) fn leave_out(&mut self, ctx: &mut Ctx<'_>, index: u64) {
+        let Some(reconcile) = self.reconcile.as_mut().filter(|r| r.stage == Stage::Prepare) else { return };
+        if !reconcile.preparing.remove(&index) {
+            return;
+        }
+        let name = reconcile.chunks.remove(&index).expect("what is prepared is concerned");
+        reconcile.dropped.insert(name);
+        let is_last = reconcile.preparing.is_empty();
+        self.chunk(index).active -= 1;
+        if is_last {
+            self.ask_tails_anew(ctx);
+        }
+    }
+
     /// Every chunk concerned is raised: what the tails say from here on is of the copies in force.
     fn ask_tails_anew(&mut self, ctx: &mut Ctx<'_>) {
         let slots = self.slots_to_ask();
@@ -484,7 +519,7 @@ impl Volume {
         }
         reconcile.stage = Stage::Flush;
         reconcile.under_way = 1;
-        self.add_op(ctx, Kind::Flush { waiting: Vec::new(), upto: 0 }, Done::Reconcile, true);
+        self.add_op(ctx, Kind::flush(0, 0), Done::Reconcile, true);
     }
 
     /// True when the plan that copies were made by is void: all begins anew once they have ended.
@@ -604,6 +639,28 @@ mod tests {
             }
             prop_assert!(copies.iter().all(|c| c.unmap || c.count <= DATA_BLOCKS_MAX));
         }
+    }
+
+    #[test]
+    fn a_tail_that_changes_between_two_pages_loses_no_entry() {
+        let entry = |sequence| TailEntry {
+            chunk: ChunkId(1),
+            first_block: 0,
+            block_count: 1,
+            epoch: Epoch(1),
+            sequence: Sequence(sequence),
+            unmap: false,
+        };
+        // Of a tail of 10, 20 and so on the first three are held; the next page begins with the third of what is there.
+        let add = |page: &[u64]| {
+            let mut tail = [10, 20, 30].map(entry).to_vec();
+            let joins = add_page(&mut tail, page.iter().copied().map(entry).collect());
+            (joins, tail.iter().map(|entry| entry.sequence.0).collect::<Vec<u64>>())
+        };
+        assert_eq!(add(&[30, 40, 50]), (true, vec![10, 20, 30, 40, 50]));
+        assert_eq!(add(&[20, 30, 40]), (true, vec![10, 20, 30, 40]), "15 came");
+        assert_eq!(add(&[40, 50]), (false, vec![10, 20, 30]), "10 went");
+        assert_eq!(add(&[]), (false, vec![10, 20, 30]), "10 went, and there were no more");
     }
 
     #[test]

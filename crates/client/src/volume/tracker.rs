@@ -15,6 +15,8 @@
 //! copy.
 
 use super::write::Part;
+use crate::doubts::Unflushed;
+use cairn_types::CsId;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Most replicas of a chunk (R0114).
@@ -114,6 +116,12 @@ impl Tracker {
         self.base + self.entries.len() as u64 - 1
     }
 
+    /// The last number before the first write that nobody has acknowledged yet.
+    pub(crate) fn all_acknowledged(&self) -> u64 {
+        let open = self.entries.iter().position(|entry| !entry.acknowledged && !entry.revived);
+        self.base + open.unwrap_or(self.entries.len()) as u64 - 1
+    }
+
     /// The settled mark.
     pub(crate) fn settled(&self) -> u64 {
         self.base - 1
@@ -184,12 +192,17 @@ impl Tracker {
         (slots, revived)
     }
 
+    /// True when write `at` was acknowledged and is not known to be durable on all its servers.
+    fn is_unflushed(&self, entry: &Entry, at: u64) -> bool {
+        let low = |slot: &u16| self.marks[*slot as usize].durable < at;
+        entry.revived || (entry.acknowledged && entry.servers.as_slice().iter().any(low))
+    }
+
     /// Number and bytes of the writes that were acknowledged and are not known to be durable on all their servers.
     pub(crate) fn unflushed(&self) -> (u64, u64) {
         let (mut count, mut bytes) = (0, 0);
         for (entry, at) in self.entries.iter().zip(self.base..) {
-            let low = |slot: &u16| self.marks[*slot as usize].durable < at;
-            if entry.revived || (entry.acknowledged && entry.servers.as_slice().iter().any(low)) {
+            if self.is_unflushed(entry, at) {
                 count += 1;
                 bytes += u64::from(entry.bytes);
             }
@@ -197,19 +210,31 @@ impl Tracker {
         (count, bytes)
     }
 
-    /// Sets of servers one of which has to keep running, or something acknowledged is lost: of each write that none of
-    /// its servers is known to have made durable. An empty one stands for writes that were being sent again.
-    pub(crate) fn at_risk(&self) -> BTreeSet<Vec<u16>> {
-        let mut sets = BTreeSet::new();
+    /// The first and the last of them that went to chunk `index`.
+    pub(crate) fn unflushed_in(&self, index: u64) -> Option<(u64, u64)> {
+        let ours = |(entry, at): &(&Entry, u64)| entry.index == index && self.is_unflushed(entry, *at);
+        let mut found = self.entries.iter().zip(self.base..).filter(ours).map(|(_, at)| at);
+        let first = found.next()?;
+        Some((first, found.last().unwrap_or(first)))
+    }
+
+    /// Who has the writes that were acknowledged and are not known to be durable on all their servers; nobody for those
+    /// that were being sent again. `process` names the server in a slot and what runs there.
+    pub(crate) fn at_risk(&self, process: impl Fn(u16) -> (CsId, u64)) -> BTreeSet<Unflushed> {
+        let mut found = BTreeSet::new();
         for (entry, at) in self.entries.iter().zip(self.base..) {
             let servers = entry.servers.as_slice();
-            let durable = servers.iter().any(|slot| self.marks[*slot as usize].durable >= at);
-            if servers.is_empty() || durable || !(entry.acknowledged || entry.revived) {
+            if servers.is_empty() || !self.is_unflushed(entry, at) {
                 continue;
             }
-            sets.insert(if entry.revived { Vec::new() } else { servers.to_vec() });
+            let copy = |slot: &u16| {
+                let (cs, boot) = process(*slot);
+                (cs, (self.marks[*slot as usize].durable < at).then_some(boot))
+            };
+            let copies = if entry.revived { Vec::new() } else { servers.iter().map(copy).collect() };
+            found.insert(Unflushed { index: entry.index, version: entry.version, copies });
         }
-        sets
+        found
     }
 
     /// Write `sequence` was refused everywhere: it needs nobody.
@@ -286,7 +311,8 @@ impl Tracker {
 
 #[cfg(test)]
 mod tests {
-    use super::Tracker;
+    use super::{Tracker, Unflushed};
+    use cairn_types::CsId;
     use proptest::prelude::*;
     use std::collections::{BTreeMap, BTreeSet};
 
@@ -366,6 +392,20 @@ mod tests {
         tracker.durable(1, 2);
         tracker.advance(|_| ());
         assert_eq!((tracker.settled(), tracker.load()), (2, (0, 0)));
+    }
+
+    #[test]
+    fn a_write_is_at_risk_until_it_is_durable_on_all_its_servers() {
+        let mut tracker = Tracker::new(1);
+        let sequence = tracker.issue(7, 4096);
+        (0..2).for_each(|slot| tracker.sent(sequence, slot, 3));
+        tracker.acknowledge(sequence, None);
+        tracker.durable(0, sequence);
+        let process = |slot: u16| (CsId(u32::from(slot)), 40 + u64::from(slot));
+        let copies = vec![(CsId(0), None), (CsId(1), Some(41))];
+        assert_eq!(tracker.at_risk(process), BTreeSet::from([Unflushed { index: 7, version: 3, copies }]));
+        tracker.durable(1, sequence);
+        assert!(tracker.at_risk(process).is_empty());
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! One write or unmap at its replicas (rule 3), and the start of every kind of part.
 
-use super::Volume;
 use super::map::{Chunk, Entry};
+use super::{State, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, Owner, Packet};
 use crate::timers::Timer;
 use cairn_env::Buf;
+use cairn_env::block::BlockError;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Instant, Sequence};
@@ -30,6 +31,14 @@ pub(super) struct Part {
     pub body: Body,
 }
 
+impl Part {
+    /// True for writes that nobody hears of, so that they end with however few copies there are: those sent again were
+    /// acknowledged before, and what makes copies equal before a volume opens must not hold up its reads.
+    fn needs_no_minimum(&self, state: &State) -> bool {
+        self.revived || (self.internal && *state == State::Fencing)
+    }
+}
+
 pub(super) enum Body {
     Read(ReadPart),
     Write(Box<WritePart>),
@@ -47,6 +56,8 @@ pub(super) struct ReadPart {
     pub sources: Vec<u16>,
     /// Replicas that cannot answer, and what they said.
     pub bad: Vec<(u16, DataStatus)>,
+    /// Replicas whose answer arrived damaged once.
+    pub garbled: Vec<u16>,
     pub attempt: u32,
     pub at: Option<u16>,
     pub data: Option<Buf>,
@@ -56,7 +67,17 @@ pub(super) struct ReadPart {
 
 impl ReadPart {
     pub(super) fn new(piece: usize, sources: Vec<u16>) -> Self {
-        Self { piece, sources, bad: Vec::new(), attempt: 0, at: None, data: None, confirms: 0, verified: false }
+        Self {
+            piece,
+            sources,
+            bad: Vec::new(),
+            garbled: Vec::new(),
+            attempt: 0,
+            at: None,
+            data: None,
+            confirms: 0,
+            verified: false,
+        }
     }
 }
 
@@ -69,7 +90,18 @@ pub(super) enum At {
     Missing,
     /// The server has no room for it.
     Refused,
+    /// The server gets it damaged.
+    Damaged,
+    /// The server cannot read the part of its index that this needs. Only while a volume is taken over.
+    Unread,
     Ok,
+}
+
+impl At {
+    /// True when the server has answered and did not take it.
+    pub(super) fn is_refusal(self) -> bool {
+        matches!(self, Self::Refused | Self::Damaged | Self::Unread)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -80,11 +112,13 @@ pub(super) struct Target {
     version: ChunkVersion,
     /// It refused and vouches that nothing acknowledged is missing there.
     pub vouches: bool,
+    /// How often it got the data damaged.
+    pub accidents: u8,
 }
 
 impl Target {
     fn unsent(slot: u16) -> Self {
-        Self { slot, at: At::Unsent, version: ChunkVersion(0), vouches: false }
+        Self { slot, at: At::Unsent, version: ChunkVersion(0), vouches: false, accidents: 0 }
     }
 }
 
@@ -99,16 +133,21 @@ pub(super) struct WritePart {
     pub targets: Vec<Target>,
     /// Nobody has room for it: those who took it are being given back what they had.
     pub undoing: bool,
+    /// Some of that may have been done: it is never acknowledged.
+    pub given_back: bool,
     refused_since: Option<Instant>,
     timer: bool,
     /// Every target has it, but the chunk is below its minimum.
     parked: bool,
 }
 
+fn checksums_of(data: &[Buf]) -> Vec<u64> {
+    data.iter().flat_map(|buf| buf.chunks_exact(BLOCK_SIZE).map(crc64)).collect()
+}
+
 impl WritePart {
     pub(super) fn data(data: Vec<Buf>, fua: bool) -> Self {
-        let checksums = data.iter().flat_map(|buf| buf.chunks_exact(BLOCK_SIZE).map(crc64)).collect();
-        Self { unmap: false, data, checksums, ..Self::unmap(fua) }
+        Self { unmap: false, checksums: checksums_of(&data), data, ..Self::unmap(fua) }
     }
 
     pub(super) fn unmap(fua: bool) -> Self {
@@ -121,10 +160,22 @@ impl WritePart {
             packet: None,
             targets: Vec::new(),
             undoing: false,
+            given_back: false,
             refused_since: None,
             timer: false,
             parked: false,
         }
+    }
+
+    /// What it writes to one of its blocks, counted from its first: `zeros` when it unmaps. None when the block is no
+    /// longer what its sum was made of.
+    pub(super) fn whole_block(&self, number: usize, zeros: &Buf) -> Option<Buf> {
+        if self.unmap {
+            return Some(zeros.slice(0, BLOCK_SIZE));
+        }
+        let mut blocks = self.data.iter().flat_map(|buf| (0..buf.len() / BLOCK_SIZE).map(move |at| (buf, at)));
+        let block = blocks.nth(number).map(|(buf, at)| buf.slice(at * BLOCK_SIZE, BLOCK_SIZE))?;
+        (self.checksums.get(number) == Some(&crc64(&block))).then_some(block)
     }
 
     /// How far it is, for people.
@@ -132,20 +183,42 @@ impl WritePart {
         let targets: Vec<String> =
             self.targets.iter().map(|t| format!("slot {} {:?} at {}", t.slot, t.at, t.version)).collect();
         let parked = if self.parked { ", parked below the minimum" } else { "" };
-        let undoing = if self.undoing { ", being taken back for lack of room" } else { "" };
+        let undoing = if self.undoing { ", being taken back" } else { "" };
         format!("write {}: {}{parked}{undoing}", self.sequence, targets.join(", "))
     }
 
-    /// Every replica has answered, and some have no room for it.
+    /// Every replica has answered, and some did not take it.
     pub(super) fn is_refused(&self) -> bool {
         !self.undoing
-            && self.targets.iter().any(|target| target.at == At::Refused)
-            && self.targets.iter().all(|target| matches!(target.at, At::Ok | At::Refused))
+            && self.targets.iter().any(|target| target.at.is_refusal())
+            && self.targets.iter().all(|target| target.at == At::Ok || target.at.is_refusal())
     }
 
-    /// Those who had no room are to be asked once more.
+    /// Some server gets it damaged.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.targets.iter().any(|target| target.at == At::Damaged)
+    }
+
+    /// True while the data are those that the sums were made of.
+    pub(super) fn is_whole(&self) -> bool {
+        checksums_of(&self.data) == self.checksums
+    }
+
+    /// What its user hears.
+    pub(super) fn why_refused(&self) -> BlockError {
+        if !self.is_damaged() {
+            return BlockError::NoSpace;
+        }
+        let what = match self.is_whole() {
+            true => "arrived damaged wherever they were sent",
+            false => "changed in the memory of this machine",
+        };
+        BlockError::Other(format!("the data of a write {what}"))
+    }
+
+    /// Those who did not take it are to be asked once more.
     fn ask_again(&mut self) {
-        self.targets.iter_mut().filter(|target| target.at == At::Refused).for_each(|target| target.at = At::Unsent);
+        self.targets.iter_mut().filter(|target| target.at.is_refusal()).for_each(|target| target.at = At::Unsent);
     }
 }
 
@@ -239,28 +312,14 @@ impl Volume {
     fn start_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let part = self.parts.get(id).expect("the caller holds it");
         let (index, count, internal, first) = (part.index, part.count, part.internal, part.first);
+        let needs_no_minimum = part.needs_no_minimum(&self.state);
         let Body::Write(write) = &part.body else { unreachable!("only for writes") };
         let (unmap, sequence) = (write.unmap, write.sequence);
         if sequence != 0 {
             return;
         }
-        let Some(entry) = &self.chunk(index).entry else {
-            if unmap {
-                // There is nothing to unmap, says a map that only the holder may trust. Nobody else can be asked: where
-                // the lease may have ended, this ends when it is renewed, or with the handle (I6).
-                match ctx.session.is_fresh(ctx.io.now) {
-                    true => self.finish_part(ctx, id, Ok(None)),
-                    false => self.retry_soon(ctx, id, SOON),
-                }
-                return;
-            }
-            let chunk = self.chunk(index);
-            chunk.want = true;
-            chunk.ready = false;
-            self.wait_for_chunk(ctx, index, id);
-            return;
-        };
-        if entry.is_below_minimum() {
+        let Some(entry) = &self.chunk(index).entry else { return self.start_write_in_hole(ctx, id) };
+        if entry.is_below_minimum() && !needs_no_minimum {
             self.chunk(index).waiting.push(id);
             self.refetch_later(ctx, index);
             return;
@@ -291,6 +350,27 @@ impl Volume {
         self.send_unsent(ctx, id);
         if !unmap && u64::from(first + count) > self.chunk_blocks / 2 && self.is_sequential(index, first, count) {
             self.allocate_ahead(ctx, index);
+        }
+    }
+
+    fn start_write_in_hole(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let Some(Part { index, internal, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
+        let (index, internal) = (*index, *internal);
+        if write.unmap {
+            // There is nothing to unmap, says a map that only the holder may trust. Nobody else can be asked: where the
+            // lease may have ended, this ends when it is renewed, or with the handle (I6).
+            match ctx.session.is_fresh(ctx.io.now) {
+                true => self.finish_part(ctx, id, Ok(None)),
+                false => self.retry_soon(ctx, id, SOON),
+            }
+        } else if internal {
+            // The chunk was dropped meanwhile, and with it the copies that were to be made equal.
+            self.finish_part(ctx, id, Ok(None));
+        } else {
+            let chunk = self.chunk(index);
+            chunk.want = true;
+            chunk.ready = false;
+            self.wait_for_chunk(ctx, index, id);
         }
     }
 
@@ -367,7 +447,7 @@ impl Volume {
         }
         target.at = At::Unsent;
         let now = ctx.io.now;
-        let since = *write.refused_since.get_or_insert(now);
+        let (since, has_data) = (*write.refused_since.get_or_insert(now), !write.unmap);
         let chunk = self.chunks.get(&index).expect("a part pins its chunk");
         let Some(entry) = &chunk.entry else { return };
         let Some(rep) = entry.rep(slot).copied() else {
@@ -390,11 +470,7 @@ impl Volume {
                 self.drive(ctx, index);
             }
             DataStatus::NoSuchChunk if rep.current => {
-                if let Some(Part { body: Body::Write(write), .. }) = self.parts.get_mut(id)
-                    && let Some(target) = write.targets.iter_mut().find(|target| target.slot == slot)
-                {
-                    target.at = At::Missing;
-                }
+                self.note_answer(id, slot, At::Missing);
                 self.check_missing(ctx, id);
             }
             DataStatus::NotFenced => {
@@ -410,7 +486,15 @@ impl Volume {
                     target.at = At::Refused;
                     target.vouches = reply.detail == 1;
                 }
-                self.on_no_space(ctx, id);
+                self.check_write(ctx, id);
+            }
+            DataStatus::BadRequest if has_data => self.on_damaged(ctx, id, slot),
+            DataStatus::Corrupt if rep.current && self.state == State::Fencing => {
+                self.note_answer(id, slot, At::Unread);
+                self.check_write(ctx, id);
+            }
+            DataStatus::Corrupt if rep.current && (!self.is_taken(id) || self.has_alone(slot, index)) => {
+                self.retry_soon(ctx, id, if since == now { SOON } else { LATER });
             }
             DataStatus::StaleEpoch => self.taken_over(ctx),
             DataStatus::DiskFailed => {
@@ -429,6 +513,35 @@ impl Volume {
         }
     }
 
+    fn note_answer(&mut self, id: u64, slot: u16, at: At) {
+        if let Some(Part { body: Body::Write(write), .. }) = self.parts.get_mut(id)
+            && let Some(target) = write.targets.iter_mut().find(|target| target.slot == slot)
+        {
+            target.at = at;
+        }
+    }
+
+    /// True when a current replica has taken a write, or has the chunk and only no room for it. One that could not
+    /// read its index, as its disk is slow for a moment, may have all of the chunk, and the others be gone: it leaves
+    /// the set only beside one that does better.
+    fn is_taken(&self, id: u64) -> bool {
+        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return false };
+        let is_there = |target: &Target| matches!(target.at, At::Ok | At::Refused | At::Damaged);
+        write.targets.iter().any(|target| is_there(target) && self.is_current(*index, target.slot))
+    }
+
+    /// True when no other current replica has one of the acknowledged writes that are sent again: without this one they
+    /// would be lost with this client.
+    fn has_alone(&self, slot: u16, index: u64) -> bool {
+        let is_alone = |part: &Part| {
+            let Body::Write(write) = &part.body else { return false };
+            let has = |target: &&Target| target.at == At::Ok && self.is_current(index, target.slot);
+            let mut holders = write.targets.iter().filter(has).map(|target| target.slot);
+            holders.next() == Some(slot) && holders.next().is_none()
+        };
+        self.parts.iter().any(|(_, part)| part.revived && part.index == index && is_alone(part))
+    }
+
     /// Asks for the entry now.
     pub(super) fn refetch(&mut self, ctx: &mut Ctx<'_>, index: u64) {
         let chunk = self.chunk(index);
@@ -445,7 +558,7 @@ impl Volume {
         let Body::Write(write) = &part.body else { return };
         let Some(entry) = &self.chunks[&index].entry else { return };
         let at = |slot| write.targets.iter().find(|target| target.slot == slot).map(|target| target.at);
-        if entry.current().any(|slot| !matches!(at(slot), Some(At::Ok | At::Missing))) {
+        if entry.current().any(|slot| matches!(at(slot), None | Some(At::Unsent | At::Sent))) {
             return;
         }
         let missing: Vec<u16> = entry.current().filter(|slot| at(*slot) == Some(At::Missing)).collect();
@@ -489,7 +602,10 @@ impl Volume {
             }
             Body::Write(write) => {
                 write.timer = false;
-                write.ask_again();
+                if write.is_refused() {
+                    // Else the answers that are here are kept until the others have come.
+                    write.ask_again();
+                }
                 if self.chunk(index).ready {
                     self.send_unsent(ctx, id);
                 } else {
@@ -510,9 +626,10 @@ impl Volume {
         }
     }
 
-    /// A write ends when every replica of the set in force has it, and the set is large enough.
-    fn check_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+    /// A write ends when every replica of the set in force has it, and the set is large enough for it.
+    pub(super) fn check_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(part) = self.parts.get_mut(id) else { return };
+        let needs_no_minimum = part.needs_no_minimum(&self.state);
         let Body::Write(write) = &mut part.body else { return };
         if write.undoing {
             return;
@@ -527,21 +644,21 @@ impl Volume {
             if write.targets.iter().any(|target| target.at == At::Missing) {
                 self.check_missing(ctx, id);
             }
-            self.on_no_space(ctx, id);
+            self.on_refused(ctx, id);
             return;
         }
         let (sequence, index) = (write.sequence, part.index);
         let has = |rep: &super::map::Rep| {
             write.targets.iter().any(|target| target.slot == rep.slot && target.version >= rep.since)
         };
-        let lacks = |entry: &Entry| !entry.reps.iter().all(has) && !planted!("older_set_acknowledges");
+        let lacks = |entry: &Entry| !entry.reps.iter().all(has);
         if self.chunks[&index].entry.as_deref().is_some_and(lacks) {
             // All of an older set have it, and the set in force has a member that lacks it: it goes there as soon as
             // the chunk is ready in the new version.
             return;
         }
         let below = self.chunks[&index].entry.as_deref().is_some_and(Entry::is_below_minimum);
-        if below && !part.revived {
+        if below && !needs_no_minimum {
             write.parked = true;
             self.refetch_later(ctx, index);
             return;
@@ -672,5 +789,23 @@ impl Volume {
             let part = self.throttled.pop_front().expect("not empty");
             self.start_part(ctx, part);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_that_changed_after_their_sums_were_made_are_found_out() {
+        let data = vec![Buf::copy_from(&[7; 2 * BLOCK_SIZE]), Buf::copy_from(&[8; BLOCK_SIZE])];
+        let mut write = WritePart::data(data, false);
+        assert!(write.is_whole());
+        write.data[1] = Buf::copy_from(&[9; BLOCK_SIZE]);
+        assert!(!write.is_whole());
+        let zeros = Buf::copy_from(&[0; BLOCK_SIZE]);
+        let first_bytes = |write: &WritePart| [0, 1, 2].map(|number| write.whole_block(number, &zeros).map(|b| b[0]));
+        assert_eq!(first_bytes(&write), [Some(7), Some(7), None], "each block is judged by itself");
+        assert_eq!(first_bytes(&WritePart::unmap(false)), [Some(0); 3]);
     }
 }

@@ -1,12 +1,12 @@
 //! Servers, links, clients and metadata servers fail; nothing acknowledged is lost, nothing stale is read.
 
 use crate::world::*;
-use cairn_client::VolumeHandle;
+use cairn_client::{ClientCore, OpenError, VolumeHandle};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_stdx::Rng;
 use cairn_types::VolumeId;
-use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 
 pub fn ready(seed: u64, servers: usize) -> (World, usize, VolumeId, VolumeHandle) {
     let mut world = World::new(seed, servers);
@@ -91,6 +91,53 @@ fn a_client_told_to_end_without_its_cluster_ends_within_seconds_and_says_what_is
         let ours = left.volumes.iter().map(|left| (left.volume, left.unflushed, left.unanswered));
         let expected = if gone { vec![(volume, 32, 1)] } else { Vec::new() };
         assert_eq!(ours.collect::<Vec<_>>(), expected);
+    }
+}
+
+/// Its disk is slow for a moment, and the other copy is gone.
+#[test]
+fn a_server_that_cannot_read_its_index_keeps_its_copy_while_no_other_takes_the_write() {
+    let mut world = World::new(28, 2);
+    let client = world.add_client();
+    let volume = world.create_volume(client, "disk", 16 << 20, "2:1");
+    let handle = world.open(client, volume);
+    world.write(client, handle, 0, &[1; 8192]);
+    world.flush(client, handle);
+    world.reads_nothing = Some(1);
+    world.kill(2);
+    let write = BlockOp::Write { offset: 0, data: Buf::copy_from(&[2; 4096]), fua: false };
+    let write = world.submit(client, handle, write);
+    world.run_for(5 * SECOND);
+    assert!(!world.is_done(write));
+    world.reads_nothing = None;
+    world.finish(write, 5 * SECOND).unwrap();
+    assert_eq!(world.read(client, handle, 0, 8192).unwrap(), [[2u8; 4096], [1; 4096]].concat());
+}
+
+/// Two servers, and one of them alone has what was acknowledged last: the other lost it with its power, and the writer
+/// died. Somebody else takes the volume over amid some trouble with that one, and finds everything.
+pub fn take_over_from_one_server(seed: u64, trouble: impl FnOnce(&mut World, usize, usize)) -> World {
+    let mut world = World::new(seed, 2);
+    let client = world.add_client();
+    let volume = world.create_volume(client, "disk", 16 << 20, "2:1");
+    let handle = world.open(client, volume);
+    fill(&mut world, client, handle, 1);
+    world.flush(client, handle);
+    fill(&mut world, client, handle, 60);
+    world.kill(client);
+    world.power_cut(1);
+    world.start_cs(1);
+    let other = world.add_client();
+    trouble(&mut world, 2, other);
+    let theirs = world.open(other, volume);
+    check(&mut world, other, theirs, 60);
+    world
+}
+
+#[test]
+fn a_take_over_keeps_a_copy_whose_index_cannot_be_read_for_a_moment() {
+    for seed in 220..226 {
+        take_over_from_one_server(seed, |world, server, _| assert_eq!(world.misreads.insert(server, 1), None));
     }
 }
 
@@ -273,6 +320,33 @@ fn a_write_whose_chunk_is_dropped_under_it_ends() {
     }
 }
 
+/// Whoever takes a volume over cuts it off before it is open, while the copies of the chunk that goes are prepared.
+#[test]
+fn a_volume_opens_though_one_of_its_chunks_is_dropped_meanwhile() {
+    for seed in 165..168 {
+        let (mut world, client, volume, handle) = ready(seed, 3);
+        fill(&mut world, client, handle, 1);
+        // A copy that comes back makes new versions, which a take-over brings to all of them.
+        world.kill(3);
+        fill(&mut world, client, handle, 2);
+        world.start_cs(3);
+        world.run_for(30 * SECOND);
+        fill(&mut world, client, handle, 50);
+        world.kill(client);
+        let other = world.add_client();
+        let opening = world.begin_open(other, volume, LeaseMode::Exclusive);
+        let prepares = |core: &mut ClientCore| core.explain().iter().any(|line| line.contains("reconciling: Prepare"));
+        world.until(40 * SECOND, |world| world.client(other, prepares));
+        (1..4).for_each(|server| world.partition(other, server, true));
+        world.call(other, MdsRequest::VolumeResize { volume, size: CHUNK, shrink: true }).unwrap();
+        world.until(10 * SECOND, |world| (1..4).all(|server| world.cs(server, |cs| cs.store().chunks().count()) == 1));
+        (1..4).for_each(|server| world.partition(other, server, false));
+        let theirs = world.opened(opening, 40 * SECOND).unwrap();
+        assert_eq!(world.read(other, theirs, 28 * 4096 * 9, 4096).unwrap(), [78; 4096]);
+        assert_eq!(world.read(other, theirs, 29 * 4096 * 9, 4096).unwrap(), [0; 4096], "it lay behind the new end");
+    }
+}
+
 #[test]
 fn a_holder_cut_off_from_the_metadata_servers_goes_on_verified_until_it_is_fenced() {
     let (mut world, client, volume, handle) = ready(16, 3);
@@ -341,6 +415,11 @@ pub fn one_never_returns(missing: usize) {
     check(&mut world, client, handle, 1);
 }
 
+/// Cuts the chunk servers and the holder, whose place is behind theirs, off from the metadata server and the others.
+fn cut_off(world: &mut World, holder: usize, others: &[usize], cut: bool) {
+    (1..=holder).for_each(|here| others.iter().chain(&[0]).for_each(|there| world.partition(here, *there, cut)));
+}
+
 #[test]
 fn nobody_opens_a_volume_beside_a_holder_who_is_cut_off_with_all_copies() {
     earlier_holder_beside_all_copies(25);
@@ -351,20 +430,61 @@ pub fn earlier_holder_beside_all_copies(seed: u64) {
     fill(&mut world, client, handle, 1);
     let other = world.add_client();
     world.create_volume(other, "another", 1 << 20, "3:2");
-    let cut = |world: &mut World, cut: bool| {
-        (1..=client).for_each(|here| [0, other].into_iter().for_each(|there| world.partition(here, there, cut)));
-    };
-    cut(&mut world, true);
+    cut_off(&mut world, client, &[other], true);
     let opening = world.begin_open(other, volume, LeaseMode::Exclusive);
     world.run_for(30 * SECOND);
     // The old holder goes on, as nothing refuses it. So nobody else may begin.
     fill(&mut world, client, handle, 20);
     assert!(world.outcomes.borrow().opens.is_empty(), "two hold it");
-    cut(&mut world, false);
+    cut_off(&mut world, client, &[other], false);
     let theirs = world.opened(opening, 20 * SECOND).unwrap();
     check(&mut world, other, theirs, 20);
     let late = world.submit(client, handle, BlockOp::Read { offset: 0, len: 4096 });
     assert_eq!(world.finish(late, 20 * SECOND).unwrap_err(), BlockError::Fenced);
+}
+
+/// Who is told to end while it waits for a copy leaves the volume as it found it: the next one waits as well.
+#[test]
+fn a_take_over_that_is_broken_off_does_not_make_a_volume_clean() {
+    let (mut world, client, volume, handle) = ready(26, 3);
+    fill(&mut world, client, handle, 1);
+    let heirs = [world.add_client(), world.add_client()];
+    world.run_for(SECOND);
+    cut_off(&mut world, client, &heirs, true);
+    let broken_off = world.begin_open(heirs[0], volume, LeaseMode::Exclusive);
+    world.run_for(20 * SECOND);
+    assert!(world.outcomes.borrow().opens.is_empty(), "two hold it");
+    world.with(heirs[0], |core, now, out| core.shutdown(now, Box::new(|| ()), out));
+    world.run_for(SECOND);
+    assert!(world.client(heirs[0], |core| core.is_stopped()));
+    assert!(world.outcomes.borrow_mut().opens.remove(&broken_off).is_some_and(|opened| opened.is_err()));
+    let opening = world.begin_open(heirs[1], volume, LeaseMode::Shared);
+    world.run_for(20 * SECOND);
+    fill(&mut world, client, handle, 20);
+    assert!(world.outcomes.borrow().opens.is_empty(), "two hold it");
+    cut_off(&mut world, client, &heirs, false);
+    let theirs = world.opened(opening, 20 * SECOND).unwrap();
+    check(&mut world, heirs[1], theirs, 20);
+}
+
+#[test]
+fn a_volume_is_clean_after_a_shutdown_also_in_the_middle_of_its_opening() {
+    for is_open in [true, false] {
+        let (mut world, client, volume, handle) = ready(27, 3);
+        fill(&mut world, client, handle, 1);
+        if !is_open {
+            world.close(client, handle, true);
+            (1..4).for_each(|server| world.partition(client, server, true));
+            world.begin_open(client, volume, LeaseMode::Exclusive);
+            world.run_for(100 * MS);
+        }
+        world.with(client, |core, now, out| core.shutdown(now, Box::new(|| ()), out));
+        world.run_for(2 * SECOND);
+        assert!(world.client(client, |core| core.is_stopped()));
+        let other = world.add_client();
+        let granted = world.call(other, MdsRequest::LeaseAcquire { volume, mode: LeaseMode::Shared });
+        assert!(matches!(&granted, Ok(MdsReply::Lease(grant)) if grant.clean), "{granted:?}");
+    }
 }
 
 #[test]
@@ -394,15 +514,7 @@ fn a_damaged_copy_is_read_elsewhere_and_rewritten() {
     let (mut world, client, _, handle) = ready(19, 3);
     world.write(client, handle, 0, &[42; 4096 * 16]);
     world.flush(client, handle);
-    // Rot the data wherever it lies on one disk: find it by its content.
-    let mut hits = 0;
-    for page in 0..(64 << 20) / 4096 {
-        if world.disk(1).peek(page * 4096, 4096).iter().all(|byte| *byte == 42) {
-            world.disk(1).rot(page * 4096 + 100, 3);
-            hits += 1;
-        }
-    }
-    assert!(hits >= 16);
+    assert!(world.rot(1, 42) >= 16);
     for _ in 0..6 {
         assert_eq!(world.read(client, handle, 0, 4096 * 16).unwrap(), [42; 4096 * 16]);
     }
@@ -413,21 +525,32 @@ fn a_damaged_copy_is_read_elsewhere_and_rewritten() {
     assert_eq!(world.read(client, handle, 0, 4096 * 16).unwrap(), [42; 4096 * 16], "the copy was rewritten");
 }
 
+/// It is told so whenever it comes back, and takes nothing again that was freed for others, not even when they are
+/// gone.
 #[test]
-fn a_session_that_ended_takes_its_leases_along_and_another_begins() {
-    let (mut world, client, volume, handle) = ready(61, 3);
-    fill(&mut world, client, handle, 1);
-    let session = world.client(client, |core| core.session().unwrap());
-    let admin = world.add_client();
-    world.call(admin, MdsRequest::SessionRevoke { client: session }).unwrap();
-    let read = world.submit(client, handle, BlockOp::Read { offset: 0, len: 4096 });
-    let _ = world.finish(read, 5 * SECOND);
-    world.run_for(4 * SECOND);
-    assert!(world.client(client, |core| core.is_fenced(handle)));
-    assert_ne!(world.client(client, |core| core.session().unwrap()), session);
-    let token = world.begin_open(client, volume, LeaseMode::Exclusive);
-    let again = world.opened(token, 30 * SECOND).unwrap();
-    check(&mut world, client, again, 1);
+fn a_revoked_client_stays_out_whether_it_lives_or_sleeps() {
+    for asleep in [false, true] {
+        let (mut world, client, volume, handle) = ready(61, 3);
+        fill(&mut world, client, handle, 1);
+        world.flush(client, handle);
+        let session = world.client(client, |core| core.session().unwrap());
+        let other = world.add_client();
+        world.pause(client, asleep);
+        world.call(other, MdsRequest::SessionRevoke { client: session }).unwrap();
+        let theirs = world.open(other, volume);
+        check(&mut world, other, theirs, 1);
+        world.close(other, theirs, true);
+        world.pause(client, false);
+        world.run_for(4 * SECOND);
+        assert!(world.client(client, |core| core.is_fenced(handle)));
+        assert_eq!(world.client(client, |core| (core.session(), core.revoked())), (None, Some(session)));
+        let refused = MdsError::SessionRevoked(session);
+        let token = world.begin_open(client, volume, LeaseMode::Exclusive);
+        assert_eq!(world.opened(token, SECOND), Err(OpenError::Mds(refused.clone())));
+        assert_eq!(world.call(client, MdsRequest::StatFs), Err(refused));
+        world.run_for(30 * SECOND);
+        assert_eq!(world.client(client, |core| core.session()), None);
+    }
 }
 
 /// Kills a chunk server or cuts its power; tells which.
@@ -807,6 +930,36 @@ pub fn uncreated_chunks_find_another_place() {
 #[test]
 fn chunks_never_created_on_a_lost_server_find_another_place() {
     uncreated_chunks_find_another_place();
+}
+
+/// The same where a chunk has more copies, and all of them were to be on servers that were just lost.
+#[test]
+fn chunks_never_created_on_any_of_their_servers_find_another_place() {
+    let mut moved = 0;
+    for seed in 93..96 {
+        let mut world = World::new(seed, 5);
+        let client = world.add_client();
+        let volume = world.create_volume(client, "new", 32 * CHUNK, "2:1");
+        let handle = world.open(client, volume);
+        [1, 2].into_iter().for_each(|place| world.kill(place));
+        let write = |index: u64| BlockOp::Write {
+            offset: index * CHUNK,
+            data: Buf::copy_from(&[index as u8 + 1; 4096]),
+            fua: true,
+        };
+        let tokens: Vec<u64> = (0..32).map(|index| world.submit(client, handle, write(index))).collect();
+        for token in tokens {
+            world.finish(token, 60 * SECOND).unwrap();
+        }
+        moved += world.log.iter().filter(|line| line.contains("was never created on a lost server")).count();
+        // What they may have created before they died is nobody's any more.
+        [1, 2].into_iter().for_each(|place| world.start_cs(place));
+        world.run_for(10 * SECOND);
+        for index in 0..32u64 {
+            assert_eq!(world.read(client, handle, index * CHUNK, 1).unwrap(), [index as u8 + 1]);
+        }
+    }
+    assert!(moved > 0, "some chunks had both copies on the two");
 }
 
 /// The process of a disk that was replaced lives on, cut off from the metadata servers and not from the client: nothing

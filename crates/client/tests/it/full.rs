@@ -265,6 +265,109 @@ fn what_a_full_server_lost_with_its_power_comes_back() {
     (0..4).for_each(what_a_full_server_lost_comes_back);
 }
 
+/// Eight blocks of a piece, the first of them other than the rest.
+fn eight_blocks() -> Vec<u8> {
+    [&[42; 4096][..], &[44; 7 * 4096][..]].concat()
+}
+
+/// Servers with the eight blocks, a hole behind them, and no room on the first one to fill it.
+fn full_with_a_hole(copies: &str) -> (World, usize, VolumeHandle) {
+    let mut disks = vec![64 * MIB; usize::from(copies.as_bytes()[0] - b'0')];
+    disks[0] = 16 * MIB;
+    let (mut world, client, handle) = ready(&disks, OnNoSpace::Fail, copies);
+    world.write(client, handle, 0, &eight_blocks());
+    let mut offset = MIB;
+    while world.run(client, handle, write(offset / PIECE, 0)).is_ok() {
+        offset += PIECE;
+    }
+    let block = |offset| BlockOp::Write { offset, data: Buf::copy_from(&[7; 4096]), fua: false };
+    while world.run(client, handle, block(offset)).is_ok() {
+        offset += 4096;
+    }
+    (world, client, handle)
+}
+
+/// How often the metadata servers were asked to take a server or a copy out.
+pub fn failed_copies(world: &mut World) -> usize {
+    world.mds(|mds| mds.calls.iter().filter(|call| matches!(call, MdsRequest::ReplicaFailed { .. })).count())
+}
+
+#[test]
+fn a_damaged_block_on_a_full_server_is_rewritten_without_room_for_the_hole_beside_it() {
+    let (mut world, client, handle) = full_with_a_hole("2:2");
+    let asked = asked_for_room(&mut world);
+    assert!(world.rot(1, 42) > 0);
+    let held = [&eight_blocks()[..], &[0; 24 * 4096][..]].concat();
+    check(&mut world, client, handle, 0, &held);
+    let met = world.log.iter().filter(|line| line.contains("returned damaged data")).count();
+    assert_eq!(met, 1, "every second read asks this server");
+    assert_eq!((asked_for_room(&mut world), failed_copies(&mut world)), (asked, 0));
+}
+
+#[test]
+fn a_write_without_room_over_a_damaged_block_fails_and_costs_no_copy() {
+    let (mut world, client, handle) = full_with_a_hole("2:2");
+    assert!(world.rot(1, 42) > 0);
+    let refused = world.run(client, handle, write(0, 0)).unwrap_err();
+    assert!(matches!(refused, BlockError::NoSpace), "{refused}");
+    // The old content of the damaged block was overwritten on the other server by then.
+    let held = [&piece(0, 0)[..4096], &eight_blocks()[4096..], &[0; 24 * 4096][..]].concat();
+    check(&mut world, client, handle, 0, &held);
+    assert_eq!(failed_copies(&mut world), 0);
+}
+
+fn taken_back(world: &World) -> usize {
+    world.log.iter().filter(|line| line.contains("taking back write")).count()
+}
+
+/// The hole is given back, the eight blocks arrive damaged, and then the only server that still has them dies.
+#[test]
+fn a_write_that_was_taken_back_in_part_is_not_acknowledged() {
+    let (mut world, client, handle) = full_with_a_hole("3:2");
+    let before = taken_back(&world);
+    let token = world.submit(client, handle, write(0, 0));
+    world.until(10 * SECOND, |world| taken_back(world) > before);
+    for server in 1..4 {
+        world.flips.insert((client, server), u32::MAX);
+    }
+    world.until(10 * SECOND, |world| taken_back(world) > before + 1);
+    world.flips.clear();
+    world.kill(1);
+    let refused = world.finish(token, 30 * SECOND).unwrap_err();
+    assert!(matches!(refused, BlockError::NoSpace), "{refused}");
+    let held = [&piece(0, 0)[..8 * 4096], &[0; 24 * 4096][..]].concat();
+    check(&mut world, client, handle, 0, &held);
+}
+
+/// The only server without room dies, and with it what is to be given back, while the metadata servers are asked for
+/// another place. Nothing but that is asked of it from then on.
+#[test]
+fn a_write_succeeds_when_the_only_server_without_room_is_lost() {
+    let (mut world, client, handle) = full_with_a_hole("3:2");
+    world.run_for(5 * SECOND);
+    let before = taken_back(&world);
+    world.partition(client, 0, true);
+    let token = world.submit(client, handle, write(0, 0));
+    world.run_for(100 * MS);
+    world.kill(1);
+    world.run_for(100 * MS);
+    world.partition(client, 0, false);
+    world.finish(token, 30 * SECOND).unwrap();
+    assert!(taken_back(&world) > before, "there was no other place");
+    check(&mut world, client, handle, 0, &piece(0, 0));
+}
+
+#[test]
+fn a_write_ends_where_one_server_is_full_and_the_other_cannot_read_its_index() {
+    let (mut world, client, handle) = full_with_a_hole("2:2");
+    world.reads_nothing = Some(2);
+    let token = world.submit(client, handle, write(0, 0));
+    world.run_for(5 * SECOND);
+    assert!(failed_copies(&mut world) > 0, "the other has the chunk");
+    world.reads_nothing = None;
+    world.until(60 * SECOND, |world| world.is_done(token));
+}
+
 #[test]
 fn the_event_log_tells_when_a_server_fills_up() {
     let (mut world, client, handle) = ready(&[16 * MIB, 64 * MIB, 64 * MIB], OnNoSpace::Fail, "3:2");

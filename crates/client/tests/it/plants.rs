@@ -49,7 +49,7 @@ fn reusing_a_sequence_after_reopening_is_seen() {
 
 #[test]
 fn taking_a_moved_chunk_for_one_never_written_is_seen() {
-    found("absence_not_confirmed", 1, |_| moved_chunks_are_found(81));
+    found("absence_not_confirmed", 24, |seed| moved_chunks_are_found(81 + seed));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use cairn_meta::{Command, MemKv, Meta, MetaEffect, Recipient};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreConfig, StoreOptions};
 use cairn_types::*;
+use cairn_wire::data::DataStatus;
 use cairn_wire::mds::*;
 use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use std::any::Any;
@@ -193,6 +194,12 @@ pub struct World {
     conns: BTreeMap<u64, Conn>,
     links: BTreeMap<(usize, LinkId), (u64, usize)>,
     cut: BTreeSet<(usize, usize)>,
+    /// So many frames with data from one place to another arrive with a bit flipped.
+    pub flips: BTreeMap<(usize, usize), u32>,
+    /// The chunk server there answers every request for data that it could not read what it needs.
+    pub reads_nothing: Option<usize>,
+    /// So many answers without data of the chunk server there say the same.
+    pub misreads: BTreeMap<usize, u32>,
     next_conn: u64,
     pub outcomes: Rc<RefCell<Outcomes>>,
     pub notices: Vec<(usize, Notice)>,
@@ -203,6 +210,10 @@ pub struct World {
     pub on_no_space: OnNoSpace,
     /// A server that may give up.
     pub expendable: Option<usize>,
+    /// Clients that are added run on the host of this server.
+    pub beside: Option<usize>,
+    /// What this client finishes is left to whoever asks it.
+    pub left_alone: Option<usize>,
 }
 
 pub fn addr(place: usize) -> SocketAddr {
@@ -226,6 +237,9 @@ impl World {
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
             cut: BTreeSet::new(),
+            flips: BTreeMap::new(),
+            reads_nothing: None,
+            misreads: BTreeMap::new(),
             next_conn: 0,
             outcomes: Rc::default(),
             notices: Vec::new(),
@@ -234,6 +248,8 @@ impl World {
             tokens: 0,
             on_no_space: OnNoSpace::Wait,
             expendable: None,
+            beside: None,
+            left_alone: None,
         };
         let mds = world.add_place(DISK_SIZE);
         world.launch(mds, Box::new(Mds::new()));
@@ -290,10 +306,7 @@ impl World {
             location: Location {
                 host: HostId([place as u8; 16]),
                 host_name: format!("host{place}"),
-                rack: String::new(),
-                row: String::new(),
-                room: String::new(),
-                site: String::new(),
+                ..Location::default()
             },
             tier: 0,
             repository: format!("/cs{place}"),
@@ -322,7 +335,7 @@ impl World {
         let place = self.add_place(DISK_SIZE);
         let config = CoreConfig {
             mds: vec![addr(0)],
-            host: HostId([200 + place as u8; 16]),
+            host: HostId([self.beside.unwrap_or(200 + place) as u8; 16]),
             host_name: format!("client{place}"),
             purpose: "test".into(),
             kind: SessionKind::Client,
@@ -353,6 +366,15 @@ impl World {
 
     pub fn disk(&mut self, place: usize) -> &mut SimDisk {
         &mut self.places[place].disk
+    }
+
+    /// Flips a bit of every block on a disk that holds nothing but `value`; answers how many there are.
+    pub fn rot(&mut self, place: usize, value: u8) -> usize {
+        let Place { disk, size, .. } = &mut self.places[place];
+        let holds = |at: &u64| disk.peek(*at, 4096).iter().all(|byte| *byte == value);
+        let found: Vec<u64> = (0..*size / 4096).map(|page| page * 4096).filter(holds).collect();
+        found.iter().for_each(|at| disk.rot(at + 100, 3));
+        found.len()
     }
 
     fn clock(&self) -> Now {
@@ -409,7 +431,9 @@ impl World {
             self.net(place, effect);
         }
         let mut notices = Vec::new();
-        if let Some(core) = self.places[place].process.as_mut().and_then(|p| p.any().downcast_mut::<ClientCore>()) {
+        if self.left_alone != Some(place)
+            && let Some(core) = self.places[place].process.as_mut().and_then(|p| p.any().downcast_mut::<ClientCore>())
+        {
             for completion in core.take_completions() {
                 match completion {
                     Completion::Notice(notice) => notices.push((place, notice)),
@@ -459,10 +483,26 @@ impl World {
                 self.send(conn, 0, NetEvent::Up { link, peer: there, level: Level::CURRENT });
                 self.send(conn, 1, NetEvent::Up { link: accepted, peer: here, level: Level::CURRENT });
             }
-            NetEffect::Send { link, kind, id, prefix, payload } => {
+            NetEffect::Send { link, kind, id, mut prefix, payload } => {
                 let Some((conn, side)) = self.links.get(&(place, link)).copied() else { return };
-                let bytes: Vec<u8> = payload.iter().flat_map(|piece| piece.to_vec()).collect();
+                let mut bytes: Vec<u8> = payload.iter().flat_map(|piece| piece.to_vec()).collect();
                 let (there, to) = self.conns[&conn].ends[1 - side];
+                if let Some(left) = self.flips.get_mut(&(place, there)).filter(|left| **left > 0)
+                    && let Some(byte) = bytes.first_mut()
+                {
+                    *left -= 1;
+                    *byte ^= 1;
+                }
+                if self.reads_nothing == Some(place) && kind == FrameKind::DataReply {
+                    prefix[0] = DataStatus::Corrupt as u8;
+                }
+                if kind == FrameKind::DataReply
+                    && bytes.is_empty()
+                    && let Some(left) = self.misreads.get_mut(&place).filter(|left| **left > 0)
+                {
+                    *left -= 1;
+                    prefix[0] = DataStatus::Corrupt as u8;
+                }
                 if self.trace {
                     self.trace_frame(place, there, kind, id, &prefix, bytes.first().copied());
                 }

@@ -8,7 +8,7 @@ use cairn_types::{ClusterId, Duration};
 use raft::eraftpb::{Entry, Message, MessageType};
 
 fn config() -> Config {
-    Config { log_size_bytes: 256 << 10, ..Config::new(MdsId(1), ClusterId([3; 16])) }
+    Config { log_size_bytes: 256 << 10, ..Config::new(member(1), ClusterId([3; 16])) }
 }
 
 fn member(id: u64) -> Member {
@@ -27,7 +27,7 @@ struct Lone {
 impl Lone {
     fn new(seed: u64) -> Self {
         let mut bytes = vec![0; config().log_size_bytes as usize];
-        for op in Consensus::format(&config(), 101, &Initial::Bootstrap { voters: (1..=3).map(member).collect() }) {
+        for op in Consensus::format(&config(), &Initial::Bootstrap { voters: (1..=3).map(member).collect() }) {
             disk(&mut bytes, &op);
         }
         let mut lone = Self { core: Consensus::new(config()), bytes, now: Instant(0), rng: Rng::new(seed), emitted: 0 };

@@ -2,9 +2,11 @@
 
 use crate::solo::{Solo, config, format, member};
 use cairn_consensus::{
-    Change, CommittedKind, Config, Consensus, Initial, Member, Members, OpenError, Output, ProposeError, SnapshotMeta,
+    Change, CommittedKind, Config, Consensus, Initial, Member, Members, OpenError, Output, ProposeError, SnapshotError,
+    SnapshotMeta,
 };
 use cairn_stdx::Rng;
+use cairn_stdx::checksum::crc32c;
 use cairn_types::{ClusterId, MdsId};
 
 const SECTOR: usize = 512;
@@ -181,10 +183,36 @@ fn strangers_logs_are_refused_by_name() {
     let node = Solo::open(config(2), bytes.clone(), 0).opened.unwrap();
     assert_eq!(node, Err(OpenError::OtherNode { found: MdsId(1), expected: MdsId(2) }));
     let other = Config { cluster: ClusterId([1; 16]), ..own.clone() };
-    let cluster = Solo::open(other, bytes, 0).opened.unwrap();
+    let cluster = Solo::open(other, bytes.clone(), 0).opened.unwrap();
     assert_eq!(cluster, Err(OpenError::OtherCluster { found: ClusterId([9; 16]), expected: ClusterId([1; 16]) }));
+    let remade = Solo::open(Config { instance: 5, ..own.clone() }, bytes, 0).opened.unwrap();
+    assert_eq!(remade, Err(OpenError::OtherInstance { node: MdsId(1) }));
     let empty = Solo::open(own.clone(), vec![0; own.log_size_bytes as usize], 0).opened.unwrap();
     assert_eq!(empty, Err(OpenError::NotFormatted));
+}
+
+#[test]
+fn a_group_made_by_somebody_who_can_write_into_entries_is_none() {
+    let config = config(1);
+    let solo = bootstrap(&config);
+    // A ring that went around shows pages of old entries. Users choose what these hold.
+    let place = config.log_size_bytes as usize - 4096;
+    let open_beside = |instance: u64, changed_at: usize| {
+        let mut page = solo.bytes[..4096].to_vec();
+        page[48..56].copy_from_slice(&instance.to_le_bytes());
+        page[64..72].copy_from_slice(&(place as u64).to_le_bytes());
+        page[changed_at] ^= 0x40;
+        let sum = crc32c(&page[4..128]);
+        page[..4].copy_from_slice(&sum.to_le_bytes());
+        let mut bytes = solo.bytes.clone();
+        bytes[place..].copy_from_slice(&page);
+        Solo::open(config.clone(), bytes, 0).opened.unwrap().map(|opened| opened.last)
+    };
+    let (version, cluster, node, sequence) = (12, 24, 40, 56);
+    for changed_at in [version, cluster, node, sequence] {
+        assert_eq!(open_beside(77, changed_at), Ok(solo.core.status().last));
+        assert!(open_beside(config.instance, changed_at).is_err(), "with the instance it counts");
+    }
 }
 
 #[test]
@@ -236,7 +264,12 @@ fn a_log_that_begins_after_an_image_leads_from_there_and_only_with_that_image() 
     let members = Members { voters: [(MdsId(1), member(1).instance)].into(), ..Members::default() };
     let bytes = format(&config, &Initial::Image(SnapshotMeta { index: 1000, term: 7, members }));
     let without = Solo::open(config.clone(), bytes.clone(), 0);
-    assert!(matches!(without.opened, Some(Err(OpenError::StateBehindLog { applied: 0, base: 1000 }))));
+    let refused = |others_vote| OpenError::StateBehindLog { applied: 0, base: 1000, others_vote };
+    assert_eq!(without.opened.unwrap().unwrap_err(), refused(false));
+    let voters = [1, 2].map(|id| (MdsId(id), member(id).instance)).into();
+    let members = Members { voters, ..Members::default() };
+    let of_two = format(&config, &Initial::Image(SnapshotMeta { index: 1000, term: 7, members }));
+    assert_eq!(Solo::open(config.clone(), of_two, 0).opened.unwrap().unwrap_err(), refused(true));
     let mut solo = Solo::open(config.clone(), bytes, 1000);
     solo.turn();
     solo.lead();
@@ -297,4 +330,93 @@ pub fn a_node_without_its_state_waits_for_an_image_and_goes_on_with_its_log() {
 #[test]
 fn a_lost_state_comes_back_from_an_image() {
     a_node_without_its_state_waits_for_an_image_and_goes_on_with_its_log();
+}
+
+#[test]
+fn a_leader_takes_no_image() {
+    let mut solo = bootstrap(&config(1));
+    let status = solo.core.status();
+    let ahead = SnapshotMeta { index: status.last + 1, term: status.term, members: status.members };
+    assert_eq!(solo.core.prepare_snapshot(ahead), Err(SnapshotError::Leads));
+    solo.core.propose(1, b"on".to_vec()).unwrap();
+    solo.turn();
+    assert_eq!(solo.committed.last().and_then(|entry| entry.token), Some(1));
+}
+
+#[test]
+fn an_image_that_moves_on_while_it_is_sent_is_installed_where_it_stands_at_the_end() {
+    let config = config(1);
+    let mut solo = bootstrap(&config);
+    workload(&mut solo, 200);
+    let base = solo.core.status().base;
+    let [first, last] = [1, 2].map(|after| solo.core.snapshot_meta(base + after).expect("an image in the log"));
+
+    let mut lost = Solo::open_with(config.clone(), solo.bytes.clone(), None);
+    lost.core.prepare_snapshot(first.clone()).unwrap();
+    lost.turn();
+    assert_eq!(lost.prepared.take().as_ref(), Some(&first));
+    lost.core.prepare_snapshot(last.clone()).unwrap();
+    assert_eq!(lost.core.prepare_snapshot(first.clone()), Err(SnapshotError::Busy));
+    let mut out = Output::default();
+    for early in [&first, &last] {
+        assert_eq!(lost.core.install_snapshot(early, &mut out), Err(SnapshotError::NotPrepared));
+    }
+    lost.turn();
+    assert_eq!(lost.prepared.as_ref(), Some(&last));
+    // A crash once the state is in place: it stands where the log says.
+    let again = Solo::open(config, lost.bytes.clone(), last.index);
+    assert!(matches!(again.opened, Some(Ok(_))), "{:?}", again.opened);
+    lost.core.install_snapshot(&last, &mut out).unwrap();
+    lost.drain(out);
+    lost.turn();
+    assert!(!lost.core.status().state_lost);
+    assert_eq!(lost.committed.first().map_or(last.index, |entry| entry.index - 1), last.index);
+}
+
+/// Carries what one node has sent to another.
+fn deliver(sender: &mut Solo, receiver: &mut Solo) {
+    let (from, to) = (sender.core.status().id, receiver.core.status().id);
+    for (_, message) in std::mem::take(&mut sender.sent).into_iter().filter(|(addressee, _)| *addressee == to) {
+        let mut out = Output::default();
+        receiver.core.receive(from, &message, &mut out).unwrap();
+        receiver.drain(out);
+        receiver.turn();
+    }
+}
+
+/// Two nodes speak to each other for a while.
+fn meet(one: &mut Solo, other: &mut Solo) {
+    for _ in 0..30 {
+        one.tick();
+        other.tick();
+        deliver(one, other);
+        deliver(other, one);
+    }
+}
+
+#[test]
+fn a_lone_voter_sends_its_learner_nothing_of_a_term_that_a_crash_can_undo() {
+    let (first, second) = (config(1), config(2));
+    let mut voter = bootstrap(&first);
+    voter.core.propose_change(1, Change::AddLearner(member(2))).unwrap();
+    voter.turn();
+    let mut learner = Solo::open(second.clone(), format(&second, &Initial::Join), 0);
+    meet(&mut voter, &mut learner);
+    assert_eq!(learner.core.status().last, voter.core.status().last);
+
+    // The power fails before the first group of the new term is written: the next life leads in the same term.
+    for (command, disk_hangs) in [(b"lost", true), (b"kept", false)] {
+        voter = Solo::open(first.clone(), voter.bytes.clone(), 0);
+        voter.disk_hangs = disk_hangs;
+        voter.lead();
+        meet(&mut voter, &mut learner);
+        voter.core.propose(1, command.to_vec()).unwrap();
+        voter.turn();
+        meet(&mut voter, &mut learner);
+    }
+    let entries = |solo: &Solo| -> Vec<(u64, u64, CommittedKind)> {
+        solo.committed.iter().map(|entry| (entry.index, entry.term, entry.kind.clone())).collect()
+    };
+    assert!(entries(&voter).iter().any(|(.., kind)| *kind == CommittedKind::Command(b"kept".to_vec())));
+    assert_eq!(entries(&learner), entries(&voter));
 }

@@ -59,6 +59,11 @@ fn three_go_on_without_one_and_five_without_two_and_no_fewer() {
 }
 
 #[test]
+fn half_of_an_even_number_is_no_majority() {
+    assert_eq!([(4, 1), (4, 2)].map(|(count, stopped)| World::goes_on(count, stopped)), [true, false]);
+}
+
+#[test]
 fn a_start_beside_good_disks_waits_for_a_round_trip_or_a_bounded_time() {
     // Servers, how many are away, how many start anew, and how long that may take: an election takes up to 1.5 seconds.
     let cases = [(3, 0, 1, 100), (3, 0, 3, 2000), (3, 1, 1, 5000), (3, 1, 2, 5000), (5, 0, 5, 2000), (5, 2, 3, 5000)];

@@ -6,7 +6,7 @@ use cairn_stdx::Rng;
 use cairn_types::{ClusterId, Duration, Instant, MdsId};
 
 pub fn config(id: u64) -> Config {
-    Config { log_size_bytes: 256 << 10, ..Config::new(MdsId(id), ClusterId([9; 16])) }
+    Config { log_size_bytes: 256 << 10, ..Config::new(member(id), ClusterId([9; 16])) }
 }
 
 pub fn member(id: u64) -> Member {
@@ -15,7 +15,7 @@ pub fn member(id: u64) -> Member {
 
 pub fn format(config: &Config, initial: &Initial) -> Vec<u8> {
     let mut bytes = vec![0xee; config.log_size_bytes as usize];
-    for op in Consensus::format(config, member(config.id.0).instance, initial) {
+    for op in Consensus::format(config, initial) {
         apply(&mut bytes, &op);
     }
     bytes
@@ -51,6 +51,8 @@ pub struct Solo {
     pub prepared: Option<SnapshotMeta>,
     pub now: Instant,
     pub keep_writes: bool,
+    /// Requests to the disk are neither carried out nor answered any more.
+    pub disk_hangs: bool,
     rng: Rng,
 }
 
@@ -72,6 +74,7 @@ impl Solo {
             prepared: None,
             now: Instant(0),
             keep_writes: true,
+            disk_hangs: false,
             rng: Rng::new(5),
         };
         let mut out = Output::default();
@@ -106,6 +109,7 @@ impl Solo {
             if out.disk.is_empty() && !news {
                 return;
             }
+            out.disk.retain(|_| !self.disk_hangs);
             for request in std::mem::take(&mut out.disk) {
                 if let DiskOp::Write { offset, bufs } = &request.op
                     && self.keep_writes

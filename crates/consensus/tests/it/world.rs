@@ -35,7 +35,7 @@ enum Event {
     Deliver { from: u64, to: u64, bytes: Vec<u8> },
     Disk { node: u64, life: u64, request: DiskRequest, flush_covers: usize },
     Image { from: u64, to: u64, meta: SnapshotMeta, hash: u64 },
-    ImageOutcome { from: u64, to: u64, ok: bool, request: u64 },
+    ImageOutcome { from: u64, to: u64, index: Option<u64>, request: u64 },
     Client,
     Fault,
     Restart(u64),
@@ -147,6 +147,10 @@ impl World {
             Mode::Amnesia => 3,
             Mode::Fixed | Mode::WrongDisk => *rng.choose(&[3, 3, 5]).unwrap(),
         };
+        Self::with_count(seed, rng, mode, count)
+    }
+
+    fn with_count(seed: u64, mut rng: Rng, mode: Mode, count: u64) -> Self {
         let mut world = Self {
             now: 0,
             sequence: 0,
@@ -199,9 +203,9 @@ impl World {
     }
 
     fn create(&mut self, id: u64, instance: u64, initial: &Initial) {
-        let config = Config { write_through: self.rng.chance(1, 2), ..config(id) };
+        let config = Config { instance, write_through: self.rng.chance(1, 2), ..config(id) };
         let mut disk = SimDisk::new(config.log_size_bytes, true);
-        for op in Consensus::format(&config, instance, initial) {
+        for op in Consensus::format(&config, initial) {
             disk.complete(&op, 0);
         }
         let mut fresh = SimDisk::new(0, config.write_through);
@@ -402,7 +406,7 @@ impl World {
         let state = node.state;
         assert!(state.index >= index_min, "the image must be newer than the state of its sender");
         let meta = node.core.as_ref().unwrap().snapshot_meta(state.index).expect("an image at the applied index");
-        self.at(2_000 * MS, Event::ImageOutcome { from, to, ok: false, request });
+        self.at(2_000 * MS, Event::ImageOutcome { from, to, index: None, request });
         if !(self.faults && (self.blocked.contains(&(from, to)) || self.rng.chance(1, 4))) {
             let delay = MS + self.rng.below(200 * MS);
             self.at(delay, Event::Image { from, to, meta, hash: state.hash });
@@ -415,7 +419,7 @@ impl World {
         let request = self.image_requests.iter().rfind(|(_, pair)| **pair == (from, to)).map_or(0, |(id, _)| *id);
         match core.prepare_snapshot(meta.clone()) {
             Ok(()) => node.image = Some((meta, hash, from, request)),
-            Err(_) => self.at(MS, Event::ImageOutcome { from, to, ok: false, request }),
+            Err(_) => self.at(MS, Event::ImageOutcome { from, to, index: None, request }),
         }
         self.feed(to, |_, _, _, _| ());
     }
@@ -428,7 +432,7 @@ impl World {
         let core = node.core.as_mut().unwrap();
         if abandon {
             core.abandon_snapshot(out);
-            self.at(MS, Event::ImageOutcome { from, to: id, ok: false, request });
+            self.at(MS, Event::ImageOutcome { from, to: id, index: None, request });
             return;
         }
         assert!(image.index > node.state.index, "an image goes forward");
@@ -444,7 +448,7 @@ impl World {
         self.images += 1;
         self.check_hash(id, node_state(&self.nodes[&id]));
         self.note(|| format!("node {id} installed {meta:?}"));
-        self.at(MS, Event::ImageOutcome { from, to: id, ok: true, request });
+        self.at(MS, Event::ImageOutcome { from, to: id, index: Some(meta.index), request });
     }
 
     fn check_hash(&self, id: u64, state: State) {
@@ -761,9 +765,9 @@ impl World {
                 }
             }
             Event::Image { from, to, meta, hash } => self.image_arrives(from, to, meta, hash),
-            Event::ImageOutcome { from, to, ok, request } => {
+            Event::ImageOutcome { from, to, index, request } => {
                 if self.image_requests.remove(&request).is_some() {
-                    self.feed(from, |core, _, _, _| core.snapshot_sent(MdsId(to), ok));
+                    self.feed(from, |core, _, _, _| core.snapshot_sent(MdsId(to), index));
                 }
             }
             Event::Client => self.client(),
@@ -808,9 +812,8 @@ impl World {
     }
 
     /// True when a quiet group of `count` goes on after so many of them stopped, the leader first.
-    pub fn goes_on(count: usize, stopped: usize) -> bool {
-        let fits = |world: &Self| world.mode == Mode::Fixed && world.nodes.len() == count;
-        let mut world = (0..1000).map(Self::new).find(fits).expect("some seed makes such a group");
+    pub fn goes_on(count: u64, stopped: usize) -> bool {
+        let mut world = Self::with_count(count, Rng::new(count), Mode::Fixed, count);
         world.faults = false;
         world.run_for(Duration::from_secs(5));
         let leader = world.leader().expect("one leads");

@@ -3,11 +3,16 @@
 use super::control::{Audience, Control};
 use super::{CsCore, Pending};
 use crate::links::{Caller, Hello};
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_store::{ChangedRange, StoreError, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, Epoch, NodeId, VolumeId};
 use cairn_wire::cs::{BlockRange, CS_LIST_MAX, CsError, CsReply, CsRequest, TailEntry};
 use cairn_wire::{Effects, FrameKind, Now};
+
+/// Unsettled writes in one page of a tail.
+fn tail_page_max() -> usize {
+    limit!(CS_LIST_MAX, 16)
+}
 
 /// A listing at the store.
 #[derive(Debug)]
@@ -209,7 +214,7 @@ impl CsCore {
                 sequence: entry.sequence,
                 unmap: entry.unmap,
             });
-        let page: Vec<TailEntry> = entries.by_ref().take(CS_LIST_MAX).collect();
+        let page: Vec<TailEntry> = entries.by_ref().take(tail_page_max()).collect();
         let end = entries.next().is_none();
         CsReply::Tail { entries: page, end }
     }

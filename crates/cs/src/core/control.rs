@@ -9,22 +9,22 @@ use super::volume::{Volume, Waiting};
 use super::{Copy, CsCore, Pending};
 use crate::blocks::{merge_runs, no_blocks, set_blocks};
 use crate::links::Caller;
-use crate::tag::{ChunkTag, CopyState};
+use crate::tag::{ChunkTag, CopyState, TAG_SUSPECTS_MAX};
 use cairn_stdx::planted;
-use cairn_store::{StoreError, StoreReply, StoreRequest, TailEntry};
+use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest, TailEntry};
 use cairn_types::{ChunkId, ChunkVersion, Duration, Epoch, LayerId, Sequence, VolumeId};
 use cairn_wire::cs::{CsError, CsReply};
-use cairn_wire::mds::{OrderDone, OrderKind};
+use cairn_wire::mds::{ChunkEntry, OrderDone, OrderKind};
 use cairn_wire::{Effects, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Who hears how it ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Audience {
     /// A lease holder.
     Caller(Caller),
-    /// The metadata servers, as an order of this kind and version.
-    Order(OrderKind, ChunkVersion),
+    /// The metadata servers, as an order of this kind and version; of a copy also the first block that it lacks.
+    Order(OrderKind, ChunkVersion, Option<u32>),
     /// Nobody.
     None,
 }
@@ -95,6 +95,15 @@ pub(super) enum Done {
         attempt: u64,
     },
     Forget,
+}
+
+impl Copy {
+    /// Its tag as a member of the replica set of this entry.
+    fn tag(&self, entry: &ChunkEntry) -> Vec<u8> {
+        let state = CopyState::Rebuilding { base: self.base, joined: self.joined };
+        let suspects = merge_runs([self.suspects.as_slice(), &self.doubts].concat());
+        ChunkTag { state, set_version: entry.version, replicas: entry.replicas.clone(), suspects }.encode()
+    }
 }
 
 impl CsCore {
@@ -218,6 +227,7 @@ impl CsCore {
                     let current = super::data::trusted_version(self, chunk, current);
                     return self.tell(audience, chunk, Err(CsError::VersionMismatch { chunk, current }), out);
                 }
+                self.keep_set(id, chunk, version);
                 if current == version {
                     return self.tell(audience, chunk, Ok(CsReply::Done), out);
                 }
@@ -225,16 +235,20 @@ impl CsCore {
                 self.submit_control(id, Done::Raise { chunk, audience }, request);
             }
             Control::Delete { chunk, version } => {
-                let error = match self.store.chunk(chunk).map(|info| info.version) {
-                    None => None,
+                // The metadata servers know of an incomplete copy what it is worth, and name that.
+                let trusted = |info: &ChunkInfo| super::data::trusted_version(self, chunk, info.version);
+                let error = match self.store.chunk(chunk).map(trusted) {
+                    None if self.rebuilds.volume_of(chunk).is_none() => None,
+                    _ if planted!("cs_deletes_nothing") => None,
                     Some(current) if current > version => Some(format!("{chunk} is at {current} here")),
-                    Some(_) => {
+                    // Or it is just being made: the store deletes it then.
+                    _ => {
                         self.drop_rebuild(chunk);
                         let request = StoreRequest::DeleteChunk { chunk };
                         return self.submit_control(id, Done::Delete { chunk, version }, request);
                     }
                 };
-                self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Delete, error });
+                self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
             }
             Control::Rebuild(order) => self.begin_rebuild(id, *order, out),
             Control::EndRebuild { chunk, attempt } => {
@@ -297,20 +311,27 @@ impl CsCore {
         }
     }
 
+    /// A copy that is being made keeps the replica set of its version: when all metadata are lost, that tells which of
+    /// the others are current, and whether the chunk went on without those that are found.
+    fn keep_set(&mut self, id: VolumeId, chunk: ChunkId, version: ChunkVersion) {
+        let (Some(copy), Some(entry)) = (self.copies.get(&chunk), self.rebuilds.entry_at(chunk, version)) else {
+            return;
+        };
+        let tag = copy.tag(entry);
+        if self.store.chunk(chunk).is_some_and(|info| info.tag != tag) {
+            self.submit_control(id, Done::Step, StoreRequest::SetTag { chunk, tag });
+        }
+    }
+
     /// Makes a copy ready for being rebuilt, or tells that it needs none. The volume has no writes under way here.
     fn begin_rebuild(&mut self, id: VolumeId, order: RebuildOrder, out: &mut Effects) {
         let (chunk, version, joined) = (order.entry.chunk, order.entry.version, order.joined);
         self.volumes.get_mut(&id).expect("its line is moving").vouch.copied(chunk);
-        let replicas = order.entry.replicas.clone();
         let none = |base| {
             let fresh = no_blocks(order.block_count);
-            Copy { base, joined, suspects: Vec::new(), doubts: Vec::new(), fresh }
+            Copy { base, joined, suspects: Vec::new(), doubts: Vec::new(), fresh, lost: BTreeSet::new() }
         };
-        let tag_of = |copy: &Copy| {
-            let state = CopyState::Rebuilding { base: copy.base, joined };
-            let suspects = merge_runs([copy.suspects.as_slice(), &copy.doubts].concat());
-            ChunkTag { state, replicas: replicas.clone(), suspects }.encode()
-        };
+        let tag_of = |copy: &Copy| copy.tag(&order.entry);
         let create = |copy: &Copy| StoreRequest::CreateChunk {
             chunk,
             volume: id,
@@ -345,11 +366,15 @@ impl CsCore {
             (None, tag) => tag.as_ref().map(|tag| tag.suspects.clone()).unwrap_or_default(),
         };
         doubts.extend(&tail);
+        let gave_up = match tag.as_ref().map(|tag| &tag.state) {
+            Some(CopyState::Rebuilt { lost, .. }) => *lost,
+            _ => None,
+        };
         let kept = match (known, tag.map(|tag| tag.state)) {
             (Some(copy), _) if copy.joined == joined => Some(copy.clone()),
             (Some(copy), _) if copy.joined > joined => return self.drop_rebuild(chunk),
-            (None, Some(CopyState::Rebuilt { joined: done })) if done == joined => {
-                let audience = Audience::Order(OrderKind::Rebuild, version);
+            (None, Some(CopyState::Rebuilt { joined: done, lost })) if done == joined => {
+                let audience = Audience::Order(OrderKind::Rebuild, version, lost);
                 self.drop_rebuild(chunk);
                 if current == version {
                     return self.tell(audience, chunk, Ok(CsReply::Done), out);
@@ -375,6 +400,19 @@ impl CsCore {
         let mut suspects = known.map(|copy| copy.suspects.clone()).unwrap_or_default();
         if !planted!("cs_tail_forgotten_not_fetched") {
             suspects.extend(&doubts);
+        }
+        if base.is_some_and(|base| cairn_meta::recover::may_have_parted(base, version)) {
+            suspects.push((0, order.block_count));
+        }
+        if let Some(first) = gave_up {
+            // Nobody could give these when the copy was made, and they did not change since: one may have them by now.
+            // Only what is certain: a good block that is asked for is given up if its source does not know it any more.
+            let lost = (first..order.block_count).filter(|block| self.store.is_known_given_up(chunk, *block));
+            let with_lost = merge_runs(suspects.iter().copied().chain(lost.map(|block| (block, 1))).collect());
+            // More than the tag has room for would take in good blocks between them.
+            if with_lost.len() <= TAG_SUSPECTS_MAX {
+                suspects = with_lost;
+            }
         }
         let suspects = merge_runs(suspects);
         let copy = Copy { suspects, ..none(base) };
@@ -407,6 +445,7 @@ impl CsCore {
         let result = result.map(drop).map_err(|error| match error {
             StoreError::Failed { what } => CsError::DiskFailed(what),
             StoreError::NoSpace => CsError::NoSpace,
+            StoreError::NoChunk { chunk } => CsError::NoSuchChunk(chunk),
             other => CsError::Invalid(other.to_string()),
         });
         match done {
@@ -427,11 +466,13 @@ impl CsCore {
             }
             Done::Raise { chunk, audience } => self.tell(audience, chunk, result.map(|()| CsReply::Done), out),
             Done::Delete { chunk, version } => {
-                if result.is_ok() {
+                // One that could not be made is as good as deleted.
+                let error = result.err().filter(|error| *error != CsError::NoSuchChunk(chunk));
+                if error.is_none() {
                     self.copies.remove(&chunk);
                 }
-                let error = result.err().map(|error| error.to_string());
-                self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Delete, error });
+                let error = error.map(|error| error.to_string());
+                self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
             }
             Done::Rebuild { chunk, copy } => match result {
                 Ok(()) => {
@@ -455,11 +496,14 @@ impl CsCore {
         self.volumes.get(&id)?.raising.get(&chunk).copied().filter(|ahead| *ahead > version)
     }
 
-    /// Whatever is asked of the volume from now on is judged as of one that was never here.
+    /// Whatever is asked of the volume from now on is judged as of one that was never here. What was asked before may
+    /// still be under way.
     fn on_forgotten(&mut self, now: Now, id: VolumeId) {
         let volume = self.volumes.get_mut(&id).expect("a volume with operations is kept");
-        let (waiting, settle_queued) = (std::mem::take(&mut volume.waiting), volume.settle_queued);
-        *volume = Volume { waiting, settle_queued, ..Volume::load(&self.store, id, now.mono) };
+        let (waiting, raising) = (std::mem::take(&mut volume.waiting), std::mem::take(&mut volume.raising));
+        let (controls, settle_queued) = (volume.controls, volume.settle_queued);
+        let anew = Volume::load(&self.store, id, now.mono);
+        *volume = Volume { waiting, raising, controls, settle_queued, ..anew };
         if volume.is_idle(now.mono, Duration::ZERO, self.flushes.durable_lsn) {
             self.volumes.remove(&id);
         }
@@ -503,9 +547,10 @@ impl CsCore {
     ) {
         match audience {
             Audience::Caller(caller) => self.answer_call(caller, result, out),
-            Audience::Order(kind, version) => {
+            Audience::Order(kind, version, lost) => {
                 let error = result.err().map(|error| error.to_string());
-                self.mds.order_done(OrderDone { chunk, version, kind, error });
+                let sources = if lost.is_some() { self.rebuilds.sources_of(chunk) } else { Vec::new() };
+                self.mds.order_done(OrderDone { chunk, version, kind, error, lost, sources });
             }
             Audience::None => {}
         }

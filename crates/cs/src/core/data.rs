@@ -6,15 +6,16 @@
 use super::flush::FlushWaiter;
 use super::volume::{Volume, Waiting};
 use super::{CsCore, Pending};
-use crate::blocks::{clear_blocks, set_blocks};
 use crate::links::Caller;
 use crate::tag::ChunkTag;
-use cairn_env::Buf;
+use cairn_env::{Buf, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest};
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, NodeId, Sequence, VolumeId};
-use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_LABELS, FLAG_REPAIR, FLAG_ZERO};
+use cairn_wire::data::{
+    BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_LABELS, FLAG_REPAIR, FLAG_ZERO,
+};
 use cairn_wire::{Effects, FrameKind, NetEffect, Now};
 
 /// Clients that asked for nothing for this long are not at work: rebuilds need not step back.
@@ -259,7 +260,7 @@ impl CsCore {
         if let Some(copy) = self.copies.get_mut(&chunk)
             && !planted!("cs_rebuild_loses_new_writes")
         {
-            set_blocks(&mut copy.fresh, first_block, block_count);
+            copy.take(first_block, block_count);
         }
         let volume = self.volumes.get_mut(&id).expect("judged by the caller");
         volume.marks.submitted(sequence);
@@ -363,7 +364,7 @@ impl CsCore {
             Err(error) => {
                 volume.marks.refused(sequence);
                 if let Some(copy) = self.copies.get_mut(&chunk) {
-                    clear_blocks(&mut copy.fresh, first_block, block_count);
+                    copy.miss(first_block, block_count);
                     self.rebuilds.recheck(chunk);
                 }
                 Err(status_of(&error))
@@ -420,7 +421,7 @@ impl CsCore {
     }
 
     fn answer_read(&mut self, read: ReadInFlight, result: Result<StoreReply, StoreError>, out: &mut Effects) {
-        let ReadInFlight { caller, volume, chunk, first_block, block_count, .. } = read;
+        let ReadInFlight { caller, volume, chunk, first_block, block_count, repair } = read;
         match result {
             Ok(StoreReply::Data(data)) => {
                 self.counters.reads += 1;
@@ -441,9 +442,25 @@ impl CsCore {
             Ok(other) => panic!("the store answers a read with {other:?}"),
             Err(StoreError::Corrupt { blocks, .. }) => {
                 let first = blocks.first().copied().unwrap_or(first_block);
-                self.note_damaged(chunk, first, out);
-                self.refuse_in(caller, volume, DataStatus::Corrupt, u64::from(first), out);
+                match repair {
+                    true => self.tell_of_damaged(caller, chunk, first, out),
+                    // If it is news the store has given notice of it.
+                    false => self.refuse_in(caller, volume, DataStatus::Corrupt, u64::from(first), out),
+                }
             }
+            Err(StoreError::Io(error)) if error.kind != DiskErrorKind::Io => {
+                // It has lost nothing by not answering in time. A copy is not made without what may be there later.
+                let status = if repair { DataStatus::DiskFailed } else { DataStatus::Corrupt };
+                self.refuse_in(caller, volume, status, BLOCK_UNKNOWN, out);
+            }
+            Err(StoreError::Io(_)) if block_count > 1 => {
+                // Another server goes on with less at a time. A client asks another copy, and writes over this one.
+                if !repair {
+                    self.search(chunk, first_block, block_count);
+                }
+                self.refuse_in(caller, volume, DataStatus::Corrupt, BLOCK_UNKNOWN, out);
+            }
+            Err(StoreError::Io(_)) if repair => self.tell_of_damaged(caller, chunk, first_block, out),
             Err(error) => {
                 let status = status_of(&error);
                 if status == DataStatus::Corrupt {
@@ -452,6 +469,24 @@ impl CsCore {
                 self.refuse_in(caller, volume, status, u64::from(first_block), out);
             }
         }
+    }
+
+    /// Whoever makes a copy asked for a block that is damaged here, and hears what is known of its content.
+    fn tell_of_damaged(&mut self, caller: Caller, chunk: ChunkId, block: u32, out: &mut Effects) {
+        // That it was given up when the copy was made was told then.
+        let is_known = self.store.checksum(chunk, block).is_some();
+        if !is_known || !self.store.is_given_up(chunk, block) {
+            self.note_damaged(chunk, block, out);
+        }
+        let reply = DataReply {
+            flags: FLAG_LABELS,
+            detail: u64::from(block),
+            block_count: 1,
+            checksums: vec![self.store.checksum(chunk, block).unwrap_or(0)],
+            labels: vec![self.store.tail_latest(chunk, block).unwrap_or_default()],
+            ..DataReply::of(DataStatus::Corrupt)
+        };
+        self.reply(caller, reply, Vec::new(), out);
     }
 
     /// An answer with the volume's durable mark and epoch filled in.

@@ -10,7 +10,7 @@ use super::CsCore;
 use super::control::{Audience, Control};
 use super::rebuild::RebuildOrder;
 use crate::lineage::Lineage;
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Duration, Instant, Level, VolumeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
@@ -26,14 +26,22 @@ pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 pub const MARK_EVERY: Duration = Duration::from_secs(1);
 /// Time between full chunk reports.
 pub const REPORT_EVERY: Duration = Duration::from_secs(3600);
+
 /// Copies in one piece of a report.
-pub const REPORT_PAGE: usize = 4096;
+fn report_page() -> usize {
+    limit!(4096, 3)
+}
+
 /// How busy this server is is told this often at most.
 pub const BUSY_EVERY: Duration = Duration::from_secs(20);
 /// Pause after all volumes were looked at for those that were deleted.
 const SWEEP_EVERY: Duration = Duration::from_secs(600);
+
 /// Volumes looked at in one step of that.
-const SWEEP_PAGE: usize = 4096;
+fn sweep_page() -> usize {
+    limit!(4096, 1)
+}
+
 /// What keeps a busy server busy is told this often.
 const HOT_EVERY: Duration = Duration::from_secs(60);
 /// The addresses of all metadata servers are asked for this often at most.
@@ -97,6 +105,8 @@ pub(super) struct MdsLink {
     phase: Phase,
     /// Addresses of all metadata servers, as they told them last.
     servers: Vec<SocketAddr>,
+    /// Numbers of replaced disks, as they told them since this start.
+    disks: Option<Vec<(CsId, u32)>>,
     /// They may have changed; and when they may be asked for.
     topology_wanted: bool,
     topology_at: Instant,
@@ -151,6 +161,7 @@ impl MdsLink {
             disk: 0,
             phase: Phase::Starting,
             servers,
+            disks: None,
             topology_wanted: false,
             topology_at: Instant(0),
             target: 0,
@@ -191,6 +202,10 @@ impl MdsLink {
 
     pub(super) fn servers(&self) -> &[SocketAddr] {
         &self.servers
+    }
+
+    pub(super) fn disks(&self) -> Option<&[(CsId, u32)]> {
+        self.disks.as_deref()
     }
 
     /// All addresses there are to try.
@@ -432,7 +447,7 @@ impl CsCore {
             self.mds.report = Some((ids.into(), ChunkId(0)));
         }
         let (ids, after) = self.mds.report.as_mut().expect("made above");
-        let page: Vec<ChunkId> = ids.drain(..ids.len().min(REPORT_PAGE)).collect();
+        let page: Vec<ChunkId> = ids.drain(..ids.len().min(report_page())).collect();
         let (from, last) = (*after, ids.is_empty());
         *after = page.last().copied().unwrap_or(from);
         // Chunks made or deleted meanwhile: what is gone is left out, what is new is left for the next report.
@@ -463,7 +478,7 @@ impl CsCore {
             let unsettled: &BTreeSet<ChunkId> = tails
                 .entry(info.volume)
                 .or_insert_with(|| self.store.tail(info.volume).map(|entry| entry.chunk).collect());
-            let is_next = page.last().is_none_or(|last| last.0 + 1 == chunk.0) && page.len() < REPORT_PAGE;
+            let is_next = page.last().is_none_or(|last| last.0 + 1 == chunk.0) && page.len() < report_page();
             match info.mapped_blocks > 0 && !unsettled.contains(&chunk) && is_next {
                 true => page.push(chunk),
                 false => drop(waiting.insert(chunk)),
@@ -484,8 +499,8 @@ impl CsCore {
         if !self.may_say(Level::BUSY) || now.mono < self.mds.sweep_at || self.failed.is_some() {
             return None;
         }
-        let page: Vec<VolumeId> = self.store.volumes(self.mds.swept).take(SWEEP_PAGE).collect();
-        let is_end = page.len() < SWEEP_PAGE;
+        let page: Vec<VolumeId> = self.store.volumes(self.mds.swept).take(sweep_page()).collect();
+        let is_end = page.len() < sweep_page();
         self.mds.swept = page.last().copied().filter(|_| !is_end).unwrap_or_default();
         self.mds.sweep_at = now.mono + if is_end { SWEEP_EVERY } else { HEARTBEAT_EVERY };
         let volumes: Vec<VolumeId> =
@@ -623,7 +638,7 @@ impl CsCore {
                 (self.mds.cs, self.mds.disk) = (Some(cs), disk);
                 if !self.lineage.is_acknowledged() && self.failed.is_none() {
                     self.mds.labelling = true;
-                    return self.write_label(self.lineage.acknowledge(), true);
+                    return self.write_label(self.lineage.acknowledge(disk), true);
                 }
                 if !self.mds.ever_registered {
                     out.log.push(format!("registered as {cs}"));
@@ -653,7 +668,8 @@ impl CsCore {
                 self.take_orders(now, orders, out);
             }
             (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.mds.marked = durable,
-            (Asked::Topology, Ok(MdsReply::Topology { mds, .. })) if !mds.is_empty() => {
+            (Asked::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
+                self.mds.disks = Some(disks);
                 if planted!("servers_of_the_start_only") {
                     return;
                 }
@@ -692,15 +708,17 @@ impl CsCore {
             }
             match order {
                 CsOrder::Raise { chunk, since, version } => {
-                    let audience = Audience::Order(OrderKind::Raise, version);
+                    let audience = Audience::Order(OrderKind::Raise, version, None);
                     let raise = Control::Raise { chunk, since, version, audience };
                     self.order_control(now, chunk, version, OrderKind::Raise, raise, out);
                 }
                 CsOrder::Delete { chunk, version } => {
+                    self.rebuilds.withdraw(chunk, version);
                     let delete = Control::Delete { chunk, version };
                     self.order_control(now, chunk, version, OrderKind::Delete, delete, out);
                 }
                 CsOrder::VerifyRate { chunks_per_minute } => self.set_scrub_rate(now, chunks_per_minute),
+                CsOrder::Check { chunk } => self.order_check(now, chunk),
                 CsOrder::Level(level) if level > self.config.level => {
                     let reason = format!(
                         "the cluster was raised to {level}, and this chunk server is of release {}: start the newer release; \
@@ -715,20 +733,20 @@ impl CsCore {
                     // It says that they are refused from now on.
                     self.mds.urgent = true;
                 }
-                CsOrder::Rebuild { entry, volume, block_count, sources, created } => {
+                CsOrder::Rebuild { entry, volume, block_count, sources, created, priority } => {
                     let (chunk, version) = (entry.chunk, entry.version);
                     let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
                         && (1..=cairn_store::VERSION_MAX).contains(&version.0);
                     if !sane {
                         let error = Some(format!("a chunk of {block_count} blocks at {version} cannot be"));
-                        self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error });
+                        self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, error));
                         continue;
                     }
                     let own = entry.replicas.iter().find(|replica| Some(replica.cs) == self.mds.cs);
                     let joined = own.map_or(version, |replica| replica.since);
                     let own_id = self.mds.cs;
                     let sources = sources.into_iter().filter(|(cs, _)| Some(*cs) != own_id).collect();
-                    let order = RebuildOrder { entry, volume, block_count, sources, joined, created };
+                    let order = RebuildOrder { entry, volume, block_count, sources, joined, created, priority };
                     self.order_rebuild(now, order, out);
                 }
             }
@@ -745,12 +763,12 @@ impl CsCore {
         out: &mut Effects,
     ) {
         let volume: Option<VolumeId> = self.store.chunk(chunk).map(|info| info.volume);
-        match volume {
+        match volume.or_else(|| self.rebuilds.volume_of(chunk)) {
             Some(volume) => self.control(now, volume, control, out),
             None => {
                 // Nothing to delete is as good as deleted; nothing to raise is not.
                 let error = (kind == OrderKind::Raise).then(|| format!("{chunk} is not on this chunk server"));
-                self.mds.order_done(OrderDone { chunk, version, kind, error });
+                self.mds.order_done(OrderDone::new(chunk, version, kind, error));
             }
         }
     }

@@ -10,12 +10,14 @@
 //! The tag says that a copy is being rebuilt, durably and before its version changes, so a crash never makes it
 //! current.
 
+mod lost;
+
 use super::control::{Audience, Control};
 use super::data::weight;
 use super::peers::Tail;
 use super::volume::Waiting;
 use super::{CsCore, Pending};
-use crate::blocks::{clear_blocks, run_outside, set_blocks};
+use crate::blocks::run_outside;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
@@ -23,13 +25,15 @@ use cairn_stdx::planted;
 use cairn_store::{StoreError, StoreReply, StoreRequest, ZERO_BLOCK_CHECKSUM};
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Duration, Epoch, Instant, Sequence, VolumeId};
 use cairn_wire::cs::{BlockRange, CsError, CsReply, CsRequest};
-use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_REPAIR, FLAG_ZERO};
-use cairn_wire::mds::{ChunkEntry, OrderDone, OrderKind};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_REPAIR, FLAG_ZERO};
+use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, ChunkEntry, OrderDone, OrderKind, PRIORITY_BLOCKED};
 use cairn_wire::{Effects, Now};
+use lost::Bad;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-/// Rebuilds that run at a time. Most of the time of a small one is waiting: for the metadata servers, for a flush.
+/// Rebuilds that run at a time, beside [`BLOCKED_COPIES_EXTRA`]. Most of the time of a small one is waiting: for the
+/// metadata servers, for a flush.
 pub const REBUILDS_MAX: usize = 32;
 /// Rebuilds that wait for their turn; the metadata servers repeat what does not fit.
 pub const REBUILDS_WAITING_MAX: usize = 1024;
@@ -44,10 +48,14 @@ const READ_BLOCKS: u32 = 128;
 /// slower rebuilds become by themselves.
 pub(super) const WINDOW_IDLE: u32 = 4096;
 pub(super) const WINDOW_BUSY: u32 = 256;
+/// One of so many reads is of the rebuild that began first, however urgent others are: none waits for ever.
+const FAIR_EVERY: u64 = 16;
 /// A source that is not at the version yet is asked again after this time.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// A source that gave nothing for this long is given up.
 const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
+/// Once all were asked in vain it is given this many times as long: a disk may take seconds to say that it cannot read.
+const LAST_TIMES: u32 = 3;
 /// One that answers others meanwhile is busy: it is given this many times as long.
 const BUSY_TIMES: u32 = 12;
 /// With no source left all are asked again after this time,
@@ -66,6 +74,8 @@ pub(super) struct RebuildOrder {
     pub joined: ChunkVersion,
     /// A source is known to have had its copy.
     pub created: bool,
+    /// Those with a lower one come first.
+    pub priority: u8,
 }
 
 /// Copied blocks on their way to the store.
@@ -77,8 +87,18 @@ pub(super) struct RepairWrite {
     first_block: u32,
     block_count: u32,
     tail: Tail,
-    /// None: holes.
-    data: Option<(Buf, Vec<u64>)>,
+    content: Copied,
+}
+
+#[derive(Debug)]
+enum Copied {
+    /// Blocks and their checksums.
+    Data(Buf, Vec<u64>),
+    Holes,
+    /// A block that nobody can give, with the checksum it had: zero when nobody knows.
+    Lost {
+        checksum: u64,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,12 +113,24 @@ enum Phase {
 
 struct Job {
     order: RebuildOrder,
+    /// Rises with each that begins.
+    number: u64,
     phase: Phase,
     source: usize,
     /// Sources of this round that have no such chunk.
     absent: usize,
     /// Blocks the present source has damaged: the next one is asked for them when all others are here.
     left: u32,
+    /// Sources of this round that gave all but such blocks.
+    spared: usize,
+    /// What any source ever had damaged. Each is asked for it, whether it lists it as changed or not.
+    bad: BTreeMap<u32, Bad>,
+    /// The first block that nobody had, once the copy is complete.
+    lost: Option<u32>,
+    /// The sources of the order with which it was completed: each was asked for what the others lack.
+    asked_all: Vec<CsId>,
+    /// All sources were asked in vain before.
+    again: bool,
     /// Rises with every change of source, so that late answers of the old one are known.
     attempt: u64,
     /// Where to ask on for changed blocks; none when all are known.
@@ -124,17 +156,28 @@ struct Job {
     reason: String,
 }
 
+impl Job {
+    /// How long a source may give nothing.
+    fn patience(&self) -> Duration {
+        if self.again { SOURCE_PATIENCE * LAST_TIMES } else { SOURCE_PATIENCE }
+    }
+}
+
 /// All rebuilds.
 #[derive(Default)]
 pub(super) struct Rebuilds {
     jobs: BTreeMap<ChunkId, Job>,
     waiting: VecDeque<RebuildOrder>,
     attempts: u64,
+    /// Reads asked for so far.
+    reads: u64,
     /// Copied blocks that the store is writing.
     storing: u32,
     /// Something ended: jobs that wait for room in the window may go on.
     moved: bool,
     tidy_at: Option<Instant>,
+    /// The sources of copies that were completed with lost blocks, for orders that are repeated.
+    sources_of: BTreeMap<ChunkId, Vec<CsId>>,
 }
 
 impl Rebuilds {
@@ -142,8 +185,24 @@ impl Rebuilds {
         if self.jobs.is_empty() {
             return self.tidy_at;
         }
-        let jobs = self.jobs.values().flat_map(|job| [job.retry_at, Some(job.progress + SOURCE_PATIENCE)]);
+        let jobs = self.jobs.values().flat_map(|job| [job.retry_at, Some(job.progress + job.patience())]);
         jobs.flatten().chain(self.tidy_at).min()
+    }
+
+    /// The volume of a chunk of which a copy is being made, perhaps not there yet.
+    pub(super) fn volume_of(&self, chunk: ChunkId) -> Option<VolumeId> {
+        self.jobs.get(&chunk).map(|job| job.order.volume)
+    }
+
+    /// The entry of a chunk at this version, while its blocks are copied.
+    pub(super) fn entry_at(&self, chunk: ChunkId, version: ChunkVersion) -> Option<&ChunkEntry> {
+        let job = self.jobs.get(&chunk).filter(|job| job.phase == Phase::Copying)?;
+        Some(&job.order.entry).filter(|entry| entry.version == version)
+    }
+
+    /// A copy up to this version is to be deleted: an order to make it that still waits is void.
+    pub(super) fn withdraw(&mut self, chunk: ChunkId, version: ChunkVersion) {
+        self.waiting.retain(|order| order.entry.chunk != chunk || order.entry.version > version);
     }
 
     /// See [`Job::recheck`].
@@ -156,6 +215,29 @@ impl Rebuilds {
     /// Blocks on their way.
     fn under_way(&self) -> u32 {
         self.storing + self.jobs.values().map(|job| job.asked).sum::<u32>()
+    }
+
+    /// The next order to begin with, if there is a place: the most urgent, and of these the first. For one for which
+    /// writes wait there are more places.
+    fn next_order(&mut self) -> Option<RebuildOrder> {
+        let (at, next) = self.waiting.iter().enumerate().min_by_key(|(_, order)| order.priority)?;
+        let extra = if next.priority == PRIORITY_BLOCKED { BLOCKED_COPIES_EXTRA as usize } else { 0 };
+        if self.jobs.len() >= REBUILDS_MAX + extra {
+            return None;
+        }
+        self.waiting.remove(at)
+    }
+
+    /// Where jobs wait for room in the window, the lowest rank comes first: the most urgent, and of these the first.
+    fn rank(&self, job: &Job) -> (u8, u64) {
+        let priority = if self.reads.is_multiple_of(FAIR_EVERY) { PRIORITY_BLOCKED } else { job.order.priority };
+        (priority, job.number)
+    }
+
+    /// True when a job that comes before this one waits for room.
+    fn is_outranked(&self, chunk: ChunkId) -> bool {
+        let Some(own) = self.jobs.get(&chunk).map(|job| self.rank(job)) else { return false };
+        self.jobs.values().any(|job| job.starved && job.retry_at.is_none() && self.rank(job) < own)
     }
 
     fn job(&mut self, chunk: ChunkId, attempt: u64) -> Option<&mut Job> {
@@ -180,14 +262,20 @@ impl CsCore {
                 let asked = job.order.sources.get(job.source).copied();
                 let known = std::mem::replace(&mut job.order, order).sources;
                 let is_there = job.order.sources.iter().position(|source| Some(*source) == asked);
+                let is_more = job.order.sources.iter().any(|source| !known.contains(source));
+                let mut ask_again = || self.copies.get_mut(&chunk).is_some_and(|copy| copy.ask_again());
                 if is_same_set(&known, &job.order.sources) {
                     // The nearest come first, and those with little to do: that changes all the time.
                     job.order.sources = known;
+                } else if is_more && job.phase == Phase::Copying && ask_again() {
+                    // The new ones may have what was given up.
+                    job.given = now.mono;
+                    self.turn_to(now, chunk, 0, None, out);
                 } else if let Some(at) = is_there {
                     job.order.sources.swap(0, at);
-                    (job.source, job.absent) = (0, 0);
+                    job.source = 0;
+                    job.begin_round();
                 } else {
-                    job.absent = 0;
                     self.turn_to(now, chunk, 0, None, out);
                 }
                 if raise {
@@ -213,16 +301,25 @@ impl CsCore {
     }
 
     fn start_rebuilds(&mut self, now: Now, out: &mut Effects) {
-        while self.rebuilds.jobs.len() < REBUILDS_MAX && self.failed.is_none() {
-            let Some(order) = self.rebuilds.waiting.pop_front() else { return };
+        while self.failed.is_none() {
+            let Some(order) = self.rebuilds.next_order() else { return };
             self.rebuilds.attempts += 1;
             let (chunk, volume) = (order.entry.chunk, order.volume);
+            if let Some(copy) = self.copies.get_mut(&chunk) {
+                copy.ask_again();
+            }
             let job = Job {
                 order: order.clone(),
+                number: self.rebuilds.attempts,
                 phase: Phase::Beginning,
                 source: 0,
                 absent: 0,
                 left: 0,
+                spared: 0,
+                bad: BTreeMap::new(),
+                lost: None,
+                asked_all: Vec::new(),
+                again: false,
                 attempt: self.rebuilds.attempts,
                 list_from: Some(0),
                 listing: false,
@@ -256,7 +353,7 @@ impl CsCore {
         self.rebuilds.moved = true;
         out.log.push(format!("rebuilding {chunk} failed: {error}"));
         let version = job.order.entry.version;
-        self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error: Some(error) });
+        self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, Some(error)));
     }
 
     pub(super) fn fail_rebuilds(&mut self) {
@@ -283,6 +380,7 @@ impl CsCore {
         let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };
         job.work.clear();
         job.suspects = copy.suspects.clone();
+        job.suspects.extend(job.bad.keys().map(|block| (*block, 1)));
         job.list_from = Some(0);
         job.listing = false;
     }
@@ -302,17 +400,22 @@ impl CsCore {
         if !std::mem::take(&mut self.rebuilds.moved) && !due {
             return;
         }
-        let ids: Vec<ChunkId> = self.rebuilds.jobs.keys().copied().collect();
+        let mut ids: Vec<ChunkId> = self.rebuilds.jobs.keys().copied().collect();
+        ids.sort_by_key(|chunk| self.rebuilds.rank(&self.rebuilds.jobs[chunk]));
         for chunk in ids {
             let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { continue };
             if job.phase != Phase::Copying {
                 job.progress = now.mono;
                 continue;
             }
+            if job.starved {
+                // It waits for others here, and not for its sources.
+                job.given = job.given + now.mono.saturating_since(job.progress);
+            }
             if job.writes > 0 || job.starved {
                 job.progress = now.mono;
             }
-            if now.mono >= job.progress + SOURCE_PATIENCE {
+            if now.mono >= job.progress + job.patience() {
                 let addr = job.order.sources.get(job.source).map(|source| source.1);
                 let heard = addr.and_then(|addr| self.peers.heard(addr)).filter(|heard| *heard > job.progress);
                 if let Some(heard) = heard.filter(|_| job.busy < BUSY_TIMES) {
@@ -383,25 +486,13 @@ impl CsCore {
 
     /// Everything the source has was copied: that is all, or the next source is asked for what is damaged there.
     fn source_done(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        match self.rebuilds.jobs.get(&chunk).is_some_and(|job| job.left > 0) {
-            true => self.next_source(now, chunk, None, out),
-            false => self.end_rebuild(now, chunk, out),
-        }
-    }
-
-    /// A block of the source is damaged: all around it is still asked for there.
-    fn leave_block(&mut self, now: Now, chunk: ChunkId, bad: u32, blocks: (u32, u32)) {
-        let (first, count) = blocks;
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
-        for (first_block, block_count) in [(bad + 1, first + count - bad - 1), (first, bad - first)] {
-            if block_count > 0 {
-                job.work.push_front(BlockRange { first_block, block_count, mapped: true, tail: None });
+        match self.rebuilds.jobs.get_mut(&chunk).filter(|job| job.left > 0) {
+            Some(job) => {
+                job.spared += 1;
+                self.next_source(now, chunk, None, out);
             }
+            None => self.end_rebuild(now, chunk, out),
         }
-        job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
-        job.progress = now.mono;
-        let name = job.order.sources.get(job.source).map(|source| source.0);
-        job.reason = format!("{}: block {bad} is damaged there", name.unwrap_or_default());
     }
 
     /// No source could give what was asked. If that is because none of them has the chunk, and neither had this server,
@@ -416,11 +507,14 @@ impl CsCore {
         let nowhere = job.absent > 0 && job.absent == job.order.sources.len();
         let (true, Some(version)) = (nowhere && is_new && !job.order.created, version) else {
             if now.mono < job.given + ORDER_PATIENCE {
-                job.absent = 0;
+                job.again = true;
                 return self.turn_to(now, chunk, 0, Some(now.mono + ROUND_AFTER), out);
             }
             let reason = job.reason.clone();
-            return self.rebuild_failed(chunk, reason, out);
+            if !self.give_up_blocks(now, chunk, out) {
+                self.rebuild_failed(chunk, reason, out);
+            }
+            return;
         };
         (job.source, job.absent, job.listing) = (0, 0, true);
         let (attempt, addr, order) = (job.attempt, job.order.sources[0].1, job.order.clone());
@@ -465,8 +559,9 @@ impl CsCore {
     fn next_read(&mut self, now: Now, chunk: ChunkId) -> Option<(u32, u32)> {
         loop {
             let under_way = self.rebuilds.under_way();
-            let full = under_way > 0 && under_way >= self.repair_window(now);
+            let full = under_way >= self.repair_window(now) || self.rebuilds.is_outranked(chunk);
             let job = self.rebuilds.jobs.get_mut(&chunk)?;
+            job.starved = false;
             if job.phase != Phase::Copying || job.reads >= READS_MAX || job.writes >= 2 * READS_MAX {
                 return None;
             }
@@ -479,7 +574,7 @@ impl CsCore {
                 job.work.pop_front();
                 continue;
             };
-            job.starved = range.mapped && full;
+            job.starved = range.mapped && full && under_way > 0;
             if job.starved {
                 return None;
             }
@@ -494,13 +589,13 @@ impl CsCore {
                 let (volume, attempt) = (job.order.volume, job.attempt);
                 job.writes += 1;
                 let tail = range.tail;
-                let hole =
-                    RepairWrite { volume, chunk, attempt, first_block: first, block_count: count, tail, data: None };
-                self.repair(now, hole);
+                let (first_block, block_count, content) = (first, count, Copied::Holes);
+                self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content });
                 continue;
             }
             job.reads += 1;
             job.asked += weight(count);
+            self.rebuilds.reads += 1;
             return Some((first, count));
         }
     }
@@ -578,7 +673,14 @@ impl CsCore {
                 job.work.push_front(again);
                 return self.retry_source(now, chunk, "it is at another version");
             }
-            DataStatus::Corrupt if has_block_in(reply.detail, first_block, block_count) && job.left < LEFT_MAX => {
+            DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && block_count > 1 => {
+                self.ask_halves(now, chunk, blocks);
+                return self.advance(now, chunk, out);
+            }
+            DataStatus::Corrupt
+                if has_block_in(reply.detail, first_block, block_count) && (job.left < LEFT_MAX || job.again) =>
+            {
+                job.note_bad(reply.detail as u32, &reply);
                 self.leave_block(now, chunk, reply.detail as u32, blocks);
                 return self.advance(now, chunk, out);
             }
@@ -602,14 +704,19 @@ impl CsCore {
             let (hole, tail) = (is_hole(at), tail_of(at));
             let alike = |index: &usize| is_hole(*index) == hole && tail_of(*index) == tail;
             let len = (at..block_count as usize).take_while(alike).count();
-            let data = (!hole)
-                .then(|| (payload.slice(at * BLOCK_SIZE, len * BLOCK_SIZE), reply.checksums[at..at + len].to_vec()));
+            let content = match hole {
+                true => Copied::Holes,
+                false => {
+                    let data = payload.slice(at * BLOCK_SIZE, len * BLOCK_SIZE);
+                    Copied::Data(data, reply.checksums[at..at + len].to_vec())
+                }
+            };
             let first_block = first_block + at as u32;
             if let Some(job) = self.rebuilds.job(chunk, attempt) {
                 job.writes += 1;
             }
             let block_count = len as u32;
-            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, data });
+            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content });
             at += len;
         }
         self.advance(now, chunk, out);
@@ -627,7 +734,7 @@ impl CsCore {
 
     /// Gives the blocks that are not fresh by now to the store, under the version the copy has by now.
     pub(super) fn submit_repair(&mut self, now: Now, repair: RepairWrite) {
-        let RepairWrite { volume: id, chunk, attempt, first_block, block_count, tail, data } = repair;
+        let RepairWrite { volume: id, chunk, attempt, first_block, block_count, tail, content } = repair;
         let live = self.rebuilds.job(chunk, attempt).is_some() && self.failed.is_none();
         let (true, Some(version)) = (live, self.store.chunk(chunk).map(|info| info.version)) else {
             return self.repair_settled(now, chunk, attempt);
@@ -640,7 +747,11 @@ impl CsCore {
         {
             at = first + count;
             // Later client writes reach the store later, so from here on the block is as good as copied.
-            set_blocks(&mut self.copies.get_mut(&chunk).expect("found above").fresh, first, count);
+            let copy = self.copies.get_mut(&chunk).expect("found above");
+            match &content {
+                Copied::Lost { .. } => copy.give_up(first),
+                Copied::Data(..) | Copied::Holes => copy.take(first, count),
+            }
             let volume = self.volumes.get_mut(&id).expect("a volume under rebuild is kept");
             volume.writes += 1;
             // What is unsettled at the source is so here, also of an epoch that has ended: the next holder compares it.
@@ -651,8 +762,11 @@ impl CsCore {
                 // yet is looked up in the tail when it is.
                 volume.marks.copied(sequence);
             }
-            let request = match &data {
-                None => StoreRequest::Unmap {
+            let request = match &content {
+                Copied::Lost { checksum } => {
+                    StoreRequest::GiveUp { chunk, version, epoch, sequence, block: first, checksum: *checksum }
+                }
+                Copied::Holes => StoreRequest::Unmap {
                     chunk,
                     version,
                     epoch,
@@ -662,7 +776,7 @@ impl CsCore {
                     durable: false,
                     copied: true,
                 },
-                Some((bytes, checksums)) => {
+                Copied::Data(bytes, checksums) => {
                     let (skip, len) = ((first - first_block) as usize, count as usize);
                     let checksums = checksums[skip..skip + len].to_vec();
                     let data = bytes.slice(skip * BLOCK_SIZE, len * BLOCK_SIZE);
@@ -722,13 +836,14 @@ impl CsCore {
             Ok(StoreReply::Written { lsn }) => {
                 // The flush that ends the rebuild covers it; the timer covers an abandoned one.
                 self.flushes.answered(now.mono, lsn);
+                self.note_kept(chunk, blocks.0);
                 self.repair_settled(now, chunk, attempt);
                 self.advance(now, chunk, out);
             }
             Ok(other) => panic!("the store answers a write with {other:?}"),
             Err(error) => {
                 if let Some(copy) = self.copies.get_mut(&chunk) {
-                    clear_blocks(&mut copy.fresh, blocks.0, blocks.1);
+                    copy.miss(blocks.0, blocks.1);
                 }
                 self.rebuilds.recheck(chunk);
                 if self.rebuilds.job(chunk, attempt).is_some() {
@@ -746,6 +861,8 @@ impl CsCore {
     fn end_rebuild(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         job.phase = Phase::Ending;
+        // One that a later order names is not asked any more.
+        job.asked_all = job.order.sources.iter().map(|source| source.0).collect();
         let (attempt, volume) = (job.attempt, job.order.volume);
         self.control(now, volume, Control::EndRebuild { chunk, attempt }, out);
     }
@@ -755,14 +872,19 @@ impl CsCore {
     pub(super) fn rebuilt_tag(&mut self, now: Now, chunk: ChunkId, attempt: u64, out: &mut Effects) -> Option<Vec<u8>> {
         let job = self.rebuilds.job(chunk, attempt)?;
         if std::mem::take(&mut job.recheck) {
-            job.phase = Phase::Copying;
-            self.relist(chunk);
-            self.advance(now, chunk, out);
+            (job.phase, job.given) = (Phase::Copying, now.mono);
+            // A source that was named since blocks were given up was not asked for them.
+            if let Some(copy) = self.copies.get_mut(&chunk) {
+                copy.ask_again();
+            }
+            self.turn_to(now, chunk, 0, None, out);
             return None;
         }
-        let state = CopyState::Rebuilt { joined: job.order.joined };
+        job.lost = self.copies.get(&chunk).and_then(|copy| copy.lost.first().copied());
+        let state = CopyState::Rebuilt { joined: job.order.joined, lost: job.lost };
         let suspects = self.copies.get(&chunk).map(|copy| copy.doubts.clone()).unwrap_or_default();
-        Some(ChunkTag { state, replicas: job.order.entry.replicas.clone(), suspects }.encode())
+        let (set_version, replicas) = (job.order.entry.version, job.order.entry.replicas.clone());
+        Some(ChunkTag { state, set_version, replicas, suspects }.encode())
     }
 
     pub(super) fn on_rebuilt_tag(
@@ -792,10 +914,11 @@ impl CsCore {
     fn rebuild_told(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
         let Some(job) = self.rebuilds.jobs.remove(&chunk) else { return };
         self.rebuilds.moved = true;
-        let version = job.order.entry.version;
+        let (version, lost, sources) = (job.order.entry.version, job.lost, job.asked_all);
         out.log.push(format!("{chunk} is rebuilt at {version}"));
         self.mds.rely_on(self.store.durable_lsn());
-        self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error: None });
+        self.rebuilds.note_sources(chunk, lost.map(|_| sources.clone()));
+        self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error: None, lost, sources });
         self.start_rebuilds(now, out);
     }
 
@@ -846,6 +969,9 @@ impl CsCore {
         let attempt = self.rebuilds.attempts;
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         job.source = source;
+        if source == 0 {
+            job.begin_round();
+        }
         if job.phase != Phase::Copying {
             return;
         }

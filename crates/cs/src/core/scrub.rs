@@ -1,15 +1,21 @@
 //! The scrub: verifies every copy in the background, slowly, and steps back while clients are busy.
 
 use super::{BUSY_DEPTH, CsCore, Pending};
+use cairn_env::DiskErrorKind;
 use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, Duration, Instant};
-use cairn_wire::mds::CsFlags;
+use cairn_types::{ChunkId, ChunkVersion, Duration, Instant};
+use cairn_wire::mds::{CsFlags, OrderDone, OrderKind};
 use cairn_wire::{Effects, Now};
+use std::collections::VecDeque;
 
 /// Pause after a step that was due while clients were busy.
 const YIELD: Duration = Duration::from_millis(100);
 /// A step is put off at most so often, then done whatever the load: a busy server is scrubbed too.
 const YIELDS_MAX: u32 = 20;
+/// Copies that wait to be read through; the metadata servers repeat what does not fit.
+const CHECKS_MAX: usize = 1024;
+/// From one piece of such a copy to the next: a little faster than the scrub, as repair may wait for the answer.
+const CHECK_PAUSE: Duration = Duration::from_millis(20);
 /// Pause when there is nothing to verify.
 const IDLE: Duration = Duration::from_secs(60);
 
@@ -22,7 +28,17 @@ pub(super) struct Scrub {
     /// Copies left in this round, in reverse.
     round: Vec<ChunkId>,
     running: bool,
+    /// Damage that a client met is being looked for.
+    searching: bool,
     yields: u32,
+    /// Copies to be read through by order, the first of them now.
+    checks: VecDeque<ChunkId>,
+    /// Its next block, and when that has its turn.
+    check_from: u32,
+    check_at: Option<Instant>,
+    /// A piece of it is being read.
+    checking: bool,
+    check_yields: u32,
     /// Rounds completed since start.
     rounds: u64,
 }
@@ -33,7 +49,8 @@ impl Scrub {
     }
 
     pub(super) fn wake_at(&self) -> Option<Instant> {
-        self.next_at.filter(|_| !self.running)
+        let check_at = self.check_at.filter(|_| !self.checking && !self.checks.is_empty());
+        self.next_at.filter(|_| !self.running).into_iter().chain(check_at).min()
     }
 }
 
@@ -52,6 +69,7 @@ impl CsCore {
     }
 
     pub(super) fn scrub_turn(&mut self, now: Now) {
+        self.check_turn(now);
         let rate = self.config.scrub_chunks_per_minute;
         if rate == 0 || self.failed.is_some() {
             self.scrub.next_at = None;
@@ -84,24 +102,31 @@ impl CsCore {
             return Some((chunk, block));
         }
         self.scrub.at = None;
-        loop {
-            if let Some(chunk) = self.scrub.round.pop() {
+        // What is left of this round, then a new one.
+        for _ in 0..2 {
+            while let Some(chunk) = self.scrub.round.pop() {
                 if self.store.chunk(chunk).is_some_and(|info| info.mapped_blocks > 0) {
                     self.scrub.at = Some((chunk, 0));
                     return self.scrub.at;
                 }
-                if !self.scrub.round.is_empty() {
-                    continue;
-                }
-                return None;
             }
             self.scrub.round = self.store.chunks().map(|(chunk, _)| chunk).collect();
             self.scrub.round.sort_unstable_by(|a, b| b.cmp(a));
             self.scrub.rounds += 1;
-            if self.scrub.round.is_empty() {
-                return None;
-            }
         }
+        None
+    }
+
+    /// The disk could not read these blocks for a client and does not say which of them is bad: the store finds out and
+    /// gives notice. One such range at a time; what is passed over the scrub finds later.
+    pub(super) fn search(&mut self, chunk: ChunkId, from_block: u32, limit: u32) {
+        if !std::mem::replace(&mut self.scrub.searching, true) {
+            self.submit(Pending::Search, StoreRequest::Verify { chunk, from_block, limit });
+        }
+    }
+
+    pub(super) fn on_searched(&mut self) {
+        self.scrub.searching = false;
     }
 
     pub(super) fn on_verified(&mut self, chunk: ChunkId, result: Result<StoreReply, StoreError>, out: &mut Effects) {
@@ -117,10 +142,87 @@ impl CsCore {
             Ok(other) => panic!("the store answers a verification with {other:?}"),
             Err(StoreError::Io(error)) => {
                 out.log.push(format!("the scrub cannot read {chunk}: {error}"));
-                self.note_damaged(chunk, self.scrub.at.map_or(0, |at| at.1), out);
+                // A part of its index. A disk that does not answer in time has lost nothing.
+                if error.kind == DiskErrorKind::Io {
+                    self.note_damaged(chunk, self.scrub.at.map_or(0, |at| at.1), out);
+                }
                 self.scrub.at = None;
             }
             Err(_) => self.scrub.at = None,
         }
+    }
+
+    /// The metadata servers know a copy as damaged, and ask whether it is so still.
+    pub(super) fn order_check(&mut self, now: Now, chunk: ChunkId) {
+        if self.scrub.checks.contains(&chunk) || self.scrub.checks.len() >= CHECKS_MAX {
+            return;
+        }
+        self.scrub.checks.push_back(chunk);
+        self.scrub.check_at.get_or_insert(now.mono);
+    }
+
+    /// Reads the next piece of a copy that is to be read through, unless clients are busy.
+    fn check_turn(&mut self, now: Now) {
+        if self.failed.is_some() {
+            self.scrub.checks.clear();
+            self.scrub.check_from = 0;
+        }
+        let Some(chunk) = self.scrub.checks.front().copied() else { return };
+        if self.scrub.checking || self.scrub.check_at.is_some_and(|at| now.mono < at) {
+            return;
+        }
+        if self.client_depth > BUSY_DEPTH && self.scrub.check_yields < YIELDS_MAX {
+            self.scrub.check_yields += 1;
+            self.scrub.check_at = Some(now.mono + YIELD);
+            return;
+        }
+        self.scrub.check_yields = 0;
+        self.scrub.check_at = Some(now.mono + CHECK_PAUSE);
+        self.check_piece(chunk, self.scrub.check_from);
+    }
+
+    /// Reads a piece: unlike verifying, that fails for blocks that were given up, too.
+    fn check_piece(&mut self, chunk: ChunkId, first_block: u32) {
+        let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
+        self.scrub.checking = true;
+        let block_count = info.block_count.saturating_sub(first_block).min(REQUEST_BLOCKS_MAX);
+        let request = StoreRequest::Read { chunk, first_block, block_count };
+        self.submit(Pending::Check { chunk, first_block }, request);
+    }
+
+    /// The metadata servers repeat an order until it is answered.
+    fn check_missing(&mut self, chunk: ChunkId) {
+        let error = format!("{chunk} is not on this chunk server");
+        self.mds.order_done(OrderDone::new(chunk, ChunkVersion(0), OrderKind::Check, Some(error)));
+        self.next_check();
+    }
+
+    pub(super) fn on_checked(&mut self, chunk: ChunkId, first_block: u32, result: Result<StoreReply, StoreError>) {
+        self.scrub.checking = false;
+        if self.scrub.checks.front() != Some(&chunk) {
+            // The disk was out of use meanwhile.
+            return;
+        }
+        let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
+            return self.check_missing(chunk);
+        };
+        let next = first_block + REQUEST_BLOCKS_MAX;
+        let (lost, error) = match result {
+            Ok(_) if next < end => {
+                self.scrub.check_from = next;
+                return;
+            }
+            Ok(_) => (None, None),
+            Err(StoreError::Corrupt { blocks, .. }) => (blocks.first().copied().or(Some(first_block)), None),
+            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io => (Some(first_block), None),
+            Err(error) => (None, Some(error.to_string())),
+        };
+        self.mds.order_done(OrderDone { lost, ..OrderDone::new(chunk, version, OrderKind::Check, error) });
+        self.next_check();
+    }
+
+    fn next_check(&mut self) {
+        self.scrub.checks.pop_front();
+        self.scrub.check_from = 0;
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::world::*;
 use cairn_env::Buf;
+use cairn_stdx::planted;
 use cairn_types::*;
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
@@ -162,6 +163,32 @@ fn the_tail_tells_unsettled_writes_and_survives_restarts() {
         panic!("a tail")
     };
     assert!(end && entries.iter().any(|entry| entry.sequence == Sequence(5) && entry.first_block == 5));
+}
+
+/// Each page is asked for from the last entry held on, which shows that none was missed.
+#[test]
+fn the_tail_comes_in_pages_and_in_order() {
+    let (mut world, client) = ready(18);
+    for sequence in 1..=40u64 {
+        let (request, data) = write(1, 5, sequence, 50 - sequence as u32, 1, sequence);
+        assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    }
+    planted::set_small_limits(true);
+    let mut seen: Vec<Sequence> = Vec::new();
+    loop {
+        let skip = seen.len().saturating_sub(1) as u64;
+        let tail = world.call(client, CsRequest::Tail { volume: VOLUME, epoch: Epoch(5), skip });
+        let Ok(CsReply::Tail { entries, end }) = tail else { panic!("a tail") };
+        if let Some(last) = seen.pop() {
+            assert_eq!(entries[0].sequence, last);
+        }
+        seen.extend(entries.iter().map(|entry| entry.sequence));
+        if end {
+            break;
+        }
+    }
+    planted::set_small_limits(false);
+    assert_eq!(seen, (1..=40).map(Sequence).collect::<Vec<_>>());
 }
 
 #[test]
@@ -504,6 +531,21 @@ fn a_planned_stop_leaves_nothing_to_replay() {
 }
 
 #[test]
+fn a_listing_tells_which_disk_it_is_and_where_the_data_end_before_a_chunk_made_ahead() {
+    let (mut world, client) = ready(19);
+    let (request, data) = write(1, 5, 1, 3, 2, 1);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    assert_eq!(world.call(client, create(ChunkId(CHUNK.0 + 1), 1, 5)), Ok(CsReply::Done));
+    world.prepare_stop(0);
+    world.settle();
+    world.kill(0);
+    let held = world.list(0);
+    assert_eq!(held.disk, Some(DISK));
+    let ends: Vec<(u64, Option<u32>)> = held.copies.iter().map(|copy| (copy.index, copy.end_block)).collect();
+    assert_eq!(ends, [(0, Some(5)), (1, None)]);
+}
+
+#[test]
 fn a_start_is_let_in_before_anything_is_served_and_follows_the_one_before() {
     let (mut world, client) = ready(17);
     let (request, data) = write(1, 5, 1, 0, 1, 7);
@@ -562,4 +604,25 @@ fn deleted_volumes_are_forgotten_and_others_keep_their_fence() {
     let client = world.client(0, 1, 2);
     let stale = cairn_wire::data::DataRequest { volume: VolumeId(78), ..op(DataOp::Read, 1, 3, 0, 0) };
     assert_eq!(world.status(client, &stale, Buf::default()), DataStatus::NotFenced);
+}
+
+#[test]
+fn a_fence_that_comes_while_its_volume_is_being_forgotten_holds() {
+    let (mut world, client) = ready(20);
+    let volume = VolumeId(78);
+    assert!(world.call(client, CsRequest::Fence { volume, epoch: Epoch(3) }).is_ok());
+    // The metadata servers are asked, and what they say goes to the store and no further.
+    world.nodes[0].hold_disk = true;
+    world.gone.insert(volume);
+    world.order(0, CsOrder::Level(Level::CURRENT));
+    world.pass(Duration::from_secs(30));
+    let fence = world.post_call(client, &CsRequest::Fence { volume, epoch: Epoch(4) });
+    world.settle();
+    assert!(!world.clients[client].calls.contains_key(&fence), "it is not durable yet");
+    world.nodes[0].hold_disk = false;
+    world.settle();
+    assert!(matches!(world.clients[client].calls[&fence], Ok(CsReply::Fenced { .. })));
+    assert_eq!(world.core(0).store().fence(volume), Some(Epoch(4)));
+    let confirm = cairn_wire::data::DataRequest { volume, ..op(DataOp::Confirm, 0, 4, 0, 0) };
+    assert_eq!(world.status(client, &confirm, Buf::default()), DataStatus::Ok);
 }

@@ -16,6 +16,8 @@ use std::path::Path;
 
 const CLUSTER: ClusterId = ClusterId([5; 16]);
 const LINK: LinkId = LinkId(1);
+/// What the metadata servers say of replaced disks.
+const DISKS: [(CsId, u32); 1] = [(CsId(1031), 1_700_000_000)];
 
 /// Plays the metadata server on links it accepted, and the client on the one it opened.
 #[derive(Default)]
@@ -54,7 +56,7 @@ impl Process for Other {
                             repository: String::new(),
                         };
                         let mds = self.group.iter().map(mds).collect();
-                        Ok(MdsReply::Topology { revision: 1, mds, cs: Vec::new() })
+                        Ok(MdsReply::Topology { revision: 1, mds, cs: Vec::new(), disks: DISKS.to_vec() })
                     }
                     _ => Ok(MdsReply::Orders(Vec::new())),
                 };
@@ -134,6 +136,7 @@ async fn session(dir: &Path, generation: u64, listener: TcpListener, group: &[So
     let (reply, payload) = data(&other, 5, &op(DataOp::Read, 1, generation, 0, 8), Buf::default()).await;
     assert_eq!(reply.status, DataStatus::Ok);
     wait(|| running.reactor.peek(|core| (core.mds_servers() == group).then_some(()))).await;
+    wait(|| std::fs::read_to_string(dir.join("disks.list")).ok().filter(|kept| kept == "1031 1700000000\n")).await;
     running.stop().await;
     other.stop();
     payload[0]
@@ -149,6 +152,7 @@ fn it_is_made_run_stopped_and_run_again() {
         cluster: CLUSTER,
         cluster_name: "stor1".into(),
         host: HostId([1; 16]),
+        host_is_given: true,
         tier: 0,
         size: Some(64 << 20),
         device: None,
@@ -175,6 +179,7 @@ fn an_address_in_use_is_named() {
         cluster: CLUSTER,
         cluster_name: "stor1".into(),
         host: HostId([1; 16]),
+        host_is_given: true,
         tier: 0,
         size: Some(32 << 20),
         device: None,

@@ -5,7 +5,7 @@ use cairn_env::Buf;
 use cairn_env_sim::{Fault, OpKind};
 use cairn_types::*;
 use cairn_wire::cs::CsError;
-use cairn_wire::data::{DataOp, DataStatus};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataStatus};
 use cairn_wire::mds::{CsFlags, CsOrder};
 
 #[test]
@@ -116,6 +116,24 @@ fn a_rotten_block_is_never_served_and_a_write_heals_it() {
 }
 
 #[test]
+fn a_block_that_the_disk_cannot_read_is_named_and_none_beside_it() {
+    let mut world = World::new(7, 1);
+    let client = world.client(0, 1, 1);
+    world.fence(client, 5).unwrap();
+    world.create(client, 1, 5);
+    let value = 0x5eed_f00d_cafe_0002;
+    let (request, data) = write(1, 5, 1, 100, 64, value);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    let at = world.pages_with(0, value)[37];
+    world.nodes[0].disk.spoil(at);
+    let read = cairn_wire::data::DataRequest { block_count: 64, ..op(DataOp::Read, 1, 5, 0, 100) };
+    let (reply, _) = world.data(client, &read, Buf::default());
+    assert_eq!((reply.status, reply.detail), (DataStatus::Corrupt, BLOCK_UNKNOWN));
+    world.pass(Duration::from_secs(2));
+    assert_eq!(world.nodes[0].damaged, [(CHUNK, 137)]);
+}
+
+#[test]
 fn an_unreadable_store_ends_the_process_with_advice() {
     let mut world = World::new(3, 1);
     world.kill(0);
@@ -136,17 +154,8 @@ fn a_full_disk_refuses_writes_and_goes_on_with_the_rest() {
     let mut sequence = 0;
     let mut full = false;
     'fill: for index in 0..20u64 {
-        let chunk = ChunkId(1000 + index);
-        let create = cairn_wire::cs::CsRequest::Create {
-            chunk,
-            volume: VOLUME,
-            layer: LayerId(1),
-            index,
-            block_count: BLOCKS,
-            version: ChunkVersion(1),
-            epoch: Epoch(5),
-        };
-        if world.call(client, create) == Err(CsError::NoSpace) {
+        let chunk = ChunkId(CHUNK.0 + index);
+        if world.call(client, create(chunk, 1, 5)) == Err(CsError::NoSpace) {
             full = true;
             break;
         }
@@ -166,12 +175,9 @@ fn a_full_disk_refuses_writes_and_goes_on_with_the_rest() {
     }
     assert!(full, "32 MiB cannot hold 40");
     assert!(world.fence(client, 6).is_ok());
-    let read = cairn_wire::data::DataRequest { chunk: ChunkId(1000), ..op(DataOp::Read, 1, 6, 0, 0) };
-    assert_eq!(world.status(client, &read, Buf::default()), DataStatus::Ok);
-    let unmap =
-        cairn_wire::data::DataRequest { chunk: ChunkId(1000), block_count: BLOCKS, ..op(DataOp::Unmap, 1, 6, 1, 0) };
+    assert_eq!(world.status(client, &op(DataOp::Read, 1, 6, 0, 0), Buf::default()), DataStatus::Ok);
+    let unmap = cairn_wire::data::DataRequest { block_count: BLOCKS, ..op(DataOp::Unmap, 1, 6, 1, 0) };
     assert_eq!(world.status(client, &unmap, Buf::default()), DataStatus::Ok);
-    let (mut request, data) = write(1, 6, 2, 0, 64, 9);
-    request.chunk = ChunkId(1000);
+    let (request, data) = write(1, 6, 2, 0, 64, 9);
     assert_eq!(world.status(client, &request, data), DataStatus::Ok, "space returned is usable");
 }

@@ -8,7 +8,7 @@ use cairn_store::StoreRequest;
 use cairn_types::*;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataStatus, FLAG_REPAIR};
-use cairn_wire::mds::CsOrder;
+use cairn_wire::mds::{CsOrder, PRIORITY_BLOCKED};
 
 /// Source on node 0 with some blocks, raised to `version`.
 fn source(world: &mut World, version: u64) -> usize {
@@ -23,15 +23,20 @@ fn source(world: &mut World, version: u64) -> usize {
     client
 }
 
-/// Node 1 has a whole copy at version 2, and in one block of it a write that the source on node 0 never got. With the
-/// clients of both.
-fn with_a_write_of_its_own(seed: u64, block: u32) -> (World, usize, usize) {
+/// Node 1 has a whole copy at version 2, made of the one on node 0. With the clients of node 0 and of node 1.
+fn with_a_whole_copy(seed: u64) -> (World, usize, usize) {
     let mut world = World::new(seed, 2);
     let source = source(&mut world, 2);
     world.order(1, rebuild(1, 2, 2, &[0]));
     world.pass(Duration::from_secs(2));
     let target = world.client(1, 1, 1);
     world.fence(target, 5).unwrap();
+    (world, source, target)
+}
+
+/// The same, and in one block of that copy a write that node 0 never got.
+fn with_a_write_of_its_own(seed: u64, block: u32) -> (World, usize, usize) {
+    let (mut world, source, target) = with_a_whole_copy(seed);
     let (request, data) = write(2, 5, 200, block, 1, 666);
     assert_eq!(world.status(target, &request, data), DataStatus::Ok);
     (world, source, target)
@@ -119,6 +124,18 @@ fn unsettled_writes_only_the_returning_copy_has_do_not_survive() {
     assert!(entries.iter().all(|entry| entry.sequence != Sequence(200)), "it answers for it no more: {entries:?}");
 }
 
+#[test]
+fn a_copy_from_before_a_recovery_of_the_metadata_gets_everything() {
+    // Nothing at the source says that this block differs, and here the write counts as settled.
+    let (mut world, source, target) = with_a_write_of_its_own(4, 5);
+    let settle = CsRequest::Settle { volume: VOLUME, epoch: Epoch(5), settled: Sequence(200) };
+    assert_eq!(world.call(target, settle), Ok(CsReply::Done));
+    raise(&mut world, source, 1, 8192);
+    world.order(1, rebuild(1, 8192, 8192, &[0]));
+    world.pass(Duration::from_secs(2));
+    same(&mut world, 8192);
+}
+
 /// A write that comes to the source after it has listed the block and before it is read there, and never to the copy:
 /// its holder died. What was copied of it has to stand under its mark, or copies would differ once the source has lost
 /// it.
@@ -149,12 +166,7 @@ pub fn what_is_copied_stands_under_the_write_it_comes_from() {
 
 /// A copy with fifty blocks, none beside another, of writes that the other one never got, and left behind since.
 fn with_many_suspects(seed: u64, flags: u8) -> World {
-    let mut world = World::new(seed, 2);
-    let source = source(&mut world, 2);
-    world.order(1, rebuild(1, 2, 2, &[0]));
-    world.pass(Duration::from_secs(2));
-    let target = world.client(1, 1, 1);
-    world.fence(target, 5).unwrap();
+    let (mut world, source, target) = with_a_whole_copy(seed);
     for sequence in 200..250u64 {
         let (mut request, data) = write(2, 5, sequence, (sequence as u32 - 200) * 2, 1, 666);
         request.flags = flags;
@@ -311,6 +323,28 @@ fn a_rebuild_goes_on_under_load_and_follows_raises() {
     same(&mut world, 3);
 }
 
+#[test]
+fn a_copy_that_is_being_made_tells_who_is_current_and_at_which_version() {
+    let mut world = World::new(35, 3);
+    source(&mut world, 2);
+    world.nodes[0].hold_disk = true;
+    // It began beside two, and then one of them left the set.
+    for (version, sources) in [(2, &[0, 2][..]), (3, &[0][..])] {
+        world.nodes[1].orders.clear();
+        world.order(1, rebuild(1, version, 2, sources));
+        world.pass(Duration::from_millis(300));
+    }
+    // A lease holder raises it before it is told of the next set.
+    let holder = world.client(1, 1, 1);
+    world.fence(holder, 5).unwrap();
+    raise(&mut world, holder, 2, 4);
+    world.kill(1);
+    let copy = world.list(1).copies.remove(0);
+    assert_eq!((copy.whole, copy.version, copy.set_version), (false, ChunkVersion(4), ChunkVersion(3)));
+    let members: Vec<CsId> = copy.replicas.iter().map(|replica| replica.cs).collect();
+    assert_eq!(members, [cs_of(0), cs_of(1)]);
+}
+
 /// Two unsettled writes of one block at the source, copied to node 1, and both sent again there, where nothing of the
 /// volume was taken before but what was copied.
 fn writes_sent_again_to_a_copy(seed: u64, fenced_before: bool, cut: bool) {
@@ -392,15 +426,68 @@ pub fn a_write_sent_again_to_a_copy_made_of_a_later_trim_has_no_effect() {
     }
 }
 
+/// The trim of what the source never had takes no room there, and still has to reach a copy that has it.
+#[test]
+fn what_was_trimmed_before_a_source_was_made_goes_from_older_copies() {
+    let mut world = World::new(39, 3);
+    let client = source(&mut world, 2);
+    // Unsettled blocks would be copied in any case.
+    let settle = |settled| CsRequest::Settle { volume: VOLUME, epoch: Epoch(5), settled: Sequence(settled) };
+    assert_eq!(world.call(client, settle(20)), Ok(CsReply::Done));
+    world.pass(Duration::from_secs(1));
+    world.order(2, rebuild(2, 2, 2, &[0]));
+    world.pass(Duration::from_secs(2));
+    assert_eq!(world.core(2).store().tail(VOLUME).count(), 0);
+    raise(&mut world, client, 1, 3);
+    // All blocks of one leaf of the index.
+    let trim = cairn_wire::data::DataRequest { block_count: 256, ..op(DataOp::Unmap, 3, 5, 21, 256) };
+    assert_eq!(world.status(client, &trim, Buf::default()), DataStatus::Ok);
+    assert_eq!(world.call(client, settle(21)), Ok(CsReply::Done));
+    world.pass(Duration::from_secs(1));
+    world.order(1, rebuild(1, 3, 3, &[0]));
+    world.pass(Duration::from_secs(2));
+    let client = world.client(1, 1, 1);
+    world.fence(client, 5).unwrap();
+    raise(&mut world, client, 1, 4);
+    world.order(2, rebuild(2, 4, 4, &[1]));
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[2].orders.is_empty(), "{:?} {:?}", world.nodes[2].done, world.nodes[2].log);
+    let client = world.client(2, 50, world.now);
+    world.fence(client, 5).unwrap();
+    let read = world.read_all(client, 4, 5).unwrap();
+    assert_eq!(read[247..250], [19; 3]);
+    assert_eq!(read[260..263], [0; 3], "what was trimmed does not come back");
+}
+
 /// Rots the blocks with this value, wherever the disk holds them.
 fn rot_blocks(world: &mut World, node: usize, value: u64) {
-    let disk = &mut world.nodes[node].disk;
-    let holds = |page: &u64| disk.peek(*page * 4096, 4096)[..8] == value.to_le_bytes();
-    let pages: Vec<u64> = disk.written_pages().into_iter().filter(holds).collect();
-    assert!(!pages.is_empty(), "the disk holds value {value}");
-    for page in pages {
-        disk.rot(page * 4096 + 100, 3);
+    for at in world.pages_with(node, value) {
+        world.nodes[node].disk.rot(at + 100, 3);
     }
+}
+
+#[test]
+fn an_unreadable_block_costs_a_source_none_beside_it() {
+    let mut world = World::new(40, 3);
+    let first = source(&mut world, 2);
+    let (request, data) = write(2, 5, 21, 300, 100, 21);
+    assert_eq!(world.status(first, &request, data), DataStatus::Ok);
+    world.order(2, rebuild(2, 2, 2, &[0]));
+    world.pass(Duration::from_secs(2));
+    let at = world.pages_with(0, 21)[37];
+    world.nodes[0].disk.spoil(at);
+    let before = world.core(2).stats().read_bytes;
+    world.order(1, rebuild(1, 2, 2, &[0, 2]));
+    world.pass(Duration::from_secs(5));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    // It is asked for as changed, and once more as one that was damaged elsewhere.
+    let read = world.core(2).stats().read_bytes - before;
+    assert!((4096..=8192).contains(&read), "all others come from the first source: {read}");
+    world.nodes[0].damaged.dedup();
+    assert_eq!(world.nodes[0].damaged, [(CHUNK, 337)]);
+    let client = world.client(1, 50, world.now);
+    world.fence(client, 5).unwrap();
+    assert_eq!(world.read_all(client, 2, 5).unwrap()[300..400], [21; 100]);
 }
 
 #[test]
@@ -426,7 +513,7 @@ fn sources_with_damage_in_different_blocks_make_one_whole_copy() {
         let middle = if sequence == 5 { 21 } else { sequence };
         assert_eq!(read[sequence as usize * 13..][..3], [sequence, middle, sequence], "write {sequence}");
     }
-    // The same block damaged in all of them has no source.
+    // The same block damaged in all of them: the copy ends without it.
     world.order(1, CsOrder::Delete { chunk: CHUNK, version: ChunkVersion(2) });
     world.pass(Duration::from_secs(2));
     rot_blocks(&mut world, 0, 21);
@@ -436,20 +523,230 @@ fn sources_with_damage_in_different_blocks_make_one_whole_copy() {
     let client = world.client(2, 52, world.now);
     world.fence(client, 5).unwrap();
     raise(&mut world, client, 1, 3);
-    // The order is repeated as soon as its failure is told, so the world has no rest.
-    let told = |world: &World| world.nodes[1].done.iter().find_map(|done| done.error.clone());
-    let mut error = None;
-    for _ in 0..100_000 {
-        error = told(&world);
-        if error.is_some() {
-            break;
+    world.pass(Duration::from_secs(5));
+    assert!(!world.nodes[1].orders.is_empty(), "they are asked for it again and again before");
+    world.pass(Duration::from_secs(15));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    let done = world.nodes[1].done.last().unwrap();
+    assert_eq!((&done.error, done.lost), (&None, Some(66)));
+    let client = world.client(1, 53, world.now);
+    world.fence(client, 5).unwrap();
+    let read = |block| op(DataOp::Read, 3, 5, 0, block);
+    assert_eq!(world.status(client, &read(65), Buf::default()), DataStatus::Ok);
+    assert_eq!(world.status(client, &read(66), Buf::default()), DataStatus::Corrupt);
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].damaged.is_empty(), "this disk did nothing wrong");
+    let (request, data) = write(3, 5, 22, 66, 1, 22);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    assert_eq!(world.status(client, &read(66), Buf::default()), DataStatus::Ok);
+}
+
+/// What is unsettled when a copy is left behind counts as changed since then, and mostly the copy has it.
+#[test]
+fn a_copy_that_returns_keeps_what_its_source_has_lost() {
+    let (mut world, source, _) = with_a_whole_copy(43);
+    raise(&mut world, source, 1, 3);
+    let (since, data) = write(3, 5, 100, 13, 1, 100);
+    assert_eq!(world.status(source, &since, data.clone()), DataStatus::Ok);
+    for at in world.pages_with(0, 9) {
+        world.nodes[0].disk.spoil(at);
+    }
+    rot_blocks(&mut world, 0, 100);
+    world.order(1, rebuild(1, 3, 3, &[0]));
+    world.pass(Duration::from_secs(20));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    assert_eq!(world.nodes[1].done.last().unwrap().lost, Some(13));
+    let client = world.client(1, 50, world.now);
+    world.fence(client, 5).unwrap();
+    let mut read = |block| {
+        let (reply, data) = world.data(client, &op(DataOp::Read, 3, 5, 0, block), Buf::default());
+        (reply.status, data.first().copied())
+    };
+    for block in 117..120 {
+        assert_eq!(read(block), (DataStatus::Ok, Some(9)), "it is what the source had in block {block}");
+    }
+    assert_eq!(read(13), (DataStatus::Corrupt, None), "never what was there before");
+    // Their holder sends all unsettled writes again: the first one must not pass for the last.
+    let (first, old) = write(3, 5, 1, 13, 3, 1);
+    assert_eq!(world.status(client, &first, old), DataStatus::Ok);
+    let again = op(DataOp::Read, 3, 5, 0, 13);
+    assert_eq!(world.status(client, &again, Buf::default()), DataStatus::Corrupt);
+    assert_eq!(world.status(client, &since, data), DataStatus::Ok);
+    let (reply, data) = world.data(client, &again, Buf::default());
+    assert_eq!((reply.status, data[0]), (DataStatus::Ok, 100));
+}
+
+/// Runs the world until node 1 has given up a block, and no further.
+fn until_given_up(world: &mut World, block: u32) {
+    for _ in 0..1_000_000 {
+        if world.core(1).store().is_given_up(CHUNK, block) {
+            return;
         }
         if !world.progress() {
             world.pass_without_settling(Duration::from_millis(10));
         }
     }
-    let error = error.expect("it is told");
-    assert!(error.contains("block 66 is damaged"), "{error}");
+    panic!("{:?}", world.nodes[1].log);
+}
+
+/// Something comes in between when a block was given up and the copy is not finished.
+#[test]
+fn a_copy_that_is_begun_anew_still_tells_what_it_lacks() {
+    for crash in [true, false] {
+        let (mut world, source, _) = with_a_whole_copy(44);
+        raise(&mut world, source, 1, 3);
+        let (request, data) = write(3, 5, 100, 13, 1, 100);
+        assert_eq!(world.status(source, &request, data), DataStatus::Ok);
+        rot_blocks(&mut world, 0, 100);
+        assert!(!world.core(1).store().is_given_up(CHUNK, 13));
+        world.order(1, rebuild(1, 3, 3, &[0]));
+        until_given_up(&mut world, 13);
+        assert!(world.core(1).is_rebuilding(CHUNK));
+        if crash {
+            world.kill(1);
+            world.start(1);
+        } else {
+            world.nodes[0].unreachable = true;
+            world.cut_from(1, 0);
+            world.pass(Duration::from_secs(13));
+            let done = world.nodes[1].done.last().unwrap();
+            assert!(done.error.is_some(), "its source is gone: {done:?}");
+            world.nodes[0].unreachable = false;
+        }
+        world.pass(Duration::from_secs(25));
+        assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+        assert_eq!(world.nodes[1].done.last().unwrap().lost, Some(13), "after a crash: {crash}");
+        world.kill(1);
+        let copy = world.list(1).copies.remove(0);
+        assert_eq!((copy.whole, copy.lost), (true, Some(13)), "a recovery of the metadata hears of it");
+    }
+}
+
+/// After a restart its index is on disk, and does not tell at once which blocks were lost.
+#[test]
+fn a_copy_without_a_lost_block_that_returns_does_not_ask_for_all_others() {
+    let mut world = World::new(47, 2);
+    let client = source(&mut world, 2);
+    let (request, data) = write(2, 5, 100, 13, 1, 100);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    rot_blocks(&mut world, 0, 100);
+    world.order(1, rebuild(1, 2, 2, &[0]));
+    world.pass(Duration::from_secs(20));
+    assert_eq!(world.nodes[1].done.last().unwrap().lost, Some(13));
+    world.prepare_stop(1);
+    world.pass(Duration::from_secs(1));
+    world.kill(1);
+    world.start(1);
+    world.pass(Duration::from_secs(1));
+    assert!(world.core(1).store().is_given_up(CHUNK, 300), "that part of the index is not in memory");
+    // Else all of that counts as changed.
+    let settle = CsRequest::Settle { volume: VOLUME, epoch: Epoch(5), settled: Sequence(100) };
+    let target = world.client(1, 1, 1);
+    for client in [client, target] {
+        world.fence(client, 5).unwrap();
+        assert_eq!(world.call(client, settle.clone()), Ok(CsReply::Done));
+    }
+    world.pass(Duration::from_secs(1));
+    raise(&mut world, client, 1, 3);
+    let before = world.core(0).stats().read_bytes;
+    world.order(1, rebuild(1, 3, 3, &[0]));
+    world.pass(Duration::from_secs(20));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    assert!(world.core(0).stats().read_bytes - before <= 8192);
+}
+
+#[test]
+fn a_check_of_a_copy_is_answered_whether_it_is_there_or_not() {
+    let mut world = World::new(48, 1);
+    source(&mut world, 2);
+    for chunk in [CHUNK, ChunkId(99)] {
+        world.order(0, CsOrder::Check { chunk });
+    }
+    world.pass(Duration::from_secs(5));
+    assert!(world.nodes[0].orders.is_empty(), "{:?} {:?}", world.nodes[0].done, world.nodes[0].log);
+    let is_there = |chunk| world.nodes[0].done.iter().any(|done| done.chunk == chunk && done.error.is_none());
+    assert!(is_there(CHUNK) && !is_there(ChunkId(99)));
+}
+
+/// Node 2, which had not answered, is back in the moment in which node 1 gives up a block that node 0 has lost.
+#[test]
+fn a_source_that_comes_late_is_asked_for_what_was_given_up() {
+    for has_it in [true, false] {
+        let mut world = World::new(45, 3);
+        let client = source(&mut world, 2);
+        let (request, data) = write(2, 5, 100, 13, 1, 100);
+        assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+        world.order(2, rebuild(2, 2, 2, &[0]));
+        world.pass(Duration::from_secs(2));
+        rot_blocks(&mut world, 0, 100);
+        if !has_it {
+            rot_blocks(&mut world, 2, 100);
+        }
+        world.order(1, rebuild(1, 2, 2, &[0]));
+        world.pass(Duration::from_secs(5));
+        world.nodes[1].hold_disk = true;
+        world.pass(Duration::from_secs(10));
+        let is_told = world.nodes[1].log.iter().any(|line| line.contains("damaged in every copy"));
+        assert!(is_told, "{:?}", world.nodes[1].log);
+        assert!(!world.core(1).store().is_given_up(CHUNK, 13), "that is on its way to the disk");
+        world.nodes[1].orders.clear();
+        world.order(1, rebuild(1, 2, 2, &[0, 2]));
+        world.pass(Duration::from_secs(1));
+        world.nodes[1].hold_disk = false;
+        world.pass(Duration::from_secs(20));
+        assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+        assert_eq!(world.nodes[1].done.last().unwrap().lost, (!has_it).then_some(13));
+        let client = world.client(1, 50, world.now);
+        world.fence(client, 5).unwrap();
+        let (reply, data) = world.data(client, &op(DataOp::Read, 2, 5, 0, 13), Buf::default());
+        let wanted = if has_it { (DataStatus::Ok, Some(100)) } else { (DataStatus::Corrupt, None) };
+        assert_eq!((reply.status, data.first().copied()), wanted);
+    }
+}
+
+/// Node 2 has an earlier write of the block than node 0 had. Node 1 gets it from there and starts anew, and only node 0
+/// can be asked from then on. Another block, which both have lost, keeps the copy from ending before.
+#[test]
+fn what_was_given_up_and_came_from_a_late_source_survives_a_restart() {
+    let mut world = World::new(46, 3);
+    let first = source(&mut world, 2);
+    for node in [1, 2] {
+        world.order(node, rebuild(node, 2, 2, &[0]));
+        world.pass(Duration::from_secs(2));
+    }
+    let second = world.client(2, 1, 1);
+    world.fence(second, 5).unwrap();
+    for client in [first, second] {
+        raise(&mut world, client, 1, 3);
+        let (request, data) = write(3, 5, 100, 300, 1, 100);
+        assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    }
+    let (request, data) = write(3, 5, 101, 13, 1, 101);
+    assert_eq!(world.status(first, &request, data), DataStatus::Ok);
+    for (node, value) in [(0, 100), (2, 100), (0, 101)] {
+        rot_blocks(&mut world, node, value);
+    }
+    assert!(!world.core(1).store().is_given_up(CHUNK, 13));
+    world.order(1, rebuild(1, 3, 3, &[0]));
+    until_given_up(&mut world, 13);
+    world.nodes[0].unreachable = true;
+    world.cut_from(1, 0);
+    world.nodes[1].orders.clear();
+    world.order(1, rebuild(1, 3, 3, &[2]));
+    world.pass(Duration::from_secs(3));
+    assert!(world.core(1).is_rebuilding(CHUNK) && !world.core(1).store().is_given_up(CHUNK, 13));
+    world.kill(1);
+    world.nodes[0].unreachable = false;
+    world.nodes[1].orders.clear();
+    world.order(1, rebuild(1, 3, 3, &[0]));
+    world.start(1);
+    world.pass(Duration::from_secs(25));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    assert_eq!(world.nodes[1].done.last().unwrap().lost, Some(300));
+    let client = world.client(1, 50, world.now);
+    world.fence(client, 5).unwrap();
+    let (reply, data) = world.data(client, &op(DataOp::Read, 3, 5, 0, 13), Buf::default());
+    assert_eq!((reply.status, data.first().copied()), (DataStatus::Ok, Some(1)));
 }
 
 /// A write that only node 1 got, left out of the take-over that followed: the tail with it is gone when node 1 is
@@ -533,7 +830,7 @@ pub fn a_rebuild_whose_beginning_was_cut_short_begins_anew() {
     world.pass(Duration::from_secs(2));
     world.kill(1);
     let state = CopyState::Rebuilding { base: Some(ChunkVersion(2)), joined: ChunkVersion(3) };
-    let tag = ChunkTag { state, replicas: Vec::new(), suspects: vec![(13, 1)] }.encode();
+    let tag = ChunkTag { state, suspects: vec![(13, 1)], ..ChunkTag::whole() }.encode();
     world.change_store(1, StoreRequest::SetTag { chunk: CHUNK, tag });
     world.start(1);
     world.pass(Duration::from_secs(1));
@@ -544,13 +841,8 @@ pub fn a_rebuild_whose_beginning_was_cut_short_begins_anew() {
 
 #[test]
 pub fn a_copy_serves_nothing_from_the_moment_its_rebuild_begins() {
-    let mut world = World::new(35, 2);
-    let source = source(&mut world, 2);
-    world.order(1, rebuild(1, 2, 2, &[0]));
-    world.pass(Duration::from_secs(2));
+    let (mut world, source, reader) = with_a_whole_copy(35);
     raise(&mut world, source, 1, 3);
-    let reader = world.client(1, 1, 1);
-    world.fence(reader, 5).unwrap();
     let read = op(DataOp::Read, 2, 5, 0, 13);
     assert_eq!(world.status(reader, &read, Buf::default()), DataStatus::Ok);
     // The beginning is in the log, and not durable yet.
@@ -575,4 +867,133 @@ pub fn a_settled_mark_waits_for_the_tags_it_stands_behind() {
     world.pass(Duration::from_secs(2));
     assert_eq!(world.core(1).store().settled(VOLUME), (Epoch(6), Sequence(1)));
     assert_eq!(world.core(1).store().tail(VOLUME).count(), 0);
+}
+
+/// The chunk with this id on node 0, at version 1, with its first `blocks` written.
+fn chunk_beside(world: &mut World, client: usize, chunk: ChunkId, blocks: u32) {
+    let index = chunk.0 - CHUNK.0;
+    assert_eq!(world.call(client, create(chunk, 1, 5)), Ok(CsReply::Done));
+    for first in (0..blocks).step_by(128) {
+        let sequence = index * 4 + u64::from(first / 128) + 1;
+        let (mut request, data) = write(1, 5, sequence, first, blocks.min(128), sequence);
+        request.chunk = chunk;
+        assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    }
+}
+
+/// Orders node 1 to copy one of those.
+fn order_copy(world: &mut World, chunk: ChunkId, urgency: u8) {
+    let mut order = rebuild(1, 1, 1, &[0]);
+    if let CsOrder::Rebuild { entry, priority, .. } = &mut order {
+        (entry.chunk, entry.index, *priority) = (chunk, chunk.0 - CHUNK.0, urgency);
+    }
+    world.order(1, order);
+    world.pass(Duration::from_millis(1));
+}
+
+#[test]
+fn a_copy_that_writes_wait_for_overtakes_others() {
+    let late = ChunkId(CHUNK.0 + 1);
+    let mut world = World::new(37, 2);
+    let client = world.client(0, 1, 1);
+    world.fence(client, 5).unwrap();
+    chunk_beside(&mut world, client, CHUNK, BLOCKS);
+    chunk_beside(&mut world, client, late, BLOCKS / 2);
+    // While clients are at work on node 1 half of a chunk is on its way at a time.
+    let other = world.client(1, 1, 1);
+    assert_eq!(world.status(other, &op(DataOp::Read, 1, 5, 0, 0), Buf::default()), DataStatus::NotFenced);
+    world.nodes[0].hold_disk = true;
+    order_copy(&mut world, CHUNK, 2);
+    order_copy(&mut world, late, PRIORITY_BLOCKED);
+    assert!(world.core(1).is_rebuilding(CHUNK) && world.core(1).is_rebuilding(late));
+    world.nodes[0].hold_disk = false;
+    for _ in 0..100_000 {
+        if !world.core(1).is_rebuilding(late) {
+            break;
+        }
+        if !world.progress() {
+            world.pass_without_settling(Duration::from_micros(100));
+        }
+    }
+    assert!(!world.core(1).is_rebuilding(late), "{:?}", world.nodes[1].log);
+    assert!(world.core(1).is_rebuilding(CHUNK), "the other one began before it and has the lower id");
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+}
+
+#[test]
+fn a_copy_that_writes_wait_for_begins_beside_as_many_others_as_there_may_be() {
+    let mut world = World::new(38, 2);
+    let client = world.client(0, 1, 1);
+    world.fence(client, 5).unwrap();
+    let chunks: Vec<ChunkId> = (0..40).map(|index| ChunkId(CHUNK.0 + index)).collect();
+    chunks.iter().for_each(|chunk| chunk_beside(&mut world, client, *chunk, 1));
+    world.nodes[0].hold_disk = true;
+    let (last, others) = chunks.split_last().unwrap();
+    others.iter().for_each(|chunk| order_copy(&mut world, *chunk, 2));
+    let begun = |world: &World| chunks.iter().filter(|chunk| world.core(1).is_rebuilding(**chunk)).count();
+    assert_eq!(begun(&world), 32);
+    order_copy(&mut world, *last, PRIORITY_BLOCKED);
+    assert!(world.core(1).is_rebuilding(*last) && begun(&world) == 33);
+    // One of those that wait becomes as urgent.
+    let waiting = others[38];
+    assert!(!world.core(1).is_rebuilding(waiting));
+    order_copy(&mut world, waiting, PRIORITY_BLOCKED);
+    assert!(world.core(1).is_rebuilding(waiting) && begun(&world) == 34);
+    world.nodes[0].hold_disk = false;
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+}
+
+/// Orders node 1 to delete its copy of a chunk, and nothing else any more.
+fn order_deletion(world: &mut World, chunk: ChunkId, version: u64) {
+    world.nodes[1].orders.clear();
+    world.nodes[1].done.clear();
+    world.order(1, CsOrder::Delete { chunk, version: ChunkVersion(version) });
+    world.pass(Duration::from_millis(1));
+}
+
+#[test]
+fn an_incomplete_copy_that_nobody_wants_is_deleted_for_what_it_is_worth() {
+    let mut world = World::new(41, 2);
+    source(&mut world, 2);
+    world.nodes[0].hold_disk = true;
+    world.order(1, rebuild(1, 2, 2, &[0]));
+    world.pass(Duration::from_secs(2));
+    assert!(world.core(1).is_rebuilding(CHUNK));
+    // As after a report that names it with its base.
+    order_deletion(&mut world, CHUNK, 0);
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].done.iter().all(|done| done.error.is_none()), "{:?}", world.nodes[1].done);
+    assert!(world.core(1).store().chunk(CHUNK).is_none() && !world.core(1).is_rebuilding(CHUNK));
+}
+
+#[test]
+fn a_copy_is_not_made_once_it_was_to_be_deleted() {
+    let mut world = World::new(42, 2);
+    let client = world.client(0, 1, 1);
+    world.fence(client, 5).unwrap();
+    // One that is just being created,
+    chunk_beside(&mut world, client, CHUNK, 1);
+    world.nodes[1].hold_disk = true;
+    order_copy(&mut world, CHUNK, 2);
+    assert!(world.core(1).store().chunk(CHUNK).is_none());
+    order_deletion(&mut world, CHUNK, 1);
+    assert!(world.nodes[1].done.is_empty(), "it would come into being behind that");
+    world.nodes[1].hold_disk = false;
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].done.iter().any(|done| done.error.is_none()), "{:?}", world.nodes[1].done);
+    assert!(world.core(1).store().chunk(CHUNK).is_none());
+    // and one that waits for its turn.
+    let chunks: Vec<ChunkId> = (1..34).map(|index| ChunkId(CHUNK.0 + index)).collect();
+    chunks.iter().for_each(|chunk| chunk_beside(&mut world, client, *chunk, 1));
+    world.nodes[0].hold_disk = true;
+    chunks.iter().for_each(|chunk| order_copy(&mut world, *chunk, 2));
+    let (last, others) = chunks.split_last().unwrap();
+    assert!(!world.core(1).is_rebuilding(*last));
+    order_deletion(&mut world, *last, 1);
+    world.nodes[0].hold_disk = false;
+    world.pass(Duration::from_secs(2));
+    assert!(others.iter().all(|chunk| world.core(1).store().chunk(*chunk).is_some()));
+    assert!(world.core(1).store().chunk(*last).is_none());
 }

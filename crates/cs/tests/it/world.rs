@@ -1,5 +1,6 @@
 //! A small world: chunk servers over simulated disks, links as queues, a scripted metadata server, hand-driven clients.
 
+use cairn_cs::scan::Held;
 use cairn_cs::{CsConfig, CsCore};
 use cairn_env::{Buf, BufMut, DiskDone, DiskError, DiskErrorKind, DiskRequest, IoId};
 use cairn_env_sim::SimDisk;
@@ -20,6 +21,8 @@ pub const CHUNK: ChunkId = ChunkId(900);
 /// Small chunks keep tests quick; the rules do not depend on the size.
 pub const BLOCKS: u32 = 512;
 const DISK_SIZE: u64 = 32 << 20;
+/// Number of each disk, as the metadata server tells it.
+pub const DISK: u32 = 1_700_000_000;
 
 pub fn addr_of(node: usize) -> SocketAddr {
     format!("127.0.0.1:{}", 8000 + node).parse().unwrap()
@@ -132,10 +135,7 @@ impl World {
                 location: Location {
                     host: HostId([node as u8; 16]),
                     host_name: format!("host{node}"),
-                    rack: String::new(),
-                    row: String::new(),
-                    room: String::new(),
-                    site: String::new(),
+                    ..Location::default()
                 },
                 tier: 0,
                 repository: format!("/cs{node}"),
@@ -244,6 +244,19 @@ impl World {
         }
         assert!(out.done.iter().all(|(_, result)| result.is_ok()), "{:?}", out.done);
         n.disk.kill(&mut self.rng);
+    }
+
+    /// What a node that is down has, as `cairn cs scan` lists it.
+    pub fn list(&mut self, node: usize) -> Held {
+        let n = &mut self.nodes[node];
+        let options = StoreOptions { cluster: Some(CLUSTER), store_uuid: Some(n.config.store), ..Default::default() };
+        let (size, disk) = (n.disk.size(), &mut n.disk);
+        let run = |request: DiskRequest| {
+            let io = request.io;
+            disk.submit(request);
+            disk.complete(io).unwrap()
+        };
+        cairn_cs::scan::scan(size, options, run).unwrap()
     }
 
     fn clock(&self) -> Now {
@@ -420,7 +433,7 @@ impl World {
                 let confirms = lineage.previous == lineage.nonce && n.unconfirmed.take() == Some(lineage.nonce);
                 n.unconfirmed = (lineage.previous != lineage.nonce).then_some(lineage.nonce);
                 n.registrations += u64::from(!confirms);
-                Ok(MdsReply::CsRegistered { cs: cs_of(node), cluster: CLUSTER, disk: 0 })
+                Ok(MdsReply::CsRegistered { cs: cs_of(node), cluster: CLUSTER, disk: DISK })
             }
             (None, MdsRequest::CsHeartbeat { done, damaged, failed, .. }) => {
                 n.heartbeats += 1;
@@ -451,7 +464,7 @@ impl World {
                     MdsInfo { mds, addr: *addr, voter: true, repository: String::new() }
                 };
                 let mds = self.group.iter().enumerate().map(info).collect();
-                Ok(MdsReply::Topology { revision: 1, mds, cs: Vec::new() })
+                Ok(MdsReply::Topology { revision: 1, mds, cs: Vec::new(), disks: Vec::new() })
             }
             (None, MdsRequest::VolumesGone { volumes }) => {
                 let volumes = volumes.into_iter().filter(|volume| self.gone.contains(volume)).collect();
@@ -486,6 +499,14 @@ impl World {
                 self.push(node, &Push::TopologyChanged);
             }
         }
+    }
+
+    /// The links that a node opened to another one end.
+    pub fn cut_from(&mut self, node: usize, other: usize) {
+        let is_at = |end: &End, at: usize| matches!(end, End::Node(node, _) if *node == at);
+        let links = self.routes.iter().filter(|(from, to)| is_at(from, node) && is_at(to, other));
+        let ends: Vec<End> = links.map(|(from, _)| *from).collect();
+        ends.into_iter().for_each(|end| self.cut(end, "a cable was pulled"));
     }
 
     /// The link to the metadata server is gone, as with its process.
@@ -624,16 +645,7 @@ impl World {
     }
 
     pub fn create(&mut self, client: usize, version: u64, epoch: u64) {
-        let request = CsRequest::Create {
-            chunk: CHUNK,
-            volume: VOLUME,
-            layer: LayerId(1),
-            index: 0,
-            block_count: BLOCKS,
-            version: ChunkVersion(version),
-            epoch: Epoch(epoch),
-        };
-        assert_eq!(self.call(client, request), Ok(CsReply::Done));
+        assert_eq!(self.call(client, create(CHUNK, version, epoch)), Ok(CsReply::Done));
     }
 
     /// The pattern of every block of a node's copy, by an honest read; none for holes.
@@ -675,6 +687,7 @@ fn is_about(order: &CsOrder, done: &OrderDone) -> bool {
         CsOrder::Delete { chunk, version } => {
             (*chunk, *version, OrderKind::Delete) == (done.chunk, done.version, done.kind)
         }
+        CsOrder::Check { chunk } => (*chunk, OrderKind::Check) == (done.chunk, done.kind),
     }
 }
 
@@ -713,6 +726,19 @@ pub fn write(version: u64, epoch: u64, sequence: u64, first_block: u32, count: u
     (request, payload)
 }
 
+/// A request for an empty chunk. Those with the ids after `CHUNK` follow it in the volume.
+pub fn create(chunk: ChunkId, version: u64, epoch: u64) -> CsRequest {
+    CsRequest::Create {
+        chunk,
+        volume: VOLUME,
+        layer: LayerId(1),
+        index: chunk.0 - CHUNK.0,
+        block_count: BLOCKS,
+        version: ChunkVersion(version),
+        epoch: Epoch(epoch),
+    }
+}
+
 /// An order to make `node` a copy at `version`, with the other nodes as sources.
 pub fn rebuild(node: usize, version: u64, since: u64, sources: &[usize]) -> CsOrder {
     let mut replicas: Vec<Replica> = sources
@@ -734,10 +760,20 @@ pub fn rebuild(node: usize, version: u64, since: u64, sources: &[usize]) -> CsOr
         block_count: BLOCKS,
         sources: sources.iter().map(|source| (cs_of(*source), addr_of(*source))).collect(),
         created: true,
+        priority: 2,
     }
 }
 
 impl World {
+    /// Where the disk of a node holds blocks with this value, in the order in which one write left them.
+    pub fn pages_with(&self, node: usize, value: u64) -> Vec<u64> {
+        let disk = &self.nodes[node].disk;
+        let pages = disk.written_pages().into_iter().map(|page| page * 4096);
+        let found: Vec<u64> = pages.filter(|at| disk.peek(*at, 4096)[..8] == value.to_le_bytes()).collect();
+        assert!(!found.is_empty(), "the disk holds value {value}");
+        found
+    }
+
     /// The deadline of a disk request passes, as the shell would say.
     pub fn time_out(&mut self, node: usize) {
         let io = self.nodes[node].disk.pending().next().expect("a request is under way");

@@ -285,12 +285,18 @@ fn filling_goes_ahead_of_the_store_and_never_over_it() {
     }
     // Then the store is quiet.
     let mut now = Instant(u64::MAX / 2);
-    ring.submit(now).unwrap();
-    while ring.disks[0].in_flight > 0 {
-        ring.uring.submit_and_wait(1).unwrap();
-        assert!(ring.collect().is_empty());
-        now = now + FILL_PAUSE;
+    loop {
         ring.submit(now).unwrap();
+        if ring.disks[0].in_flight > 0 {
+            ring.uring.submit_and_wait(1).unwrap();
+            assert!(ring.collect().is_empty());
+            now = now + Duration::from_millis(1);
+        } else if let Some(at) = ring.fill_at {
+            assert!(at > now, "it rests between two pieces");
+            now = at;
+        } else {
+            break;
+        }
     }
     assert!(ring.idle());
     drop(ring);

@@ -4,7 +4,7 @@ use crate::support::{CLIENT, CLUSTER, Echo, HANG, Host, Raw, SERVER, identity, k
 use cairn_env::Buf;
 use cairn_env_real::{Identity, ReactorOptions, Stopped};
 use cairn_types::ClusterId;
-use cairn_wire::frame::{FRAME_HEADER_SIZE, FrameKind, write_frame_head};
+use cairn_wire::frame::{FRAME_HEADER_SIZE, FrameKind, write_frame, write_frame_head};
 use cairn_wire::{LinkId, NetEffect};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -266,6 +266,23 @@ fn a_link_that_cannot_be_made_is_down_and_a_closed_one_is_silent() {
             assert_eq!((echo.ups.len(), echo.downs.len()), (1, 1));
             out.send(LinkId(77), FrameKind::MdsCall, 2, vec![1]);
         });
+    });
+}
+
+#[test]
+fn nothing_follows_on_a_link_that_the_process_has_asked_to_close() {
+    run(async {
+        let server = Host::server(ReactorOptions::default());
+        let mut raw = Raw::link(server.addr).await;
+        // Read at once: what comes behind the first frame, and the end, are there before any turn.
+        let mut bytes = Vec::new();
+        write_frame(&mut bytes, FrameKind::MdsCall, 1, b"Close");
+        write_frame(&mut bytes, FrameKind::MdsCall, 2, b"unheard");
+        bytes.extend([b'G'; 200]);
+        raw.stream.write_all(&bytes).await.unwrap();
+        raw.closed().await;
+        let heard = server.reactor.with(|echo, _, _| (echo.served.clone(), echo.downs.len()));
+        assert_eq!(heard, (vec![1], 0));
     });
 }
 

@@ -29,6 +29,8 @@ pub struct Echo {
     pub ups: Vec<(LinkId, NodeId)>,
     pub downs: Vec<(LinkId, String)>,
     pub frames: Vec<(LinkId, Frame)>,
+    /// Numbers of the requests a server got.
+    pub served: Vec<u64>,
     pub disk: Vec<DiskDone>,
     pub timers: Vec<Now>,
     pub starts: usize,
@@ -40,6 +42,7 @@ pub struct Echo {
 impl Echo {
     fn serve(&mut self, link: LinkId, frame: Frame, out: &mut Effects) {
         let Frame { id, prefix, payload, .. } = frame;
+        self.served.push(id);
         let reply = |payload| NetEffect::Send { link, kind: FrameKind::DataReply, id, prefix: Vec::new(), payload };
         match prefix.first() {
             // As many replies as the second byte says, each the whole payload.
@@ -51,6 +54,7 @@ impl Echo {
                 let op = DiskOp::Write { offset: (id % 256) * 4096, bufs: vec![payload] };
                 out.disk.push((DiskIndex(0), DiskRequest { io: IoId(self.ios), op }));
             }
+            Some(b'C') if prefix == b"Close" => out.net.push(NetEffect::Close { link }),
             Some(b'F') => out.fatal = Some("told to".to_owned()),
             _ => {
                 let half = payload.len() / 2;

@@ -146,9 +146,13 @@ pub(crate) fn mds_errno(error: &MdsError) -> Errno {
         MdsError::Refused(_) => Errno::EPERM,
         MdsError::Held { .. } => Errno::EBUSY,
         MdsError::StaleEpoch { .. } => Errno::ESTALE,
-        MdsError::NotLeader { .. } | MdsError::Unavailable(_) | MdsError::Unknown | MdsError::SessionEnded(_) => {
-            Errno::EIO
-        }
+        MdsError::NotLeader { .. }
+        | MdsError::Unavailable(_)
+        | MdsError::Unknown
+        | MdsError::SessionEnded(_)
+        | MdsError::NotSent(_) => Errno::EIO,
+        // By this `cairn mount` knows a mount that is of no more use.
+        MdsError::SessionRevoked(_) => Errno::ESHUTDOWN,
     }
 }
 
@@ -185,6 +189,7 @@ pub(crate) fn block_errno(error: &BlockError) -> Errno {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_types::ClientId;
 
     #[test]
     fn privileges_go_where_they_are_privileges() {
@@ -197,6 +202,7 @@ mod tests {
     fn every_refusal_has_an_errno() {
         assert_eq!(mds_errno(&MdsError::Posix(libc::ENOTEMPTY)), Errno::ENOTEMPTY);
         assert_eq!(mds_errno(&MdsError::NoSpace(String::new())), Errno::ENOSPC);
+        assert_eq!(mds_errno(&MdsError::SessionRevoked(ClientId(7))), Errno::ESHUTDOWN);
         assert_eq!(block_errno(&BlockError::Fenced), Errno::EIO);
         assert_eq!(open_errno(&OpenFailure::Held(String::new())), Errno::EBUSY);
     }

@@ -50,7 +50,7 @@ pub trait Volume {
     /// Calls `notify` whenever somebody else asks for the lease.
     fn on_recall(&self, notify: Box<dyn FnMut(LeaseMode)>);
 
-    /// Calls `notify` once when the lease is lost, before operations fail for it.
+    /// Calls `notify` once when the lease is lost, before operations fail for it; at once when it is lost already.
     fn on_lost(&self, notify: Box<dyn FnOnce()>);
 
     /// Flushes and settles; the lease goes back when convenient, together with others.
@@ -75,6 +75,16 @@ pub trait Backend {
     fn is_served(&self) -> bool {
         true
     }
+
+    /// True when writes to this volume that were answered and not flushed may be lost, although all that was done with
+    /// it ended well: the next flush tells.
+    fn is_doubtful(&self, _volume: VolumeId) -> bool {
+        false
+    }
+
+    /// Calls `notify` each time the session with the metadata servers has ended, and with it every lease and every
+    /// [`MdsRequest::OpenHandle`]; before the calls are answered that ended with it.
+    fn on_session_end(&self, notify: Box<dyn Fn()>);
 
     /// The wall clock, nanoseconds since 1970: times of files come from it.
     fn wall_ns(&self) -> u64 {

@@ -35,6 +35,14 @@ impl Backend for ClientBackend {
         self.0.is_served()
     }
 
+    fn is_doubtful(&self, volume: VolumeId) -> bool {
+        self.0.is_doubtful(volume)
+    }
+
+    fn on_session_end(&self, notify: Box<dyn Fn()>) {
+        self.0.on_session_end(notify);
+    }
+
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
         self.0.open_with(volume, mode, SizeRule::File, move |result| {
             done(match result {

@@ -68,6 +68,10 @@ pub(crate) struct Handle {
     /// Value of [`File::fences`] at open, or later while it was not used: a writer whose lease was lost since must not
     /// go on as if nothing had happened.
     pub fences: Cell<u64>,
+    /// Value of [`File::fences`] at open, whatever was done since.
+    pub opened_after: u64,
+    /// Value of [`File::losses`] at open, or later when it was told of them.
+    pub losses: Cell<u64>,
     /// Something was read or written through it.
     pub used: Cell<bool>,
     /// The process that opened it, where the kernel gathers writes; zero otherwise.
@@ -82,6 +86,8 @@ pub(crate) struct Core {
     pub log: Log,
     /// The kernel caches writes: it alone knows sizes and times of open files.
     pub writeback: bool,
+    /// The kernel forgets a page only when its write was answered (F5).
+    pub writes_before_it_forgets: bool,
     /// Writes fail when the cluster is full, instead of waiting.
     pub fail_on_no_space: bool,
     /// Writes that wait for room.
@@ -117,6 +123,12 @@ pub(crate) struct Core {
     pub reopening: Cell<u32>,
     /// Files kept by a handle because the kernel is about to open them: of this second, and of the last.
     pub about_to_open: RefCell<[Vec<Rc<File>>; 2]>,
+    /// Open files the metadata servers have yet to be asked to keep since the last session ended.
+    pub to_keep: RefCell<VecDeque<Rc<File>>>,
+    /// For how many of them they are being asked.
+    pub keeps: Cell<usize>,
+    /// More of them are being begun right now.
+    pub keeps_more: Cell<bool>,
     told_new: RefCell<FixedMap<InodeId, Told>>,
     told_old: RefCell<FixedMap<InodeId, Told>>,
     next_handle: Cell<u64>,
@@ -160,12 +172,19 @@ pub(crate) fn remove(id: u64) {
 }
 
 impl Core {
-    /// A mount without open files.
-    pub fn new(backend: Rc<dyn Backend>, log: Log, options: &MountOptions, notices: mpsc::Sender<Notice>) -> Rc<Self> {
-        Rc::new(Self {
+    /// A mount without open files. Whether the kernel `writes_before_it_forgets` pages its version tells.
+    pub fn new(
+        backend: Rc<dyn Backend>,
+        log: Log,
+        options: &MountOptions,
+        notices: mpsc::Sender<Notice>,
+        writes_before_it_forgets: bool,
+    ) -> Rc<Self> {
+        let core = Rc::new(Self {
             backend,
             log,
             writeback: options.writeback,
+            writes_before_it_forgets,
             fail_on_no_space: options.fail_on_no_space,
             no_room: RefCell::default(),
             waits: Waits::default(),
@@ -183,6 +202,9 @@ impl Core {
             changes: Cell::new(0),
             reopening: Cell::default(),
             about_to_open: RefCell::default(),
+            to_keep: RefCell::default(),
+            keeps: Cell::new(0),
+            keeps_more: Cell::new(false),
             told_new: RefCell::default(),
             told_old: RefCell::default(),
             next_handle: Cell::new(1),
@@ -190,7 +212,14 @@ impl Core {
             noticed: RefCell::default(),
             next_token: Cell::new(1),
             closing: RefCell::new(None),
-        })
+        });
+        let told = Rc::downgrade(&core);
+        core.backend.on_session_end(Box::new(move || {
+            if let Some(core) = told.upgrade() {
+                core.session_ended();
+            }
+        }));
+        core
     }
 
     /// Calls the metadata servers.

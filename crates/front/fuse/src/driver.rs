@@ -59,8 +59,13 @@ fn then<T: 'static, U: 'static>(done: Outcome<U>, map: impl FnOnce(T) -> U + 'st
 impl Files {
     /// The files of a mount with these options; its log is silent.
     pub fn new(backend: Rc<dyn Backend>, options: &MountOptions) -> Self {
+        Self::on_kernel(backend, options, true)
+    }
+
+    /// As [`Files::new`], on a kernel that answers so to [`crate::mount::writes_before_it_forgets`].
+    pub fn on_kernel(backend: Rc<dyn Backend>, options: &MountOptions, writes_before_it_forgets: bool) -> Self {
         let (sender, notices) = mpsc::channel();
-        Self { core: Core::new(backend, Log::silent(), options, sender), notices }
+        Self { core: Core::new(backend, Log::silent(), options, sender, writes_before_it_forgets), notices }
     }
 
     /// Creates a file in the root and opens it for writing: inode and handle.
@@ -102,6 +107,13 @@ impl Files {
     pub fn write(&self, handle: u64, offset: u64, data: Buf, append: bool, durable: bool, done: Outcome<u32>) {
         let flags = if append { libc::O_APPEND } else { 0 } | if durable { libc::O_DSYNC } else { 0 };
         let (caller, from_cache, kill_privileges) = (Caller::Thread(0), false, false);
+        let write = WriteArgs { offset, data, flags, from_cache, caller, kill_privileges };
+        self.core.write(handle, write, then(done, |len| len));
+    }
+
+    /// The page cache writes back through a handle of its choice.
+    pub fn write_back(&self, handle: u64, offset: u64, data: Buf, done: Outcome<u32>) {
+        let (caller, flags, from_cache, kill_privileges) = (Caller::Thread(0), 0, true, false);
         let write = WriteArgs { offset, data, flags, from_cache, caller, kill_privileges };
         self.core.write(handle, write, then(done, |len| len));
     }

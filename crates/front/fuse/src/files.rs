@@ -21,11 +21,16 @@
 //! - F4: pages are forgotten only while nobody has the file open for writing. The kernel puts what is written into the
 //!   cache before it sends it; forgotten in between and read anew, the page would hold what was there before the write.
 //!   So no open makes the kernel forget pages, and a writer's open waits for a lease that is on its way out to be gone.
+//! - F5: what was written to pages before their lease was lost never reaches the file. What an old handle writes to
+//!   them later may, while a newer one is open for writing: nothing tells whose it is. The kernel writes pages back
+//!   when it likes, through any handle open for writing. So this is taken only while one is open that was opened since
+//!   the last loss: its open was answered when the kernel had forgotten all older pages. Before Linux 6.16 their writes
+//!   may come later than that, so there it is taken only through such a handle.
 
 use crate::backend::Volume;
 use crate::core::{Core, Later};
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, LeaseMode};
+use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
 use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -40,6 +45,8 @@ const ATTR_TICKS: u64 = 30;
 
 /// Called with the volume once the lease suffices.
 pub(crate) type WithVolume = Box<dyn FnOnce(&Rc<Core>, Result<Rc<dyn Volume>, Errno>)>;
+/// Called once the metadata servers keep a file, or refused to.
+pub(crate) type Kept = Box<dyn FnOnce(&Rc<Core>, Result<(), Errno>)>;
 /// What waits for a lease.
 pub(crate) struct Waiter {
     pub need: LeaseMode,
@@ -72,9 +79,15 @@ pub(crate) struct File {
     pub inode: InodeId,
     /// How often a lease of this file was lost to a fence.
     pub fences: Cell<u64>,
-    /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, while
-    /// it was open here.
+    /// How often a flush said that writes are lost.
+    pub(crate) losses: Cell<u64>,
+    /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, or the
+    /// session, while it was open here. Already true while they are being asked to.
     pub orphan: Cell<bool>,
+    /// They are being asked to, see [`Core::keep`].
+    pub(crate) keeping: Cell<bool>,
+    /// Waiting for their answer.
+    pub(crate) keepers: RefCell<Vec<Kept>>,
     /// `Some(false)` once it is known that the file has no `security.capability`.
     pub capabilities: Cell<Option<bool>>,
     pub(crate) lease: RefCell<Lease>,
@@ -94,6 +107,8 @@ pub(crate) struct File {
     pub(crate) flushers: RefCell<Vec<Later>>,
     pub(crate) handles: Cell<u32>,
     pub(crate) writers: Cell<u32>,
+    /// Open handles that may write and were opened since a lease was lost last (F5).
+    pub(crate) new_writers: Cell<u32>,
     pub(crate) idle_listed: Cell<bool>,
     pub(crate) idle_since: Cell<u64>,
     pub(crate) in_flight: Cell<u32>,
@@ -107,6 +122,12 @@ pub(crate) struct File {
     pub(crate) pages_forgotten: Cell<u64>,
     pub(crate) size: Cell<u64>,
     pub(crate) append_end: Cell<u64>,
+    /// The writes under way: offset and length.
+    pub(crate) writing: RefCell<Vec<(u64, u64)>>,
+    /// Number of truncations under way, and changes of content that wait for their end. The kernel itself lets none in
+    /// before, unless the caller of a truncation was killed.
+    pub(crate) truncations: Cell<u32>,
+    pub(crate) after_truncations: RefCell<Vec<Later>>,
     pub(crate) mtime_ns: Cell<u64>,
     pub(crate) allocated: Cell<u64>,
     pub(crate) size_dirty: Cell<bool>,
@@ -137,7 +158,10 @@ impl File {
         Self {
             inode,
             fences: Cell::new(0),
+            losses: Cell::new(0),
             orphan: Cell::new(false),
+            keeping: Cell::new(false),
+            keepers: RefCell::default(),
             capabilities: Cell::new(None),
             lease: RefCell::new(Lease::None),
             departing: Cell::new(false),
@@ -151,6 +175,7 @@ impl File {
             flushers: RefCell::default(),
             handles: Cell::new(0),
             writers: Cell::new(0),
+            new_writers: Cell::new(0),
             idle_listed: Cell::new(false),
             idle_since: Cell::new(0),
             in_flight: Cell::new(0),
@@ -161,6 +186,9 @@ impl File {
             pages_forgotten: Cell::new(0),
             size: Cell::new(0),
             append_end: Cell::new(0),
+            writing: RefCell::default(),
+            truncations: Cell::new(0),
+            after_truncations: RefCell::default(),
             mtime_ns: Cell::new(0),
             allocated: Cell::new(0),
             size_dirty: Cell::new(false),
@@ -249,6 +277,37 @@ impl File {
     /// Permission bits, if known.
     pub fn mode(&self) -> Option<u32> {
         self.attr.borrow().as_ref().map(|(attr, _)| attr.mode)
+    }
+
+    /// Where the file ends once the writes under way have ended. The kernel does not wait for those of killed callers.
+    pub fn coming_end(&self) -> u64 {
+        self.writing.borrow().iter().map(|(offset, len)| offset + len).fold(self.size.get(), u64::max)
+    }
+
+    /// Notes that a write is not under way any more.
+    pub(crate) fn write_ended(&self, write: (u64, u64)) {
+        let mut writing = self.writing.borrow_mut();
+        let at = writing.iter().position(|other| *other == write).expect("it was under way");
+        writing.swap_remove(at);
+    }
+
+    /// Where a write that failed may have left something past the end, which nobody else is about to replace: offsets
+    /// and lengths. Others write there when its caller was killed: the kernel goes on before the write has ended.
+    pub(crate) fn left_past_end(&self, (offset, len): (u64, u64)) -> Vec<(u64, u64)> {
+        let end = offset + len;
+        let mut others = self.writing.borrow().clone();
+        others.sort_unstable();
+        others.push((end, 0));
+        let mut from = offset.max(self.size.get());
+        let mut left = Vec::new();
+        for (other, len) in others {
+            let to = other.min(end);
+            if from < to {
+                left.push((from, to - from));
+            }
+            from = from.max(other + len);
+        }
+        left
     }
 
     /// Where an append that starts now has to write.
@@ -382,13 +441,19 @@ impl Core {
         file.idle_listed.set(false);
         self.let_go(&file);
     }
+
+    /// Forgets a file that nothing here uses any more. If the metadata servers keep it for this mount they are told.
     pub(crate) fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
         let unused = file.handles.get() == 0
             && file.waiters.borrow().is_empty()
             && !file.attr_busy.get()
+            && !file.keeping.get()
             && file.in_flight.get() == 0
             && matches!(&*file.lease.borrow(), Lease::None);
-        if unused && !file.pages_valid.get() {
+        if unused && file.orphan.replace(false) {
+            let gone = Rc::clone(file);
+            self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));
+        } else if unused && !file.pages_valid.get() {
             self.clean_pages(file);
         } else if unused {
             self.dirty.borrow_mut().remove(&file.inode);
@@ -401,5 +466,26 @@ impl Core {
                 self.check_closed();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_failed_write_leaves_past_the_end_does_not_count_where_others_write() {
+        let file = File::new(InodeId(2));
+        file.size.set(100);
+        let left = |writing: &[(u64, u64)]| {
+            *file.writing.borrow_mut() = writing.to_vec();
+            file.left_past_end((50, 150))
+        };
+        assert_eq!(left(&[]), [(100, 100)]);
+        assert_eq!(left(&[(300, 10), (0, 80)]), [(100, 100)]);
+        assert_eq!(left(&[(155, 10), (90, 20), (150, 10)]), [(110, 40), (165, 35)]);
+        assert!(left(&[(0, 1000)]).is_empty());
+        file.size.set(200);
+        assert!(left(&[]).is_empty());
     }
 }

@@ -5,6 +5,7 @@ use crate::backend::Volume;
 use crate::core::{Core, Done};
 use crate::files::{File, Lease};
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
+use cairn_types::VolumeId;
 use cairn_wire::mds::LeaseMode;
 use fuser::Errno;
 use std::rc::Rc;
@@ -33,6 +34,16 @@ impl Core {
         });
     }
 
+    /// Runs `then`, which changes content, as soon as no truncation is under way. Meanwhile the lease may be lost, so
+    /// `then` has to look at its handle again.
+    pub fn after_truncations(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>) + 'static) {
+        if file.truncations.get() == 0 {
+            return then(self);
+        }
+        let cut = Rc::clone(file);
+        file.after_truncations.borrow_mut().push(Box::new(move |core| core.after_truncations(&cut, then)));
+    }
+
     fn submit(
         self: &Rc<Self>,
         file: &Rc<File>,
@@ -47,9 +58,14 @@ impl Core {
             BlockOp::Write { offset, data, .. } => Some((*offset, data.len() as u64)),
             _ => None,
         };
+        file.writing.borrow_mut().extend(written);
         file.reads_in_flight.set(file.reads_in_flight.get() + u32::from(is_read));
+        let losses = file.losses.get();
         let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
         let complete = move |result: Result<BlockReply, BlockError>| {
+            if let Some(write) = written {
+                file.write_ended(write);
+            }
             let result = match result {
                 Ok(reply) => {
                     if let Some((offset, len)) = written {
@@ -61,7 +77,13 @@ impl Core {
                     }
                     Ok(reply)
                 }
-                Err(error) => Err(core.failed(&file, &used, &error, written)),
+                Err(error) => {
+                    if error == BlockError::LostWrites {
+                        // All flushes that were under way then say so: that is one loss.
+                        file.losses.set(file.losses.get().max(losses + 1));
+                    }
+                    Err(core.failed(&file, &used, &error, written))
+                }
             };
             done(&core, result);
             file.pages_filled.set(file.pages_filled.get() + 1);
@@ -88,12 +110,11 @@ impl Core {
         }
         if matches!(error, BlockError::Fenced | BlockError::Closed) {
             self.fenced(file, volume);
-        } else if let Some((offset, len)) = written
-            && offset + len > file.size.get()
-        {
+        } else if let Some(write) = written {
             // Part of it may have arrived: past the end nothing but zeros may lie, or a later growth would show it.
-            let from = offset.max(file.size.get());
-            volume.submit(BlockOp::Discard { offset: from, len: offset + len - from }, Box::new(|_| ()));
+            for (offset, len) in file.left_past_end(write) {
+                volume.submit(BlockOp::Discard { offset, len }, Box::new(|_| ()));
+            }
         }
         block_errno(error)
     }
@@ -116,8 +137,7 @@ impl Core {
         *file.lease.borrow_mut() = Lease::None;
         file.departing.set(false);
         file.fences.set(file.fences.get() + 1);
-        // The handle that kept it without a name went with the session.
-        file.orphan.set(false);
+        file.new_writers.set(0);
         file.pages_outdated();
         self.doubt(file);
         self.disown(file);
@@ -150,10 +170,12 @@ impl Core {
     }
 
     /// Makes every answered write durable; costs nothing when nothing was written since the last time. What was written
-    /// through any handle counts, also one that is closed by now and whose lease was lost.
+    /// through any handle counts, also one that is closed by now and whose lease was lost, or went back after its chunk
+    /// was given up.
     pub fn flush_data(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
         let upto = file.writes_answered.get();
-        let doubtful = self.doubtful.borrow().contains(&file.inode);
+        let (inode, volume) = (file.inode, VolumeId::of_inode(file.inode));
+        let doubtful = self.backend.is_doubtful(volume) || self.doubtful.borrow().contains(&inode);
         let flushed = Rc::clone(file);
         if !doubtful && file.writes_flushed.get() < upto && matches!(&*file.lease.borrow(), Lease::Leaving { .. }) {
             // That flushes; how it went is known when the lease is gone.

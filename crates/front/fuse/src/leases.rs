@@ -1,16 +1,19 @@
-//! How the lease of an open file comes and goes; the states and the invariants F1 to F4 stand in [`crate::files`].
+//! How the lease of an open file comes and goes; the states and the invariants F1 to F5 stand in [`crate::files`].
 
 use crate::attr::open_errno;
 use crate::backend::{OpenFailure, Volume};
 use crate::core::{Core, Later};
 use crate::files::{Departure, File, Lease, Waiter};
 use cairn_types::{InodeId, VolumeId};
-use cairn_wire::mds::{LeaseMode, MdsRequest};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
 use fuser::Errno;
 use std::rc::Rc;
 
 /// How often pages are dropped again because reads were answered meanwhile, before the lease goes regardless.
 const FORGET_ROUNDS_MAX: u32 = 16;
+/// Most files the metadata servers are asked to keep at the same time after a session ended. The client takes only so
+/// many calls at once, and other work needs some of them.
+const KEEPS_MAX: usize = 256;
 
 impl Core {
     /// Ends opens that waited too long for another client. While no metadata server answers it is not that client that
@@ -44,6 +47,13 @@ impl Core {
     }
 
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
+        file.size.set(volume.size());
+        file.append_end.set(volume.size());
+        file.owned.set(false);
+        file.recalled.set(false);
+        file.departing.set(false);
+        *file.lease.borrow_mut() = Lease::Held { volume: Rc::clone(&volume), mode };
+        self.clean_pages(file);
         let (core, recalled) = (Rc::downgrade(self), Rc::downgrade(file));
         let held = Rc::downgrade(&volume);
         volume.on_recall(Box::new(move |wanted| {
@@ -53,18 +63,12 @@ impl Core {
         }));
         let (core, lost) = (Rc::downgrade(self), Rc::downgrade(file));
         let held = Rc::downgrade(&volume);
+        // At once when it is lost already, so it has to be the present one by now.
         volume.on_lost(Box::new(move || {
             if let (Some(core), Some(file), Some(volume)) = (core.upgrade(), lost.upgrade(), held.upgrade()) {
                 core.fenced(&file, &volume);
             }
         }));
-        file.size.set(volume.size());
-        file.append_end.set(volume.size());
-        file.owned.set(false);
-        file.recalled.set(false);
-        file.departing.set(false);
-        *file.lease.borrow_mut() = Lease::Held { volume, mode };
-        self.clean_pages(file);
     }
 
     fn recall(self: &Rc<Self>, file: &Rc<File>, recalled: &Rc<dyn Volume>, wanted: LeaseMode) {
@@ -180,7 +184,8 @@ impl Core {
             Err(error) => {
                 *file.lease.borrow_mut() = Lease::None;
                 let errno = open_errno(&error);
-                if errno != Errno::ENOENT {
+                // That this mount was revoked is in the log already.
+                if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN {
                     self.log.line(format_args!("{}: cannot be opened: {error}", file.inode));
                 }
                 Some(errno)
@@ -202,10 +207,7 @@ impl Core {
     /// Starts giving the lease away.
     pub(crate) fn depart(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
         if !file.is_held() {
-            if why == Departure::Orphan && matches!(&*file.lease.borrow(), Lease::None) {
-                self.close_orphan(file);
-            }
-            return;
+            return self.drop_if_unused(file);
         }
         if file.departing.replace(true) {
             return;
@@ -273,7 +275,7 @@ impl Core {
         volume.set_size(file.size.get());
         let leaving = Rc::clone(file);
         let core = Rc::clone(self);
-        let gone = Box::new(move || core.left(&leaving, why));
+        let gone = Box::new(move || core.left(&leaving));
         // F2: the size goes first, then the lease.
         let (core, open) = (Rc::clone(self), Rc::clone(file));
         self.report(
@@ -289,20 +291,73 @@ impl Core {
     /// Without a lease nothing keeps a file whose last name goes, so a file open here is kept by a handle from now on.
     /// Opens that come later wait for the next lease.
     fn keep_while_open(self: &Rc<Self>, file: &Rc<File>, then: Later) {
-        if file.handles.get() == 0 || file.orphan.replace(true) {
-            return then(self);
+        match file.is_open() {
+            true => self.keep(file, move |core, _| then(core)),
+            false => then(self),
         }
+    }
+
+    /// Has the metadata servers keep a file that is open here until it is closed, also without a name and a lease. They
+    /// count how often they are asked and hear of one close only, so whoever comes meanwhile waits for the same answer.
+    pub fn keep(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static) {
+        if file.orphan.get() && !file.keeping.get() {
+            return then(self, Ok(()));
+        }
+        file.keepers.borrow_mut().push(Box::new(then));
+        if !file.keeping.replace(true) {
+            file.orphan.set(true);
+            self.ask_to_keep(file);
+        }
+    }
+
+    fn ask_to_keep(self: &Rc<Self>, file: &Rc<File>) {
         let kept = Rc::clone(file);
         self.call(MdsRequest::OpenHandle { inode: file.inode }, move |core, result| {
-            if let Err(error) = result {
-                core.refused(&error);
-                kept.orphan.set(false);
-            }
-            then(core);
+            let answer = match result {
+                // That session keeps nothing any more.
+                Err(MdsError::SessionEnded(_)) if kept.is_open() => return core.ask_to_keep(&kept),
+                Err(error) => Err(core.refused(&error)),
+                Ok(_) => Ok(()),
+            };
+            kept.keeping.set(false);
+            kept.orphan.set(answer.is_ok());
+            let keepers = std::mem::take(&mut *kept.keepers.borrow_mut());
+            keepers.into_iter().for_each(|then| then(core, answer));
+            core.drop_if_unused(&kept);
         });
     }
 
-    fn left(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
+    /// With the session the metadata servers have forgotten which files they keep for this mount: the next one is asked
+    /// for all that are open. Where they are being asked already, the answer or another call comes from the next one.
+    pub(crate) fn session_ended(self: &Rc<Self>) {
+        let mut files: Vec<Rc<File>> = self.files.borrow().values().cloned().collect();
+        files.retain(|file| !file.keeping.get());
+        files.iter().for_each(|file| file.orphan.set(false));
+        files.retain(|file| file.is_open());
+        *self.to_keep.borrow_mut() = files.into();
+        self.keep_more();
+    }
+
+    /// Goes on with the files to keep since the session ended; each answer makes room for the next.
+    fn keep_more(self: &Rc<Self>) {
+        // An answer may come straight back: then the loop below goes on, and not one inside it for each file.
+        if self.keeps_more.replace(true) {
+            return;
+        }
+        while self.keeps.get() < KEEPS_MAX {
+            let next = self.to_keep.borrow_mut().pop_front();
+            let Some(file) = next else { break };
+            self.keeps.set(self.keeps.get() + 1);
+            let kept = |core: &Rc<Self>| {
+                core.keeps.set(core.keeps.get() - 1);
+                core.keep_more();
+            };
+            self.keep_while_open(&file, Box::new(kept));
+        }
+        self.keeps_more.set(false);
+    }
+
+    fn left(self: &Rc<Self>, file: &Rc<File>) {
         *file.lease.borrow_mut() = Lease::None;
         file.departing.set(false);
         file.recalled.set(false);
@@ -314,20 +369,8 @@ impl Core {
         let readers_see_old_pages = file.handles.get() > 0 && !file.pages_valid.get();
         if readers_see_old_pages || !file.waiters.borrow().is_empty() {
             self.start_open(file);
-        } else if file.handles.get() == 0 && (why == Departure::Orphan || file.orphan.get()) {
-            self.close_orphan(file);
         } else {
             self.drop_if_unused(file);
         }
-    }
-
-    fn close_orphan(self: &Rc<Self>, file: &Rc<File>) {
-        if !file.orphan.replace(false) {
-            return self.drop_if_unused(file);
-        }
-        file.size_dirty.set(false);
-        file.mtime_dirty.set(false);
-        let gone = Rc::clone(file);
-        self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));
     }
 }

@@ -6,7 +6,7 @@ use crate::kernel::Kernel;
 use crate::log::Log;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
-use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::{MdsError, MdsRequest};
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, Session, SessionACL};
 use std::ffi::CString;
 use std::fs;
@@ -84,9 +84,9 @@ pub enum EndError {
         /// How many.
         files: usize,
     },
-    /// Acknowledged writes were not flushed in time.
+    /// Acknowledged writes were not flushed in time, or the mount was revoked.
     #[error(transparent)]
-    Unflushed(#[from] CloseError),
+    Client(#[from] CloseError),
 }
 
 fn holders_text(holders: &[(u32, String)]) -> String {
@@ -118,7 +118,8 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
     let mount_error = |source| MountError::Mount { mountpoint: options.mountpoint.clone(), source };
     let (notices, notices_received) = mpsc::channel();
     let (core_log, settings) = (log.clone(), options.clone());
-    runner.start(Box::new(move |backend| install(id, Core::new(backend, core_log, &settings, notices))));
+    let ordered = writes_before_it_forgets();
+    runner.start(Box::new(move |backend| install(id, Core::new(backend, core_log, &settings, notices, ordered))));
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options.writeback);
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
         start_notifier(id, Arc::clone(&runner), session.notifier(), notices_received)?;
@@ -136,6 +137,14 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
     Ok(Mounted { id, runner, session: Some(session), mountpoint, log })
+}
+
+/// True when this kernel forgets a page only once its write was answered: since Linux 6.16. Before, that
+/// may come later.
+pub fn writes_before_it_forgets() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut numbers = release.split('.').map_while(|part| part.parse::<u32>().ok());
+    (numbers.next(), numbers.next()) >= (Some(6), Some(16))
 }
 
 fn session_config(options: &MountOptions) -> Config {
@@ -432,17 +441,19 @@ pub struct Ender {
 }
 
 impl Ender {
-    /// True when the cluster leaves a request of a user without answer, or one of our own. Takes a few seconds then.
+    /// True when the cluster leaves a request of a user without answer, or one of our own, which takes a few seconds to
+    /// find out; and when an operator revoked this mount.
     pub fn is_stuck(&self) -> bool {
         let (tell, told) = mpsc::channel();
         let question = move |core: &Rc<Core>| {
-            core.call(MdsRequest::Topology, move |_, _| {
-                let _ = tell.send(());
+            core.call(MdsRequest::Topology, move |_, answer| {
+                let _ = tell.send(matches!(answer, Err(MdsError::SessionRevoked(_))));
             });
             core.longest_wait()
         };
         let Some(waited) = ask(&*self.runner, self.id, question) else { return false };
-        waited >= USER_STUCK_AFTER.as_secs() || told.recv_timeout(STUCK_AFTER) == Err(mpsc::RecvTimeoutError::Timeout)
+        waited >= USER_STUCK_AFTER.as_secs()
+            || matches!(told.recv_timeout(STUCK_AFTER), Ok(true) | Err(mpsc::RecvTimeoutError::Timeout))
     }
 
     /// Flushes and gives back what the cluster still takes, under the feet of the users: when this process has ended,
@@ -451,7 +462,7 @@ impl Ender {
     /// # Errors
     /// [`EndError`] when something acknowledged is left behind.
     pub fn end(&self) -> Result<(), EndError> {
-        self.log.line(format_args!("the cluster does not answer: the mount ends, and requests under way fail"));
+        self.log.line(format_args!("the cluster does not serve this mount: it ends, and requests under way fail"));
         let untold = ask(&*self.runner, self.id, |core| core.dirty.borrow().len()).unwrap_or(0);
         self.runner.shutdown()?;
         if untold > 0 { Err(EndError::Untold { files: untold }) } else { Ok(()) }

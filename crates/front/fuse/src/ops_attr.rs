@@ -186,9 +186,15 @@ impl Core {
         let file = self.file(inode);
         // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
         self.add_handle(&file, true);
+        file.truncations.set(file.truncations.get() + 1);
         let (core, used) = (Rc::clone(self), Rc::clone(&file));
         let done: Done<Stat> = Box::new(move |result| {
             done(result);
+            used.truncations.set(used.truncations.get() - 1);
+            if used.truncations.get() == 0 {
+                let waiting = std::mem::take(&mut *used.after_truncations.borrow_mut());
+                waiting.into_iter().for_each(|then| then(&core));
+            }
             core.drop_handle(&used, true);
         });
         let cut = Rc::clone(&file);
@@ -200,18 +206,14 @@ impl Core {
             core.enter_attr(
                 &cut,
                 Box::new(move |core| {
-                    if inside.fences.get() != fences {
-                        // What was waited for may have been another client, which has written it since.
-                        done(Err(Errno::EIO));
-                        return core.leave_attr(&inside);
-                    }
-                    let old = inside.size();
-                    if size >= old || planted!("truncate_leaves_the_tail") {
-                        return core.set_size(inside, size, set, done);
+                    // Zeroing waits for the writes under way there. Else they would end after the truncation.
+                    let old = inside.coming_end();
+                    if inside.fences.get() != fences || size >= old || planted!("truncate_leaves_the_tail") {
+                        return core.set_size(fences, inside, size, set, done);
                     }
                     let op = BlockOp::Discard { offset: size, len: old - size };
                     core.io(&Rc::clone(&inside), LeaseMode::Exclusive, op, move |core, result| match result {
-                        Ok(_) => core.set_size(inside, size, set, done),
+                        Ok(_) => core.set_size(fences, inside, size, set, done),
                         Err(errno) => {
                             done(Err(errno));
                             core.leave_attr(&inside);
@@ -223,7 +225,13 @@ impl Core {
         self.begin_use(&file, Waiter { need: LeaseMode::Exclusive, opens: true, then: Box::new(then) });
     }
 
-    fn set_size(self: &Rc<Self>, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+    /// Tells a new size, unless a lease was lost beyond so many `fences`.
+    fn set_size(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+        if file.fences.get() != fences {
+            // What was waited for may have been another client, which has written it since.
+            done(Err(Errno::EIO));
+            return self.leave_attr(&file);
+        }
         let dirty = self.take_dirty(&file);
         let allocated = dirty.allocated.map(|bytes| bytes.min(size.next_multiple_of(4096)));
         let mtime_ns = set.mtime_ns.or(Some(self.backend.wall_ns()));

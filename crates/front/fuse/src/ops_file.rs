@@ -7,7 +7,7 @@ use crate::files::{File, Waiter};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
-use cairn_wire::mds::LeaseMode;
+use cairn_wire::mds::{LeaseMode, MdsRequest};
 use fuser::{Errno, FopenFlags};
 use std::rc::Rc;
 
@@ -56,6 +56,17 @@ impl Core {
     /// Opens a file and acquires its lease, so that a conflict with another mount shows here and not at some later
     /// read.
     pub fn open(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
+        let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let is_held = || self.file_if_known(inode).is_some_and(|file| file.is_held());
+        if writer && !self.backend.is_served() && is_held() {
+            // Perhaps this process was stopped and the lease is lost. That is heard before any call is answered, and
+            // what is written here then has the next lease.
+            return self.call(MdsRequest::GetAttr { inode }, move |core, _| core.open_now(inode, flags, done));
+        }
+        self.open_now(inode, flags, done);
+    }
+
+    fn open_now(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
         let file = self.file(inode);
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
         self.add_handle(&file, writer);
@@ -90,14 +101,29 @@ impl Core {
     /// The handle of an operation, unless the lease it was used under as a writer was lost since. One that nothing was
     /// done with has nothing to lose: it may have been opened before it was known here that the lease was lost.
     pub fn live_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
-        let handle = self.handle(number)?;
-        let fences = handle.file.fences.get();
-        if handle.writer && handle.used.get() && handle.fences.get() != fences {
-            return Err(Errno::EIO);
-        }
-        handle.fences.set(fences);
+        let handle = self.unspent_handle(number)?;
+        handle.fences.set(handle.file.fences.get());
         handle.used.set(true);
         Ok(handle)
+    }
+
+    /// As [`Core::live_handle`] for what comes before an operation: the handle does not count as used by it.
+    fn unspent_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+        let handle = self.handle(number)?;
+        let is_lost = handle.writer && handle.used.get() && handle.fences.get() != handle.file.fences.get();
+        if is_lost { Err(Errno::EIO) } else { Ok(handle) }
+    }
+
+    /// The handle through which the page cache writes back, unless what it writes may be from before the lease was lost
+    /// (F5). The kernel takes any handle open for writing, so an old one says nothing of who wrote.
+    fn cache_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+        let handle = self.handle(number)?;
+        if handle.opened_after == handle.file.fences.get() {
+            return self.live_handle(number);
+        }
+        let is_accepted = self.writes_before_it_forgets && handle.file.new_writers.get() > 0;
+        // The next `fsync` tells of a refusal.
+        if is_accepted { Ok(handle) } else { Err(Errno::EIO) }
     }
 
     /// Reads up to `len` bytes; fewer only at the end of the file. A read during which the lease was lost waits for the
@@ -153,19 +179,39 @@ impl Core {
 
     /// Writes; answered when every replica has the data.
     pub fn write(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
-        let handle = match self.live_handle(number) {
+        if std::mem::take(&mut write.kill_privileges) {
+            return self.write_without_privileges(number, write, done);
+        }
+        match self.writing_handle(number, &write) {
+            Ok(handle) => self.after_truncations(&handle.file, move |core| core.write_now(number, write, done)),
+            Err(errno) => done(Err(errno)),
+        }
+    }
+
+    fn writing_handle(&self, number: u64, write: &WriteArgs) -> Result<Rc<Handle>, Errno> {
+        if write.from_cache { self.cache_handle(number) } else { self.live_handle(number) }
+    }
+
+    fn write_now(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
+        let handle = match self.writing_handle(number, &write) {
             Ok(handle) => handle,
             Err(errno) => return done(Err(errno)),
         };
-        let file = Rc::clone(&handle.file);
         if !handle.direct {
             write.flags &= !libc::O_DIRECT;
         }
-        if !write.kill_privileges {
-            return self.write_file(&file, write, done);
-        }
-        self.drop_privileges(&Rc::clone(&file), move |core, result| match result {
-            Ok(()) => core.write_file(&file, write, done),
+        self.write_file(&handle.file, write, done);
+    }
+
+    /// Writes once set-user-id and set-group-id are gone. Until then the lease may be lost, so the handle is looked at
+    /// again.
+    fn write_without_privileges(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
+        let handle = match self.unspent_handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        self.drop_privileges(&handle.file, move |core, result| match result {
+            Ok(()) => core.write(number, write, done),
             Err(errno) => done(Err(errno)),
         });
     }
@@ -233,12 +279,20 @@ impl Core {
         }
     }
 
-    /// Makes content, size and times durable.
+    /// Makes content, size and times durable. That writes were lost is told once through each handle that was open
+    /// then, whichever the flush was for that heard of it.
     pub fn fsync(self: &Rc<Self>, number: u64, done: Done<()>) {
-        match self.live_handle(number) {
-            Ok(handle) => self.sync_file(&handle.file, done),
-            Err(errno) => done(Err(errno)),
-        }
+        let handle = match self.live_handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        let file = Rc::clone(&handle.file);
+        let told = move |result: Result<(), Errno>| {
+            let losses = handle.file.losses.get();
+            let is_news = handle.losses.replace(losses) != losses;
+            done(if is_news { Err(Errno::EIO) } else { result });
+        };
+        self.sync_file(&file, Box::new(told));
     }
 
     /// As [`Core::fsync`], without a handle.
@@ -255,6 +309,10 @@ impl Core {
     pub fn release(self: &Rc<Self>, number: u64) {
         let handle = self.handles.borrow_mut().remove(&number);
         if let Some(handle) = handle {
+            let file = &handle.file;
+            if handle.writer && handle.opened_after == file.fences.get() {
+                file.new_writers.set(file.new_writers.get() - 1);
+            }
             self.drop_handle(&handle.file, handle.writer);
         }
     }

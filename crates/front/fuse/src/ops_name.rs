@@ -68,17 +68,12 @@ impl Core {
             };
             let file = core.file(attr.inode);
             core.add_handle(&file, false);
-            if file.orphan.replace(true) {
-                core.about_to_open.borrow_mut()[0].push(file);
-                return done(Ok(Some(core.stat(attr))));
-            }
-            core.call(MdsRequest::OpenHandle { inode: attr.inode }, move |core, result| match result {
-                Ok(_) => {
+            core.keep(&Rc::clone(&file), move |core, result| match result {
+                Ok(()) => {
                     core.about_to_open.borrow_mut()[0].push(file);
                     done(Ok(Some(core.stat(attr))));
                 }
                 Err(_) => {
-                    file.orphan.set(false);
                     core.drop_handle(&file, false);
                     core.find_to_open(parent, name, tries - 1, done);
                 }
@@ -148,8 +143,10 @@ impl Core {
     pub fn enter_handle(&self, file: &Rc<File>, flags: i32) -> u64 {
         let number = self.new_handle();
         let (writer, direct) = (flags & libc::O_ACCMODE != libc::O_RDONLY, flags & libc::O_DIRECT != 0);
-        let (fences, used, opener) = (Cell::new(file.fences.get()), Cell::new(false), Cell::new(0));
-        let handle = Handle { file: Rc::clone(file), writer, direct, fences, used, opener };
+        let (fences, losses) = (Cell::new(file.fences.get()), Cell::new(file.losses.get()));
+        let (opened_after, used, opener) = (file.fences.get(), Cell::new(false), Cell::new(0));
+        let handle = Handle { file: Rc::clone(file), writer, direct, fences, opened_after, losses, used, opener };
+        file.new_writers.set(file.new_writers.get() + u32::from(writer));
         self.handles.borrow_mut().insert(number, Rc::new(handle));
         number
     }
@@ -205,9 +202,7 @@ impl Core {
     /// Removes a name. If it is the last one of a file this mount has open, the metadata servers are asked to keep the
     /// file until it is closed.
     pub fn unlink(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<()>) {
-        self.guard(parent, name.clone(), move |core, guarded| {
-            core.remove(MdsRequest::Unlink { parent, name }, guarded, done);
-        });
+        self.remove((parent, name.clone()), MdsRequest::Unlink { parent, name }, done);
     }
 
     /// Removes an empty directory; tells what it was.
@@ -229,7 +224,7 @@ impl Core {
         let target = new_name.clone();
         let request = MdsRequest::Rename { parent, name, new_parent, new_name, mode };
         if mode == RenameMode::Replace {
-            self.guard(new_parent, target, move |core, guarded| core.remove(request, guarded, done));
+            self.remove((new_parent, target), request, done);
         } else {
             self.call_done(request, done);
         }
@@ -251,30 +246,26 @@ impl Core {
                 .ok()
                 .filter(|attr| attr.kind == InodeKind::File && attr.nlink <= 1)
                 .and_then(|attr| core.file_if_known(attr.inode))
-                .filter(|file| file.is_open() && !file.orphan.get());
+                .filter(|file| file.is_open());
             let Some(file) = open else { return then(core, None) };
-            file.orphan.set(true);
-            core.call(MdsRequest::OpenHandle { inode: file.inode }, move |core, result| {
-                if let Err(error) = result {
-                    core.refused(&error);
-                    file.orphan.set(false);
-                    return then(core, None);
-                }
-                then(core, Some(file));
-            });
+            core.keep(&Rc::clone(&file), move |core, result| then(core, result.is_ok().then_some(file)));
         });
     }
 
-    fn remove(self: &Rc<Self>, request: MdsRequest, guarded: Option<Rc<File>>, done: Done<()>) {
-        self.call(request, move |core, result| {
-            if let Some(file) = guarded {
-                file.attr_changing();
-                if result.is_err() && file.orphan.replace(false) {
-                    let used = Rc::clone(&file);
-                    core.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.rest(&used));
+    /// Makes a call that takes this name from whatever has it.
+    fn remove(self: &Rc<Self>, (parent, name): (InodeId, Vec<u8>), request: MdsRequest, done: Done<()>) {
+        self.guard(parent, name.clone(), move |core, guarded| {
+            core.call(request.clone(), move |core, result| {
+                // Where that failed it is kept all the same, until it is closed.
+                if let Some(file) = guarded {
+                    file.attr_changing();
                 }
-            }
-            done(result.map(|_| ()).map_err(|error| core.refused(&error)));
+                match result {
+                    // The session that keeps the file has ended: the next one is to keep it first.
+                    Err(MdsError::NotSent(_)) => core.remove((parent, name), request, done),
+                    result => done(result.map(|_| ()).map_err(|error| core.refused(&error))),
+                }
+            });
         });
     }
 

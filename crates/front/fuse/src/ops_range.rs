@@ -39,6 +39,16 @@ struct Copy {
 impl Core {
     /// `fallocate(2)`. Volumes are thin, so mode 0 only grows the file: it does not reserve space.
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
+        match self.live_handle(number) {
+            Ok(handle) => {
+                let then = move |core: &Rc<Self>| core.fallocate_now(number, offset, len, mode, done);
+                self.after_truncations(&handle.file, then);
+            }
+            Err(errno) => done(Err(errno)),
+        }
+    }
+
+    fn fallocate_now(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
         let file = match self.live_handle(number) {
             Ok(handle) => Rc::clone(&handle.file),
             Err(errno) => return done(Err(errno)),
@@ -66,10 +76,12 @@ impl Core {
                 core.grown(&changed, grow_to);
                 return done(Ok(()));
             }
-            let op = if punch {
-                BlockOp::Discard { offset, len: inside }
+            // Not a trim: that reports success and leaves a given-up chunk lost. Up to the end of the file, `ZeroRest`
+            // lets the client drop such a chunk.
+            let op = if changed.coming_end() <= end {
+                BlockOp::ZeroRest { offset, len }
             } else {
-                BlockOp::WriteZeroes { offset, len: inside, fua: false }
+                BlockOp::WriteZeroes { offset, len, fua: false }
             };
             core.io(&Rc::clone(&changed), LeaseMode::Exclusive, op, move |core, result| {
                 if result.is_ok() {
@@ -128,6 +140,16 @@ impl Core {
 
     /// Copies inside the cluster's client: the data never passes through the kernel. May copy less than asked.
     pub fn copy_range(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
+        match (self.live_handle(from.handle), self.live_handle(to.handle)) {
+            (Ok(_), Ok(target)) => {
+                let then = move |core: &Rc<Self>| core.copy_range_now(from, to, len, caller, done);
+                self.after_truncations(&target.file, then);
+            }
+            (Err(errno), _) | (_, Err(errno)) => done(Err(errno)),
+        }
+    }
+
+    fn copy_range_now(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
         let (source, target) = match (self.live_handle(from.handle), self.live_handle(to.handle)) {
             (Ok(source), Ok(target)) => (Rc::clone(&source.file), Rc::clone(&target.file)),
             (Err(errno), _) | (_, Err(errno)) => return done(Err(errno)),

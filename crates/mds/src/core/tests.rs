@@ -23,21 +23,37 @@ pub(super) fn carry_out(bytes: &mut [u8], op: &DiskOp) -> Buf {
 
 /// Server 1, not started yet, and its log.
 pub(super) fn server(bootstrap: bool, initial: &Initial) -> (MdsCore<MemBase>, Vec<u8>) {
-    let addr = SocketAddr::from(([127, 0, 0, 1], 1));
-    let mut log = cairn_consensus::Config::new(MdsId(1), ClusterId([7; 16]));
-    log.log_size_bytes = 1 << 20;
+    server_of(1, 1 << 20, bootstrap, initial)
+}
+
+/// Where a server listens.
+pub(super) fn addr_of(id: u64) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], id as u16))
+}
+
+/// A server that knows those before it, not started yet, and its log of this size.
+pub(super) fn server_of(
+    id: u64,
+    log_size_bytes: u64,
+    bootstrap: bool,
+    initial: &Initial,
+) -> (MdsCore<MemBase>, Vec<u8>) {
+    let node = cairn_consensus::Member { id: MdsId(id), instance: 100 + id };
+    let mut log = cairn_consensus::Config::new(node, ClusterId([7; 16]));
+    log.log_size_bytes = log_size_bytes;
     let mut bytes = vec![0; log.log_size_bytes as usize];
-    for op in Consensus::format(&log, 101, initial) {
+    for op in Consensus::format(&log, initial) {
         carry_out(&mut bytes, &op);
     }
+    let info = |id| MdsInfo { mds: MdsId(id), addr: addr_of(id), voter: true, repository: String::new() };
     let config = MdsConfig {
-        id: MdsId(1),
+        id: MdsId(id),
         level: Level::CURRENT,
         cluster: ClusterId([7; 16]),
         cluster_name: "test".to_owned(),
-        addr,
+        addr: addr_of(id),
         repository: "/srv/mds".to_owned(),
-        servers: vec![MdsInfo { mds: MdsId(1), addr, voter: true, repository: String::new() }],
+        servers: (1..=id).map(info).collect(),
         moved: Vec::new(),
         bootstrap,
         log,

@@ -11,6 +11,8 @@ struct Disk {
     size: AtomicU64,
     pieces: Mutex<BTreeSet<u64>>,
     reserve: PathBuf,
+    /// How often the name of the image was made durable.
+    named: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -19,7 +21,8 @@ struct SmallDisk(Arc<Disk>);
 impl SmallDisk {
     fn new(image: &Path) -> Self {
         let reserve = image.with_extension("reserve");
-        Self(Arc::new(Disk { size: AtomicU64::new(MUCH), pieces: Mutex::default(), reserve }))
+        let (size, named) = (AtomicU64::new(MUCH), AtomicU64::new(0));
+        Self(Arc::new(Disk { size, pieces: Mutex::default(), reserve, named }))
     }
 
     fn reserve_len(&self) -> u64 {
@@ -62,6 +65,11 @@ impl Blocks for SmallDisk {
 
     fn free(&self, _path: &Path) -> Result<u64> {
         Ok(self.left())
+    }
+
+    fn keep_name(&self, _path: &Path) -> Result<()> {
+        self.0.named.fetch_add(1, Ordering::SeqCst);
+        Ok(())
     }
 }
 
@@ -143,9 +151,21 @@ fn an_image_closed_while_it_waits_is_found_as_it_was() {
     let mut base = RedbBase::open_on(&path, Box::new(disk)).unwrap();
     assert_eq!((base.mark().index, base.scan(b"", &[255; 5], usize::MAX).len()), (5, 2000));
     base.begin_install();
-    base.install(vec![(b"x".to_vec(), b"y".to_vec())], Some(mark(9)));
+    base.install(vec![(b"x".to_vec(), Some(b"y".to_vec()))], Some(mark(9)));
     until(|| base.poll()).unwrap();
     assert_eq!((base.mark().index, base.get(b"x")), (9, Some(b"y".to_vec())));
+}
+
+#[test]
+fn an_image_has_its_name_for_good_before_it_is_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("image.redb");
+    let disk = SmallDisk::new(&path);
+    for opened in 1..=2 {
+        // The one who made the file may have been killed before that.
+        drop(RedbBase::open_on(&path, Box::new(disk.clone())).unwrap());
+        assert_eq!(disk.0.named.load(Ordering::SeqCst), opened);
+    }
 }
 
 #[test]
@@ -185,4 +205,31 @@ fn without_growth_an_image_on_a_full_disk_lives_on_its_reserve() {
     }
     assert!(base.scan(b"", &[255; 5], 1).is_empty());
     assert!(disk.reserve_len() > RESERVE_BYTES / 4, "{} MiB are left", disk.reserve_len() >> 20);
+}
+
+#[test]
+fn redb_is_to_compare_the_checksums_of_the_commit_that_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("image.redb");
+    let mut base = RedbBase::open(&path).unwrap();
+    flush(&mut base, 5, changes(0..10, 100));
+    drop(base);
+    let stored = std::fs::read(&path).unwrap();
+    let mut given = vec![0; SLOTS_AT + 2 * SLOT];
+    Backend(ImageFile::open(&path, Box::new(RealBlocks)).unwrap()).read(0, &mut given).unwrap();
+    assert_eq!((stored[FLAGS_AT] & TWO_PHASES, given[FLAGS_AT] & TWO_PHASES), (TWO_PHASES, 0));
+    let counts = if stored[FLAGS_AT] & SECOND_COUNTS == 0 { SLOTS_AT } else { SLOTS_AT + SLOT };
+    assert_eq!(given[SLOTS_AT..], stored[counts..counts + SLOT].repeat(2)[..]);
+}
+
+#[test]
+fn an_image_has_lost_a_part_only_if_the_disk_reads_the_rest() {
+    let len = 4 * PIECE;
+    assert!(reads_in_part(len, |offset| offset != PIECE));
+    assert!(!reads_in_part(len, |_| false), "a disk that is gone");
+    assert!(!reads_in_part(len, |_| true));
+    let mut reads = 0..;
+    assert!(!reads_in_part(len, |_| reads.next() >= Some(2)), "it came back");
+    let mut reads = 0..;
+    assert!(!reads_in_part(len, |_| reads.next() < Some(2)), "it went away");
 }

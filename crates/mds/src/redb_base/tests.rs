@@ -28,9 +28,63 @@ fn a_flush_is_durable_and_an_installation_replaces_everything() {
     let mut base = RedbBase::open(&path).unwrap();
     assert_eq!((base.mark().index, base.get(b"a")), (6, None));
     base.begin_install();
-    base.install(vec![(b"x".to_vec(), b"9".to_vec())], Some(ImageMark { index: 50, term: 3, members: vec![] }));
+    base.install(vec![(b"x".to_vec(), Some(b"9".to_vec())), (b"y".to_vec(), Some(b"8".to_vec()))], None);
     wait(&mut base);
-    assert_eq!((base.mark().index, base.scan(b"", b"z", 10).len()), (50, 1));
+    assert_eq!((base.mark().index, base.scan(b"", b"z", 10).len()), (6, 1), "it is not complete");
+    base.install(vec![(b"y".to_vec(), None)], Some(ImageMark { index: 50, term: 3, members: vec![] }));
+    wait(&mut base);
+    assert_eq!((base.mark().index, base.scan(b"", b"z", 10)), (50, vec![(b"x".to_vec(), b"9".to_vec())]));
+}
+
+/// The tables in the file.
+fn tables(base: &RedbBase) -> Vec<String> {
+    let txn = base.database.begin_read().unwrap();
+    txn.list_tables().unwrap().map(|table| table.name().to_owned()).collect()
+}
+
+fn mark_at(index: u64) -> ImageMark {
+    ImageMark { index, term: 3, members: vec![] }
+}
+
+/// Installs an image of this one record.
+fn install(base: &mut RedbBase, key: &str, mark: Option<ImageMark>) {
+    base.begin_install();
+    base.install(vec![(key.as_bytes().to_vec(), Some(b"9".to_vec()))], mark);
+    wait(base);
+}
+
+#[test]
+fn what_installations_replaced_goes_with_later_transactions_and_none_waits_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut base = RedbBase::open(&dir.path().join("image.redb")).unwrap();
+    let pair = |key: u32| (key.to_be_bytes().to_vec(), Some(vec![1]));
+    base.begin_flush(mark_at(5), Arc::new((0..CLEARED_AT_ONCE as u32 + 10).map(pair).collect()));
+    wait(&mut base);
+    install(&mut base, "x", Some(mark_at(50)));
+    assert_eq!(tables(&base), ["mark", "replaced0", "state"]);
+    install(&mut base, "y", Some(mark_at(60)));
+    assert_eq!(tables(&base), ["mark", "replaced0", "replaced1", "state"], "ten records are left of the first");
+    assert_eq!(base.scan(b"", b"z", 10), [(b"y".to_vec(), b"9".to_vec())]);
+    for index in [61, 62] {
+        base.begin_flush(mark_at(index), BTreeMapOf(&[("x", Some("8"))]));
+        wait(&mut base);
+    }
+    assert_eq!(tables(&base), ["mark", "state"]);
+    assert_eq!(base.scan(b"", b"z", 10).len(), 2);
+}
+
+#[test]
+fn what_an_installation_collected_that_was_given_up_goes_and_is_in_no_later_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut base = RedbBase::open(&dir.path().join("image.redb")).unwrap();
+    install(&mut base, "a", None);
+    assert_eq!(tables(&base), ["incoming", "mark", "state"]);
+    base.begin_flush(mark_at(5), BTreeMapOf(&[("b", Some("1"))]));
+    wait(&mut base);
+    assert_eq!(tables(&base), ["mark", "state"]);
+    install(&mut base, "a", None);
+    install(&mut base, "c", Some(mark_at(50)));
+    assert_eq!(base.scan(b"", b"z", 10), [(b"c".to_vec(), b"9".to_vec())]);
 }
 
 #[expect(non_snake_case, reason = "reads like a constructor")]

@@ -1,15 +1,21 @@
 //! How far listings are believed: what is in them becomes ids, versions and sizes of the new state, which go on from
-//! the highest. Numbers that no cluster reaches are of a damaged store or a forged file; they are left out, and told.
+//! the highest. Numbers that no cluster reaches are of a damaged store or a forged file, and so is a second copy of a
+//! chunk in one store; they are left out, and told.
 
-use super::{Listing, Problem};
+use super::{Listing, Problem, VERSION_STEP};
 use crate::inodes::SIZE_MAX;
 use cairn_types::{BLOCK_SIZE_U64, CsId, Epoch, VolumeId};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
-/// Ids, versions and epochs stay below this: counting one at each nanosecond takes a century.
+/// Ids and epochs stay below this: counting one at each nanosecond takes a century.
 const NUMBER_MAX: u64 = 1 << 62;
+/// Versions stay below this. Stores keep 24 bits of them, and this recovery goes on above the highest.
+const VERSION_MAX: u64 = (1 << 24) - 4 * VERSION_STEP;
 /// Ids of chunk servers stay below this.
 const CS_MAX: u32 = 1 << 31;
+/// Disks are numbered by the second of their replacement: this one is in 2097.
+const DISK_MAX: u32 = 0xf000_0000;
 /// No store is larger, and sums over all of them stay within their type.
 const STORE_BYTES_MAX: u64 = 1 << 50;
 
@@ -30,12 +36,13 @@ pub(super) fn plausible(listings: &[Listing]) -> (Cow<'_, [Listing]>, Vec<Proble
 
 fn is_copy(copy: &super::FoundCopy) -> bool {
     let size = u64::from(copy.block_count) * BLOCK_SIZE_U64;
-    let numbers = [copy.chunk.0, copy.volume.0, copy.version.0];
-    numbers.iter().all(|number| *number < NUMBER_MAX)
+    copy.chunk.0.max(copy.volume.0) < NUMBER_MAX
+        && copy.version.max(copy.set_version).0 < VERSION_MAX
         && size > 0
         && copy.index < SIZE_MAX / size
         && copy.mapped_blocks <= copy.block_count
         && copy.end_block.is_none_or(|end| end <= copy.block_count)
+        && copy.lost.is_none_or(|block| block < copy.block_count)
 }
 
 fn is_epoch((volume, epoch): &(VolumeId, Epoch)) -> bool {
@@ -46,26 +53,41 @@ fn is_server(cs: &CsId) -> bool {
     cs.0 < CS_MAX
 }
 
+fn is_disk(disk: &u32) -> bool {
+    *disk < DISK_MAX
+}
+
+fn is_replaced((cs, disk): &(CsId, u32)) -> bool {
+    is_server(cs) && is_disk(disk)
+}
+
 fn is_plausible(listing: &Listing) -> bool {
+    let mut seen = BTreeSet::new();
     listing.capacity <= STORE_BYTES_MAX
         && listing.used <= STORE_BYTES_MAX
         && listing.cs.iter().chain(&listing.mentioned).all(is_server)
+        && listing.disk.iter().all(is_disk)
+        && listing.disks.iter().all(is_replaced)
         && listing.epochs.iter().all(is_epoch)
-        && listing.copies.iter().all(is_copy)
+        && listing.copies.iter().all(|copy| is_copy(copy) && seen.insert(copy.chunk))
 }
 
 fn clean(listing: &Listing) -> (Listing, u64) {
     let mut clean = listing.clone();
     let size = |listing: &Listing| {
-        usize::from(listing.cs.is_some()) + listing.mentioned.len() + listing.epochs.len() + listing.copies.len()
+        let numbers = usize::from(listing.cs.is_some()) + usize::from(listing.disk.is_some());
+        numbers + listing.mentioned.len() + listing.disks.len() + listing.epochs.len() + listing.copies.len()
     };
     let before = size(&clean);
     clean.capacity = clean.capacity.min(STORE_BYTES_MAX);
     clean.used = clean.used.min(STORE_BYTES_MAX);
     clean.cs = clean.cs.filter(is_server);
+    clean.disk = clean.disk.filter(is_disk);
     clean.mentioned.retain(is_server);
+    clean.disks.retain(is_replaced);
     clean.epochs.retain(is_epoch);
-    clean.copies.retain(is_copy);
+    let mut seen = BTreeSet::new();
+    clean.copies.retain(|copy| is_copy(copy) && seen.insert(copy.chunk));
     let left_out = before - size(&clean);
     (clean, left_out as u64)
 }

@@ -4,6 +4,7 @@ use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, HostId, Level, MdsId, Redundancy, VolumeId,
     format_size,
 };
+use cairn_wire::mds::Replica;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,11 +25,17 @@ pub struct FoundCopy {
     pub block_count: u32,
     /// Blocks that hold data.
     pub mapped_blocks: u32,
-    /// One past the last block that holds data; known where the copy has the highest index of its volume on the
-    /// server.
+    /// One past the last block that holds data; known where no copy of its volume on the server holds data at a higher
+    /// index.
     pub end_block: Option<u32>,
     /// Complete at its version; false while it was being rebuilt.
     pub whole: bool,
+    /// The version of the chunk with these replicas.
+    pub set_version: ChunkVersion,
+    /// The replica set as its server was told last, with an order to rebuild it; empty when it never was.
+    pub replicas: Vec<Replica>,
+    /// The first block that no source could give when this copy was made; there may be others.
+    pub lost: Option<u32>,
 }
 
 /// All that one chunk server knows.
@@ -40,6 +47,8 @@ pub struct Listing {
     pub cs: Option<CsId>,
     /// Uuid of its store.
     pub store: [u8; 16],
+    /// Number of that disk among those the server had, as the cluster told it last; none when it never served.
+    pub disk: Option<u32>,
     /// Identity of its host.
     pub host: HostId,
     /// Tier.
@@ -56,6 +65,8 @@ pub struct Listing {
     pub copies: Vec<FoundCopy>,
     /// Other chunk servers that its copies mention.
     pub mentioned: Vec<CsId>,
+    /// Numbers of the disks of chunk servers that had theirs replaced, as the cluster told it last.
+    pub disks: Vec<(CsId, u32)>,
 }
 
 /// What the operator wants.
@@ -73,6 +84,8 @@ pub struct Options {
     pub block_volumes: BTreeSet<VolumeId>,
     /// All volumes of unknown kind become block volumes.
     pub all_block_volumes: bool,
+    /// Servers that were removed from the cluster: that they were not given is no loss.
+    pub removed: BTreeSet<CsId>,
     /// The time now.
     pub wall_ns: u64,
 }
@@ -110,13 +123,15 @@ pub enum RecoverError {
         /// Another.
         other: String,
     },
-    /// Two stores claim one id.
-    #[error("{repository} says it is {cs}, and so does another store; which one the cluster knew cannot be told")]
+    /// Two stores claim one id, and neither is known to be the later one.
+    #[error("{one} and {other} both say that they are {cs}, not which came later; give only the one that served last")]
     TwoStores {
         /// The id.
         cs: CsId,
-        /// The directory.
-        repository: String,
+        /// A directory.
+        one: String,
+        /// Another.
+        other: String,
     },
     /// The backup is of another cluster.
     #[error("the backup is of cluster {backup}, the chunk servers are of {servers}")]
@@ -157,6 +172,17 @@ pub enum Problem {
         /// Where incomplete copies are.
         servers: Vec<CsId>,
     },
+    /// No complete copy of the latest version of a chunk was found: an older one is served, and writes may be missing.
+    Outdated {
+        /// The volume.
+        volume: VolumeId,
+        /// Place in it.
+        index: u64,
+        /// The chunk.
+        chunk: ChunkId,
+        /// Where the older copies are.
+        servers: Vec<CsId>,
+    },
     /// The complete copies of a chunk are on servers that were not given: it waits for them.
     Waits {
         /// The volume.
@@ -181,7 +207,7 @@ pub enum Problem {
         /// Needed.
         minimum: usize,
     },
-    /// A chunk of the backup of which no server has a copy: dropped since, or never written; it reads as zeros.
+    /// A chunk of the backup of which no server has a copy; it reads as zeros. See [`Report::gone`].
     GoneSinceBackup {
         /// The volume.
         volume: VolumeId,
@@ -190,15 +216,26 @@ pub enum Problem {
         /// The chunk.
         chunk: ChunkId,
     },
-    /// Two chunks claim one place: the one allocated last is used, the other is kept and not reachable.
+    /// Two chunks claim one place: the one in use last is used, the other is kept and not reachable.
     Superseded {
         /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The older chunk.
+        /// The other chunk.
         chunk: ChunkId,
         /// Where it is.
+        servers: Vec<CsId>,
+    },
+    /// A chunk that had been trimmed, cut off or deleted before the backup: its copies are kept and not reachable.
+    Freed {
+        /// The volume.
+        volume: VolumeId,
+        /// Place in it.
+        index: u64,
+        /// The chunk.
+        chunk: ChunkId,
+        /// Where copies are left.
         servers: Vec<CsId>,
     },
     /// A volume has more data than the backup says: it grew; its size is now a multiple of a block.
@@ -218,6 +255,8 @@ pub enum Problem {
         chunk: ChunkId,
         /// The server.
         server: CsId,
+        /// A complete copy: it may be the data of something.
+        whole: bool,
     },
     /// Records of a listing that no cluster can have: its store or file is damaged.
     NotBelieved {
@@ -226,7 +265,7 @@ pub enum Problem {
         /// How many were left out.
         records: u64,
     },
-    /// A chunk server the cluster had and that was not given.
+    /// A chunk server the cluster had and that was not given, or not with the disk it had.
     ServerNotGiven {
         /// The server.
         server: CsId,
@@ -238,6 +277,13 @@ pub enum Problem {
         /// The server.
         server: CsId,
     },
+    /// A store that is not the last disk of its chunk server, as that was replaced: its copies were left out.
+    DiskNotInUse {
+        /// The server.
+        server: CsId,
+        /// The directory.
+        repository: String,
+    },
 }
 
 impl fmt::Display for Problem {
@@ -247,6 +293,11 @@ impl fmt::Display for Problem {
             Self::Lost { volume, index, chunk, servers } => write!(
                 f,
                 "LOST: {volume} index {index} ({chunk}): no complete copy; incomplete ones on {} are kept, reads fail",
+                list(servers)
+            ),
+            Self::Outdated { volume, index, chunk, servers } => write!(
+                f,
+                "LOST: {volume} index {index} ({chunk}): its latest version; reads give an older one, on {}, of unknown age",
                 list(servers)
             ),
             Self::Waits { volume, index, chunk, servers } => {
@@ -260,20 +311,31 @@ impl fmt::Display for Problem {
                 write!(f, "gone: {volume} index {index} ({chunk}) of the backup is on no server; it reads as zeros")
             }
             Self::Superseded { volume, index, chunk, servers } => {
-                write!(f, "older: {volume} index {index}: {chunk} on {} gave way to a later chunk", list(servers))
+                write!(f, "older: {volume} index {index}: {chunk} on {} gave way to one in use later", list(servers))
+            }
+            Self::Freed { volume, index, chunk, servers } => {
+                let servers = list(servers);
+                write!(f, "freed: {volume} index {index}: {chunk} on {servers} was out of use before the backup; kept")
             }
             Self::Grown { volume, before, now } => {
                 write!(f, "grown: {volume} had {before} bytes in the backup and has {now} now, rounded up to a block")
             }
-            Self::Odd { volume, chunk, server } => write!(f, "odd: {chunk} on {server} fits nothing in {volume}; kept"),
+            Self::Odd { volume, chunk, server, whole } => {
+                let copy = if *whole { "complete" } else { "incomplete" };
+                write!(f, "odd: {chunk} on {server}, {copy}, fits nothing in {volume}; kept")
+            }
             Self::NotBelieved { repository, records } => {
-                write!(f, "not believed: {records} records in {repository} have numbers no cluster reaches; left out")
+                let why = "have numbers no cluster reaches or name a chunk again";
+                write!(f, "not believed: {records} records in {repository} {why}; left out")
             }
             Self::ServerNotGiven { server, repository } if repository.is_empty() => {
                 write!(f, "not given: {server}")
             }
             Self::ServerNotGiven { server, repository } => write!(f, "not given: {server} in {repository}"),
             Self::ServerRemoved { server } => write!(f, "removed before the backup: {server}; its copies are left out"),
+            Self::DiskNotInUse { server, repository } => {
+                write!(f, "left out: {repository} is not the disk that {server} used last")
+            }
         }
     }
 }
@@ -303,6 +365,9 @@ pub struct Report {
     pub stale_copies: u64,
     /// Volumes with chunks and without a name, which got one.
     pub nameless: Vec<RecoveredVolume>,
+    /// Files and block volumes of the backup with chunks that nobody has: volume, name, number of these chunks. They
+    /// were dropped since, or are lost with a server that nobody named: only the operator can tell.
+    pub gone: Vec<(VolumeId, String, u64)>,
     /// What to look at.
     pub problems: Vec<Problem>,
 }
@@ -314,9 +379,11 @@ impl Report {
             matches!(
                 problem,
                 Problem::Lost { .. }
+                    | Problem::Outdated { .. }
                     | Problem::Waits { .. }
                     | Problem::NotBelieved { .. }
                     | Problem::ServerNotGiven { .. }
+                    | Problem::Odd { whole: true, .. }
             )
         };
         !self.problems.iter().any(is_loss)
@@ -352,6 +419,12 @@ impl fmt::Display for Report {
             let kind = if volume.block_volume { "block volume" } else { "file" };
             let (id, size) = (volume.volume, format_size(volume.size.next_multiple_of(BLOCK_SIZE_U64)));
             writeln!(f, "  {id:<9} {kind} {} ({size}, {} chunks)", volume.name, volume.chunks)?;
+        }
+        if !self.gone.is_empty() {
+            writeln!(f, "Removed, cut or trimmed since the backup, or LOST with a chunk server that was not given:")?;
+        }
+        for (volume, name, chunks) in &self.gone {
+            writeln!(f, "  {volume:<9} {name}: {chunks} chunks are on no server and read as zeros")?;
         }
         if !self.problems.is_empty() {
             writeln!(f, "To look at:")?;

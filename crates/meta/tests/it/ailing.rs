@@ -68,7 +68,7 @@ pub fn what_adds_to_the_metadata_is_refused_while_too_few_servers_have_room() {
     world.call(session, MdsRequest::MdsRemove { mds: MdsId(2) }).unwrap();
     world.meta.check();
 
-    let Ok(MdsReply::Stat(stat)) = world.meta.query(&MdsRequest::Stat) else { panic!() };
+    let stat = world.stat();
     let no_room = MdsCondition { no_room: true, lag: MdsLag::None };
     assert_eq!(stat.mds_ill, [(MdsId(1), no_room), (MdsId(3), no_room)]);
     assert_eq!(stat.health, ClusterHealth::Degraded);
@@ -102,6 +102,5 @@ fn a_lagging_metadata_server_and_a_new_leader_are_told_once() {
     }
     assert_eq!(codes(&world)[4..], ["JRN-1036", "JRN-1036"]);
     assert_eq!(world.meta.leader_told(), Some((MdsId(2), 5)));
-    let Ok(MdsReply::Stat(stat)) = world.meta.query(&MdsRequest::Stat) else { panic!() };
-    assert_eq!(stat.mds_ill, []);
+    assert_eq!(world.stat().mds_ill, []);
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{SECOND, World};
 use cairn_meta::{BaseKv, Command};
-use cairn_types::{ClientId, CsId, Epoch, InodeId, Redundancy, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, Epoch, InodeId, Redundancy, VolumeId};
 use cairn_wire::mds::*;
 
 /// A volume on some servers, of which a megabyte is a chunk, held by a session.
@@ -129,6 +129,92 @@ fn copies_are_made_before_thousands_are_deleted() {
     assert_eq!(full.world.meta.orders_for(cs, usize::MAX).len(), 1_001);
 }
 
+/// The copies a server is to make, as it is told, with their priorities.
+fn copies_to_make(world: &World, cs: CsId) -> Vec<(u8, ChunkId)> {
+    let copy = |order: CsOrder| match order {
+        CsOrder::Rebuild { entry, priority, .. } => Some((priority, entry.chunk)),
+        _ => None,
+    };
+    world.meta.orders_for(cs, ORDERS_MAX).into_iter().filter_map(copy).collect()
+}
+
+/// Its deletion was due, but there is more to look at first than one tick does.
+#[test]
+fn a_stale_copy_is_freshened_when_a_server_of_the_set_has_just_failed() {
+    let mut full = Full::new(3, (3, 2), 6_000);
+    let (session, dead, returned) = (full.session, full.servers[0], full.servers[2]);
+    let redundancy = Some(Redundancy::new(3, 2).unwrap());
+    let volume = full.world.volume(session, "w", VolumeOptions { redundancy, ..VolumeOptions::default() }).volume;
+    let epoch = full.world.acquire(session, volume, LeaseMode::Exclusive).unwrap().epoch;
+    full.world.call(session, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
+    let chunk = full.world.chunks(volume)[0].chunk;
+    let hold = |full: &mut Full, value: &str| {
+        let pairs = vec![("mds.recovery.hold".to_owned(), value.to_owned())];
+        full.world.call(session, MdsRequest::ConfigSet { pairs }).unwrap();
+    };
+    hold(&mut full, "1");
+    let failed = MdsRequest::ReplicaFailed { volume, epoch, cs: returned, chunks: vec![chunk], answering: Vec::new() };
+    full.world.call(session, failed).unwrap();
+    let pairs = vec![("replicas".to_owned(), "2:1".to_owned())];
+    full.world.call(session, MdsRequest::AttributesSet { inode: InodeId(volume.0), pairs }).unwrap();
+    (0..3).for_each(|_| full.world.tick(10 * SECOND));
+    hold(&mut full, "0");
+    full.silence(dead, CsState::Offline);
+    full.world.tick(10 * SECOND);
+    let copies = copies_to_make(&full.world, returned);
+    assert!(copies.iter().any(|(_, copied)| *copied == chunk), "{copies:?}");
+    full.world.meta.check();
+}
+
+#[test]
+fn copies_are_ordered_by_how_badly_off_their_chunks_are() {
+    let mut world = World::new();
+    let (whole, session) = (world.server(0, 1 << 50), world.session());
+    let one_chunk = |world: &mut World, name: &str, copies: (u8, u8)| {
+        let redundancy = Some(Redundancy::new(copies.0, copies.1).unwrap());
+        let volume = world.volume(session, name, VolumeOptions { redundancy, ..VolumeOptions::default() }).volume;
+        let epoch = world.acquire(session, volume, LeaseMode::Exclusive).unwrap().epoch;
+        world.call(session, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
+        (volume, epoch, world.chunks(volume)[0].chunk)
+    };
+    let moved = one_chunk(&mut world, "moved", (1, 1));
+    let lost = world.server(1, 1 << 50);
+    let degraded = one_chunk(&mut world, "degraded", (2, 1));
+    let urgent = one_chunk(&mut world, "urgent", (2, 1));
+    let blocked = one_chunk(&mut world, "blocked", (2, 2));
+    // Of one chunk the lost server has a stale copy.
+    let (volume, epoch, chunk) = urgent;
+    let failed = MdsRequest::ReplicaFailed { volume, epoch, cs: lost, chunks: vec![chunk], answering: Vec::new() };
+    world.call(session, failed).unwrap();
+    let wall_ns = world.wall_ns;
+    world.command(Command::CsSilent { cs: lost, state: CsState::Offline, wall_ns }).unwrap();
+    let target = world.server(2, 1 << 50);
+    let (volume, epoch, chunk) = moved;
+    world.call(session, MdsRequest::ReplicaFull { volume, epoch, cs: whole, chunk }).unwrap();
+    world.tick(5 * SECOND);
+    let all = [(PRIORITY_BLOCKED, blocked.2), (1, urgent.2), (2, degraded.2), (3, moved.2)];
+    assert_eq!(copies_to_make(&world, target), all);
+    world.meta.check();
+}
+
+#[test]
+fn copies_that_writes_wait_for_find_places_where_others_find_none() {
+    let mut full = Full::new(2, (2, 1), 30);
+    let pairs = vec![("mds.wd.rebuilds_per_cs".to_owned(), "1".to_owned())];
+    full.world.call(full.session, MdsRequest::ConfigSet { pairs }).unwrap();
+    full.silence(full.servers[1], CsState::Offline);
+    let target = full.world.server(2, 1 << 50);
+    let run = |full: &mut Full| -> Vec<u8> {
+        (0..5).for_each(|_| full.world.tick(SECOND));
+        copies_to_make(&full.world, target).into_iter().map(|(priority, _)| priority).collect()
+    };
+    assert_eq!(run(&mut full), [2]);
+    let pairs = vec![("replicas".to_owned(), "2:2".to_owned())];
+    full.world.call(full.session, MdsRequest::AttributesSet { inode: InodeId(full.volume.0), pairs }).unwrap();
+    assert_eq!(run(&mut full), [PRIORITY_BLOCKED; 9], "eight more, and the one before is as urgent by now");
+    full.world.meta.check();
+}
+
 fn is_early(answer: &Result<MdsReply, MdsError>) -> bool {
     matches!(answer, Err(MdsError::Unavailable(_)))
 }
@@ -155,6 +241,23 @@ fn a_server_is_taken_out_of_a_large_volume_in_steps_and_the_holder_hears_of_it_w
     full.world.call(full.session, MdsRequest::LeaseRelease { leases: vec![(volume, epoch)] }).unwrap();
     full.world.tick(SECOND / 10);
     assert_eq!(full.world.meta.kv().scan(b"S", b"T", 1), []);
+}
+
+/// What is known of the first one changes with a call that is refused, as it is too much for one command itself.
+#[test]
+fn a_second_server_that_fails_while_the_first_is_taken_out_is_taken_out_as_well() {
+    let mut full = Full::new(3, (3, 2), 30_000);
+    let first = full.world.envelope(full.session, full.failed(full.servers[2]));
+    let second = full.world.envelope(full.session, full.failed(full.servers[1]));
+    let second = Call { acknowledged: first.acknowledged, ..second };
+    assert!(is_early(&full.world.send(first.clone())));
+    assert!(is_early(&full.world.send(second.clone())));
+    full.world.meta.check();
+    (0..5).for_each(|_| full.world.tick(SECOND / 10));
+    for call in [first, second] {
+        assert!(matches!(full.world.send(call), Ok(MdsReply::Excluded { needed, .. }) if needed.is_empty()));
+    }
+    full.world.meta.check();
 }
 
 #[test]
@@ -196,6 +299,39 @@ fn what_removing_a_server_with_many_copies_would_lose_is_found_out_in_steps() {
     full.world.settle();
     assert_eq!(full.copies(cs), 0);
     full.world.meta.check();
+}
+
+/// The only other copies are there while some of the chunks are looked at, and then they are not.
+#[test]
+fn what_happens_while_it_is_found_out_what_would_be_lost_counts() {
+    let mut full = Full::new(4, (2, 1), 40_000);
+    let (cs, other) = (full.servers[0], full.servers[1]);
+    let is_shared = |entry: &&ChunkEntry| entry.replicas.iter().all(|replica| [cs, other].contains(&replica.cs));
+    let entries = full.entries();
+    let shared: Vec<ChunkId> = entries.iter().filter(is_shared).map(|entry| entry.chunk).collect();
+    let remove =
+        |full: &mut Full| full.world.call(full.session, MdsRequest::CsRemove { cs, force: true, cancel: false });
+    let refused = |full: &mut Full| {
+        full.world.tick(SECOND / 10);
+        remove(full).unwrap_err().to_string()
+    };
+    full.silence(cs, CsState::Offline);
+    assert!(is_early(&remove(&mut full)));
+    let (stats, damaged) = (CsStats { capacity: 1 << 50, ..CsStats::default() }, vec![(shared[0], 3)]);
+    let beat = MdsRequest::CsHeartbeat { cs: other, boot: 1, stats, done: Vec::new(), damaged, failed: None };
+    full.world.call(ClientId(0), beat).unwrap();
+    assert!(is_early(&remove(&mut full)), "all is looked at anew");
+    let why = refused(&mut full);
+    assert!(why.contains(" 1 of volume v"), "{why}");
+    // The other server is away at first, back for a moment, and away again.
+    full.silence(other, CsState::Offline);
+    assert!(is_early(&remove(&mut full)));
+    full.world.heartbeat(other, 1 << 50, 0, Vec::new());
+    full.world.tick(SECOND / 10);
+    full.silence(other, CsState::Offline);
+    assert!(is_early(&remove(&mut full)), "all is looked at anew");
+    let why = refused(&mut full);
+    assert!(why.contains(&format!(" {} of volume v", shared.len())), "{why}");
 }
 
 #[test]

@@ -72,9 +72,7 @@ pub fn whoever_asks_there_is_one_exclusive_holder_and_epochs_rise() {
                         ended.push(session);
                     } else {
                         world.call(session, MdsRequest::SessionClose).unwrap();
-                        if holders.remove(&session).is_some_and(|(mode, _)| mode == LeaseMode::Exclusive) {
-                            dirty = false;
-                        }
+                        holders.remove(&session);
                     }
                     assert_eq!(world.call(session, MdsRequest::SessionRenew), Err(MdsError::SessionEnded(session)));
                     sessions[at] = world.session();
@@ -89,6 +87,58 @@ pub fn whoever_asks_there_is_one_exclusive_holder_and_epochs_rise() {
             world.meta.check();
         }
     }
+}
+
+/// It may have reconciled nothing yet.
+#[test]
+fn who_closes_its_session_in_a_take_over_leaves_the_volume_unclean() {
+    let mut world = World::new();
+    let (writer, heir) = (world.session(), world.session());
+    let volume = world.volume(writer, "v", VolumeOptions::default()).volume;
+    assert!(world.acquire(writer, volume, LeaseMode::Exclusive).unwrap().clean);
+    world.command(Command::SessionExpired { client: writer }).unwrap();
+    world.command(Command::LeasesFree { client: writer }).unwrap();
+    assert!(!world.acquire(heir, volume, LeaseMode::Exclusive).unwrap().clean);
+    world.call(heir, MdsRequest::SessionClose).unwrap();
+    let (next, last) = (world.session(), world.session());
+    let grant = world.acquire(next, volume, LeaseMode::Shared).unwrap();
+    assert_eq!((grant.clean, grant.mode), (false, LeaseMode::Exclusive));
+    world.call(next, MdsRequest::LeaseRelease { leases: vec![(volume, grant.epoch)] }).unwrap();
+    assert!(world.acquire(last, volume, LeaseMode::Shared).unwrap().clean);
+    world.meta.check();
+}
+
+/// By that a client knows whether it may begin anew by itself. It may come back long after its session was cleared.
+#[test]
+fn a_session_that_was_revoked_is_told_from_one_that_ran_out() {
+    let mut world = World::new();
+    let (admin, ran_out) = (world.session(), world.session());
+    let (revoked, both) = (world.session(), world.session());
+    for client in [ran_out, both] {
+        world.command(Command::SessionExpired { client }).unwrap();
+    }
+    for client in [revoked, both, revoked] {
+        world.call(admin, MdsRequest::SessionRevoke { client }).unwrap();
+    }
+    let Ok(MdsReply::Events(events)) = world.meta.query(&MdsRequest::Events { after: 0, limit: 1000 }) else {
+        panic!("events")
+    };
+    for (client, how) in [(ran_out, "ended without closing"), (revoked, "was revoked by an operator")] {
+        let is_told = |event: &ClusterEvent| event.text.contains(&format!("{client} (")) && event.text.contains(how);
+        assert!(events.iter().any(is_told), "{client} {how}: {events:?}");
+    }
+    let renew = |world: &mut World, client| world.call(client, MdsRequest::SessionRenew).unwrap_err();
+    for is_cleared in [false, true] {
+        assert_eq!(renew(&mut world, ran_out), MdsError::SessionEnded(ran_out), "cleared: {is_cleared}");
+        for client in [revoked, both] {
+            assert_eq!(renew(&mut world, client), MdsError::SessionRevoked(client), "cleared: {is_cleared}");
+        }
+        for client in [ran_out, revoked, both] {
+            world.command(Command::LeasesFree { client }).unwrap();
+        }
+    }
+    let gone = world.call(admin, MdsRequest::SessionRevoke { client: ran_out });
+    assert!(matches!(gone, Err(MdsError::NotFound(_))), "{gone:?}");
 }
 
 #[test]

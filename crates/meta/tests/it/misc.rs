@@ -70,8 +70,12 @@ fn any_request(rng: &mut Rng) -> MdsRequest {
             done: vec![OrderDone {
                 chunk,
                 version: ChunkVersion(rng.below(5)),
-                kind: *rng.choose(&[OrderKind::Raise, OrderKind::Rebuild, OrderKind::Delete]).unwrap(),
+                kind: *rng
+                    .choose(&[OrderKind::Raise, OrderKind::Rebuild, OrderKind::Delete, OrderKind::Check])
+                    .unwrap(),
                 error: rng.chance(1, 3).then(|| "no".into()),
+                lost: chunk.0.is_multiple_of(3).then_some(7),
+                sources: vec![CsId(1025)],
             }],
             damaged: vec![(chunk, 1)],
             failed: rng.chance(1, 20).then(|| "broken".into()),
@@ -324,6 +328,22 @@ fn metadata_servers_get_one_id_per_nonce_and_never_an_old_one() {
 }
 
 #[test]
+fn a_metadata_server_that_moved_is_listed_where_it_is() {
+    let mut world = World::new();
+    let session = world.session();
+    world.call(session, MdsRequest::LevelRaise { level: Level::MDS_MOVES }).unwrap();
+    let (mds, addr, wall_ns) = (MdsId(1), addr(9), world.wall_ns);
+    // The longest path is longer than what is kept of it: it must not count as moved for ever.
+    for repository in ["/srv/new".to_owned(), "/d".repeat(2048)] {
+        assert!(world.meta.has_moved(mds, addr, &repository));
+        world.command(Command::MdsMoved { mds, addr, repository: repository.clone(), wall_ns }).unwrap();
+        assert!(!world.meta.has_moved(mds, addr, &repository));
+        let first = world.meta.members().next().expect("there is one");
+        assert!(first.addr == addr && repository.starts_with(&first.repository), "{first:?}");
+    }
+}
+
+#[test]
 fn cloned_hosts_and_foreign_stores_are_named() {
     let mut world = World::new();
     let cs = world.server(1, 1 << 40);
@@ -332,14 +352,7 @@ fn cloned_hosts_and_foreign_stores_are_named() {
             cs,
             store: [store; 16],
             addr: addr(7),
-            location: Location {
-                host: HostId([1; 16]),
-                host_name: host_name.into(),
-                rack: String::new(),
-                row: String::new(),
-                room: String::new(),
-                site: String::new(),
-            },
+            location: Location { host: HostId([1; 16]), host_name: host_name.into(), ..Location::default() },
             tier: 0,
             capacity: 1 << 40,
             repository: String::new(),
@@ -378,7 +391,7 @@ fn space_is_counted_by_failure_domain_and_a_full_cluster_refuses_in_words() {
 }
 
 /// Three servers, and a volume held by a session, of which a megabyte is a chunk.
-fn with_small_chunks() -> (World, ClientId, VolumeId, Epoch) {
+pub fn with_small_chunks() -> (World, ClientId, VolumeId, Epoch) {
     let mut world = World::new();
     let session = world.session();
     for host in 0..3 {

@@ -275,8 +275,7 @@ fn random_operations_agree_with_a_plain_model() {
         compare(&world, &model);
         world.settle();
         world.meta.check();
-        let Ok(MdsReply::Stat(stat)) = world.meta.query(&MdsRequest::Stat) else { panic!() };
-        assert_eq!(stat.inodes as usize, model.nodes.len());
+        assert_eq!(world.stat().inodes as usize, model.nodes.len());
     }
 }
 

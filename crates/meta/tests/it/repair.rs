@@ -10,6 +10,9 @@ use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, VolumeId};
 use cairn_wire::mds::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+mod lost;
+mod torn;
+
 #[derive(Clone, Copy, Debug)]
 pub struct Copy {
     pub version: ChunkVersion,
@@ -37,6 +40,12 @@ pub struct Cluster {
     pub indexes: BTreeMap<ChunkId, u64>,
     /// What servers can hold, of which each copy takes 1 MiB; none: more than the tests use.
     pub capacity: Option<u64>,
+    /// Without room for another copy.
+    pub full: Option<CsId>,
+    /// Copies that cannot give a block.
+    pub lacking: BTreeSet<(CsId, ChunkId)>,
+    /// What servers were told with the last order to make a copy: the replica set and its version.
+    pub told: BTreeMap<(CsId, ChunkId), (ChunkVersion, Vec<Replica>)>,
 }
 
 impl Cluster {
@@ -62,6 +71,9 @@ impl Cluster {
             next_value: 1,
             indexes: BTreeMap::new(),
             capacity: None,
+            full: None,
+            lacking: BTreeSet::new(),
+            told: BTreeMap::new(),
         }
     }
 
@@ -165,7 +177,7 @@ impl Cluster {
         let done = std::mem::take(&mut self.servers.get_mut(&cs).unwrap().done);
         let (capacity, used) = match self.capacity {
             Some(capacity) => (capacity, self.servers[&cs].copies.len() as u64 * (1 << 20)),
-            None => (1 << 40, 1 << 30),
+            None => (1 << 40, if self.full == Some(cs) { 1 << 40 } else { 1 << 30 }),
         };
         for order in self.world.heartbeat(cs, capacity, used, done) {
             let done = self.obey(cs, order);
@@ -175,7 +187,7 @@ impl Cluster {
 
     fn obey(&mut self, cs: CsId, order: CsOrder) -> Option<OrderDone> {
         let done = |chunk, version, kind, error: Option<&str>| {
-            Some(OrderDone { chunk, version, kind, error: error.map(str::to_owned) })
+            Some(OrderDone { chunk, version, kind, error: error.map(str::to_owned), lost: None, sources: Vec::new() })
         };
         let copies = &mut self.servers.get_mut(&cs).unwrap().copies;
         match order {
@@ -194,12 +206,16 @@ impl Cluster {
                 done(chunk, version, OrderKind::Delete, None)
             }
             CsOrder::Rebuild { entry, sources, .. } => {
+                // One that comes back has the block that the others have lost.
+                let returns = copies.get(&entry.chunk).is_some_and(|copy| copy.value > 0);
+                let has_it = returns && !self.lacking.contains(&(cs, entry.chunk));
                 let copy =
                     copies.entry(entry.chunk).or_insert(Copy { version: entry.version, value: 0, rebuilding: true });
                 if copy.version > entry.version {
                     return None;
                 }
                 *copy = Copy { version: entry.version, rebuilding: true, ..*copy };
+                self.told.insert((cs, entry.chunk), (entry.version, entry.replicas.clone()));
                 let source = sources.iter().find_map(|(from, _)| {
                     let server = self.servers.get(from).filter(|server| server.up)?;
                     let copy = server.copies.get(&entry.chunk)?;
@@ -211,7 +227,20 @@ impl Cluster {
                 let copy = copies.get_mut(&entry.chunk).unwrap();
                 copy.value = copy.value.max(value);
                 copy.rebuilding = false;
-                done(entry.chunk, entry.version, OrderKind::Rebuild, None)
+                let lost = !has_it && sources.iter().all(|(from, _)| self.lacking.contains(&(*from, entry.chunk)));
+                match lost && !sources.is_empty() {
+                    true => drop(self.lacking.insert((cs, entry.chunk))),
+                    false => drop(self.lacking.remove(&(cs, entry.chunk))),
+                }
+                let lost = self.lacking.contains(&(cs, entry.chunk)).then_some(3);
+                let done = done(entry.chunk, entry.version, OrderKind::Rebuild, None);
+                let sources = sources.iter().map(|(from, _)| *from).collect();
+                done.map(|done| OrderDone { lost, sources, ..done })
+            }
+            CsOrder::Check { chunk } => {
+                let version = copies.get(&chunk)?.version;
+                let lost = self.lacking.contains(&(cs, chunk)).then_some(3);
+                done(chunk, version, OrderKind::Check, None).map(|done| OrderDone { lost, ..done })
             }
             CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) => None,
         }
@@ -521,8 +550,7 @@ fn too_many_offline_hosts_stop_copying_and_say_so() {
     }
     cluster.run(60);
     assert_eq!(cluster.world.meta.chunk_counts().replicating, 0);
-    let Ok(MdsReply::Stat(stat)) = cluster.world.meta.query(&MdsRequest::Stat) else { panic!() };
-    assert_eq!(stat.health, ClusterHealth::Failed);
+    assert_eq!(cluster.world.stat().health, ClusterHealth::Failed);
     let Ok(MdsReply::Events(events)) = cluster.world.meta.query(&MdsRequest::Events { after: 0, limit: 1000 }) else {
         panic!()
     };
@@ -568,20 +596,40 @@ fn a_drained_server_leaves_when_its_chunks_live_elsewhere() {
         cs: Some(cs),
         store: [40; 16],
         addr: crate::support::addr(9),
-        location: Location {
-            host: cairn_types::HostId([0; 16]),
-            host_name: "host0".into(),
-            rack: String::new(),
-            row: String::new(),
-            room: String::new(),
-            site: String::new(),
-        },
+        location: Location { host: cairn_types::HostId([0; 16]), host_name: "host0".into(), ..Location::default() },
         tier: 0,
         capacity: 1,
         repository: String::new(),
     };
     let back = MdsRequest::CsJoin { server, lineage: Lineage { boot: 1, ..Lineage::default() } };
     assert!(matches!(cluster.world.call(ClientId(0), back), Err(MdsError::Refused(_))));
+}
+
+/// What it has of the chunk nobody will ever complete, nor use.
+#[test]
+fn a_server_with_the_rest_of_a_chunk_that_was_given_up_can_be_drained() {
+    for is_copying in [false, true] {
+        let options = VolumeOptions { redundancy: Some("2:1".parse().unwrap()), ..VolumeOptions::default() };
+        let mut cluster = Cluster::new(5, 1, options);
+        cluster.write(0);
+        let [lost, drained] = cluster.current(0)[..] else { panic!("two copies") };
+        cluster.silence(drained, CsState::Inactive);
+        cluster.write(0);
+        cluster.servers.get_mut(&drained).unwrap().up = true;
+        cluster.heartbeat(drained);
+        if is_copying {
+            cluster.world.tick(SECOND);
+        }
+        assert_eq!(cluster.world.meta.chunk_counts().replicating, u64::from(is_copying));
+        cluster.silence(lost, CsState::Offline);
+        cluster.world.call(cluster.session, MdsRequest::CsAbandon { cs: lost }).unwrap();
+        let drain = MdsRequest::CsRemove { cs: drained, force: false, cancel: false };
+        cluster.world.call(cluster.session, drain).unwrap();
+        cluster.run(60);
+        assert!(cluster.world.meta.servers().any(|(cs, state)| cs == drained && state == CsState::Dropped));
+        assert_eq!(cluster.current(0), [lost], "it is what is missing");
+        cluster.world.meta.check();
+    }
 }
 
 #[test]
@@ -629,6 +677,25 @@ fn no_copy_leaves_while_none_is_known_to_be_there() {
     cluster.fail(all[2], Vec::new());
     let left = cluster.entry(0).unwrap().replicas;
     assert_eq!(left.iter().map(|replica| replica.cs).collect::<Vec<_>>(), all[..2]);
+    cluster.world.meta.check();
+}
+
+/// Each server says in turn that it has no such chunk. Were only the one left that is gone, nobody could ever make it.
+#[test]
+fn a_chunk_that_nobody_created_keeps_a_place_where_somebody_answers() {
+    let mut cluster = filled(4, 0);
+    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    cluster.world.call(cluster.session, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
+    let all = cluster.current(0);
+    cluster.silence(all[0], CsState::Offline);
+    cluster.world.tick(SECOND);
+    for cs in &all[1..] {
+        // Is told to adopt the version, and answers.
+        (0..2).for_each(|_| cluster.heartbeat(*cs));
+    }
+    assert_eq!(cluster.current(0), [all[0], all[2]]);
+    cluster.run(120);
+    assert_eq!(cluster.world.meta.chunk_counts().healthy, 1);
     cluster.world.meta.check();
 }
 
@@ -686,8 +753,12 @@ fn a_lost_copy_shows_in_the_report_and_an_orphan_is_deleted() {
 
 impl Cluster {
     fn damage(&mut self, cs: CsId, chunk: ChunkId) {
+        self.damage_block(cs, chunk, 3);
+    }
+
+    fn damage_block(&mut self, cs: CsId, chunk: ChunkId, block: u32) {
         let stats = CsStats { capacity: 1 << 40, used: 1 << 30, ..CsStats::default() };
-        let damaged = vec![(chunk, 3)];
+        let damaged = vec![(chunk, block)];
         let request = MdsRequest::CsHeartbeat { cs, boot: 1, stats, done: Vec::new(), damaged, failed: None };
         self.world.call(ClientId(0), request).unwrap();
     }
@@ -746,6 +817,35 @@ fn a_damaged_copy_without_another_server_is_made_anew_in_its_place() {
     }
     assert_eq!(cluster.current(0).len(), 3);
     cluster.world.meta.check();
+}
+
+/// It is brought up to date when it is back, which copies what changed and not what is damaged.
+#[test]
+fn damage_is_not_forgotten_while_a_copy_is_out_of_the_set() {
+    for is_found_later in [false, true] {
+        let mut cluster = filled(3, 4);
+        let (chunk, cs) = (cluster.entry(0).unwrap().chunk, cluster.current(0)[0]);
+        if !is_found_later {
+            cluster.damage(cs, chunk);
+        }
+        cluster.silence(cs, CsState::Inactive);
+        cluster.write(0);
+        assert!(!cluster.current(0).contains(&cs));
+        cluster.servers.get_mut(&cs).unwrap().up = true;
+        if is_found_later {
+            cluster.damage(cs, chunk);
+        }
+        assert_eq!(cluster.world.stat().damaged, 1);
+        let mut was_deleted = false;
+        for _ in 0..60 {
+            cluster.run(1);
+            was_deleted |= !cluster.servers[&cs].copies.contains_key(&chunk);
+        }
+        assert!(was_deleted, "it is made anew");
+        assert_eq!((cluster.world.stat().damaged, cluster.world.meta.chunk_counts().healthy), (0, 4));
+        cluster.check_truth("after the damage");
+        cluster.world.meta.check();
+    }
 }
 
 impl Cluster {

@@ -61,6 +61,8 @@ impl<K: Kv> World<K> {
     pub fn raw(&mut self, bytes: Vec<u8>) -> Option<Applied> {
         let (level, command) = Command::decode(&bytes, Level::CURRENT).ok()?;
         let applied = self.meta.apply(self.base + self.log.len() as u64 + 1, level, command);
+        let is_half_done = |effect: &MetaEffect| matches!(effect, MetaEffect::Event(event) if event.code == "MDS-1060");
+        assert!(!applied.effects.iter().any(is_half_done), "a refused call changed the state: {:?}", applied.reply);
         self.log.push(bytes);
         self.effects.extend(applied.effects.iter().cloned());
         Some(applied)
@@ -121,14 +123,16 @@ impl<K: Kv> World<K> {
     }
 
     pub fn server(&mut self, host: u8, capacity: u64) -> CsId {
+        self.server_in("", host, capacity)
+    }
+
+    pub fn server_in(&mut self, rack: &str, host: u8, capacity: u64) -> CsId {
         let number = 40 + self.meta.servers().count() as u8;
         let location = Location {
             host: HostId([host; 16]),
             host_name: format!("host{host}"),
-            rack: String::new(),
-            row: String::new(),
-            room: String::new(),
-            site: String::new(),
+            rack: rack.into(),
+            ..Location::default()
         };
         let server = CsProfile {
             cs: None,
@@ -196,6 +200,13 @@ impl<K: Kv> World<K> {
         match self.meta.query(&MdsRequest::GetAttr { inode }) {
             Ok(MdsReply::Attr(attr)) => Some(attr),
             _ => None,
+        }
+    }
+
+    pub fn stat(&self) -> ClusterStat {
+        match self.meta.query(&MdsRequest::Stat) {
+            Ok(MdsReply::Stat(stat)) => *stat,
+            other => panic!("{other:?}"),
         }
     }
 

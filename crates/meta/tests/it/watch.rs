@@ -1,6 +1,6 @@
 //! What the log of events says of the cluster as a whole, of disks, and of who asked for what.
 
-use crate::repair::{Cluster, filled};
+use crate::repair::{Cluster, Server, filled};
 use crate::support::{SECOND, World, addr};
 use cairn_meta::Command;
 use cairn_types::{ClientId, CsId, HostId, MdsId};
@@ -100,8 +100,7 @@ fn what_a_disk_does_wrong_is_told_once_with_its_flag() {
     beat(&mut world, cs, stats(CsFlags::TIMEOUT.with(CsFlags::DAMAGED)), None);
     let timeout = "CS#1025 has reported hard error on /c: the disk did not answer in time (flag T)";
     assert_eq!(said(&world, &["MDS-4005"]), [timeout]);
-    let MdsReply::Stat(stat) = world.meta.query(&MdsRequest::Stat).unwrap() else { panic!() };
-    assert_eq!(stat.cs[0].stats.flags.to_string(), "hT");
+    assert_eq!(world.stat().cs[0].stats.flags.to_string(), "hT");
     let all = stats(CsFlags::TIMEOUT.with(CsFlags::DAMAGED).with(CsFlags::BROKEN));
     beat(&mut world, cs, all, Some("disk write of 4096 bytes at 0: input/output error"));
     beat(&mut world, cs, all, Some("disk write of 4096 bytes at 0: input/output error"));
@@ -116,10 +115,7 @@ fn a_repository_that_is_missing_at_the_start_is_flagged_until_it_is_back() {
     let mut world = World::new();
     let cs = world.server(1, 1 << 40);
     let missing = |host| MdsRequest::CsMissing { host: HostId([host; 16]), repository: "/c".into() };
-    let flags = |world: &World| match world.meta.query(&MdsRequest::Stat) {
-        Ok(MdsReply::Stat(stat)) => stat.cs[0].stats.flags.to_string(),
-        other => panic!("{other:?}"),
-    };
+    let flags = |world: &World| world.stat().cs[0].stats.flags.to_string();
     let session = world.session();
     world.call(session, MdsRequest::LevelRaise { level: cairn_types::Level::CURRENT }).unwrap();
     // It is served: somebody ran a second process elsewhere.
@@ -171,16 +167,49 @@ fn a_failed_allocation_and_a_new_setting_name_who_asked() {
 fn the_cluster_is_told_of_while_it_fills_and_before_there_is_anything_to_do() {
     let mut world = World::new();
     let cs = world.server(1, 1000 << 30);
-    for used in [50u64, 99, 100, 105, 450, 400, 370] {
+    for used in [0u64, 49, 50, 99, 100, 450, 401, 400] {
         world.heartbeat(cs, 1000 << 30, used << 30, Vec::new());
+        (0..60).for_each(|_| world.tick(10 * SECOND));
     }
     let told = said(&world, &["MDS-3005"]);
     let expected = [
-        "the cluster is 10 % full: physical free space 900 GiB (90 %) of 1000 GiB",
-        "the cluster is 40 % full: physical free space 550 GiB (55 %) of 1000 GiB",
-        "the cluster is less than 40 % full: physical free space 630 GiB (63 %) of 1000 GiB",
+        "the cluster is 5 % full: physical free space 950 GiB (95 %) of 1000 GiB",
+        "the cluster is 10 % full, it was 5 %: physical free space 900 GiB (90 %) of 1000 GiB",
+        "the cluster is 45 % full, it was 10 %: physical free space 550 GiB (55 %) of 1000 GiB",
+        "the cluster is 40 % full, it was 45 %: physical free space 600 GiB (60 %) of 1000 GiB",
     ];
     assert_eq!(told, expected);
+    // What was told last is part of the state: another server goes on from there.
+    let wall_ns = world.wall_ns;
+    let mut world = World::resume(world.meta.into_kv(), wall_ns);
+    world.heartbeat(cs, 1000 << 30, 380 << 30, Vec::new());
+    assert_eq!(said(&world, &["MDS-3005"]), expected);
+}
+
+#[test]
+fn used_space_that_sways_and_servers_that_join_do_not_fill_the_log() {
+    let mut world = World::new();
+    let size = 100u64 << 30;
+    let beat = |world: &mut World, cs: CsId, used: u64| drop(world.heartbeat(cs, size, used << 30, Vec::new()));
+    let all: Vec<CsId> = (1..=3).map(|host| world.server(host, size)).collect();
+    all.iter().for_each(|cs| beat(&mut world, *cs, 0));
+    let told = |world: &World| said(world, &["MDS-3005"]).len();
+    assert_eq!(told(&world), 0, "a new cluster is empty");
+    // An hour in which half of the space is taken and given back three times a minute.
+    for second in 0..3600 {
+        let used = if second % 20 < 10 { 60 } else { 10 };
+        all.iter().for_each(|cs| beat(&mut world, *cs, used));
+        world.tick(SECOND);
+    }
+    let swayed = told(&world);
+    assert!((2..=6).contains(&swayed), "{swayed}");
+    // With each new server a smaller share is used.
+    for host in 4..=12 {
+        let cs = world.server(host, size);
+        beat(&mut world, cs, 0);
+        world.tick(SECOND);
+    }
+    assert!(told(&world) <= swayed + 1, "{}", told(&world));
 }
 
 #[test]
@@ -254,6 +283,42 @@ fn each_state_of_a_chunk_is_counted_and_copying_is_told() {
 }
 
 #[test]
+fn chunks_that_are_offline_are_told_of_once_and_so_is_their_return() {
+    let mut cluster = filled(3, 10);
+    let all: Vec<CsId> = cluster.servers.keys().copied().collect();
+    let told = |cluster: &Cluster| said(&cluster.world, &["MDS-5050", "MDS-5051"]);
+    all.iter().for_each(|cs| cluster.silence(*cs, CsState::Inactive));
+    cluster.run(1);
+    assert!(told(&cluster).is_empty(), "they may be back in a moment");
+    cluster.run(30);
+    let texts = told(&cluster);
+    assert_eq!(texts.len(), 1, "{texts:?}");
+    assert!(texts[0].starts_with("chunks offline: 10;") && texts[0].contains("The first is of volume v;"), "{texts:?}");
+    cluster.heal();
+    cluster.run(2);
+    assert_eq!(told(&cluster)[1..], ["no chunk is offline any more"]);
+}
+
+#[test]
+fn it_is_said_why_chunks_that_lack_copies_get_none() {
+    let mut cluster = filled(3, 4);
+    let gone = *cluster.servers.keys().next().unwrap();
+    let stuck = |cluster: &Cluster| cluster.world.stat().stuck;
+    assert_eq!(stuck(&cluster), None);
+    cluster.silence(gone, CsState::Inactive);
+    cluster.run(2);
+    assert_eq!(stuck(&cluster), None, "it may be back in a moment");
+    let remove = MdsRequest::CsRemove { cs: gone, force: true, cancel: false };
+    cluster.world.call(cluster.session, remove).unwrap();
+    let why = stuck(&cluster).expect("two servers are left for three copies");
+    assert!(why.starts_with("volume v: 3 replicas are needed on different hosts and 2 can be placed"), "{why}");
+    let new = cluster.world.server(9, 1 << 40);
+    cluster.servers.insert(new, Server { up: true, ..Server::default() });
+    cluster.run(60);
+    assert_eq!((stuck(&cluster), cluster.world.meta.chunk_counts().healthy), (None, 4));
+}
+
+#[test]
 fn offline_servers_of_living_hosts_count_one_by_one() {
     let mut cluster = Cluster::new(6, 2, VolumeOptions::default());
     let all: Vec<CsId> = cluster.servers.keys().copied().collect();
@@ -269,4 +334,61 @@ fn offline_servers_of_living_hosts_count_one_by_one() {
     cluster.world.call(cluster.session, MdsRequest::ConfigSet { pairs }).unwrap();
     cluster.run(2);
     assert_eq!(brake(&cluster)[1..], ["copying to other servers goes on"], "0 sets no limit");
+}
+
+fn lose(world: &mut World, lost: &[CsId]) {
+    lost.iter().for_each(|cs| silent(world, *cs, CsState::Offline));
+    world.tick(SECOND);
+}
+
+#[test]
+fn a_lost_rack_counts_once_while_most_servers_are_there() {
+    let mut world = World::new();
+    // Four racks of three hosts.
+    let hosts: Vec<CsId> =
+        (0..12u8).map(|host| world.server_in(["a", "b", "c", "d"][usize::from(host / 3)], host, 1 << 40)).collect();
+    lose(&mut world, &hosts[..4]);
+    assert_eq!(world.stat().brake, None, "a rack and a host");
+    lose(&mut world, &hosts[6..7]);
+    let one_more = "mds.wd.max_offline_cs_hosts: 5 hosts are offline (they count as 3: a lost rack, row or room counts \
+                    once), 2 are repaired by itself";
+    assert_eq!(world.stat().brake.as_deref(), Some(one_more));
+    lose(&mut world, &hosts[4..6]);
+    let half = "mds.wd.max_offline_cs_hosts: 7 hosts are offline, 2 are repaired by itself";
+    assert_eq!(world.stat().brake.as_deref(), Some(half), "most of the cluster is rather cut off than lost");
+}
+
+#[test]
+fn hosts_of_the_only_rack_count_one_by_one() {
+    let mut world = World::new();
+    let hosts: Vec<CsId> = (0..7).map(|host| world.server_in("a", host, 1 << 40)).collect();
+    lose(&mut world, &hosts[..2]);
+    assert_eq!(world.stat().brake, None);
+    lose(&mut world, &hosts[2..3]);
+    assert!(world.stat().brake.is_some_and(|reason| reason.contains("3 hosts are offline")));
+    lose(&mut world, &hosts[3..]);
+    assert!(world.stat().brake.is_some_and(|reason| reason.contains("7 hosts are offline")));
+}
+
+#[test]
+fn stat_says_what_is_offline_now_and_which_limit_holds_now() {
+    let mut world = World::new();
+    let hosts: Vec<CsId> = (0..9).map(|host| world.server(host, 1 << 40)).collect();
+    let session = world.session();
+    let says = |world: &World, words: &str| world.stat().brake.is_some_and(|reason| reason.ends_with(words));
+    lose(&mut world, &hosts[..3]);
+    assert!(says(&world, "3 hosts are offline, 2 are repaired by itself"));
+    lose(&mut world, &hosts[3..4]);
+    assert!(says(&world, "4 hosts are offline, 2 are repaired by itself"));
+    let allow = |world: &mut World, limit: &str| {
+        let pairs = vec![("mds.wd.max_offline_cs_hosts".to_owned(), limit.to_owned())];
+        world.call(session, MdsRequest::ConfigSet { pairs }).unwrap();
+        world.tick(SECOND);
+    };
+    allow(&mut world, "3");
+    assert!(says(&world, "4 hosts are offline, 3 are repaired by itself"));
+    assert_eq!(said(&world, &["MDS-5020", "MDS-5021"]).len(), 1, "that it waits is told once");
+    allow(&mut world, "4");
+    assert_eq!(world.stat().brake, None);
+    assert_eq!(said(&world, &["MDS-5021"]).len(), 1);
 }

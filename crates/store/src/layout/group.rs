@@ -17,6 +17,8 @@ pub(crate) const GROUP_BODY_BYTES: usize = SLOT - FIXED_BYTES;
 pub(crate) const RUN_BYTES: usize = 8;
 /// Bytes of a write record before its checksums.
 pub(crate) const WRITE_RECORD_BYTES: usize = 40;
+/// Bytes of a record that gives up a block.
+pub(crate) const GIVE_UP_RECORD_BYTES: usize = 48;
 /// Bytes of a create record before its tag.
 pub(crate) const CREATE_RECORD_BYTES: usize = 48;
 
@@ -55,6 +57,13 @@ pub(crate) enum Record<'a> {
         first: u32,
         count: u32,
         stamp: Stamp,
+    },
+    /// The content of a block, known by its checksum, is lost where it was to be copied from.
+    GiveUp {
+        chunk: ChunkId,
+        block: u32,
+        stamp: Stamp,
+        checksum: u64,
     },
     Create {
         chunk: ChunkId,
@@ -188,6 +197,11 @@ impl RecordWriter {
     pub(crate) fn set_label(&mut self, label: &[u8; LABEL_BYTES]) {
         self.begin(11, 0, 0);
         self.bytes.extend_from_slice(label);
+    }
+
+    pub(crate) fn give_up(&mut self, chunk: ChunkId, block: u32, stamp: &Stamp, checksum: u64) {
+        self.begin(12, 0, block);
+        self.words(&[chunk.0, stamp.version.0, stamp.epoch.0, stamp.sequence.0, checksum]);
     }
 
     pub(crate) fn forget(&mut self, volume: VolumeId) {
@@ -366,10 +380,14 @@ fn decode_record<'a>(take: &mut Take<'a>) -> Option<Record<'a>> {
         (count > 0 && first.checked_add(count).is_some_and(|end| end <= CHUNK_BLOCKS_MAX)).then_some(())
     };
     Some(match kind {
-        1 | 2 => {
+        1 | 2 | 12 => {
             let chunk = ChunkId(take.u64()?);
             let stamp =
                 Stamp { version: version(take.u64()?)?, epoch: Epoch(take.u64()?), sequence: Sequence(take.u64()?) };
+            if kind == 12 {
+                range(word, 1)?;
+                return Some(Record::GiveUp { chunk, block: word, stamp, checksum: take.u64()? });
+            }
             range(word, u32::from(small))?;
             if kind == 1 {
                 let checksums = Checksums(take.bytes(usize::from(small) * 8)?);

@@ -20,7 +20,8 @@ fn operation(letter: usize, stamp: u64) -> StoreRequest {
         0 => write(1, 0, 1, stamp, false),
         1 => write(1, 0, 2, stamp, true),
         2 => write(1, 255, 2, stamp, false),
-        3 => unmap(1, 0, 1, stamp),
+        // The second leaf may hold nothing yet.
+        3 => unmap(1, 0, 260, stamp),
         4 => StoreRequest::Flush,
         5 => StoreRequest::Checkpoint,
         6 => create(2, VOLUME.0, 10),

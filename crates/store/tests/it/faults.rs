@@ -186,18 +186,39 @@ fn a_damaged_block_is_reported_by_reads_and_scrubs_and_repaired_by_a_write() {
 }
 
 #[test]
+fn a_scrub_names_the_block_that_the_disk_cannot_read_and_none_beside_it() {
+    let mut world = World::new(16 << 20, 1, options());
+    world.create(1, VOLUME.0, 100).unwrap();
+    world.call(write(1, 0, 64, 1, true)).unwrap();
+    for block in [37, 63] {
+        let holds =
+            |page: &u64| world.disk.peek(page * BLOCK as u64, BLOCK as u32)[..] == block_of(ChunkId(1), block, 1);
+        let page = world.disk.written_pages().into_iter().find(holds).unwrap();
+        world.disk.spoil(page * BLOCK as u64);
+    }
+    assert!(matches!(world.read_stamps(ChunkId(1), 0, 64), Err(StoreError::Io(_))), "which it is takes too long here");
+    let verify = StoreRequest::Verify { chunk: ChunkId(1), from_block: 0, limit: 100 };
+    assert_eq!(world.call(verify), Ok(StoreReply::Verified { bad: vec![37, 63], next: None }));
+    assert!(world.notices.contains(&Notice::Corrupt { chunk: ChunkId(1), blocks: vec![37, 63] }));
+}
+
+/// The stores that open although `harm` was done to one page of their disk, each time another of those written. It gets
+/// the disk and the page's first byte.
+fn with_a_harmed_page(healthy: &SimDisk, seed: u64, harm: impl Fn(&mut SimDisk, u64)) -> impl Iterator<Item = World> {
+    healthy.written_pages().into_iter().filter_map(move |page| {
+        let mut disk = healthy.clone();
+        harm(&mut disk, page * BLOCK as u64);
+        let mut world = World::on(disk, seed, StoreOptions { cache_bytes: 1, ..options() });
+        world.open().is_ok().then_some(world)
+    })
+}
+
+#[test]
 fn a_damaged_leaf_costs_its_blocks_only_and_writes_repair_them() {
     let mut world = settled_world(2);
     world.call(StoreRequest::Checkpoint).unwrap();
-    let healthy = world.disk.clone();
     let mut found = 0;
-    for page in healthy.written_pages() {
-        let mut disk = healthy.clone();
-        disk.rot(page * BLOCK as u64 + 16 * 22, 0);
-        let mut world = World::on(disk, 1, StoreOptions { cache_bytes: 1, ..options() });
-        if world.open().is_err() {
-            continue;
-        }
+    for mut world in with_a_harmed_page(&world.disk, 1, |disk, page| disk.rot(page + 16 * 22, 0)) {
         let answer = world.call(StoreRequest::Read { chunk: ChunkId(2), first_block: 256, block_count: 256 });
         let Err(StoreError::Corrupt { blocks, .. }) = answer else { continue };
         if blocks.len() < 256 {
@@ -222,15 +243,8 @@ fn a_damaged_leaf_costs_its_blocks_only_and_writes_repair_them() {
 fn a_leaf_that_cannot_be_read_costs_its_blocks_only_and_writes_go_on() {
     let mut world = settled_world(2);
     world.call(StoreRequest::Checkpoint).unwrap();
-    let healthy = world.disk.clone();
     let mut found = 0;
-    for page in healthy.written_pages() {
-        let mut disk = healthy.clone();
-        disk.spoil(page * BLOCK as u64);
-        let mut world = World::on(disk, 1, StoreOptions { cache_bytes: 1, ..options() });
-        if world.open().is_err() {
-            continue;
-        }
+    for mut world in with_a_harmed_page(&world.disk, 1, |disk, page| disk.spoil(page)) {
         world.call(write(2, 300, 1, 800, false)).expect("a write needs nothing of what it replaces");
         let answer = world.call(StoreRequest::Read { chunk: ChunkId(2), first_block: 256, block_count: 256 });
         let Err(StoreError::Corrupt { blocks, .. }) = answer else { continue };
@@ -249,19 +263,27 @@ fn a_leaf_that_cannot_be_read_costs_its_blocks_only_and_writes_go_on() {
     assert_eq!(found, 1, "one leaf describes these blocks");
 }
 
+/// Nothing at all could be copied from here otherwise.
+#[test]
+fn what_changed_is_listed_though_a_leaf_cannot_be_read() {
+    let mut world = settled_world(2);
+    world.call(StoreRequest::Checkpoint).unwrap();
+    let mut found = 0;
+    for mut world in with_a_harmed_page(&world.disk, 1, |disk, page| disk.spoil(page)) {
+        let (chunk, version) = (ChunkId(2), ChunkVersion(0));
+        let answer = world.call(StoreRequest::ChangedSince { chunk, version, from_block: 0, limit: 1000 });
+        assert!(matches!(answer, Ok(StoreReply::Changed { next: None, .. })), "{answer:?}");
+        found += usize::from(world.notices.iter().any(|notice| matches!(notice, Notice::Corrupt { .. })));
+    }
+    assert_eq!(found, 3, "its leaves");
+}
+
 #[test]
 fn a_store_opens_though_a_leaf_that_its_log_changes_cannot_be_read() {
     let mut world = settled_world(1);
     let truth = world.dump();
-    let healthy = world.disk.clone();
     let mut found = 0;
-    for page in healthy.written_pages() {
-        let mut disk = healthy.clone();
-        disk.spoil(page * BLOCK as u64);
-        let mut world = World::on(disk, 3, StoreOptions { cache_bytes: 1, ..options() });
-        if world.open().is_err() {
-            continue;
-        }
+    for mut world in with_a_harmed_page(&world.disk, 3, |disk, page| disk.spoil(page)) {
         let blocks_of = |notice: &Notice| match notice {
             Notice::Corrupt { chunk, blocks } => blocks.iter().map(|block| (*chunk, *block)).collect(),
             _ => Vec::new(),
@@ -292,24 +314,19 @@ fn a_store_opens_though_a_leaf_that_its_log_changes_cannot_be_read() {
 fn a_leaf_that_is_read_wrong_once_loses_nothing() {
     let mut world = settled_world(2);
     world.call(StoreRequest::Flush).unwrap();
-    let healthy = world.disk.clone();
-    for page in healthy.written_pages() {
-        let mut disk = healthy.clone();
-        let offset = page * BLOCK as u64;
-        let whole = disk.peek(offset, BLOCK as u32);
-        disk.rot(offset + 16 * 22, 0);
-        disk.stale_read(offset);
-        disk.poke(offset, &whole);
-        let mut world = World::on(disk, 3, StoreOptions { cache_bytes: 1, ..options() });
-        if world.open().is_err() {
-            continue;
-        }
+    let harm: fn(&mut SimDisk, u64) = |disk, page| {
+        let whole = disk.peek(page, BLOCK as u32);
+        disk.rot(page + 16 * 22, 0);
+        disk.stale_read(page);
+        disk.poke(page, &whole);
+    };
+    for mut world in with_a_harmed_page(&world.disk, 3, harm) {
         // Each leaf is changed, which would make a loss last.
         for chunk in 1..=3 {
             (0..600).step_by(256).for_each(|block| assert!(world.call(write(chunk, block, 1, 900, false)).is_ok()));
         }
         let lost = |notice: &Notice| matches!(notice, Notice::Corrupt { blocks, .. } if blocks.len() > 1);
-        assert!(!world.notices.iter().any(lost), "page {page}: {:?}", world.notices);
+        assert!(!world.notices.iter().any(lost), "{:?}", world.notices);
     }
 }
 

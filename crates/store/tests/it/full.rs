@@ -158,3 +158,111 @@ fn a_full_store_stays_full_and_correct_through_crashes() {
         assert!(report.is_healthy(), "round {round}: {report}");
     }
 }
+
+/// Submits requests together; none may fail.
+fn all_succeed(world: &mut World, requests: impl Iterator<Item = StoreRequest>) {
+    for request in requests {
+        world.submit(request);
+    }
+    world.settle();
+    for (token, answer) in std::mem::take(&mut world.answers) {
+        assert!(answer.is_ok(), "{token}: {answer:?}");
+    }
+}
+
+/// Where nothing was written a trim takes no room, so it leaves fences and new versions what they live from.
+#[test]
+fn a_full_store_trims_thousands_of_sparse_chunks() {
+    const SPARSE: std::ops::Range<u64> = 100..2100;
+    let mut world = World::new(32 << 20, 8, options());
+    for chunk in 1..=12 {
+        world.create(chunk, VOLUME, 1024).unwrap();
+    }
+    all_succeed(&mut world, SPARSE.map(|chunk| create(chunk, VOLUME, 16_384)));
+    let mut stamp = 0;
+    fill(&mut world, &mut stamp);
+    world.call(StoreRequest::Checkpoint).unwrap();
+    let full = world.store.stats();
+    all_succeed(&mut world, SPARSE.map(|chunk| unmap(chunk, 0, 16_384, stamp + chunk)));
+    stamp += SPARSE.end;
+    let version = ChunkVersion(2);
+    all_succeed(&mut world, SPARSE.map(|chunk| StoreRequest::SetVersion { chunk: ChunkId(chunk), version }));
+    let fence = |volume| StoreRequest::Fence { volume: VolumeId(volume), epoch: Epoch(3) };
+    all_succeed(&mut world, (1000..1300).map(fence));
+    world.call(StoreRequest::Checkpoint).unwrap();
+    assert_eq!(world.store.stats().used_bytes, full.used_bytes);
+    world.disk.power_cut(&mut world.rng);
+    world.open().unwrap();
+    for chunk in SPARSE {
+        assert_eq!(world.store.chunk(ChunkId(chunk)).unwrap().version, version);
+    }
+    assert!((1000..1300).all(|volume| world.store.fence(VolumeId(volume)) == Some(Epoch(3))));
+    // Space that a delete returns can be used where it was trimmed.
+    world.call(StoreRequest::DeleteChunk { chunk: ChunkId(1) }).unwrap();
+    assert!(world.store.stats().free_bytes > full.free_bytes + 1000 * 4096);
+    world.call(write(100, 5000, 2, stamp, false)).unwrap();
+    assert_eq!(world.read_stamps(ChunkId(100), 4999, 4).unwrap(), [0, stamp, stamp, 0]);
+    let report = world.doctor(true);
+    assert!(report.is_healthy(), "{report}");
+}
+
+/// A full store whose unsettled tail has taken all room that trims of holes may take, and its last stamp.
+fn full_of_unsettled_trims() -> (World, u64) {
+    let mut world = World::new(16 << 20, 9, options());
+    for chunk in 1..=12 {
+        world.create(chunk, VOLUME, 1024).unwrap();
+    }
+    let mut stamp = 0;
+    fill(&mut world, &mut stamp);
+    let mut refused = false;
+    while !refused {
+        assert!(stamp < 50_000, "the tail was meant to take all room");
+        for _ in 0..500 {
+            stamp += 1;
+            world.submit(unmap(12, 512, 1, stamp));
+        }
+        world.settle();
+        for answer in std::mem::take(&mut world.answers).into_values() {
+            assert!(matches!(answer, Ok(_) | Err(StoreError::NoSpace)), "{answer:?}");
+            refused |= answer.is_err();
+        }
+    }
+    (world, stamp)
+}
+
+/// The unsettled tail takes room, and each trim makes it longer. When nobody settles them, trims are refused before
+/// fences, new versions and deletes have too little.
+#[test]
+fn trims_that_nobody_settles_leave_room_for_fences_and_versions() {
+    let (mut world, stamp) = full_of_unsettled_trims();
+    for epoch in 1..=50 {
+        world.call(StoreRequest::Fence { volume: VolumeId(9), epoch: Epoch(epoch) }).unwrap();
+    }
+    for chunk in 1..=12 {
+        let request = StoreRequest::SetVersion { chunk: ChunkId(chunk), version: ChunkVersion(2) };
+        world.call(request).unwrap();
+    }
+    let full = world.store.stats();
+    world.call(StoreRequest::DeleteChunk { chunk: ChunkId(1) }).unwrap();
+    assert!(world.store.stats().free_bytes > full.free_bytes + 1000 * 4096);
+    // Settled, they leave their room to others.
+    let settle = StoreRequest::Settle { volume: VolumeId(VOLUME), epoch: Epoch(1), sequence: Sequence(stamp) };
+    world.call(settle).unwrap();
+    world.call(unmap(12, 512, 1, stamp + 1)).unwrap();
+}
+
+/// A write that waits for room keeps all later changes unsettled, so trims of data are the way out.
+#[test]
+fn trims_of_data_make_room_when_trims_of_holes_are_refused() {
+    let (mut world, mut stamp) = full_of_unsettled_trims();
+    let waiting = write(12, 0, 16, stamp + 1, false);
+    assert_eq!(world.call(waiting.clone()), Err(StoreError::NoSpace));
+    stamp += 1;
+    for first in (0..512).step_by(16) {
+        stamp += 1;
+        world.call(unmap(1, first, 16, stamp)).unwrap_or_else(|error| panic!("at {first}: {error}"));
+    }
+    world.call(waiting).unwrap();
+    world.call(unmap(12, 512, 1, stamp + 1)).unwrap();
+    assert!(world.doctor(true).is_healthy());
+}

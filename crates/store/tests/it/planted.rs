@@ -17,12 +17,13 @@ fn caught(bug: &'static str, seeds: u64, check: impl Fn(u64)) -> Option<u64> {
 fn every_planted_bug_is_caught() {
     type Check = fn(u64);
     let crash: Check = |seed| crash::crash_loop(seed, 12);
-    let bugs: [(&'static str, u64, Check); 10] = [
+    let bugs: [(&'static str, u64, Check); 11] = [
         ("store_ack_before_data", 400, crash),
         ("store_trust_tail", 400, crash),
         ("store_checkpoint_drops_last", 400, crash),
         ("store_free_before_checkpoint", 400, crash),
         ("store_flush_covers_later", 400, crash),
+        ("store_leaks_slots", 400, crash),
         ("store_session_reused", 1, |_| semantics::lost_group_stays_lost()),
         ("store_retry_fsync", 60, |seed| assert!(faults::fail_nth(seed % 7, OpKind::Flush, seed / 4, false))),
         ("store_read_unverified", 1, |_| faults::rot_everywhere(1)),

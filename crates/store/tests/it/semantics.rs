@@ -2,6 +2,7 @@
 
 use crate::harness::*;
 use cairn_env::IoId;
+use cairn_stdx::checksum::crc64;
 use cairn_store::*;
 use cairn_types::*;
 
@@ -28,6 +29,7 @@ fn a_new_version_restamps_the_tail_and_nothing_else() {
     let mut world = World::new(32 * MIB, 1, options());
     world.create(1, VOLUME.0, 2000).unwrap();
     world.call(write(1, 10, 4, 1, true)).unwrap();
+    world.call(write(1, 900, 3, 1, true)).unwrap();
     world.call(write(1, 600, 2, 2, true)).unwrap();
     let settle = StoreRequest::Settle { volume: VOLUME, epoch: Epoch(1), sequence: Sequence(1) };
     world.call(settle).unwrap();
@@ -45,6 +47,112 @@ fn a_new_version_restamps_the_tail_and_nothing_else() {
     world.call(StoreRequest::Checkpoint).unwrap();
     world.open().unwrap();
     assert_eq!(changed(&mut world, 1), [(600, 2, true), (900, 3, false)]);
+}
+
+#[test]
+fn a_block_given_up_is_an_error_until_written_unless_it_is_what_was_lost() {
+    let mut world = World::new(32 * MIB, 1, options());
+    world.create(1, VOLUME.0, 600).unwrap();
+    world.call(write(1, 10, 3, 1, true)).unwrap();
+    let give_up = |block, checksum| StoreRequest::GiveUp {
+        chunk: CHUNK,
+        version: ChunkVersion(2),
+        epoch: Epoch(1),
+        sequence: Sequence(7),
+        block,
+        checksum,
+    };
+    // What was lost elsewhere; something older; and nothing, not even a leaf.
+    for request in [give_up(10, crc64(&block_of(CHUNK, 10, 1))), give_up(11, 5), give_up(400, 0)] {
+        assert!(matches!(world.call(request), Ok(StoreReply::Written { .. })));
+    }
+    for round in 0..3 {
+        assert_eq!(world.read_stamps(CHUNK, 10, 1).unwrap(), [1]);
+        for block in [11, 400] {
+            let corrupt = StoreError::Corrupt { chunk: CHUNK, blocks: vec![block] };
+            assert_eq!(world.read_stamps(CHUNK, block, 1), Err(corrupt), "round {round}");
+            assert!(world.store.is_given_up(CHUNK, block));
+        }
+        assert_eq!(
+            (world.store.checksum(CHUNK, 11), world.store.checksum(CHUNK, 12)),
+            (Some(5), Some(crc64(&block_of(CHUNK, 12, 1))))
+        );
+        assert_eq!(world.store.checksum(CHUNK, 400), None, "nobody knew it");
+        assert_eq!(changed(&mut world, 1), [(10, 2, true), (400, 1, true)]);
+        let tail = [10, 11, 12].map(|block| world.store.tail_latest(CHUNK, block).map(|(_, sequence)| sequence.0));
+        assert_eq!(tail, [Some(7), Some(6), Some(1)], "the lost write is still to be taken");
+        let given_up = world.store.tail(VOLUME).filter(|entry| entry.given_up).map(|entry| entry.first_block);
+        assert_eq!(given_up.collect::<Vec<_>>(), [11, 400]);
+        assert_eq!(world.store.chunk(CHUNK).unwrap().mapped_blocks, 4);
+        if round == 1 {
+            world.call(StoreRequest::Checkpoint).unwrap();
+        }
+        world.open().unwrap();
+    }
+    let verify = StoreRequest::Verify { chunk: CHUNK, from_block: 0, limit: 256 };
+    assert_eq!(world.call(verify), Ok(StoreReply::Verified { bad: Vec::new(), next: Some(256) }));
+    assert!(world.notices.is_empty(), "the disk did nothing wrong: {:?}", world.notices);
+    world.call(write(1, 11, 1, 8, true)).unwrap();
+    world.call(unmap(1, 400, 1, 9)).unwrap();
+    assert_eq!(world.read_stamps(CHUNK, 10, 3).unwrap(), [1, 8, 1]);
+    assert_eq!(world.read_stamps(CHUNK, 400, 1).unwrap(), [0]);
+    assert_eq!(world.store.chunk(CHUNK).unwrap().mapped_blocks, 3);
+    world.call(StoreRequest::Checkpoint).unwrap();
+    assert!(world.doctor(true).is_healthy());
+}
+
+/// A source that comes late may have such blocks after all: settled there, or from a write before the lost one.
+#[test]
+fn a_block_that_was_given_up_and_came_later_is_not_marked_any_more() {
+    let mut world = World::new(32 * MIB, 1, options());
+    world.create(1, VOLUME.0, 600).unwrap();
+    for block in [10, 11, 12, 400] {
+        let (version, epoch, sequence) = (ChunkVersion(2), Epoch(1), Sequence(7));
+        let give_up = StoreRequest::GiveUp { chunk: CHUNK, version, epoch, sequence, block, checksum: 5 };
+        world.call(give_up).unwrap();
+    }
+    world.call(StoreRequest::Checkpoint).unwrap();
+    for request in [unmap(1, 400, 1, 0), write(1, 10, 1, 0, true), write(1, 11, 1, 3, true)] {
+        world.call(request).unwrap();
+    }
+    for round in 0..3 {
+        let given_up = world.store.tail(VOLUME).filter(|entry| entry.given_up).map(|entry| entry.first_block);
+        assert_eq!(given_up.collect::<Vec<_>>(), [12], "round {round}");
+        assert_eq!(world.store.tail_latest(CHUNK, 11), Some((Epoch(1), Sequence(6))), "no earlier write replaces it");
+        if round == 1 {
+            world.call(StoreRequest::Checkpoint).unwrap();
+        }
+        world.open().unwrap();
+    }
+}
+
+/// A copy that missed the trim may have blocks there that this one, made later, never had.
+#[test]
+fn a_trim_where_nothing_was_written_takes_no_room_and_is_listed_all_the_same() {
+    let mut world = World::new(32 * MIB, 1, options());
+    world.create(1, VOLUME.0, 2000).unwrap();
+    world.call(write(1, 10, 2, 1, true)).unwrap();
+    world.call(StoreRequest::Settle { volume: VOLUME, epoch: Epoch(1), sequence: Sequence(1) }).unwrap();
+    world.call(StoreRequest::Checkpoint).unwrap();
+    let used = world.store.stats().used_bytes;
+    world.call(unmap(1, 300, 5, 2)).unwrap();
+    assert_eq!(changed(&mut world, 0), [(10, 2, true), (256, 1744, false)]);
+    assert!(changed(&mut world, 1).is_empty());
+    world.call(StoreRequest::SetVersion { chunk: CHUNK, version: ChunkVersion(2) }).unwrap();
+    world.call(StoreRequest::Checkpoint).unwrap();
+    assert_eq!(world.store.stats().used_bytes, used);
+    // The leaf that a write makes knows of it, too.
+    world.call(write(1, 600, 1, 3, true)).unwrap();
+    for round in 0..3 {
+        assert_eq!(changed(&mut world, 1), [(256, 344, false), (601, 1399, false)], "round {round}");
+        let all = [(10, 2, true), (256, 344, false), (600, 1, true), (601, 1399, false)];
+        assert_eq!(changed(&mut world, 0), all, "round {round}");
+        assert_eq!(world.read_stamps(CHUNK, 599, 3).unwrap(), [0, 3, 0]);
+        if round == 1 {
+            world.call(StoreRequest::Checkpoint).unwrap();
+        }
+        world.open().unwrap();
+    }
 }
 
 #[test]
@@ -127,6 +235,37 @@ fn a_read_lets_go_only_of_leaves_that_it_held() {
     world.settle();
     assert!([read, written].iter().all(|token| world.answers[token].is_ok()));
     assert_eq!(world.read_stamps(CHUNK, 300, 1).unwrap(), [2]);
+}
+
+/// A leaf that did not exist when a read began may be written, and leave the memory, before the read has all others.
+#[test]
+fn a_read_finds_what_was_written_into_a_new_leaf_while_it_waited() {
+    let mut world = World::new(16 * MIB, 1, StoreOptions { cache_bytes: 1, ..options() });
+    world.create(1, VOLUME.0, 600).unwrap();
+    world.call(write(1, 0, 1, 1, false)).unwrap();
+    world.call(unmap(1, 400, 5, 2)).unwrap();
+    world.call(StoreRequest::Checkpoint).unwrap();
+    world.open().unwrap();
+    // Both wait for the first leaf; there is no second one yet.
+    let version = ChunkVersion(0);
+    let list = world.submit(StoreRequest::ChangedSince { chunk: CHUNK, version, from_block: 0, limit: 100 });
+    let read = world.submit(StoreRequest::ReadLabelled { chunk: CHUNK, first_block: 250, block_count: 60 });
+    let leaf: Vec<IoId> = world.disk.pending().collect();
+    assert_eq!(leaf.len(), 1);
+    for request in [write(1, 300, 1, 3, false), StoreRequest::Checkpoint] {
+        let token = world.submit(request);
+        world.settle_except(&leaf);
+        assert!(world.answers[&token].is_ok());
+    }
+    assert_eq!(world.store.stats().cached_leaves, 0);
+    let done = world.disk.complete(leaf[0]).unwrap();
+    world.store.disk_done(done, &mut world.out);
+    world.settle();
+    let Some(Ok(StoreReply::Changed { ranges, next: None })) = world.answers.remove(&list) else { panic!("no list") };
+    let ranges: Vec<_> = ranges.iter().map(|r| (r.first_block, r.block_count, r.mapped)).collect();
+    assert_eq!(ranges, [(0, 1, true), (256, 44, false), (300, 1, true), (301, 299, false)]);
+    let Some(Ok(StoreReply::Data(data))) = world.answers.remove(&read) else { panic!("no data") };
+    assert_eq!((stamps(CHUNK, 250, &data)[50], data.labels[50]), (3, (Epoch(1), Sequence(3))));
 }
 
 /// A read in flight sees the block it was sent for, however often its slot could have been used again meanwhile.

@@ -484,7 +484,7 @@ pub struct ClusterStat {
     pub volumes: u64,
     /// Chunks by state.
     pub chunks: ChunkCounts,
-    /// Current copies with a damaged block, which have not been replaced yet: some may be the only ones.
+    /// Copies with a damaged block that have not been replaced yet: some may be the only ones.
     pub damaged: u64,
     /// Metadata servers.
     pub mds: Vec<MdsInfo>,
@@ -498,6 +498,12 @@ pub struct ClusterStat {
     pub clients: Vec<SessionInfo>,
     /// Metadata servers that something ails.
     pub mds_ill: Vec<(MdsId, MdsCondition)>,
+    /// Why copying to other servers waits for an operator, if it does: the limit exceeded, and what is offline now.
+    pub brake: Option<String>,
+    /// Chunks of servers that came, went or were removed are still being looked at: more may lack copies than counted.
+    pub counting: bool,
+    /// Why chunks that lack copies get none, where only an operator can change that.
+    pub stuck: Option<String>,
 }
 
 /// One client session.
@@ -558,6 +564,8 @@ pub enum CsOrder {
         /// A source is known to have had its copy. While none is, and none has one now, the chunk was allocated and no
         /// write to it can have been acknowledged: all its current replicas would have created it before.
         created: bool,
+        /// Which copies come first: see [`super::PRIORITY_BLOCKED`]. It may be another one when the order is repeated.
+        priority: u8,
     },
     /// Delete the copy: the chunk is gone or lives elsewhere. Only if the copy's version is at most `version`.
     Delete {
@@ -577,6 +585,11 @@ pub enum CsOrder {
     /// [`crate::cs::CsRequest::Fence`]. The next heartbeat over the same link says that it is done. Of
     /// [`Level::FENCE_ORDERS`].
     Fence(Vec<(VolumeId, Epoch)>),
+    /// Read a copy through, and report whether all of it is readable.
+    Check {
+        /// The chunk.
+        chunk: ChunkId,
+    },
 }
 
 /// How an order ended.
@@ -590,6 +603,18 @@ pub struct OrderDone {
     pub kind: OrderKind,
     /// Why not, if it failed.
     pub error: Option<String>,
+    /// Of a rebuild: the first block that no source could give. The copy is complete but for such blocks, which are
+    /// damaged until they are written. Of a check: the first block that is damaged here.
+    pub lost: Option<u32>,
+    /// Of a rebuild that began with nothing: the servers it copied from. The copy has all that any of them could give.
+    pub sources: Vec<CsId>,
+}
+
+impl OrderDone {
+    /// An order that ended without a lost block, and not from sources.
+    pub fn new(chunk: ChunkId, version: ChunkVersion, kind: OrderKind, error: Option<String>) -> Self {
+        Self { chunk, version, kind, error, lost: None, sources: Vec::new() }
+    }
 }
 
 /// Kind of a finished order.
@@ -601,6 +626,8 @@ pub enum OrderKind {
     Rebuild,
     /// [`CsOrder::Delete`].
     Delete,
+    /// [`CsOrder::Check`].
+    Check,
 }
 
 /// Where a chunk store stands in its own history, told at registration. Each start that is acknowledged has a nonce of
@@ -641,6 +668,6 @@ pub struct LostChunks {
     pub name: String,
     /// Chunks with no other current copy at all.
     pub only: u64,
-    /// Chunks whose other current copies are on servers that do not answer.
+    /// Chunks whose other current copies are damaged or on servers that do not answer.
     pub unreachable: u64,
 }

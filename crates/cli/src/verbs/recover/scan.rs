@@ -9,6 +9,7 @@ use cairn_env_real::OfflineDisk;
 use cairn_meta::recover::Listing;
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
+use std::net::SocketAddr;
 use std::path::Path;
 
 /// First bytes of a file of listings: kind and version.
@@ -52,6 +53,18 @@ pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
     [&MAGIC[..], &crc64(&body).to_le_bytes(), &body].concat()
 }
 
+/// The metadata servers that a chunk server knew last; nobody for a file of listings. Of a directory that cannot be
+/// opened [`scan`] tells why.
+///
+/// # Errors
+/// When its list cannot be read.
+pub fn servers_of(source: &Path, cluster_name: &str) -> Result<Vec<SocketAddr>> {
+    match Repository::open(source, cluster_name) {
+        Ok(repository) => Ok(repository.mds_list()?),
+        Err(_) => Ok(Vec::new()),
+    }
+}
+
 /// Reads the directory of a stopped chunk server.
 ///
 /// # Errors
@@ -63,7 +76,7 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
         }
         other => other.into(),
     })?;
-    let identity = repository.identity().clone();
+    let (identity, disks) = (repository.identity().clone(), repository.disks()?);
     let mut disk =
         OfflineDisk::open(&repository.store_path()).with_context(|| format!("open the store in {}", dir.display()))?;
     let options = StoreOptions {
@@ -79,6 +92,7 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
         cluster: identity.cluster,
         cs: identity.cs,
         store: identity.store,
+        disk: held.disk,
         host: identity.host,
         tier: identity.tier,
         repository,
@@ -87,5 +101,6 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
         epochs: held.epochs,
         copies: held.copies,
         mentioned: held.mentioned,
+        disks,
     })
 }

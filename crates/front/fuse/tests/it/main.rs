@@ -3,6 +3,7 @@
 mod fsx;
 mod full;
 mod mounts;
+mod ranges;
 mod real;
 mod sharing;
 mod world;

@@ -1,7 +1,7 @@
 //! Mounts of a real cluster: a metadata server and three chunk servers in this process, over sockets and files.
 
 use crate::{TestMount, fsx, mounts};
-use cairn_client::{Client, ClientConfig, OnNoSpace};
+use cairn_client::{Client, ClientConfig, OnNoSpace, PATIENCE_MAX};
 use cairn_cs::repository::{MakeCs, make_cs};
 use cairn_cs::shell::CsRunConfig;
 use cairn_fuse::ClientRunner;
@@ -65,6 +65,7 @@ fn start_cs(directory: &Path, number: u8, cluster: ClusterId, key: ClusterKey, m
         cluster,
         cluster_name: NAME.to_owned(),
         host: HostId([number; 16]),
+        host_is_given: true,
         tier: 0,
         size: Some(STORE_SIZE),
         device: None,
@@ -132,6 +133,7 @@ impl RealCluster {
             purpose: purpose.to_owned(),
             kind: SessionKind::Client,
             on_no_space: OnNoSpace::Fail,
+            patience: PATIENCE_MAX,
             keep_servers: None,
         }
     }

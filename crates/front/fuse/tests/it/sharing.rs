@@ -1,11 +1,16 @@
 //! Several mounts of one cluster: who sees what when.
 
 use crate::TestMount;
+use crate::mounts::has;
 use crate::world::Cluster;
-use std::fs::{self, File, OpenOptions};
+use cairn_fuse::mount::writes_before_it_forgets;
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -97,6 +102,97 @@ fn a_file_is_not_cut_off_through_a_handle_that_lost_its_lease() {
 }
 
 #[test]
+fn a_file_is_not_cut_off_when_its_lease_was_lost_while_its_end_was_zeroed() {
+    let Some((cluster, a, _b)) = two("") else { return };
+    let here = a.path().join("f");
+    let writer = File::create(&here).expect("create");
+    writer.write_all_at(b"old content", 0).and(writer.sync_all()).expect("write");
+    cluster.set_silent(true);
+    let cut = std::thread::scope(|scope| {
+        let cut = scope.spawn(|| writer.set_len(3));
+        while cluster.held_back() == 0 {
+            std::thread::yield_now();
+        }
+        cluster.fence_all();
+        cluster.set_silent(false);
+        cut.join().expect("it ends")
+    });
+    assert_eq!(cut.expect_err("another mount may have the file").raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::metadata(&here).expect("stat").len(), 11);
+}
+
+#[test]
+fn a_lease_that_is_lost_before_it_is_there_is_asked_for_again() {
+    let Some((cluster, a, b)) = two("") else { return };
+    let here = a.path().join("f");
+    fs::write(b.path().join("f"), b"old content").expect("write");
+    cluster.lose_next_lease();
+    let writer = OpenOptions::new().write(true).open(&here).expect("open");
+    writer.write_all_at(b"NEW", 0).expect("it has the next one");
+    drop(writer);
+    assert_eq!(fs::read(&here).expect("read"), b"NEW content");
+}
+
+/// The first write of somebody without privilege waits until set-user-id is gone, and the answer tells of the loss.
+#[test]
+fn a_write_that_waits_for_a_change_of_the_mode_has_lost_its_lease_meanwhile() {
+    let Some((cluster, a, _b)) = two("") else { return };
+    let here = a.path().join("f");
+    let writer = File::create(&here).expect("create");
+    writer.write_all_at(b"old content", 0).and(writer.sync_all()).expect("write");
+    fs::set_permissions(&here, Permissions::from_mode(0o4755)).expect("chmod");
+    cluster.fence_unheard();
+    let output = writer.try_clone().expect("clone");
+    let late = Command::new("echo").arg("late").uid(65_534).stdout(output).stderr(Stdio::null()).status();
+    assert!(!late.expect("it starts").success(), "another mount may have the file");
+    drop(writer);
+    assert_eq!(fs::read(&here).expect("read"), b"old content");
+}
+
+#[test]
+fn what_the_kernel_gathered_under_a_lost_lease_overwrites_nothing() {
+    let Some((cluster, a, b)) = two("writeback") else { return };
+    for (name, is_used) in [("f", false), ("g", true)] {
+        let (here, there) = (a.path().join(name), b.path().join(name));
+        File::create(&here).and_then(|file| file.write_all_at(&[1; 4096], 0).and(file.sync_all())).expect("write");
+        let writer = OpenOptions::new().write(true).open(&here).expect("open");
+        if is_used {
+            writer.write_all_at(&[2; 4096], 0).and(writer.sync_all()).expect("write");
+        }
+        // The kernel may write through this one what was written through the other.
+        let unused = OpenOptions::new().write(true).open(&here).expect("open");
+        writer.write_all_at(&[3; 4096], 0).expect("write to the page cache");
+        cluster.fence_all();
+        fs::write(&there, [4; 4096]).expect("the other mount took it over");
+        assert_eq!(writer.sync_all().expect_err("lost").raw_os_error(), Some(libc::EIO));
+        drop((writer, unused));
+        assert_eq!(fs::read(&there).expect("read"), [4_u8; 4096]);
+    }
+}
+
+/// The kernel writes back through the handle that was mapped last, whoever wrote.
+#[test]
+fn a_map_made_after_a_lost_lease_is_written_or_refused_when_an_older_handle_is_mapped_too() {
+    if !has("python3") {
+        return;
+    }
+    let Some((cluster, a, b)) = two("") else { return };
+    let here = a.path().join("f");
+    File::create(&here).and_then(|file| file.write_all_at(&[1; 4096], 0).and(file.sync_all())).expect("write");
+    let open = || OpenOptions::new().read(true).write(true).open(&here).expect("open");
+    let old = open();
+    cluster.fence_all();
+    let new = open();
+    let script =
+        "import mmap; new = mmap.mmap(1, 4096); new[:] = bytes([2]) * 4096; old = mmap.mmap(0, 4096); new.flush()";
+    let status = Command::new("python3").args(["-c", script]).stdin(old).stdout(new).status().expect("python3");
+    // Before Linux 6.16 it is refused, see F5.
+    let is_taken = writes_before_it_forgets();
+    assert_eq!(status.success(), is_taken, "msync");
+    assert_eq!(fs::read(b.path().join("f")).expect("read"), [if is_taken { 2_u8 } else { 1 }; 4096]);
+}
+
+#[test]
 fn a_file_open_here_shows_when_it_was_changed_there() {
     let Some((_cluster, a, b)) = two("") else { return };
     let (here, there) = (a.path().join("f"), b.path().join("f"));
@@ -130,6 +226,21 @@ fn after_a_lost_lease_nobody_took_over_new_opens_work_at_once() {
     assert_eq!(fs::read(&here).expect("read"), b"OLD-contNEW");
 }
 
+#[test]
+fn a_file_opened_before_the_loss_of_its_lease_is_heard_is_written_under_the_next_one() {
+    let Some((cluster, a, _b)) = two("") else { return };
+    let here = a.path().join("f");
+    fs::write(&here, b"old content").expect("write");
+    let reader = File::open(&here).expect("open");
+    cluster.fence_unheard();
+    // By its descriptor: a name would be looked up first, and the answer would tell of the loss.
+    let again = format!("/proc/self/fd/{}", reader.as_raw_fd());
+    let writer = OpenOptions::new().write(true).open(again).expect("open");
+    writer.write_all_at(b"NEW", 0).expect("write");
+    drop((reader, writer));
+    assert_eq!(fs::read(&here).expect("read"), b"NEW content");
+}
+
 /// PostgreSQL writes through one descriptor, closes it, and synchronises through another.
 #[test]
 fn a_sync_vouches_for_nothing_that_a_closed_handle_lost_with_its_lease() {
@@ -143,6 +254,33 @@ fn a_sync_vouches_for_nothing_that_a_closed_handle_lost_with_its_lease() {
         assert_eq!(refused.raw_os_error(), Some(libc::EIO));
         later.sync_all().expect("told once");
     }
+}
+
+#[test]
+fn each_descriptor_that_was_open_when_writes_were_lost_hears_of_it_once() {
+    let Some((cluster, a, _b)) = two("") else { return };
+    let here = a.path().join("f");
+    fs::write(&here, b"written, closed, not synchronised").expect("write");
+    let reader = File::open(&here).expect("open");
+    let writer = OpenOptions::new().write(true).open(&here).expect("open");
+    cluster.lose_unflushed();
+    for file in [&reader, &writer] {
+        assert_eq!(file.sync_all().expect_err("lost").raw_os_error(), Some(libc::EIO));
+    }
+    [&reader, &writer].iter().for_each(|file| file.sync_all().expect("told once"));
+    File::open(&here).expect("open").sync_all().expect("opened after somebody was told");
+}
+
+#[test]
+fn a_sync_tells_of_writes_that_were_lost_before_their_lease_went_back() {
+    let Some((cluster, a, b)) = two("") else { return };
+    let here = a.path().join("f");
+    fs::write(&here, b"written, closed, not synchronised").expect("write");
+    cluster.lose_unflushed();
+    fs::read(b.path().join("f")).expect("the other mount gets the lease");
+    let later = File::open(&here).expect("open");
+    assert_eq!(later.sync_all().expect_err("lost").raw_os_error(), Some(libc::EIO));
+    later.sync_all().expect("told once");
 }
 
 #[test]
@@ -277,6 +415,114 @@ fn a_file_removed_elsewhere_stays_for_whoever_has_it_open() {
         std::thread::yield_now();
     }
     assert_eq!(File::open(&there).expect_err("removed").kind(), ErrorKind::NotFound);
+}
+
+#[test]
+fn a_file_removed_elsewhere_stays_for_whoever_has_it_open_since_an_earlier_session() {
+    let Some((cluster, a, b)) = two("") else { return };
+    // With a lease until the session ends, and without.
+    for (name, is_taken) in [("f", false), ("g", true)] {
+        let (here, there) = (a.path().join(name), b.path().join(name));
+        fs::write(&here, vec![7; 300_000]).expect("write");
+        let reader = File::open(&there).expect("open");
+        if is_taken {
+            drop(OpenOptions::new().write(true).open(&here).expect("open to write"));
+        }
+        cluster.end_sessions();
+        fs::remove_file(&here).expect("remove");
+        let mut all = vec![0; 300_000];
+        reader.read_exact_at(&mut all, 0).expect("read what has no name any more");
+        assert!(all.iter().all(|&byte| byte == 7));
+    }
+    while cluster.inodes() > 1 {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn a_file_open_here_outlives_its_name_while_the_metadata_servers_are_only_being_asked_to_keep_it() {
+    let Some((cluster, a, b)) = two("") else { return };
+    cluster.delay_keeping();
+    for (name, is_removed_here) in [("f", true), ("g", false)] {
+        let (here, there) = (a.path().join(name), b.path().join(name));
+        fs::write(&there, vec![7; 300_000]).expect("write");
+        let reader = File::open(&here).expect("open");
+        cluster.end_sessions();
+        if is_removed_here {
+            fs::remove_file(&here).expect("remove");
+        } else {
+            reader.read_exact_at(&mut [0], 0).expect("read under the next lease");
+            drop(OpenOptions::new().write(true).open(&there).expect("which goes there"));
+            fs::remove_file(&there).expect("remove");
+        }
+        let mut all = vec![0; 300_000];
+        reader.read_exact_at(&mut all, 0).expect("read what has no name any more");
+        assert!(all.iter().all(|&byte| byte == 7));
+    }
+    while cluster.inodes() > 1 {
+        std::thread::yield_now();
+    }
+}
+
+/// The removal waited behind other calls of a mount that was then cut off.
+#[test]
+fn a_file_open_here_outlives_its_name_when_the_session_ends_before_that_is_removed() {
+    let Some((cluster, a, b)) = two("") else { return };
+    fs::write(b.path().join("f"), vec![7; 300_000]).expect("write");
+    let reader = File::open(a.path().join("f")).expect("open");
+    cluster.delay_keeping();
+    cluster.end_sessions_before_a_removal();
+    fs::remove_file(a.path().join("f")).expect("remove");
+    let mut all = vec![0; 300_000];
+    reader.read_exact_at(&mut all, 0).expect("read what has no name any more");
+    assert!(all.iter().all(|&byte| byte == 7));
+    drop(reader);
+    while cluster.inodes() > 1 {
+        std::thread::yield_now();
+    }
+}
+
+/// The client refuses calls when too many wait.
+#[test]
+fn many_files_open_since_an_earlier_session_are_kept_a_few_at_a_time() {
+    let Some((cluster, a, b)) = two("") else { return };
+    let open = |number: u32| {
+        let name = format!("f{number}");
+        fs::write(a.path().join(&name), b"text").expect("write");
+        File::open(b.path().join(&name)).expect("open")
+    };
+    let readers: Vec<File> = (0..300).map(open).collect();
+    cluster.set_silent(true);
+    cluster.end_sessions();
+    let waiting = cluster.held_back();
+    cluster.set_silent(false);
+    assert!(waiting < readers.len(), "{waiting} calls at once");
+    for (number, mut reader) in readers.into_iter().enumerate() {
+        fs::remove_file(a.path().join(format!("f{number}"))).expect("remove");
+        let mut text = String::new();
+        reader.read_to_string(&mut text).expect("read what has no name any more");
+        assert_eq!(text, "text");
+    }
+}
+
+#[test]
+fn a_removed_file_is_freed_although_it_was_closed_during_an_open_that_failed() {
+    let Some((cluster, a, b)) = two("lease-wait=1,threads=1") else { return };
+    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let inodes = cluster.inodes();
+    fs::write(&here, b"text").expect("write");
+    let reader = File::open(&here).expect("open");
+    let writer = OpenOptions::new().write(true).open(&there).expect("the lease goes there");
+    assert_eq!(File::open(&here).expect_err("busy").kind(), ErrorKind::ResourceBusy);
+    drop(reader);
+    // One thread takes one request after the other: with this answer the close has come, too.
+    fs::metadata(a.path().join("none")).expect_err("no such file");
+    cluster.give_up_on_leases();
+    drop(writer);
+    fs::remove_file(&there).expect("remove");
+    while cluster.inodes() > inodes {
+        std::thread::yield_now();
+    }
 }
 
 #[test]

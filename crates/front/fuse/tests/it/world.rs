@@ -18,6 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 const BLOCK: u64 = 4096;
+/// How long it takes until the metadata servers keep a file that they have to be asked for again and again.
+const ASKED_AGAIN: std::time::Duration = std::time::Duration::from_millis(300);
 
 type RecallHook = Box<dyn FnMut(LeaseMode)>;
 type WorldJob = Box<dyn FnOnce(&Rc<World>) + Send>;
@@ -38,7 +40,7 @@ struct MountRunner {
 struct Content {
     blocks: BTreeMap<u64, Vec<u8>>,
     fenced: BTreeSet<Epoch>,
-    /// Written since the last flush; and lost, with the lease, without having been flushed.
+    /// Written since the last flush; and lost without having been flushed.
     unflushed: bool,
     doubtful: bool,
 }
@@ -56,13 +58,23 @@ struct World {
     full: Cell<bool>,
     /// Answers that are held back, while that is so.
     held: RefCell<Option<Vec<Later>>>,
+    /// Changes of content that wait for copies, while these are missing.
+    lacking: RefCell<Option<Vec<Later>>>,
+    loses_next: Cell<bool>,
+    keeps_late: Cell<bool>,
+    ends_before_removal: Cell<bool>,
+    /// How often those who wait for a lease gave up.
+    gave_up: Cell<u64>,
+    /// Losses of leases that the mounts have yet to hear of.
+    unheard: RefCell<Vec<Later>>,
     calls: Arc<AtomicU64>,
 }
 
 struct Session {
-    client: ClientId,
+    client: Cell<ClientId>,
     sequence: Cell<u64>,
     volumes: RefCell<BTreeMap<VolumeId, Weak<MemVolume>>>,
+    ended: RefCell<Option<Box<dyn Fn()>>>,
 }
 
 struct SessionBackend {
@@ -113,36 +125,94 @@ impl Cluster {
 
     /// From here on there is no room for any write, or there is again.
     pub fn set_full(&self, full: bool) {
-        let (done, wait) = std::sync::mpsc::channel();
-        let job = move |world: &Rc<World>| {
-            world.full.set(full);
-            done.send(()).expect("somebody waits");
-        };
-        assert!(self.jobs.send(Box::new(job)).is_ok());
-        wait.recv().expect("the cluster lives");
+        self.change(move |world| world.full.set(full));
     }
 
     /// From here on nothing is answered, as without a majority of metadata servers, or everything is again.
     pub fn set_silent(&self, silent: bool) {
-        let (done, wait) = std::sync::mpsc::channel();
-        let job = move |world: &Rc<World>| {
+        self.change(move |world| {
             let held = world.held.replace(silent.then(Vec::new));
             held.into_iter().flatten().for_each(|answer| answer());
-            done.send(()).expect("somebody waits");
-        };
-        assert!(self.jobs.send(Box::new(job)).is_ok());
-        wait.recv().expect("the cluster lives");
+        });
+    }
+
+    /// How many answers are held back.
+    pub fn held_back(&self) -> usize {
+        self.change(|world| world.held.borrow().as_ref().map_or(0, Vec::len))
+    }
+
+    /// From here on chunks lack copies, so nothing changes them, or they have enough again.
+    pub fn set_lacking(&self, lacking: bool) {
+        self.change(move |world| {
+            let waiting = world.lacking.replace(lacking.then(Vec::new));
+            waiting.into_iter().flatten().for_each(|operation| operation());
+        });
+    }
+
+    /// What was written and not flushed is lost, as with the last server that had it; the leases stay.
+    pub fn lose_unflushed(&self) {
+        self.change(|world| {
+            for content in world.contents.borrow_mut().values_mut() {
+                content.doubtful |= std::mem::take(&mut content.unflushed);
+            }
+        });
     }
 
     /// Takes every lease away from whoever holds it, as a takeover after a long silence would.
     pub fn fence_all(&self) {
+        self.change(|world| world.fence_all().into_iter().for_each(|lost| lost()));
+    }
+
+    /// The same while the mounts are stopped: they hear of it with the answer to their next call.
+    pub fn fence_unheard(&self) {
+        self.change(|world| {
+            let losses = world.fence_all();
+            world.unheard.borrow_mut().extend(losses);
+        });
+    }
+
+    /// Every mount has been silent for so long that its session is over, and begins the next one.
+    pub fn end_sessions(&self) {
+        self.change(World::end_sessions);
+    }
+
+    /// The same happens before the next call that removes a name is sent.
+    pub fn end_sessions_before_a_removal(&self) {
+        self.change(|world| world.ends_before_removal.set(true));
+    }
+
+    /// The next lease is lost before its holder has it.
+    pub fn lose_next_lease(&self) {
+        self.change(|world| world.loses_next.set(true));
+    }
+
+    /// From here on it takes a while until the metadata servers keep a file, as when they cannot answer at first.
+    pub fn delay_keeping(&self) {
+        self.change(|world| world.keeps_late.set(true));
+    }
+
+    /// Whoever waits for a lease gives up, as after a minute.
+    pub fn give_up_on_leases(&self) {
+        self.change(|world| {
+            world.gave_up.set(world.gave_up.get() + 1);
+            world.released.notify_waiters();
+        });
+    }
+
+    /// Number of inodes, with those that have no name any more and are kept for somebody.
+    pub fn inodes(&self) -> u64 {
+        self.change(|world| match world.meta.borrow().query(&MdsRequest::StatFs) {
+            Ok(MdsReply::StatFs { inodes, .. }) => inodes,
+            other => panic!("{other:?}"),
+        })
+    }
+
+    /// Changes the cluster in its thread, or asks it something, and returns when that is done.
+    fn change<T: Send + 'static>(&self, change: impl FnOnce(&Rc<World>) -> T + Send + 'static) -> T {
         let (done, wait) = std::sync::mpsc::channel();
-        let job = move |world: &Rc<World>| {
-            world.fence_all();
-            done.send(()).expect("somebody waits");
-        };
+        let job = move |world: &Rc<World>| done.send(change(world)).expect("somebody waits");
         assert!(self.jobs.send(Box::new(job)).is_ok());
-        wait.recv().expect("the cluster lives");
+        wait.recv().expect("the cluster lives")
     }
 }
 
@@ -176,6 +246,12 @@ impl World {
             nonce: Cell::new(1),
             full: Cell::new(false),
             held: RefCell::new(None),
+            lacking: RefCell::new(None),
+            loses_next: Cell::new(false),
+            keeps_late: Cell::new(false),
+            ends_before_removal: Cell::new(false),
+            gave_up: Cell::new(0),
+            unheard: RefCell::default(),
             calls,
         });
         let first = MdsInfo {
@@ -224,7 +300,8 @@ impl World {
         let sequence = session.sequence.get() + 1;
         session.sequence.set(sequence);
         let wall_ns = wall_ns();
-        let call = Call { session: session.client, sequence, acknowledged: sequence - 1, wall_ns, request };
+        let session = session.client.get();
+        let call = Call { session, sequence, acknowledged: sequence - 1, wall_ns, request };
         let reply = self.apply(&Command::Call { call, wall_ns });
         if is_release {
             self.released.notify_waiters();
@@ -233,6 +310,41 @@ impl World {
     }
 
     fn open_session(self: &Rc<Self>) -> Rc<Session> {
+        let client = self.new_client();
+        let session = Rc::new(Session {
+            client: Cell::new(client),
+            sequence: Cell::new(0),
+            volumes: RefCell::default(),
+            ended: RefCell::default(),
+        });
+        self.sessions.borrow_mut().insert(client, Rc::clone(&session));
+        session
+    }
+
+    fn end_sessions(self: &Rc<Self>) {
+        let losses = self.fence_all();
+        let sessions: Vec<Rc<Session>> = self.sessions.borrow().values().cloned().collect();
+        sessions.iter().for_each(|session| self.end_session(session));
+        losses.into_iter().for_each(|lost| lost());
+    }
+
+    fn end_session(self: &Rc<Self>, session: &Rc<Session>) {
+        let client = session.client.get();
+        for command in [Command::SessionExpired { client }, Command::LeasesFree { client }] {
+            self.apply(&command).expect("the metadata servers judge that alone");
+        }
+        let next = self.new_client();
+        session.client.set(next);
+        session.sequence.set(0);
+        self.sessions.borrow_mut().remove(&client);
+        self.sessions.borrow_mut().insert(next, Rc::clone(session));
+        if let Some(ended) = &*session.ended.borrow() {
+            ended();
+        }
+    }
+
+    /// Opens a session of the metadata servers.
+    fn new_client(self: &Rc<Self>) -> ClientId {
         let nonce = self.nonce.get();
         self.nonce.set(nonce + 1);
         let request = MdsRequest::SessionOpen {
@@ -245,12 +357,12 @@ impl World {
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: wall_ns(), request };
         let reply = self.apply(&Command::Call { call, wall_ns: wall_ns() });
         let Ok(MdsReply::Session { client, .. }) = reply else { panic!("session refused: {reply:?}") };
-        let session = Rc::new(Session { client, sequence: Cell::new(0), volumes: RefCell::default() });
-        self.sessions.borrow_mut().insert(client, Rc::clone(&session));
-        session
+        client
     }
 
-    fn fence_all(self: &Rc<Self>) {
+    /// Gives what tells the holders.
+    fn fence_all(self: &Rc<Self>) -> Vec<Later> {
+        let mut losses = Vec::new();
         let sessions: Vec<Rc<Session>> = self.sessions.borrow().values().cloned().collect();
         for session in sessions {
             let volumes: Vec<Rc<MemVolume>> = session.volumes.borrow().values().filter_map(Weak::upgrade).collect();
@@ -262,12 +374,20 @@ impl World {
                 drop(contents);
                 let leases = vec![(volume.id, volume.epoch)];
                 let _ = self.call(&session, MdsRequest::LeaseRelease { leases });
-                let lost = volume.lost.borrow_mut().take();
-                if let Some(lost) = lost {
-                    lost();
-                }
+                losses.extend(volume.lost.borrow_mut().take());
             }
         }
+        losses
+    }
+
+    /// Carries out a call and answers it.
+    fn serve(self: &Rc<Self>, session: &Session, request: MdsRequest, done: CallDone) {
+        let reply = self.call(session, request);
+        let losses = self.unheard.take();
+        self.answer(move || {
+            losses.into_iter().for_each(|lost| lost());
+            done(reply);
+        });
     }
 
     /// Runs `answer` now, or after a few turns of the loop.
@@ -292,18 +412,47 @@ impl World {
 
 impl Backend for SessionBackend {
     fn call(&self, request: MdsRequest, done: CallDone) {
-        let reply = self.world.call(&self.session, request);
-        self.world.answer(move || done(reply));
+        if request.takes_name() && self.world.ends_before_removal.take() {
+            let ended = self.session.client.get();
+            self.world.end_sessions();
+            return self.world.answer(move || done(Err(MdsError::NotSent(ended))));
+        }
+        if !self.world.keeps_late.get() || !matches!(request, MdsRequest::OpenHandle { .. }) {
+            return self.world.serve(&self.session, request, done);
+        }
+        let (world, session) = (Rc::clone(&self.world), Rc::clone(&self.session));
+        tokio::task::spawn_local(async move {
+            tokio::time::sleep(ASKED_AGAIN).await;
+            world.serve(&session, request, done);
+        });
+    }
+
+    fn is_served(&self) -> bool {
+        self.world.unheard.borrow().is_empty()
+    }
+
+    fn is_doubtful(&self, volume: VolumeId) -> bool {
+        self.world.contents.borrow().get(&volume).is_some_and(|content| content.doubtful)
+    }
+
+    fn on_session_end(&self, notify: Box<dyn Fn()>) {
+        *self.session.ended.borrow_mut() = Some(notify);
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
         let (world, session) = (Rc::clone(&self.world), Rc::clone(&self.session));
         tokio::task::spawn_local(async move {
+            let gave_up = world.gave_up.get();
             loop {
                 let released = world.released.notified();
                 match world.call(&session, MdsRequest::LeaseAcquire { volume, mode }) {
                     Ok(MdsReply::Lease(grant)) => return done(Ok(MemVolume::open(&world, &session, grant))),
-                    Err(MdsError::Held { .. }) => released.await,
+                    Err(error @ MdsError::Held { .. }) => {
+                        released.await;
+                        if world.gave_up.get() != gave_up {
+                            return done(Err(OpenFailure::Held(error.to_string())));
+                        }
+                    }
                     Ok(other) => return done(Err(OpenFailure::Other(format!("{other:?}")))),
                     Err(error) => return done(Err(OpenFailure::Mds(error))),
                 }
@@ -329,13 +478,16 @@ impl MemVolume {
             lost: RefCell::new(None),
         });
         session.volumes.borrow_mut().insert(grant.volume, Rc::downgrade(&volume));
+        if world.loses_next.take() {
+            world.contents.borrow_mut().entry(grant.volume).or_default().fenced.insert(grant.epoch);
+        }
         volume
     }
 
-    fn execute(&self, op: BlockOp) -> BlockResult {
-        let mut contents = self.world.contents.borrow_mut();
-        let content = contents.entry(self.id).or_default();
-        if content.fenced.contains(&self.epoch) {
+    fn execute(world: &World, volume: VolumeId, epoch: Epoch, op: BlockOp) -> BlockResult {
+        let mut contents = world.contents.borrow_mut();
+        let content = contents.entry(volume).or_default();
+        if content.fenced.contains(&epoch) {
             return Err(BlockError::Fenced);
         }
         match op {
@@ -345,7 +497,7 @@ impl MemVolume {
                 let pieces = [(offset, first), (offset + u64::from(first), len - first)];
                 Ok(BlockReply::Data(pieces.iter().map(|&(offset, len)| content.read(offset, len as usize)).collect()))
             }
-            BlockOp::Write { .. } if self.world.full.get() => Err(BlockError::NoSpace),
+            BlockOp::Write { .. } if world.full.get() => Err(BlockError::NoSpace),
             BlockOp::Write { offset, data, .. } => {
                 content.write(offset, &data);
                 content.unflushed = true;
@@ -358,6 +510,10 @@ impl MemVolume {
             }
             BlockOp::Discard { offset, len } | BlockOp::WriteZeroes { offset, len, .. } => {
                 content.zero(offset, len);
+                Ok(BlockReply::Done)
+            }
+            BlockOp::ZeroRest { offset, .. } => {
+                content.zero(offset, u64::MAX - offset);
                 Ok(BlockReply::Done)
             }
             BlockOp::CompareAndWrite { .. } => Err(BlockError::Other("not for files".into())),
@@ -386,7 +542,14 @@ impl Volume for MemVolume {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        let result = self.execute(op);
+        let (volume, epoch) = (self.id, self.epoch);
+        let changes = !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush);
+        if changes && let Some(waiting) = &mut *self.world.lacking.borrow_mut() {
+            let world = Rc::clone(&self.world);
+            waiting.push(Box::new(move || done(Self::execute(&world, volume, epoch, op))));
+            return;
+        }
+        let result = Self::execute(&self.world, volume, epoch, op);
         self.world.answer(move || done(result));
     }
 
@@ -395,7 +558,14 @@ impl Volume for MemVolume {
     }
 
     fn on_lost(&self, notify: Box<dyn FnOnce()>) {
-        *self.lost.borrow_mut() = Some(notify);
+        let contents = self.world.contents.borrow();
+        let is_lost = contents.get(&self.id).is_some_and(|content| content.fenced.contains(&self.epoch));
+        drop(contents);
+        if is_lost {
+            notify();
+        } else {
+            *self.lost.borrow_mut() = Some(notify);
+        }
     }
 
     fn close(&self, done: CloseDone) {

@@ -154,7 +154,9 @@ impl State {
             }
             BlockOp::Discard { offset, len } => self.zero(offset, len, false),
             BlockOp::WriteZeroes { offset, len, fua } => self.zero(offset, len, fua),
-            BlockOp::CompareAndWrite { .. } => Err(BlockError::Other("NBD has no such command".into())),
+            BlockOp::ZeroRest { .. } | BlockOp::CompareAndWrite { .. } => {
+                Err(BlockError::Other("NBD has no such command".into()))
+            }
             BlockOp::Extents { offset, len } => {
                 self.range(offset, len)?;
                 let mut extents = Vec::new();

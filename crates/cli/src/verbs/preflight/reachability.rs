@@ -1,0 +1,156 @@
+//! Whether a new chunk server and the others reach each other.
+
+use crate::context::{Context, topology, unexpected};
+use anyhow::Result;
+use cairn_client::{ClientConfig, LocalClient};
+use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
+use cairn_types::{ClusterId, CsId, NodeId};
+use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
+use cairn_wire::{Effects, Event, Now, Process};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+/// How long a server may take to accept a connection.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+/// Servers tried at a time.
+const TRIED_AT_ONCE_MAX: usize = 64;
+/// How long a metadata server may take to say whether it reaches this machine.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A server's name and address.
+type Named = (String, SocketAddr);
+
+/// Warns where this machine and the servers of the cluster do not reach each other. The new server will listen at
+/// `addr`; the one that it `replaces` need not be reached. Says nothing when the cluster does not tell who they are.
+pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: SocketAddr, replaces: Option<CsId>) {
+    let told = context.block_on(async |client| {
+        let servers = topology(&client).await?;
+        match client.call(MdsRequest::Levels).await? {
+            MdsReply::Levels { cluster: level, .. } => Ok((servers, level)),
+            other => Err(unexpected(&other)),
+        }
+    });
+    let Ok(((mds, cs), level)) = told else { return };
+    let mds: Vec<Named> = mds.iter().filter(|info| info.voter).map(|info| (info.mds.to_string(), info.addr)).collect();
+    let others = cs.iter().filter(|info| info.state.serves() && Some(info.cs) != replaces);
+    let cs = others.map(|info| (info.cs.to_string(), info.addr));
+    warn_about_unreachable(&mds.iter().cloned().chain(cs).collect::<Vec<_>>());
+    // Metadata servers of the release before do not know the question.
+    if (MdsRequest::Probe { addr }).level() <= level {
+        warn_about_closed_port(context, cluster, addr, &mds);
+    }
+}
+
+/// Warns of servers this machine cannot connect to: it would get no copies from them, and they none from it.
+fn warn_about_unreachable(servers: &[Named]) {
+    for line in unreachable(servers) {
+        eprintln!(
+            "warning: {line}; open the way in the firewalls of both machines, or copies cannot be made between them"
+        );
+    }
+}
+
+/// Warns of metadata servers that cannot connect to `addr`: what keeps them out keeps out chunk servers and clients,
+/// too.
+fn warn_about_closed_port(context: &Context, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) {
+    let advice = match addr.port() {
+        0 => "give the new server a port with -a IP:PORT, and open it in the firewalls of both machines",
+        _ => "open that port in the firewalls of both machines",
+    };
+    // What cannot be found out is no reason for a warning.
+    for line in shut_out(context, cluster, addr, mds).unwrap_or_default() {
+        eprintln!("warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
+    }
+}
+
+/// True when a connection to `addr` is accepted.
+pub async fn accepts(addr: SocketAddr) -> bool {
+    let connected = tokio::time::timeout(CONNECT_PATIENCE, tokio::net::TcpStream::connect(addr)).await;
+    connected.is_ok_and(|stream| stream.is_ok())
+}
+
+/// A line for each address that does not accept a connection.
+pub fn unreachable(servers: &[Named]) -> Vec<String> {
+    let try_one = |(name, addr): &Named| {
+        let error = TcpStream::connect_timeout(addr, CONNECT_PATIENCE).err()?;
+        Some(format!("this machine cannot reach {name} at {addr} ({error})"))
+    };
+    let mut lines = Vec::new();
+    for some in servers.chunks(TRIED_AT_ONCE_MAX) {
+        std::thread::scope(|scope| {
+            let tries: Vec<_> = some.iter().map(|server| scope.spawn(move || try_one(server))).collect();
+            lines.extend(tries.into_iter().filter_map(|tried| tried.join().ok().flatten()));
+        });
+    }
+    lines
+}
+
+/// Stands where the new server will listen. The handshake is all that is wanted of it.
+struct Door;
+
+impl Process for Door {
+    fn step(&mut self, _: Now, _: Event, _: &mut Effects) {}
+}
+
+/// A line for each metadata server that does not reach `addr` on this machine. A firewall may let some in and not
+/// others, so all of them are asked.
+///
+/// # Errors
+/// When something listens there already, as the server that is replaced may.
+fn shut_out(context: &Context, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) -> Result<Vec<String>> {
+    let listener = TcpListener::bind(addr)?;
+    let mut addr = listener.local_addr()?;
+    if addr.ip().is_unspecified() {
+        // The server will tell the others the same.
+        addr.set_ip(context.own_ip()?);
+    }
+    let config = context.client_config(SessionKind::Admin, "make-cs")?;
+    let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
+    let identity = Identity { key, cluster_name, cluster: Some(cluster), node: NodeId::Cs(CsId(0)) };
+    // Of strangers who knock in this moment nobody needs to hear.
+    let options = ReactorOptions { log: Box::new(|_: &str| ()), ..ReactorOptions::default() };
+    let lines = cairn_env_real::block_on_local(async {
+        let door = ReactorConfig { identity, listen: vec![listener], disks: Vec::new(), options };
+        let door = Reactor::start(door, Door)?;
+        let ask = |(name, at): &Named| {
+            let config =
+                ClientConfig { mds: vec![*at], patience: Duration::ZERO, keep_servers: None, ..config.clone() };
+            (format!("{name} at {at}"), tokio::task::spawn_local(why_shut_out(config, addr)))
+        };
+        let asked: Vec<_> = mds.iter().map(ask).collect();
+        let mut lines = Vec::new();
+        for (who, answer) in asked {
+            if let Ok(Some(why)) = answer.await {
+                lines.push(format!("{who} cannot reach this machine at {addr} ({why})"));
+            }
+        }
+        door.stop();
+        Ok::<_, std::io::Error>(lines)
+    })??;
+    Ok(lines)
+}
+
+/// Why the metadata server of `config` does not reach an address, as it says; nothing when it does, or is not heard.
+async fn why_shut_out(config: ClientConfig, addr: SocketAddr) -> Option<String> {
+    let client = LocalClient::connect(config).await.ok()?;
+    let answer = tokio::time::timeout(ANSWER_PATIENCE, client.call(MdsRequest::Probe { addr })).await;
+    let _ = client.close().await;
+    match answer {
+        Ok(Ok(MdsReply::Probed { failure })) => failure,
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_cannot_be_reached_is_named() {
+        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let lines = unreachable(&[("CS#1025".into(), open.local_addr().unwrap()), ("CS#1026".into(), closed)]);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].contains(&format!("cannot reach CS#1026 at {closed}")), "{lines:?}");
+    }
+}

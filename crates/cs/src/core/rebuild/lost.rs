@@ -1,0 +1,145 @@
+//! Blocks that a source cannot give, because they are damaged there: the next one is asked for them. And those that
+//! none can give.
+//!
+//! The copy ends without these: to wait for such a block would leave the chunk with too few copies, and all of it would
+//! go with the next disk. It is an error in the copy, too, until it is written (I10). Before that every source is asked
+//! for it again and again, for as long as any of them is given. And the sources know the checksum of what they lost: a
+//! copy that comes back may still have it.
+
+use super::{Copied, CsCore, Job, Rebuilds, RepairWrite};
+use crate::blocks::has_block;
+use cairn_stdx::planted;
+use cairn_types::{ChunkId, CsId, Epoch, Sequence};
+use cairn_wire::cs::BlockRange;
+use cairn_wire::data::DataReply;
+use cairn_wire::{Effects, Now};
+
+/// Blocks given up that are named in the log.
+const LOGGED_MAX: usize = 16;
+
+/// Copies with lost blocks of which the sources are remembered. Of others the metadata servers have a copy more made.
+const SOURCES_KEPT_MAX: usize = 4096;
+
+/// A block that a source could not give.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Bad {
+    /// How many sources of this round said so, and the attempt with the last of them.
+    sources: usize,
+    attempt: u64,
+    /// The unsettled write it comes from where it is the latest; zeros: it is settled.
+    write: (Epoch, Sequence),
+    /// Checksum of what that wrote; zero when nobody knows it.
+    checksum: u64,
+}
+
+impl Job {
+    /// All sources are asked from the first one on.
+    pub(super) fn begin_round(&mut self) {
+        (self.absent, self.spared) = (0, 0);
+        self.bad.values_mut().for_each(|bad| bad.sources = 0);
+    }
+
+    /// The present source cannot give a block, and says what it knows of it.
+    pub(super) fn note_bad(&mut self, block: u32, reply: &DataReply) {
+        let bad = self.bad.entry(block).or_default();
+        if std::mem::replace(&mut bad.attempt, self.attempt) != self.attempt {
+            bad.sources += 1;
+        }
+        let write = reply.labels.first().copied().unwrap_or_default();
+        let checksum = reply.checksums.first().copied().unwrap_or_default();
+        if write > bad.write || (write == bad.write && checksum != 0) {
+            (bad.write, bad.checksum) = (write, checksum);
+        }
+    }
+
+    /// Asks for these ranges, first block and count, before all other work; empty ones are skipped.
+    fn ask_first(&mut self, ranges: [(u32, u32); 2]) {
+        for (first_block, block_count) in ranges.into_iter().rev().filter(|(_, count)| *count > 0) {
+            self.work.push_front(BlockRange { first_block, block_count, mapped: true, tail: None });
+        }
+    }
+}
+
+impl Rebuilds {
+    /// Remembers the sources of a copy that lacks blocks; none when it lacks nothing.
+    pub(super) fn note_sources(&mut self, chunk: ChunkId, sources: Option<Vec<CsId>>) {
+        match sources {
+            Some(sources) if self.sources_of.len() < SOURCES_KEPT_MAX => drop(self.sources_of.insert(chunk, sources)),
+            _ => drop(self.sources_of.remove(&chunk)),
+        }
+    }
+
+    /// The sources of a copy that was completed with lost blocks since this server was started.
+    pub(in crate::core) fn sources_of(&self, chunk: ChunkId) -> Vec<CsId> {
+        self.sources_of.get(&chunk).cloned().unwrap_or_default()
+    }
+}
+
+impl CsCore {
+    /// The source cannot read one of these blocks, and does not know which: each half is asked for by itself.
+    pub(super) fn ask_halves(&mut self, now: Now, chunk: ChunkId, blocks: (u32, u32)) {
+        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+        let (first, count) = blocks;
+        let half = count / 2;
+        job.ask_first([(first, half), (first + half, count - half)]);
+        job.progress = now.mono;
+    }
+
+    /// A block of the source is damaged: all around it is still asked for there.
+    pub(super) fn leave_block(&mut self, now: Now, chunk: ChunkId, bad: u32, blocks: (u32, u32)) {
+        let (first, count) = blocks;
+        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+        job.ask_first([(first, bad - first), (bad + 1, first + count - bad - 1)]);
+        job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
+        job.progress = now.mono;
+        let name = job.order.sources.get(job.source).map(|source| source.0);
+        job.reason = format!("{}: block {bad} is damaged there", name.unwrap_or_default());
+    }
+
+    /// The store has dealt with a block. If that was given up, and what was here is the very content, it is not lost.
+    pub(super) fn note_kept(&mut self, chunk: ChunkId, block: u32) {
+        let Some(copy) = self.copies.get_mut(&chunk).filter(|copy| copy.lost.contains(&block)) else { return };
+        // It was just changed, so that part of the index is in memory.
+        if !self.store.is_given_up(chunk, block) {
+            copy.lost.remove(&block);
+        }
+    }
+
+    /// No source has given anything for long. Where that is because each of them has the same blocks damaged, and gave
+    /// all others, these are given up. False when it is for another reason.
+    pub(super) fn give_up_blocks(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) -> bool {
+        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
+        let Some(copy) = self.copies.get(&chunk) else { return false };
+        let sources = job.order.sources.len();
+        if sources == 0 || job.spared < sources {
+            return false;
+        }
+        if job.writes > 0 {
+            // They are being given up.
+            return true;
+        }
+        let missing = job.bad.iter().filter(|(block, _)| !has_block(&copy.fresh, **block));
+        let missing: Vec<(u32, Bad)> = missing.map(|(block, bad)| (*block, *bad)).collect();
+        if missing.is_empty() {
+            // All is here, or given up: once more from the beginning, in case something changed meanwhile.
+            job.given = now.mono;
+            self.turn_to(now, chunk, 0, None, out);
+            return true;
+        }
+        if missing.iter().any(|(_, bad)| bad.sources < sources) {
+            // Found damaged only after others had their turn, which may have it.
+            self.turn_to(now, chunk, 0, Some(now.mono + super::ROUND_AFTER), out);
+            return true;
+        }
+        let (count, named) = (missing.len(), missing.iter().map(|(block, _)| block).take(LOGGED_MAX));
+        let blocks: Vec<String> = named.map(u32::to_string).collect();
+        out.log.push(format!("{chunk}: damaged in every copy: blocks {}, {count} in all", blocks.join(", ")));
+        job.writes += missing.len() as u32;
+        let (volume, attempt) = (job.order.volume, job.attempt);
+        for (first_block, bad) in missing {
+            let (tail, content) = (Some(bad.write), Copied::Lost { checksum: bad.checksum });
+            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail, content });
+        }
+        true
+    }
+}

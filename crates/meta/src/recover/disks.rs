@@ -1,0 +1,97 @@
+//! Which store is the one a chunk server has now, where others were its own before: `replace-cs` gives it one disk
+//! after the other. The metadata servers number them, and each store keeps the number it was told ([`Listing::disk`]),
+//! and beside it those of all others that were replaced ([`Listing::disks`]).
+
+use super::{Listing, NO_STORE, Problem, RecoverError, Recovery};
+use cairn_types::CsId;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Recovery<'_> {
+    /// The server that the old state knows with this store.
+    pub(super) fn server_with(&self, store: [u8; 16]) -> Option<CsId> {
+        self.meta.servers.iter().find(|(_, server)| server.store == store).map(|(cs, _)| *cs)
+    }
+
+    /// Places of the listings that do not count: stores of removed servers, and all but the last disk of each server.
+    ///
+    /// A store that never served comes before every other: it may have been made while all data were still on the disk
+    /// that it was to replace.
+    pub(super) fn left_out(&mut self, listings: &[Listing]) -> Result<BTreeSet<usize>, RecoverError> {
+        let told = told_disks(listings);
+        let mut disks: BTreeMap<CsId, Vec<(Option<u32>, usize)>> = BTreeMap::new();
+        for (at, listing) in listings.iter().enumerate() {
+            let known = self.server_with(listing.store);
+            if let Some(cs) = known.or(listing.cs) {
+                // The old state may know the number of a disk that has not run since it got it.
+                let disk = listing.disk.max(known.map(|cs| self.meta.disk(cs)));
+                disks.entry(cs).or_default().push((disk, at));
+            }
+        }
+        let mut left_out = BTreeSet::new();
+        for (cs, mut stores) in disks {
+            stores.sort_unstable();
+            let (last, at) = stores.pop().expect("each server is there for a store");
+            if let Some((_, other)) = stores.last().filter(|(disk, _)| *disk == last) {
+                let [one, other] = [*other, at].map(|at| listings[at].repository.clone());
+                return Err(RecoverError::TwoStores { cs, one, other });
+            }
+            let known = self.meta.servers.get(&cs).filter(|known| known.store == listings[at].store);
+            let highest = told.get(&cs).copied().max(Some(self.meta.disk(cs)));
+            if last.is_some() && last < highest {
+                // The old state or another server knows a later one, which was not given.
+                stores.push((last, at));
+            } else if known.is_some_and(|known| known.dropped) {
+                self.report.problems.push(Problem::ServerRemoved { server: cs });
+                left_out.insert(at);
+            }
+            for (_, at) in stores {
+                let repository = listings[at].repository.clone();
+                self.report.problems.push(Problem::DiskNotInUse { server: cs, repository });
+                left_out.insert(at);
+            }
+        }
+        self.learn_disks(told);
+        Ok(left_out)
+    }
+
+    /// Servers got disks after the old state was written: what it says of those before is over, and none of them is
+    /// taken for the last one.
+    fn learn_disks(&mut self, told: BTreeMap<CsId, u32>) {
+        for (cs, disk) in told {
+            if disk <= self.meta.disk(cs) {
+                continue;
+            }
+            self.meta.set_disk(cs, disk);
+            if let Some(server) = self.meta.servers.get_mut(&cs) {
+                (server.store, server.dropped, server.draining, server.failed) = (NO_STORE, false, false, None);
+                server.repository.clear();
+            }
+        }
+    }
+
+    /// A server has a store that the old state does not know: what that says of the one before is over.
+    pub(super) fn forget_disk_before(&mut self, cs: CsId, listing: &Listing) {
+        let before = self.meta.servers.remove(&cs);
+        // One without an id never was of the cluster, and replaces nothing.
+        if listing.disk.is_some() || listing.cs.is_none() {
+            return;
+        }
+        let next = self.meta.next_disk(cs);
+        self.meta.set_disk(cs, next);
+        if before.as_ref().is_none_or(|before| !before.dropped) {
+            // Nobody can tell whether the cluster ever took the new one: the data may still be on the other alone.
+            let repository = before.map(|before| before.repository).unwrap_or_default();
+            self.report.problems.push(Problem::ServerNotGiven { server: cs, repository });
+        }
+    }
+}
+
+/// The highest number that any server knows of the disks of each.
+fn told_disks(listings: &[Listing]) -> BTreeMap<CsId, u32> {
+    let mut told: BTreeMap<CsId, u32> = BTreeMap::new();
+    for (cs, disk) in listings.iter().flat_map(|listing| &listing.disks) {
+        let highest = told.entry(*cs).or_default();
+        *highest = (*highest).max(*disk);
+    }
+    told
+}

@@ -1,0 +1,147 @@
+//! Chunks that had been freed before an old state was written, while a server with copies of them was away. Ids rise,
+//! so they are those below its next id that it does not have at their place.
+//!
+//! A state that was itself recovered cannot tell this of every chunk: some may be in use on servers that the recovery
+//! was not given. It keeps which ids these can have ([`keys::UNSEEN`]).
+//!
+//! Nor can a state from before a recovery tell it of what that brought back, and what was written since. Their copies
+//! do: each recovery goes on with one version for all chunks, above all there were, and keeps it ([`keys::RECOVERED`]).
+
+use super::{Claims, Listing, NO_STORE, Place, Problem, Recovery, Seen, version_after};
+use crate::keys;
+use crate::kv::{BaseKv, Kv, MemKv};
+use crate::record::{Chunk, Damage};
+use crate::state::{Meta, decode_record};
+use cairn_types::{ChunkId, ChunkVersion, CsId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What an old state can tell of chunks, also of those that it does not have.
+pub(super) struct Past {
+    /// The first id that it had not given out.
+    next_chunk: ChunkId,
+    /// The version with which all chunks went on when it was recovered itself; zero when it never was.
+    recovered: ChunkVersion,
+    /// The highest version of its chunks.
+    highest: ChunkVersion,
+    /// Blocks that copies had lost.
+    damaged: BTreeMap<(ChunkId, CsId), u32>,
+    /// Ids of chunks that may be in use though it does not have them: the first one, and that behind the last.
+    unseen: BTreeMap<u64, u64>,
+    /// Servers whose copies it knew.
+    judged: BTreeSet<CsId>,
+    /// Servers that are given with a store it does not know.
+    strangers: BTreeSet<CsId>,
+}
+
+impl Past {
+    pub(super) fn of(old: &Meta<MemKv>) -> Self {
+        let unseen = old.kv.scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], usize::MAX);
+        let chunks = old.kv.scan(&[keys::CHUNK], &[keys::CHUNK + 1], usize::MAX);
+        let versions = chunks.iter().map(|(_, chunk)| decode_record::<Chunk>(chunk).version);
+        let block_of =
+            |copy: &(ChunkId, CsId)| Some((*copy, old.record::<Damage>(&keys::damaged(copy.1, copy.0))?.block));
+        let judged = old.servers.iter().filter(|(_, server)| !server.dropped && server.store != NO_STORE);
+        Self {
+            next_chunk: ChunkId(old.globals.next_chunk),
+            recovered: old.record(&[keys::RECOVERED]).unwrap_or_default(),
+            highest: versions.max().unwrap_or_default(),
+            damaged: old.damaged.iter().filter_map(block_of).collect(),
+            unseen: unseen.iter().map(|(key, end)| (keys::number(key, 1), decode_record(end))).collect(),
+            judged: judged.map(|(cs, _)| *cs).collect(),
+            strangers: BTreeSet::new(),
+        }
+    }
+
+    /// The version with which all chunks go on after this recovery.
+    pub(super) fn next_version(&self, listings: &[Listing]) -> ChunkVersion {
+        let copies = listings.iter().flat_map(|listing| &listing.copies);
+        let found = copies.flat_map(|copy| [copy.version, copy.set_version]);
+        version_after(found.fold(self.recovered.max(self.highest), ChunkVersion::max))
+    }
+
+    /// A block that a copy had lost.
+    pub(super) fn damaged(&self, chunk: ChunkId, cs: CsId) -> Option<u32> {
+        self.damaged.get(&(chunk, cs)).copied()
+    }
+
+    pub(super) fn add_stranger(&mut self, cs: CsId) {
+        self.strangers.insert(cs);
+    }
+
+    fn is_unseen(&self, chunk: ChunkId) -> bool {
+        self.unseen.range(..=chunk.0).next_back().is_some_and(|(_, end)| chunk.0 < *end)
+    }
+
+    /// A chunk of the old state is on no server that was given: it may be on another one.
+    pub(super) fn add_unseen(&mut self, chunk: ChunkId) {
+        if !self.is_unseen(chunk) {
+            self.unseen.insert(chunk.0, chunk.0.saturating_add(1));
+        }
+    }
+
+    /// True when a chunk that the old state does not have at its place had been freed.
+    fn has_freed(&self, chunk: ChunkId, seen: &[Seen<'_>]) -> bool {
+        let is_of_strangers = seen.iter().all(|(cs, _)| self.strangers.contains(cs));
+        chunk < self.next_chunk && !(is_of_strangers && self.is_unseen(chunk))
+    }
+
+    /// When a chunk of the old state was last in use, as an id that others are compared with. What was served then
+    /// gives way only to what was allocated later: it may have been written while a higher id was out of sight.
+    pub(super) fn last_use(&self, old: &Chunk, claims: &Claims<'_>) -> ChunkId {
+        let seen = claims.get(&old.id).map_or(&[][..], Vec::as_slice);
+        let is_incomplete = |cs: CsId| seen.iter().any(|(other, copy)| *other == cs && !copy.whole);
+        match old.currents().any(|cs| self.judged.contains(&cs) && !is_incomplete(cs)) {
+            true => old.id.max(ChunkId(self.next_chunk.0.saturating_sub(1))),
+            false => old.id,
+        }
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// True when the metadata were ever made anew: the cluster may have chunk servers that they do not know.
+    pub(crate) fn was_recovered(&self) -> bool {
+        !self.kv.scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], 1).is_empty()
+    }
+}
+
+impl Recovery<'_> {
+    /// Takes out copies of freed chunks, and notes which chunks the new state cannot know in its turn.
+    pub(super) fn leave_out_freed(&mut self, old: &BTreeMap<Place, Chunk>, places: &mut BTreeMap<Place, Claims<'_>>) {
+        let recovered_since = is_recovered_since(old, places);
+        let later = version_after(self.past.recovered);
+        for (place, claims) in places {
+            let (volume, index) = *place;
+            let known = old.get(place).map(|chunk| chunk.id);
+            claims.retain(|chunk, seen| {
+                let came_back = recovered_since && seen.iter().any(|(_, copy)| copy.version >= later);
+                let freed = known != Some(*chunk) && !came_back && self.past.has_freed(*chunk, seen);
+                if freed {
+                    let servers = seen.iter().map(|(cs, _)| *cs).collect();
+                    self.report.problems.push(Problem::Freed { volume, index, chunk: *chunk, servers });
+                }
+                !freed
+            });
+        }
+        let complete_below = if recovered_since { 0 } else { self.past.next_chunk.0 };
+        self.past.unseen.retain(|first, _| *first < complete_below);
+        self.past.unseen.insert(complete_below, self.meta.globals.next_chunk);
+    }
+
+    /// Keeps for the next recovery what this one could not see, and its version.
+    pub(super) fn keep_unseen(&mut self) {
+        self.meta.put_record(&[keys::RECOVERED], &self.version);
+        self.clear(keys::UNSEEN);
+        for (first, end) in std::mem::take(&mut self.past.unseen) {
+            self.meta.put_record(&keys::one(keys::UNSEEN, first), &end);
+        }
+    }
+}
+
+/// True when the metadata were recovered after the old state was written, as the versions of its chunks show. That may
+/// have brought back chunks which it takes for freed, and they were written since.
+fn is_recovered_since(old: &BTreeMap<Place, Chunk>, places: &BTreeMap<Place, Claims<'_>>) -> bool {
+    old.iter().any(|(place, chunk)| {
+        let seen = places.get(place).and_then(|claims| claims.get(&chunk.id));
+        seen.into_iter().flatten().any(|(_, copy)| copy.version >= version_after(chunk.version))
+    })
+}
