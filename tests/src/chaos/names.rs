@@ -22,11 +22,9 @@ const KEPT_MAX: usize = 400;
 /// The names of one directory.
 pub struct Names {
     dir: PathBuf,
-    /// True: must be there. False: must not. Absent from the map: nobody knows, an answer was missing.
-    known: Mutex<BTreeMap<String, bool>>,
+    /// True: must be there. None: nobody knows, an answer is missing. All other names must not.
+    known: Mutex<BTreeMap<String, Option<bool>>>,
     next: AtomicU64,
-    /// Of names with a lower number the last listing told everything.
-    settled: AtomicU64,
     /// Steps done.
     pub done: AtomicU64,
     /// What it does, for messages.
@@ -42,7 +40,6 @@ impl Names {
             dir: dir.to_path_buf(),
             known: Mutex::default(),
             next: AtomicU64::new(0),
-            settled: AtomicU64::new(0),
             done: AtomicU64::new(0),
             doing: Mutex::default(),
             broken: Mutex::new(None),
@@ -92,10 +89,14 @@ impl Names {
         f: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let text = format!("{names:?}");
-        self.known.lock().expect("not poisoned").retain(|name, _| names.iter().all(|(other, _)| other != name));
+        let note = |is_answered: bool| {
+            let names = names.iter().map(|(name, there)| ((*name).to_owned(), is_answered.then_some(*there)));
+            self.known.lock().expect("not poisoned").extend(names);
+        };
+        note(false);
         *self.doing.lock().expect("not poisoned") = text.clone();
         self.judge(&text, f(root), wrong)?;
-        self.known.lock().expect("not poisoned").extend(names.iter().map(|(name, there)| ((*name).to_owned(), *there)));
+        note(true);
         Ok(())
     }
 
@@ -115,7 +116,7 @@ impl Names {
         }
         let there: Vec<String> = {
             let known = self.known.lock().expect("not poisoned");
-            known.iter().filter(|(_, there)| **there).map(|(name, _)| name.clone()).collect()
+            known.iter().filter(|(_, there)| **there == Some(true)).map(|(name, _)| name.clone()).collect()
         };
         if there.len() > KEPT_MAX {
             remove.extend(there.into_iter().step_by(2));
@@ -144,20 +145,33 @@ impl Names {
             }
         };
         let mut known = self.known.lock().expect("not poisoned");
-        for (name, there) in known.iter() {
-            if found.contains(name) != *there {
-                let what = if *there { "is gone" } else { "is back" };
-                return Err(format!("I1/I18: the name {name} {what}"));
-            }
+        let is_there = |name: &String| known.get(name).copied().unwrap_or(Some(false));
+        if let Some(name) = known.keys().find(|name| is_there(name) == Some(true) && !found.contains(name)) {
+            return Err(format!("I1/I18: the name {name} is gone"));
         }
-        let settled = self.settled.load(Ordering::SeqCst);
-        let number = |name: &str| name.trim_start_matches(char::is_alphabetic).parse::<u64>().unwrap_or(0);
-        if let Some(name) = found.iter().find(|name| number(name) < settled && !known.contains_key(*name)) {
-            return Err(format!("I18: the name {name} is back after it was seen to be gone"));
+        if let Some(name) = found.iter().find(|name| is_there(name) == Some(false)) {
+            return Err(format!("I1/I18: the name {name} is back"));
         }
         // From now on everybody knows, and names that are gone are never used again.
-        self.settled.store(self.next.load(Ordering::SeqCst), Ordering::SeqCst);
-        *known = found.iter().map(|name| (name.clone(), true)).collect();
+        *known = found.iter().map(|name| (name.clone(), Some(true))).collect();
         Ok(found.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_may_stay_when_its_removal_had_no_answer_and_not_when_it_had() {
+        let dir = crate::cluster::scratch();
+        let (names, root) = (Names::new(dir.path()), dir.path());
+        (0..2).for_each(|_| names.step(root).unwrap());
+        assert_eq!(names.check(Duration::ZERO), Ok(1));
+        let remove = |answer: io::Result<()>| names.call(root, &[("kept1", false)], ErrorKind::NotFound, |_| answer);
+        remove(Err(ErrorKind::NotConnected.into())).unwrap_err();
+        assert_eq!(names.check(Duration::ZERO), Ok(1));
+        remove(Ok(())).unwrap();
+        assert_eq!(names.check(Duration::ZERO), Err("I1/I18: the name kept1 is back".to_owned()));
     }
 }
