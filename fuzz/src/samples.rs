@@ -98,6 +98,11 @@ fn replicas() -> Vec<Replica> {
     ]
 }
 
+/// An order to adopt a version.
+pub fn raise_order() -> CsOrder {
+    CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3), replicas: replicas() }
+}
+
 /// A map entry.
 pub fn chunk(index: u64) -> ChunkEntry {
     let (chunk, layer, version) = (ChunkId(900 + index), LayerId(1), ChunkVersion(2));
@@ -376,7 +381,7 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
         priority: 1,
     };
     let delete = CsOrder::Delete { chunk: ChunkId(901), version: ChunkVersion(1) };
-    let raise = CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3) };
+    let raise = raise_order();
     let stat = ClusterStat {
         name: "stor1".into(),
         cluster: CLUSTER,
@@ -522,7 +527,10 @@ pub fn cs_calls() -> Named<CsRequest> {
         ("fence", CsRequest::Fence { volume, epoch }),
         ("tail", CsRequest::Tail { volume, epoch, skip: 0 }),
         ("create", CsRequest::Create { chunk, volume, layer: LayerId(1), index: 0, block_count: 256, version, epoch }),
-        ("raise", CsRequest::Raise { chunk, volume, epoch, since: version, version: ChunkVersion(4) }),
+        (
+            "raise",
+            CsRequest::Raise { chunk, volume, epoch, since: version, version: ChunkVersion(4), replicas: replicas() },
+        ),
         ("extents", CsRequest::Extents { chunk, volume, epoch, version, first_block: 0, block_count: 256 }),
         ("settle", CsRequest::Settle { volume, epoch, settled: Sequence(5) }),
         ("changed", CsRequest::Changed { chunk, version, after: Some(ChunkVersion(1)), from_block: 0 }),

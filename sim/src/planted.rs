@@ -102,6 +102,7 @@ pub const PLANTED: &[Planted] = &[
     among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100)),
     among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, 600)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
+    among(OLD_COPIES, bug("settled_before_witnessed", Invariant::I3, 600)),
     bug("cs_reads_next_block", Invariant::I2, 100),
     bug("cs_reads_next_chunk", Invariant::I2, 100),
     bug("cs_stale_copy_serves", Invariant::I7, 300),

@@ -11,6 +11,7 @@ use crate::servers::{ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
 use crate::timers::{Timer, Timers};
 use crate::volume::Volume;
+use crate::witness::Witness;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_stdx::{Rng, Slab};
@@ -106,6 +107,7 @@ pub struct ClientCore {
     session: Session,
     servers: Servers,
     doubts: Doubts,
+    witness: Witness,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
     done: Vec<Completion>,
@@ -145,6 +147,7 @@ impl ClientCore {
             links: Links::default(),
             servers: Servers::default(),
             doubts: Doubts::default(),
+            witness: Witness::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
             done: Vec::new(),
@@ -244,11 +247,10 @@ impl ClientCore {
         self.volumes.get(handle.0).map(|volume| (volume.id, volume.epoch, volume.size))
     }
 
-    /// How long the log of a chunk server was when it last said so, and whether the metadata servers have heard it from
+    /// How long the log of a chunk server was when it last said so, unless the metadata servers have heard that from
     /// here; for checkers.
-    pub fn heard_log(&self, cs: CsId) -> Option<(HeardLog, bool)> {
-        let number = self.servers.known(cs)?;
-        Some((self.servers.heard(number)?, self.servers.news(number).is_none()))
+    pub fn untold_log(&self, cs: CsId) -> Option<HeardLog> {
+        self.servers.news(self.servers.known(cs)?)
     }
 
     /// True when the volume of this handle takes no writes.
@@ -301,6 +303,8 @@ impl ClientCore {
             if refs == 0 && !volume.is_releasing() {
                 self.remove_volume(now, out, key);
             }
+        } else if volume.unwitnessed().is_some() {
+            self.witness.want(now.mono, &mut self.timers, key, volume.is_in_a_hurry());
         } else if volume.check_idle(now.mono) && volume.release_wanted {
             self.start_release(now, out, key);
         }
@@ -569,11 +573,6 @@ impl ClientCore {
         while !self.release.is_empty() {
             let count = self.release.len().min(RELEASE_BATCH);
             let keys: Vec<u64> = self.release.drain(..count).collect();
-            // Whoever has the lease next cannot know what was settled under this one. It goes first, on the same link.
-            let written = keys.iter().filter_map(|key| self.volumes.get(*key)).filter(|volume| volume.has_written());
-            let servers: BTreeSet<u32> = written.flat_map(|volume| volume.server_numbers()).collect();
-            let logs = servers.into_iter().filter_map(|number| self.servers.news(number)).collect();
-            self.tell_heard(now, logs, out);
             let (mut ctx, volumes) = self.ctx(now, out);
             let leases = keys.iter().filter_map(|key| volumes.get(*key)).map(|v| (v.id, v.epoch)).collect();
             ctx.call(MdsRequest::LeaseRelease { leases }, Waiter::Released(keys));
@@ -624,9 +623,14 @@ impl ClientCore {
                     ctx.servers.learn(&mut ctx.io, &cs);
                 }
             }
-            Waiter::Heard(logs) => {
+            Waiter::Heard(log) => {
+                let (mut ctx, _) = self.ctx(now, out);
+                ctx.servers.on_heard(&mut ctx.io, &log, &result);
+            }
+            Waiter::Witnessed(logs, marks) => {
                 let (mut ctx, _) = self.ctx(now, out);
                 logs.iter().for_each(|log| ctx.servers.on_heard(&mut ctx.io, log, &result));
+                self.on_witnessed(now, marks, result.is_ok(), out);
             }
             Waiter::Released(keys) => {
                 if let Err(error) = result {
@@ -652,6 +656,8 @@ impl ClientCore {
                 self.on_server_event(now, event, out);
             } else if !self.release.is_empty() {
                 self.send_releases(now, out);
+            } else if let Some(keys) = self.witness.begin() {
+                self.have_witnessed(now, keys, out);
             } else {
                 break;
             }
@@ -723,18 +729,33 @@ impl ClientCore {
         }
     }
 
-    /// The metadata servers hear how long the logs of chunk servers were.
-    fn tell_heard(&mut self, now: Now, logs: Vec<HeardLog>, out: &mut Effects) {
-        if !logs.is_empty() {
-            let (mut ctx, _) = self.ctx(now, out);
-            ctx.call(MdsRequest::CsHeard { logs: logs.clone() }, Waiter::Heard(logs));
+    /// The metadata servers hear how long the logs of all chunk servers are by now: these hold what is settled.
+    fn have_witnessed(&mut self, now: Now, keys: BTreeSet<u64>, out: &mut Effects) {
+        let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.unwitnessed()?)));
+        let (marks, logs): (Vec<(u64, u64)>, _) = (marks.collect(), self.servers.all_news());
+        if marks.is_empty() || logs.is_empty() {
+            return self.on_witnessed(now, marks, true, out);
+        }
+        let (mut ctx, _) = self.ctx(now, out);
+        ctx.call(MdsRequest::CsHeard { logs: logs.clone() }, Waiter::Witnessed(logs, marks));
+    }
+
+    fn on_witnessed(&mut self, now: Now, marks: Vec<(u64, u64)>, is_heard: bool, out: &mut Effects) {
+        self.witness.answered();
+        for (key, mark) in marks {
+            match is_heard {
+                true => self.with_volume(now, out, key, |volume, ctx| volume.on_witnessed(ctx, mark)),
+                false => self.witness.want(now.mono, &mut self.timers, key, false),
+            }
         }
     }
 
     fn on_server_event(&mut self, now: Now, event: ServerEvent, out: &mut Effects) {
         if let ServerEvent::Heard(number, process) = event {
-            let log = self.servers.heard(number).map(|log| HeardLog { now: process.unwrap_or(0), ..log });
-            return self.tell_heard(now, log.into_iter().collect(), out);
+            let Some(log) = self.servers.heard(number) else { return };
+            let log = HeardLog { now: process.unwrap_or(0), ..log };
+            let (mut ctx, _) = self.ctx(now, out);
+            return ctx.call(MdsRequest::CsHeard { logs: vec![log] }, Waiter::Heard(log));
         }
         for key in self.volumes.keys() {
             self.with_volume(now, out, key, |volume, ctx| volume.on_server(ctx, event));
@@ -763,6 +784,7 @@ impl ClientCore {
                 }
                 Timer::Reconcile(key) => self.with_volume(now, out, key, |v, ctx| v.on_reconcile_timer(ctx)),
                 Timer::RollCall(key) => self.with_volume(now, out, key, |v, ctx| v.on_roll_call_timer(ctx)),
+                Timer::Witness => self.witness.on_timer(),
                 Timer::Idle => self.release_idle(now, out),
                 Timer::Shutdown => self.on_shutdown_timer(now, out),
             }

@@ -24,6 +24,7 @@ mod session;
 mod shell;
 mod timers;
 mod volume;
+mod witness;
 
 pub use config::*;
 pub use core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};

@@ -11,7 +11,7 @@
 //!
 //! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
 //! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
-//! of it: what was settled since the server last told them itself, nobody else could miss.
+//! of it: what is settled is not kept here any more, and could not be sent again.
 
 use crate::config::{CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
@@ -692,6 +692,11 @@ impl Servers {
     /// As [`Servers::heard`], if the metadata servers have not heard it from here.
     pub(crate) fn news(&self, number: u32) -> Option<HeardLog> {
         self.heard(number).filter(|log| log.durable > self.servers[number as usize].told_lsn)
+    }
+
+    /// As [`Servers::news`], of all servers.
+    pub(crate) fn all_news(&self) -> Vec<HeardLog> {
+        (0..self.servers.len() as u32).filter_map(|number| self.news(number)).collect()
     }
 
     /// The metadata servers have heard how long the log of a server was, and judged the process that answers there now.

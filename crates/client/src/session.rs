@@ -38,8 +38,10 @@ pub(crate) enum Waiter {
     Volume(u64, VolumeCall),
     /// The table of chunk servers.
     Topology,
-    /// They hear how long the logs of chunk servers were.
-    Heard(Vec<HeardLog>),
+    /// They hear how long the log of a chunk server was.
+    Heard(HeardLog),
+    /// The same of all servers, which witnesses these settled marks of volumes, by key.
+    Witnessed(Vec<HeardLog>, Vec<(u64, u64)>),
     /// Leases were given back; the volumes by key.
     Released(Vec<u64>),
     /// Nobody.

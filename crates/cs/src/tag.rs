@@ -63,7 +63,7 @@ pub struct ChunkTag {
     /// State of the copy.
     pub state: CopyState,
     /// The version of the chunk with these replicas. The copy may be at another one: the tag is written before its
-    /// version changes, and a lease holder raises it without telling the new set.
+    /// version changes, and one that a lease holder creates is told of no set.
     pub set_version: ChunkVersion,
     /// Replica set as this server last heard of it; empty when it never did.
     pub replicas: Vec<Replica>,

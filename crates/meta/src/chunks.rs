@@ -86,6 +86,11 @@ impl Chunk {
         self.stale.iter().any(|stale| stale.cs == cs && !stale.deleting)
     }
 
+    /// True when it failed to be freshened the last time.
+    pub(crate) fn has_failed(&self, cs: CsId) -> bool {
+        self.stale.iter().any(|stale| stale.cs == cs && stale.failed)
+    }
+
     /// True when taking `cs` out would leave no current replica.
     pub(crate) fn is_last_current(&self, cs: CsId) -> bool {
         self.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current) && self.current() == 1

@@ -8,8 +8,7 @@ use crate::command::Answer;
 use crate::keys;
 use crate::kv::Kv;
 use crate::placement::{self, REPAIR_FILL_PER_CENT, Wish};
-use crate::record;
-use crate::record::{Chunk, Inode};
+use crate::record::{Chunk, Inode, Policy};
 use crate::repair::PRIORITY_MOVE;
 use crate::state::Meta;
 use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId, format_size};
@@ -118,20 +117,22 @@ impl<K: Kv> Meta<K> {
         Ok(MdsReply::Chunks(vec![self.map_entry(volume, index, &new)]))
     }
 
+    /// True for a server on which a whole chunk finds no room.
+    pub(crate) fn is_tight(&self, cs: CsId, policy: &Policy) -> bool {
+        let stats = &self.servers[&cs].stats;
+        (stats.capacity / 100 * REPAIR_FILL_PER_CENT).saturating_sub(stats.used) < policy.chunk_size()
+    }
+
     /// Where a whole further copy of a chunk has room, in place of the one on `full`.
     fn room_beside(&mut self, chunk: &Chunk, full: CsId, inode: &Inode) -> Room {
         let policy = &inode.policy;
         let busy_at = self.copies_max(PRIORITY_MOVE);
         let members: Vec<CsId> = chunk.replicas.iter().map(|r| r.cs).filter(|cs| *cs != full).collect();
-        let tight = |server: &record::Server| {
-            let limit = server.stats.capacity / 100 * REPAIR_FILL_PER_CENT;
-            limit.saturating_sub(server.stats.used) < policy.chunk_size()
-        };
         // Stale copies of a chunk that has all it needs are being deleted: soon there is room where they are.
         let complete = chunk.current() >= usize::from(chunk.replicas_normal);
         let mut excluded: Vec<CsId> =
             if complete { chunk.replicas.iter().map(|r| r.cs).collect() } else { chunk.servers().collect() };
-        excluded.extend(self.servers.iter().filter(|(_, server)| tight(server)).map(|(cs, _)| *cs));
+        excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
         let idle = excluded.len();
         excluded.extend(chunk.servers());
         excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));

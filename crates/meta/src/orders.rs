@@ -126,7 +126,7 @@ impl<K: Kv> Meta<K> {
         match order.kind {
             OrderKindRecord::Raise => {
                 let since = chunk.replica(cs)?.since;
-                Some(CsOrder::Raise { chunk: id, since, version: chunk.version })
+                Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
             }
             OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
             _ => self.rebuild_order(cs, order, &chunk),

@@ -546,6 +546,9 @@ impl Recovery<'_> {
         }
         let seen = claims.get(&id).map_or(&[][..], Vec::as_slice);
         let old = old.filter(|old| old.id == id);
+        if elsewhere.is_empty() && self.holds_nothing(seen) {
+            return old.into_iter().for_each(|old| self.note_gone(place, old));
+        }
         let (mut replicas, outdated) = choose(seen, old, &elsewhere);
         if outdated || are_behind(&replicas, seen, old) {
             let servers = replicas.iter().map(|replica| replica.cs).collect();
@@ -609,6 +612,18 @@ impl Recovery<'_> {
             Some(old) if old.id == *chunk => self.past.last_use(old, claims),
             _ => *chunk,
         })
+    }
+
+    /// True for a chunk that was never written, or was dropped: all that is there are copies that were begun and are
+    /// still empty, and a server they were to be made of has none, on the only disk it ever had. A write is
+    /// acknowledged by all of these.
+    fn holds_nothing(&self, seen: &[Seen<'_>]) -> bool {
+        let has_none = |cs: CsId| {
+            self.read.contains(&cs) && self.meta.disk(cs) == 0 && !seen.iter().any(|(other, _)| *other == cs)
+        };
+        let latest = seen.iter().map(|(_, copy)| copy).max_by_key(|copy| copy.set_version);
+        let mut sources = latest.iter().flat_map(|copy| &copy.replicas).filter(|r| r.role == ReplicaRole::Current);
+        seen.iter().all(|(_, copy)| !copy.whole && copy.mapped_blocks == 0) && sources.any(|r| has_none(r.cs))
     }
 
     /// Current replicas of an old record on servers that were not given and are still of the cluster.
@@ -718,7 +733,7 @@ fn part_in(set: &[Replica], (cs, copy): &Seen<'_>) -> Option<Replica> {
 ///
 /// - the old state. Members on servers that were not given count only when there is no other: the set may have changed
 ///   since, and they may have less or more than the others.
-/// - servers that were ordered to make a copy. Theirs counts only with a copy at the highest version in it: a recovery
+/// - copies, which are told it with each version. Theirs counts only with a copy at the highest version in it: a recovery
 ///   that was not given that copy may have made do with those from before it.
 ///
 /// The latest is exact: who is not in it may have left because it had lost something. Without any, the set is the
@@ -746,8 +761,8 @@ fn choose(seen: &[Seen<'_>], old: Option<&Chunk>, elsewhere: &[Replica]) -> (Vec
     (set, old.is_some_and(|old| old.version > top))
 }
 
-/// True when a server that was ordered to make a copy knows that the chunk went on without any of these: none is in the
-/// set of a later version. Versions alone do not tell: who is current may not have adopted the last one yet.
+/// True when some copy knows that the chunk went on without any of these: none is in the set of a later version.
+/// Versions alone do not tell: who is current may not have adopted the last one yet.
 fn are_behind(set: &[Replica], seen: &[Seen<'_>], old: Option<&Chunk>) -> bool {
     let is_member = |(cs, copy): &&Seen<'_>| copy.whole && set.iter().any(|replica| replica.cs == *cs);
     let members = || seen.iter().filter(is_member);

@@ -197,7 +197,7 @@ impl<K: Kv> Meta<K> {
         if work.is_some() {
             match priority {
                 PRIORITY_TIDY if self.on_hold() => {}
-                PRIORITY_TIDY if self.is_torn(&new) => {
+                PRIORITY_TIDY if self.is_torn(&new) && !self.is_given_up(&new) => {
                     new.stale.iter_mut().for_each(|stale| stale.failed = false);
                     retry_ns = RETRY_OLD_NS;
                 }
@@ -320,6 +320,10 @@ impl<K: Kv> Meta<K> {
         }
         let mut excluded: Vec<CsId> = chunk.servers().collect();
         excluded.extend(self.servers.keys().filter(|cs| is_busy(cs)));
+        // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
+        if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && may_return(*cs, &members)) {
+            excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
+        }
         let count = missing - targets.len();
         let wish = Wish { count, members: &members, excluded: &excluded, ..self.wish(chunk.id, policy, true) };
         let found = placement::choose(&wish, slots);

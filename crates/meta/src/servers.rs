@@ -192,6 +192,11 @@ impl<K: Kv> Meta<K> {
             damaged.entry(chunk).or_insert(block);
         }
         for (chunk, block) in damaged {
+            // A check that meets damage tells of it both ways.
+            let tells = |done: &OrderDone| (done.kind, done.chunk, done.lost) == (OrderKind::Check, chunk, Some(block));
+            if !beat.done.iter().take(REPORT_MAX).any(tells) {
+                self.call_check_off(cs, chunk);
+            }
             self.copy_damaged(cs, chunk, block);
         }
         // Afterwards: others may go because this copy is complete.

@@ -19,7 +19,7 @@ use crate::kv::Kv;
 use crate::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
 use crate::repair::SECOND_NS;
 use crate::state::Meta;
-use cairn_types::{CsId, VolumeId};
+use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
 
 /// The copies of a torn chunk are read through this often.
@@ -134,15 +134,18 @@ impl<K: Kv> Meta<K> {
         self.tell_of_copy(Severity::Error, "MDS-5011", cs, text);
     }
 
-    /// More of a copy is damaged, or is found once more. If others are covered by it, that is over, and so is a check
-    /// that may have ended before.
+    /// Damage was found that a check may have passed before: its answer would not count it.
+    pub(crate) fn call_check_off(&mut self, cs: CsId, chunk: ChunkId) {
+        let standing: Option<Order> = self.record(&keys::order(cs, chunk));
+        if standing.is_some_and(|order| order.kind == OrderKindRecord::Check) {
+            self.set_order(cs, chunk, standing, None);
+        }
+    }
+
+    /// More of a copy is damaged, or is found once more. If others are covered by it, that is over.
     pub(crate) fn more_damaged(&mut self, cs: CsId, (volume, index): (VolumeId, u64), old: &Chunk, block: u32) {
         let Some(known) = self.damage(old, cs) else { return };
         self.mark(old, cs, known.block.min(block), false);
-        let standing: Option<Order> = self.record(&keys::order(cs, old.id));
-        if standing.is_some_and(|order| order.kind == OrderKindRecord::Check) {
-            self.set_order(cs, old.id, standing, None);
-        }
         if old.gathered.first() == Some(&cs) {
             let mut new = Chunk { gathered: Vec::new(), ..old.clone() };
             self.change_chunk(volume, index, old, &mut new);

@@ -66,6 +66,8 @@ pub enum CsRequest {
         since: ChunkVersion,
         /// The version to adopt.
         version: ChunkVersion,
+        /// The replica set of that version: kept with the copy, for the day all metadata are lost.
+        replicas: Vec<crate::mds::Replica>,
     },
     /// Which blocks of a range are mapped; answered by [`CsReply::Ranges`].
     Extents {

@@ -90,7 +90,7 @@ pub fn seeds() -> Seeds {
         created: false,
         priority: 0,
     };
-    let raise = CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3) };
+    let raise = samples::raise_order();
     let delete = CsOrder::Delete { chunk: ChunkId(900), version: ChunkVersion(9) };
     let peer = |index: usize| {
         let reply = cairn_wire::encode(&samples::cs_replies()[index].1);

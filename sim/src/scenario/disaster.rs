@@ -6,7 +6,6 @@
 //! and writes that nobody has settled.
 
 use super::cluster::{CLUSTER_NAME, Cluster, Recovered};
-use super::plan::FaultKind;
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
@@ -58,11 +57,6 @@ impl Scenario {
     pub(super) fn lose_all_metadata(&mut self) -> Verdict {
         if !self.has_disaster() {
             return Ok(());
-        }
-        if self.plan.faults.contains(&FaultKind::Rot) {
-            // While a copy that rotted is being replaced it may be the only one that has adopted the last version.
-            let until = self.now() + 60 * SECOND;
-            self.run_until(until, Self::is_converged)?;
         }
         // What is wrong already has another name.
         self.shadow.check().map_err(Box::new)?;

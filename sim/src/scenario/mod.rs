@@ -12,7 +12,6 @@ mod faults;
 mod fsx;
 mod keeper;
 mod load;
-mod logs;
 mod members;
 mod names;
 mod plan;

@@ -98,9 +98,8 @@ const SEEDS_SMALL_CACHE: [u64; 22] =
     [7, 9, 12, 14, 21, 25, 26, 31, 33, 36, 41, 43, 51, 52, 59, 60, 62, 63, 65, 69, 70, 71];
 
 /// What shows gaps that docs/status.md names is drawn only where the build was told so (`CAIRN_SIM_WIDE=1`): clients
-/// that die together with a server while disks are full, after which volumes wait for room before they open; and
-/// clients that die before they could tell how much a server lost.
-pub(super) const WIDE: bool = option_env!("CAIRN_SIM_WIDE").is_some();
+/// that die together with a server while disks are full, after which volumes wait for room before they open.
+const WIDE: bool = option_env!("CAIRN_SIM_WIDE").is_some();
 
 /// The largest volume drawn: as many chunks as the scenario looks at.
 const VOLUME_MAX: u64 = 56 << 20;

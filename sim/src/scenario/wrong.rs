@@ -6,8 +6,8 @@
 //! killed, or loses power, again and again, because only a start shows what its log and its trees lost. When it refuses
 //! to serve, an operator puts an empty server in its place, as with a disk that was lost.
 //!
-//! What keeps a seed survivable: a log whose newest groups are missing is a good log, and only who heard how long it
-//! was can tell. So the server is stopped while somebody lives who did (`super::logs`).
+//! A log whose newest groups are missing is a good log, and only who heard how long it was can tell. So the clients
+//! often die with the server.
 
 use super::faults::Restore;
 use super::plan::FaultKind;
@@ -124,16 +124,12 @@ impl Scenario {
         }
     }
 
-    /// Kills the server or cuts its power; none when nobody could tell what it lost, or when it has the last copy of
-    /// something.
+    /// Kills the server or cuts its power; none when it is not time yet, or when it has the last copy of something.
     fn stop_wrong(&mut self, node: NodeIndex) -> Result<Option<usize>, Box<crate::checkers::shadow::Broken>> {
         self.note_misdeeds();
         let index = self.wrong.as_ref().expect("it has a node").index;
-        let (known, generation) = (self.is_log_known(index), self.generation_of(node));
+        let generation = self.generation_of(node);
         let wrong = self.wrong.as_mut().expect("it has a node");
-        if !known {
-            return Ok(None);
-        }
         if self.chaos && wrong.patient && generation.is_none_or(|now| now <= wrong.generation) {
             return Ok(None);
         }
@@ -152,6 +148,7 @@ impl Scenario {
         } else {
             self.cluster.world.kill(node);
         }
+        self.kill_witnesses()?;
         self.note_misdeeds();
         Ok(Some(index))
     }

@@ -6,7 +6,7 @@
 
 use super::ops::{Done, Kind, Op};
 use super::{Fence, State, Volume};
-use crate::config::{UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX};
+use crate::config::{UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX, UNWITNESSED_MAX};
 use crate::io::Ctx;
 use crate::servers::{Ask, CallFor, Owner};
 use crate::timers::Timer;
@@ -190,6 +190,39 @@ impl Volume {
         }
     }
 
+    // What the servers are told.
+
+    /// The settled mark for the servers: writes up to it leave their tails.
+    pub(super) fn mark(&self) -> u64 {
+        let settled = self.tracker.settled();
+        if planted!("settled_before_witnessed") {
+            return settled;
+        }
+        self.witnessed.clamp(settled.saturating_sub(UNWITNESSED_MAX), settled)
+    }
+
+    /// The settled mark, while writes up to it are not all witnessed.
+    pub(crate) fn unwitnessed(&self) -> Option<u64> {
+        Some(self.tracker.settled()).filter(|settled| *settled > self.witnessed && self.state == State::Open)
+    }
+
+    /// True when being witnessed cannot wait: the lease is to go back, or writes come so fast that tails grow long.
+    pub(crate) fn is_in_a_hurry(&self) -> bool {
+        (self.release_wanted && self.refs == 0) || self.tracker.settled() >= self.witnessed + UNWITNESSED_MAX / 4
+    }
+
+    /// The metadata servers have heard of logs that hold all writes up to `mark`.
+    pub(crate) fn on_witnessed(&mut self, ctx: &mut Ctx<'_>, mark: u64) {
+        if self.state != State::Open {
+            return;
+        }
+        self.witnessed = mark;
+        if self.refs == 0 {
+            self.send_settled(ctx);
+        }
+        self.pump(ctx);
+    }
+
     /// True when a server holds a tail that could be dropped.
     pub(super) fn has_marks_to_tell(&self) -> bool {
         self.all_slots().any(|slot| self.mark_to_tell(slot))
@@ -197,7 +230,7 @@ impl Volume {
 
     fn mark_to_tell(&self, slot: u16) -> bool {
         let server = self.server(slot);
-        let settled = self.tracker.settled();
+        let settled = self.mark();
         let held = self.tracker.sent_to(slot).max(if server.tail > 0 { self.opening_sequence } else { 0 });
         let news = settled > server.told && server.told < held;
         server.fence == Fence::Yes && !server.excused && (news || (server.doubts && held > 0))
@@ -209,7 +242,7 @@ impl Volume {
         if self.tracker.load().0 > 0 {
             return;
         }
-        let settled = self.tracker.settled();
+        let settled = self.mark();
         for slot in self.all_slots() {
             if self.mark_to_tell(slot) {
                 let server = self.server_mut(slot);

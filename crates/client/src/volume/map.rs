@@ -16,7 +16,7 @@ use cairn_env::block::BlockError;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, LayerId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::mds::{ALLOCATE_MAX, ChunkEntry, LeaseMode, MdsError, MdsReply, MdsRequest, ReplicaRole};
+use cairn_wire::mds::{ALLOCATE_MAX, ChunkEntry, LeaseMode, MdsError, MdsReply, MdsRequest, Replica, ReplicaRole};
 use std::rc::Rc;
 
 /// Before a chunk whose state cannot change by our doing is looked at again.
@@ -378,10 +378,17 @@ impl Volume {
                     epoch,
                 }
             } else {
-                CsRequest::Raise { chunk: entry.chunk, volume, epoch, since: rep.since, version }
+                let replicas = entry.reps.iter().map(|rep| self.replica(rep)).collect();
+                CsRequest::Raise { chunk: entry.chunk, volume, epoch, since: rep.since, version, replicas }
             };
             self.cs_call(ctx, rep.slot, &request, CallFor::Prepare { index, round });
         }
+    }
+
+    /// As the map has it.
+    fn replica(&self, rep: &Rep) -> Replica {
+        let role = if rep.current { ReplicaRole::Current } else { ReplicaRole::Rebuilding };
+        Replica { cs: self.server(rep.slot).cs, role, since: rep.since }
     }
 
     /// A server answered a create or a raise.

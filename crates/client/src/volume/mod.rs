@@ -95,7 +95,7 @@ struct VolServer {
     fail_again: bool,
     /// Chunks to look at again once it is fenced.
     chunks: Vec<u64>,
-    /// The settled mark it was last told.
+    /// The mark it was last told.
     told: u64,
     /// It may be a new process, or have made copies: it vouches for nothing before it hears that nothing is missing.
     doubts: bool,
@@ -166,6 +166,8 @@ pub(crate) struct Volume {
     slots: FixedMap<u64, u16>,
     read_cursor: usize,
     tracker: Tracker,
+    /// The settled mark up to which writes are [witnessed](crate::witness).
+    witnessed: u64,
     /// Unsettled bytes of all volumes of the client, and our share in it.
     budget: Rc<Cell<u64>>,
     budgeted: u64,
@@ -226,6 +228,7 @@ impl Volume {
             slots: FixedMap::default(),
             read_cursor: 0,
             tracker: Tracker::new(1),
+            witnessed: 0,
             budget,
             budgeted: 0,
             throttled: VecDeque::new(),
@@ -272,9 +275,10 @@ impl Volume {
         self.state == State::Releasing
     }
 
-    /// True when nothing is under way and nothing is unsettled.
+    /// True when nothing is under way and nothing is unsettled, here or for the servers.
     pub(crate) fn is_settled(&self) -> bool {
-        self.ops.is_empty() && self.tracker.load().0 == 0 && self.settles_unanswered == 0
+        let is_told = self.unwitnessed().is_none() && self.settles_unanswered == 0;
+        self.ops.is_empty() && self.tracker.load().0 == 0 && is_told
     }
 
     fn waiter(&self, call: VolumeCall) -> Waiter {
@@ -396,16 +400,6 @@ impl Volume {
         slot
     }
 
-    /// True when anything was written under this lease.
-    pub(crate) fn has_written(&self) -> bool {
-        self.tracker.last() > self.opening_sequence
-    }
-
-    /// Its servers, by their numbers in [`Servers`](crate::servers::Servers).
-    pub(crate) fn server_numbers(&self) -> impl Iterator<Item = u32> {
-        self.servers.iter().map(|server| server.number)
-    }
-
     fn server(&self, slot: u16) -> &VolServer {
         &self.servers[slot as usize]
     }
@@ -503,6 +497,8 @@ impl Volume {
             ));
         }
         self.tracker.acknowledge(self.opening_sequence, None);
+        // It is in no log.
+        self.witnessed = self.opening_sequence;
         self.advance(ctx);
         self.answer_openers(ctx);
         self.unpause(ctx);

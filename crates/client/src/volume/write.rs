@@ -386,7 +386,7 @@ impl Volume {
     /// Sends a write to every target that does not have it and is not being asked.
     pub(super) fn send_unsent(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let (volume, epoch, key) = (self.id, self.epoch, self.key);
-        let settled = self.tracker.settled();
+        let settled = self.mark();
         let Some(part) = self.parts.get_mut(id) else { return };
         let Body::Write(write) = &mut part.body else { return };
         if write.undoing {

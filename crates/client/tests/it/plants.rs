@@ -7,7 +7,7 @@ use crate::faults::{
 };
 use crate::full::{volumes_open_while_servers_are_full, what_a_full_server_lost_comes_back};
 use crate::lost_lease::flush_after_a_lost_lease;
-use crate::short_logs::shorter_log_is_found_out;
+use crate::short_logs::{shorter_log_is_found_out, writer_dies_with_a_disk_that_lied};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn found(name: &'static str, seeds: u64, scenario: impl Fn(u64)) {
@@ -85,6 +85,11 @@ fn waiting_for_a_stuck_server_is_seen() {
 #[test]
 fn ignoring_what_clients_heard_of_a_log_is_seen() {
     found("heard_logs_ignored", 1, |seed| shorter_log_is_found_out(90 + seed, false));
+}
+
+#[test]
+fn settling_what_nobody_else_has_witnessed_is_seen() {
+    found("settled_before_witnessed", 20, |seed| writer_dies_with_a_disk_that_lied(130 + seed));
 }
 
 #[test]

@@ -4,6 +4,8 @@
 use crate::faults::{check, fill, ready};
 use crate::world::*;
 use cairn_client::VolumeHandle;
+use cairn_env::Buf;
+use cairn_env::block::BlockOp;
 use cairn_types::VolumeId;
 
 /// Fills the volume, flushes, and fills it again within the second in which a server tells the metadata servers nothing
@@ -83,4 +85,43 @@ fn a_disk_that_lied_in_the_last_second_is_not_read() {
             check(&mut world, client, handle, 90);
         }
     }
+}
+
+/// The writer dies with the server, as on one host, and nobody else has heard how long the log was.
+pub fn writer_dies_with_a_disk_that_lied(seed: u64) {
+    let (mut world, client, volume, handle) = settle_untold(seed, |world| world.disk(1).lie_about_flushes(true));
+    // Requests carry the settled mark to all servers.
+    check(&mut world, client, handle, 90);
+    world.kill(client);
+    world.power_cut(1);
+    world.disk(1).lie_about_flushes(false);
+    world.expendable = Some(1);
+    world.start_cs(1);
+    let next = world.add_client();
+    let handle = world.open(next, volume);
+    for _ in 0..6 {
+        check(&mut world, next, handle, 90);
+    }
+}
+
+#[test]
+fn a_disk_that_lied_is_not_read_though_its_only_witness_died_with_it() {
+    (130..150).for_each(writer_dies_with_a_disk_that_lied);
+}
+
+#[test]
+fn tails_stay_bounded_while_no_metadata_server_hears_of_the_logs() {
+    let (mut world, client, volume, handle) = ready(150, 3);
+    fill(&mut world, client, handle, 1);
+    world.partition(client, 0, true);
+    let write = |block: u64| BlockOp::Write { offset: block * 4096, data: Buf::zeroed(4096), fua: false };
+    for _ in 0..400 {
+        let tokens: Vec<u64> = (0..100).map(|block| world.submit(client, handle, write(block))).collect();
+        tokens.into_iter().for_each(|token| drop(world.finish(token, SECOND).unwrap()));
+    }
+    world.run_for(3 * SECOND);
+    let tail = |world: &mut World| world.cs(1, |cs| cs.store().tail(volume).count());
+    assert_eq!(tail(&mut world), 16_384);
+    world.partition(client, 0, false);
+    world.until(10 * SECOND, |world| tail(world) == 0);
 }

@@ -58,14 +58,14 @@ impl CsCore {
                     self.control(now, volume, create, out);
                 }
             }
-            CsRequest::Raise { chunk, volume, epoch, since, version } => {
+            CsRequest::Raise { chunk, volume, epoch, since, version, replicas } => {
                 if let Err(error) = self.judge_chunk_call(now, chunk, volume, epoch) {
                     self.answer_call(caller, Err(error), out);
                 } else if version.0 > cairn_store::VERSION_MAX {
                     self.answer_call(caller, Err(CsError::Invalid(format!("no chunk can be at {version}"))), out);
                 } else {
                     let audience = Audience::Caller(caller);
-                    self.control(now, volume, Control::Raise { chunk, since, version, audience }, out);
+                    self.control(now, volume, Control::Raise { chunk, since, version, replicas, audience }, out);
                 }
             }
             CsRequest::Extents { chunk, volume, epoch, version, first_block, block_count } => {

@@ -14,7 +14,7 @@ use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest, TailEntry};
 use cairn_types::{ChunkId, ChunkVersion, Duration, Epoch, LayerId, Sequence, VolumeId};
 use cairn_wire::cs::{CsError, CsReply};
-use cairn_wire::mds::{ChunkEntry, OrderDone, OrderKind};
+use cairn_wire::mds::{ChunkEntry, OrderDone, OrderKind, Replica};
 use cairn_wire::{Effects, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,6 +49,7 @@ pub(super) enum Control {
         chunk: ChunkId,
         since: ChunkVersion,
         version: ChunkVersion,
+        replicas: Vec<Replica>,
         audience: Audience,
     },
     Delete {
@@ -171,8 +172,10 @@ impl CsCore {
     fn submit_control(&mut self, id: VolumeId, done: Done, request: StoreRequest) {
         let volume = self.volumes.get_mut(&id).expect("its line is moving");
         volume.controls += 1;
-        if let StoreRequest::SetVersion { chunk, version } = &request {
-            volume.raising.insert(*chunk, *version);
+        match &request {
+            StoreRequest::SetVersion { chunk, version } => drop(volume.raising.insert(*chunk, *version)),
+            StoreRequest::SetTag { chunk, tag } => drop(volume.tagging.insert(*chunk, tag.clone())),
+            _ => {}
         }
         self.submit(Pending::Control { volume: id, done }, request);
     }
@@ -215,7 +218,7 @@ impl CsCore {
                     }
                 }
             }
-            Control::Raise { chunk, since, version, audience } => {
+            Control::Raise { chunk, since, version, replicas, audience } => {
                 let Some(current) = self.store.chunk(chunk).map(|info| info.version) else {
                     return self.tell(audience, chunk, Err(CsError::NoSuchChunk(chunk)), out);
                 };
@@ -227,7 +230,7 @@ impl CsCore {
                     let current = super::data::trusted_version(self, chunk, current);
                     return self.tell(audience, chunk, Err(CsError::VersionMismatch { chunk, current }), out);
                 }
-                self.keep_set(id, chunk, version);
+                self.keep_set(id, chunk, version, replicas);
                 if current == version {
                     return self.tell(audience, chunk, Ok(CsReply::Done), out);
                 }
@@ -311,14 +314,15 @@ impl CsCore {
         }
     }
 
-    /// A copy that is being made keeps the replica set of its version: when all metadata are lost, that tells which of
-    /// the others are current, and whether the chunk went on without those that are found.
-    fn keep_set(&mut self, id: VolumeId, chunk: ChunkId, version: ChunkVersion) {
-        let (Some(copy), Some(entry)) = (self.copies.get(&chunk), self.rebuilds.entry_at(chunk, version)) else {
-            return;
-        };
-        let tag = copy.tag(entry);
-        if self.store.chunk(chunk).is_some_and(|info| info.tag != tag) {
+    /// A copy keeps the replica set of its version: when all metadata are lost, that tells which of the others are
+    /// current though they have not adopted it yet, and whether the chunk went on without those that are found.
+    fn keep_set(&mut self, id: VolumeId, chunk: ChunkId, set_version: ChunkVersion, replicas: Vec<Replica>) {
+        // An operation beside this one may be giving it another state: that must not be taken back.
+        let coming = self.volumes.get(&id).and_then(|volume| volume.tagging.get(&chunk));
+        let latest = coming.map(Vec::as_slice).or(self.store.chunk(chunk).map(|info| &info.tag[..]));
+        let Some(Ok(tag)) = latest.map(ChunkTag::decode) else { return };
+        if tag.set_version < set_version {
+            let tag = ChunkTag { set_version, replicas, ..tag }.encode();
             self.submit_control(id, Done::Step, StoreRequest::SetTag { chunk, tag });
         }
     }
@@ -413,6 +417,11 @@ impl CsCore {
             if with_lost.len() <= TAG_SUSPECTS_MAX {
                 suspects = with_lost;
             }
+            let is_asked = suspects.iter().any(|(start, count)| (*start..start + count).contains(&first));
+            if !is_asked && self.store.is_given_up(chunk, first) {
+                // The tag is about to forget it, and neither reads nor the scrub tell of blocks that were given up.
+                self.mds.note_damaged(chunk, first);
+            }
         }
         let suspects = merge_runs(suspects);
         let copy = Copy { suspects, ..none(base) };
@@ -441,6 +450,7 @@ impl CsCore {
         if is_last {
             // Whatever became of them, the store tells now.
             volume.raising.clear();
+            volume.tagging.clear();
         }
         let result = result.map(drop).map_err(|error| match error {
             StoreError::Failed { what } => CsError::DiskFailed(what),
@@ -501,9 +511,10 @@ impl CsCore {
     fn on_forgotten(&mut self, now: Now, id: VolumeId) {
         let volume = self.volumes.get_mut(&id).expect("a volume with operations is kept");
         let (waiting, raising) = (std::mem::take(&mut volume.waiting), std::mem::take(&mut volume.raising));
-        let (controls, settle_queued) = (volume.controls, volume.settle_queued);
+        let (tagging, controls, settle_queued) =
+            (std::mem::take(&mut volume.tagging), volume.controls, volume.settle_queued);
         let anew = Volume::load(&self.store, id, now.mono);
-        *volume = Volume { waiting, raising, controls, settle_queued, ..anew };
+        *volume = Volume { waiting, raising, tagging, controls, settle_queued, ..anew };
         if volume.is_idle(now.mono, Duration::ZERO, self.flushes.durable_lsn) {
             self.volumes.remove(&id);
         }

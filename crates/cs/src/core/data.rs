@@ -351,6 +351,10 @@ impl CsCore {
         let outcome = match result {
             Ok(StoreReply::Written { lsn }) => {
                 volume.marks.done(sequence, if durable { 0 } else { lsn });
+                if let Some(copy) = self.copies.get_mut(&chunk) {
+                    // A copied piece before it may have failed, and taken these blocks for missed.
+                    copy.take(first_block, block_count);
+                }
                 if !durable && lsn > self.flushes.durable_lsn {
                     self.flushes.answered(now.mono, lsn);
                     self.flushes.undurable += 1;

@@ -707,9 +707,9 @@ impl CsCore {
                 return;
             }
             match order {
-                CsOrder::Raise { chunk, since, version } => {
+                CsOrder::Raise { chunk, since, version, replicas } => {
                     let audience = Audience::Order(OrderKind::Raise, version, None);
-                    let raise = Control::Raise { chunk, since, version, audience };
+                    let raise = Control::Raise { chunk, since, version, replicas, audience };
                     self.order_control(now, chunk, version, OrderKind::Raise, raise, out);
                 }
                 CsOrder::Delete { chunk, version } => {

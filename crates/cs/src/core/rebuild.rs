@@ -156,6 +156,15 @@ struct Job {
     reason: String,
 }
 
+impl RebuildOrder {
+    /// Brings the copy to the version of this order.
+    fn raise(&self) -> Control {
+        let ChunkEntry { chunk, version, .. } = self.entry;
+        let replicas = self.entry.replicas.clone();
+        Control::Raise { chunk, since: self.joined, version, replicas, audience: Audience::None }
+    }
+}
+
 impl Job {
     /// How long a source may give nothing.
     fn patience(&self) -> Duration {
@@ -192,12 +201,6 @@ impl Rebuilds {
     /// The volume of a chunk of which a copy is being made, perhaps not there yet.
     pub(super) fn volume_of(&self, chunk: ChunkId) -> Option<VolumeId> {
         self.jobs.get(&chunk).map(|job| job.order.volume)
-    }
-
-    /// The entry of a chunk at this version, while its blocks are copied.
-    pub(super) fn entry_at(&self, chunk: ChunkId, version: ChunkVersion) -> Option<&ChunkEntry> {
-        let job = self.jobs.get(&chunk).filter(|job| job.phase == Phase::Copying)?;
-        Some(&job.order.entry).filter(|entry| entry.version == version)
     }
 
     /// A copy up to this version is to be deleted: an order to make it that still waits is void.
@@ -256,9 +259,8 @@ impl CsCore {
         let chunk = order.entry.chunk;
         if let Some(job) = self.rebuilds.jobs.get_mut(&chunk) {
             if order.joined == job.order.joined && order.entry.version >= job.order.entry.version {
-                let raise = order.entry.version > job.order.entry.version && job.phase != Phase::Beginning;
-                let (version, since) = (order.entry.version, order.joined);
-                let id = order.volume;
+                let is_later = order.entry.version > job.order.entry.version && job.phase != Phase::Beginning;
+                let (id, raise) = (order.volume, is_later.then(|| order.raise()));
                 let asked = job.order.sources.get(job.source).copied();
                 let known = std::mem::replace(&mut job.order, order).sources;
                 let is_there = job.order.sources.iter().position(|source| Some(*source) == asked);
@@ -278,8 +280,7 @@ impl CsCore {
                 } else {
                     self.turn_to(now, chunk, 0, None, out);
                 }
-                if raise {
-                    let raise = Control::Raise { chunk, since, version, audience: Audience::None };
+                if let Some(raise) = raise {
                     self.control(now, id, raise, out);
                 }
                 return;
@@ -366,10 +367,10 @@ impl CsCore {
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         job.phase = Phase::Copying;
         (job.progress, job.given) = (now.mono, now.mono);
-        let (volume, since, version) = (job.order.volume, job.order.joined, job.order.entry.version);
-        if self.store.chunk(chunk).is_some_and(|info| info.version < version) {
+        if self.store.chunk(chunk).is_some_and(|info| info.version < job.order.entry.version) {
             // A later order came while the copy was made ready.
-            self.control(now, volume, Control::Raise { chunk, since, version, audience: Audience::None }, out);
+            let (volume, raise) = (job.order.volume, job.order.raise());
+            self.control(now, volume, raise, out);
         }
         self.relist(chunk);
         self.advance(now, chunk, out);
@@ -506,7 +507,8 @@ impl CsCore {
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         let nowhere = job.absent > 0 && job.absent == job.order.sources.len();
         let (true, Some(version)) = (nowhere && is_new && !job.order.created, version) else {
-            if now.mono < job.given + ORDER_PATIENCE {
+            // The first round may take long, and passes over sources that are slow or badly damaged.
+            if now.mono < job.given + ORDER_PATIENCE || !job.again {
                 job.again = true;
                 return self.turn_to(now, chunk, 0, Some(now.mono + ROUND_AFTER), out);
             }

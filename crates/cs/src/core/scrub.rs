@@ -35,6 +35,8 @@ pub(super) struct Scrub {
     checks: VecDeque<ChunkId>,
     /// Its next block, and when that has its turn.
     check_from: u32,
+    /// How often the next piece is halved, in search of the block that the disk cannot read.
+    check_halved: u32,
     check_at: Option<Instant>,
     /// A piece of it is being read.
     checking: bool,
@@ -46,6 +48,11 @@ pub(super) struct Scrub {
 impl Scrub {
     pub(super) fn begin(&mut self, now: Now) {
         self.next_at = Some(now.mono + IDLE);
+    }
+
+    /// Blocks of the next piece of a copy that is read through.
+    fn check_blocks(&self) -> u32 {
+        REQUEST_BLOCKS_MAX >> self.check_halved
     }
 
     pub(super) fn wake_at(&self) -> Option<Instant> {
@@ -63,7 +70,7 @@ impl CsCore {
     /// The cluster says how fast to verify.
     pub(super) fn set_scrub_rate(&mut self, now: Now, chunks_per_minute: u32) {
         let before = std::mem::replace(&mut self.config.scrub_chunks_per_minute, chunks_per_minute);
-        if before == 0 && chunks_per_minute > 0 && !self.scrub.running {
+        if before == 0 && chunks_per_minute > 0 {
             self.scrub.begin(now);
         }
     }
@@ -112,6 +119,11 @@ impl CsCore {
             }
             self.scrub.round = self.store.chunks().map(|(chunk, _)| chunk).collect();
             self.scrub.round.sort_unstable_by(|a, b| b.cmp(a));
+            if self.scrub.rounds == 0 {
+                // A round over a large disk may take longer than its server runs: it must not always begin at one end.
+                let first = self.rng.below(self.scrub.round.len().max(1) as u64);
+                self.scrub.round.rotate_left(first as usize);
+            }
             self.scrub.rounds += 1;
         }
         None
@@ -165,7 +177,7 @@ impl CsCore {
     fn check_turn(&mut self, now: Now) {
         if self.failed.is_some() {
             self.scrub.checks.clear();
-            self.scrub.check_from = 0;
+            (self.scrub.check_from, self.scrub.check_halved) = (0, 0);
         }
         let Some(chunk) = self.scrub.checks.front().copied() else { return };
         if self.scrub.checking || self.scrub.check_at.is_some_and(|at| now.mono < at) {
@@ -185,7 +197,7 @@ impl CsCore {
     fn check_piece(&mut self, chunk: ChunkId, first_block: u32) {
         let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
         self.scrub.checking = true;
-        let block_count = info.block_count.saturating_sub(first_block).min(REQUEST_BLOCKS_MAX);
+        let block_count = info.block_count.saturating_sub(first_block).min(self.scrub.check_blocks());
         let request = StoreRequest::Read { chunk, first_block, block_count };
         self.submit(Pending::Check { chunk, first_block }, request);
     }
@@ -206,10 +218,15 @@ impl CsCore {
         let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
             return self.check_missing(chunk);
         };
-        let next = first_block + REQUEST_BLOCKS_MAX;
+        let next = first_block + self.scrub.check_blocks();
         let (lost, error) = match result {
             Ok(_) if next < end => {
-                self.scrub.check_from = next;
+                (self.scrub.check_from, self.scrub.check_halved) = (next, self.scrub.check_halved.saturating_sub(1));
+                return;
+            }
+            // The very block counts: it tells whether this copy has one that another lacks.
+            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io && self.scrub.check_blocks() > 1 => {
+                self.scrub.check_halved += 1;
                 return;
             }
             Ok(_) => (None, None),
@@ -223,6 +240,6 @@ impl CsCore {
 
     fn next_check(&mut self) {
         self.scrub.checks.pop_front();
-        self.scrub.check_from = 0;
+        (self.scrub.check_from, self.scrub.check_halved) = (0, 0);
     }
 }

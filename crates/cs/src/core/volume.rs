@@ -62,6 +62,8 @@ pub(super) struct Volume {
     pub controls: u32,
     /// Versions that control operations under way give to chunks.
     pub raising: BTreeMap<ChunkId, ChunkVersion>,
+    /// The same of tags.
+    pub tagging: BTreeMap<ChunkId, Vec<u8>>,
     /// First in, first out; bounded by the windows of the links.
     pub waiting: VecDeque<Waiting>,
     /// Durable marks of `fenced`.
@@ -96,6 +98,7 @@ impl Volume {
             writes: 0,
             controls: 0,
             raising: BTreeMap::new(),
+            tagging: BTreeMap::new(),
             waiting: VecDeque::new(),
             marks: marks_of(store, id, fenced),
             settled,

@@ -66,16 +66,7 @@ fn a_version_is_exact_and_raised_only_from_its_membership() {
     assert_eq!(world.status(client, &request, data), DataStatus::Ok);
     let (reply, _) = world.data(client, &op(DataOp::Read, 2, 5, 0, 0), Buf::default());
     assert_eq!((reply.status, reply.detail), (DataStatus::VersionMismatch, 1));
-    let mut raise = |since, version| {
-        let request = CsRequest::Raise {
-            chunk: CHUNK,
-            volume: VOLUME,
-            epoch: Epoch(5),
-            since: ChunkVersion(since),
-            version: ChunkVersion(version),
-        };
-        world.call(client, request)
-    };
+    let mut raise = |since, version| world.call(client, raising(since, version, 5));
     assert!(matches!(raise(2, 3), Err(CsError::VersionMismatch { .. })), "the copy left the set at 1");
     assert_eq!(raise(1, 3), Ok(CsReply::Done));
     assert_eq!(raise(1, 3), Ok(CsReply::Done), "idempotent");
@@ -97,9 +88,7 @@ fn a_late_raise_beside_a_later_one_takes_nothing_back() {
         let (request, data) = write(1, 5, 1, 0, 1, 7);
         world.post_data(client, &request, data);
         for version in [4, 3] {
-            let (chunk, volume, epoch) = (CHUNK, VOLUME, Epoch(5));
-            let (since, version) = (ChunkVersion(1), ChunkVersion(version));
-            world.post_call(client, &CsRequest::Raise { chunk, volume, epoch, since, version });
+            world.post_call(client, &raising(1, version, 5));
         }
         world.settle();
         let read = op(DataOp::Read, 4, 5, 0, 0);
@@ -313,14 +302,7 @@ pub fn packets_of_an_older_link_never_follow_those_of_a_newer() {
     let (mut world, old) = ready(12);
     world.nodes[0].hold_disk = true;
     // A control operation under way makes what follows stand in line.
-    let raise = CsRequest::Raise {
-        chunk: CHUNK,
-        volume: VOLUME,
-        epoch: Epoch(5),
-        since: ChunkVersion(1),
-        version: ChunkVersion(2),
-    };
-    world.post_call(old, &raise);
+    world.post_call(old, &raising(1, 2, 5));
     world.settle();
     let (request, data) = write(2, 5, 1, 0, 1, 666);
     world.post_data(old, &request, data);
@@ -474,7 +456,7 @@ fn it_registers_reports_beats_and_finds_the_leader() {
 #[test]
 fn orders_are_carried_out_once_and_reported() {
     let (mut world, client) = ready(15);
-    world.order(0, CsOrder::Raise { chunk: CHUNK, since: ChunkVersion(1), version: ChunkVersion(4) });
+    world.order(0, CsOrder::Raise { chunk: CHUNK, since: ChunkVersion(1), version: ChunkVersion(4), replicas: both() });
     world.settle();
     assert_eq!(world.status(client, &op(DataOp::Read, 4, 5, 0, 0), Buf::default()), DataStatus::Ok);
     world.order(0, CsOrder::Delete { chunk: CHUNK, version: ChunkVersion(3) });

@@ -47,14 +47,7 @@ fn raise(world: &mut World, client: usize, since: u64, version: u64) {
 }
 
 pub fn raise_at(world: &mut World, client: usize, since: u64, version: u64, epoch: u64) {
-    let request = CsRequest::Raise {
-        chunk: CHUNK,
-        volume: VOLUME,
-        epoch: Epoch(epoch),
-        since: ChunkVersion(since),
-        version: ChunkVersion(version),
-    };
-    assert_eq!(world.call(client, request), Ok(CsReply::Done));
+    assert_eq!(world.call(client, raising(since, version, epoch)), Ok(CsReply::Done));
 }
 
 fn same(world: &mut World, version: u64) {
@@ -334,15 +327,35 @@ fn a_copy_that_is_being_made_tells_who_is_current_and_at_which_version() {
         world.order(1, rebuild(1, version, 2, sources));
         world.pass(Duration::from_millis(300));
     }
-    // A lease holder raises it before it is told of the next set.
-    let holder = world.client(1, 1, 1);
-    world.fence(holder, 5).unwrap();
-    raise(&mut world, holder, 2, 4);
     world.kill(1);
     let copy = world.list(1).copies.remove(0);
-    assert_eq!((copy.whole, copy.version, copy.set_version), (false, ChunkVersion(4), ChunkVersion(3)));
+    assert_eq!((copy.whole, copy.version, copy.set_version), (false, ChunkVersion(3), ChunkVersion(3)));
     let members: Vec<CsId> = copy.replicas.iter().map(|replica| replica.cs).collect();
     assert_eq!(members, [cs_of(0), cs_of(1)]);
+}
+
+#[test]
+fn a_whole_copy_tells_the_set_of_the_version_it_adopted() {
+    let mut world = World::new(36, 1);
+    source(&mut world, 2);
+    world.kill(0);
+    let copy = world.list(0).copies.remove(0);
+    assert_eq!((copy.whole, copy.set_version, copy.replicas), (true, ChunkVersion(2), both()));
+}
+
+#[test]
+fn a_version_adopted_while_a_rebuild_begins_does_not_make_the_copy_whole_again() {
+    let (mut world, _, target) = with_a_whole_copy(37);
+    (world.nodes[0].hold_disk, world.nodes[1].hold_disk) = (true, true);
+    world.order(1, rebuild(1, 4, 4, &[0]));
+    world.pass(Duration::from_millis(1500));
+    world.post_call(target, &raising(1, 5, 5));
+    world.settle();
+    world.nodes[1].hold_disk = false;
+    world.settle();
+    world.kill(1);
+    let copy = world.list(1).copies.remove(0);
+    assert_eq!((copy.whole, copy.set_version), (false, ChunkVersion(5)));
 }
 
 /// Two unsettled writes of one block at the source, copied to node 1, and both sent again there, where nothing of the
@@ -653,6 +666,36 @@ fn a_copy_without_a_lost_block_that_returns_does_not_ask_for_all_others() {
     world.pass(Duration::from_secs(20));
     assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
     assert!(world.core(0).stats().read_bytes - before <= 8192);
+    assert_eq!(world.nodes[1].damaged, [(CHUNK, 13)], "what it lacks is not forgotten");
+}
+
+#[test]
+fn a_check_names_the_very_block_that_the_disk_cannot_read() {
+    let mut world = World::new(49, 1);
+    let client = source(&mut world, 2);
+    let (request, data) = write(2, 5, 21, 300, 100, 21);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    let at = world.pages_with(0, 21)[37];
+    world.nodes[0].disk.spoil(at);
+    world.order(0, CsOrder::Check { chunk: CHUNK });
+    world.pass(Duration::from_secs(5));
+    assert_eq!(world.nodes[0].done.last().unwrap().lost, Some(337));
+}
+
+/// So does a disk that tries for long before it says that it cannot read.
+#[test]
+fn sources_that_all_take_long_the_first_time_are_asked_once_more() {
+    let mut world = World::new(50, 3);
+    source(&mut world, 2);
+    world.order(2, rebuild(2, 2, 2, &[0]));
+    world.pass(Duration::from_secs(2));
+    (world.nodes[0].hold_disk, world.nodes[2].hold_disk) = (true, true);
+    world.order(1, rebuild(1, 2, 2, &[0, 2]));
+    world.pass(Duration::from_secs(14));
+    (world.nodes[0].hold_disk, world.nodes[2].hold_disk) = (false, false);
+    world.pass(Duration::from_secs(5));
+    assert!(world.nodes[1].done.iter().all(|done| done.error.is_none()), "{:?}", world.nodes[1].done);
+    same(&mut world, 2);
 }
 
 #[test]

@@ -739,6 +739,17 @@ pub fn create(chunk: ChunkId, version: u64, epoch: u64) -> CsRequest {
     }
 }
 
+/// The first two nodes as a replica set.
+pub fn both() -> Vec<Replica> {
+    (0..2).map(|node| Replica { cs: cs_of(node), role: ReplicaRole::Current, since: ChunkVersion(1) }).collect()
+}
+
+/// What a lease holder asks for to have a version adopted.
+pub fn raising(since: u64, version: u64, epoch: u64) -> CsRequest {
+    let (since, version) = (ChunkVersion(since), ChunkVersion(version));
+    CsRequest::Raise { chunk: CHUNK, volume: VOLUME, epoch: Epoch(epoch), since, version, replicas: both() }
+}
+
 /// An order to make `node` a copy at `version`, with the other nodes as sources.
 pub fn rebuild(node: usize, version: u64, since: u64, sources: &[usize]) -> CsOrder {
     let mut replicas: Vec<Replica> = sources

@@ -14,7 +14,8 @@ impl Recovery<'_> {
         for cs in chunk.currents() {
             let copy = seen.iter().find(|(other, _)| *other == cs).map(|(_, copy)| *copy);
             // One that was made since then says itself what it lacks.
-            let is_of_old = copy.is_none_or(|copy| old.is_some_and(|old| copy.set_version <= old.version));
+            let own = copy.and_then(|copy| copy.replicas.iter().find(|replica| replica.cs == cs));
+            let is_of_old = old.is_some_and(|old| own.is_none_or(|own| own.since <= old.version));
             let known = self.past.damaged(chunk.id, cs).filter(|_| is_of_old);
             let Some(block) = copy.and_then(|copy| copy.lost).or(known) else { continue };
             self.meta.mark(chunk, cs, block, true);

@@ -32,7 +32,7 @@ pub struct FoundCopy {
     pub whole: bool,
     /// The version of the chunk with these replicas.
     pub set_version: ChunkVersion,
-    /// The replica set as its server was told last, with an order to rebuild it; empty when it never was.
+    /// The replica set as its server was told last, with a version to adopt or a copy to make; empty when it never was.
     pub replicas: Vec<Replica>,
     /// The first block that no source could give when this copy was made; there may be others.
     pub lost: Option<u32>,

@@ -227,6 +227,46 @@ fn without_a_backup_volumes_become_files_with_the_size_of_their_data_and_the_rep
     assert_eq!(report.mds, MdsId(101));
 }
 
+/// Servers 1025 and 1026 are current, and a copy is being made on 1027.
+fn set_with_a_copy_being_made() -> Vec<Replica> {
+    let replica = |cs, role, since| Replica { cs: CsId(cs), role, since: ChunkVersion(since) };
+    let current = |cs| replica(cs, ReplicaRole::Current, 1);
+    vec![current(1025), current(1026), replica(1027, ReplicaRole::Rebuilding, 2)]
+}
+
+#[test]
+fn copies_that_have_not_adopted_the_last_version_are_current_by_the_word_of_one_that_has() {
+    let volume = VolumeId(17);
+    let mut servers = [1025, 1026, 1027].map(|cs| listing(CsId(cs)));
+    let replicas = set_with_a_copy_being_made();
+    servers[0].copies = vec![FoundCopy { set_version: ChunkVersion(2), replicas, ..copy(5, volume, 0, 2) }];
+    servers[1].copies = vec![copy(5, volume, 0, 1)];
+    let (world, _) = must(&options(), &servers, None);
+    let members: Vec<CsId> = world.chunks(volume)[0].replicas.iter().map(|replica| replica.cs).collect();
+    assert_eq!(members, [CsId(1025), CsId(1026)]);
+}
+
+#[test]
+fn an_empty_piece_of_a_chunk_that_its_sources_never_had_is_no_loss() {
+    let volume = VolumeId(17);
+    let is_lost = |mapped_blocks: u32, disk: u32, given: &[u32]| {
+        let mut servers: Vec<Listing> =
+            given.iter().map(|cs| Listing { disk: Some(disk), ..listing(CsId(*cs)) }).collect();
+        let (set_version, replicas) = (ChunkVersion(2), set_with_a_copy_being_made());
+        let piece = FoundCopy { whole: false, mapped_blocks, set_version, replicas, ..copy(5, volume, 0, 2) };
+        servers.push(Listing { copies: vec![piece], ..listing(CsId(1027)) });
+        let (world, report) = must(&options(), &servers, None);
+        world.meta.check();
+        let is_lost = report.problems.iter().any(|problem| matches!(problem, Problem::Lost { .. }));
+        assert_eq!(world.chunks(volume).len(), usize::from(is_lost), "reads fail, or give zeros");
+        is_lost
+    };
+    assert!(!is_lost(0, 0, &[1025, 1026]) && !is_lost(0, 0, &[1026]));
+    assert!(is_lost(1, 0, &[1025, 1026]), "something was written");
+    assert!(is_lost(0, 7, &[1025, 1026]), "their earlier disks may have had it");
+    assert!(is_lost(0, 0, &[]), "nobody has looked");
+}
+
 #[test]
 fn the_chunk_allocated_last_is_used_and_what_is_incomplete_is_lost_rather_than_replaced_by_an_older_one() {
     let volume = VolumeId(17);

@@ -44,8 +44,10 @@ pub struct Cluster {
     pub full: Option<CsId>,
     /// Copies that cannot give a block.
     pub lacking: BTreeSet<(CsId, ChunkId)>,
-    /// What servers were told with the last order to make a copy: the replica set and its version.
+    /// What servers were told with the last order to make a copy or adopt a version: the replica set and its version.
     pub told: BTreeMap<(CsId, ChunkId), (ChunkVersion, Vec<Replica>)>,
+    /// Orders to make a copy that servers have followed.
+    pub copied: u64,
 }
 
 impl Cluster {
@@ -74,6 +76,7 @@ impl Cluster {
             full: None,
             lacking: BTreeSet::new(),
             told: BTreeMap::new(),
+            copied: 0,
         }
     }
 
@@ -191,9 +194,10 @@ impl Cluster {
         };
         let copies = &mut self.servers.get_mut(&cs).unwrap().copies;
         match order {
-            CsOrder::Raise { chunk, since, version } => match copies.get_mut(&chunk) {
+            CsOrder::Raise { chunk, since, version, replicas } => match copies.get_mut(&chunk) {
                 Some(copy) if !copy.rebuilding && since <= copy.version && copy.version <= version => {
                     copy.version = version;
+                    self.told.insert((cs, chunk), (version, replicas));
                     done(chunk, version, OrderKind::Raise, None)
                 }
                 _ => done(chunk, version, OrderKind::Raise, Some("no such copy")),
@@ -216,6 +220,7 @@ impl Cluster {
                 }
                 *copy = Copy { version: entry.version, rebuilding: true, ..*copy };
                 self.told.insert((cs, entry.chunk), (entry.version, entry.replicas.clone()));
+                self.copied += 1;
                 let source = sources.iter().find_map(|(from, _)| {
                     let server = self.servers.get(from).filter(|server| server.up)?;
                     let copy = server.copies.get(&entry.chunk)?;
@@ -608,7 +613,7 @@ fn a_drained_server_leaves_when_its_chunks_live_elsewhere() {
 /// What it has of the chunk nobody will ever complete, nor use.
 #[test]
 fn a_server_with_the_rest_of_a_chunk_that_was_given_up_can_be_drained() {
-    for is_copying in [false, true] {
+    for (is_copying, is_damaged) in [(false, false), (true, false), (false, true)] {
         let options = VolumeOptions { redundancy: Some("2:1".parse().unwrap()), ..VolumeOptions::default() };
         let mut cluster = Cluster::new(5, 1, options);
         cluster.write(0);
@@ -621,6 +626,9 @@ fn a_server_with_the_rest_of_a_chunk_that_was_given_up_can_be_drained() {
             cluster.world.tick(SECOND);
         }
         assert_eq!(cluster.world.meta.chunk_counts().replicating, u64::from(is_copying));
+        if is_damaged {
+            cluster.damage(lost, cluster.entry(0).unwrap().chunk);
+        }
         cluster.silence(lost, CsState::Offline);
         cluster.world.call(cluster.session, MdsRequest::CsAbandon { cs: lost }).unwrap();
         let drain = MdsRequest::CsRemove { cs: drained, force: false, cancel: false };
@@ -630,6 +638,24 @@ fn a_server_with_the_rest_of_a_chunk_that_was_given_up_can_be_drained() {
         assert_eq!(cluster.current(0), [lost], "it is what is missing");
         cluster.world.meta.check();
     }
+}
+
+#[test]
+fn on_a_full_cluster_an_old_copy_is_freshened_before_new_ones_that_do_not_fit() {
+    let mut cluster = Cluster::new(5, 1, VolumeOptions::default());
+    cluster.write(0);
+    let away = cluster.current(0)[0];
+    cluster.silence(away, CsState::Inactive);
+    cluster.write(0);
+    // The others have room for some blocks, and not for a chunk.
+    for cs in cluster.servers.keys().copied().collect::<Vec<_>>() {
+        let free = if cs == away { 0 } else { 40 << 20 };
+        cluster.world.heartbeat(cs, 1 << 30, (1 << 30) - free, Vec::new());
+    }
+    cluster.world.tick(15 * SECOND);
+    let replicas = cluster.entry(0).unwrap().replicas;
+    let being_made: Vec<CsId> = replicas.iter().filter(|r| r.role == ReplicaRole::Rebuilding).map(|r| r.cs).collect();
+    assert_eq!(being_made, [away]);
 }
 
 #[test]

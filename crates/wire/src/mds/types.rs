@@ -550,6 +550,8 @@ pub enum CsOrder {
         since: ChunkVersion,
         /// The version to adopt.
         version: ChunkVersion,
+        /// The replica set of that version: kept with the copy, for the day all metadata are lost.
+        replicas: Vec<Replica>,
     },
     /// Make or freshen a copy at `version` from one of `sources`, then report it.
     Rebuild {

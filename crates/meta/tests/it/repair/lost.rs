@@ -1,8 +1,11 @@
 //! Blocks that no copy in reach can give.
 
 use super::Cluster;
-use cairn_types::{ChunkId, CsId, InodeId};
-use cairn_wire::mds::{CsState, MdsReply, MdsRequest, OrderKind, ReplicaRole, VolumeOptions};
+use crate::support::SECOND;
+use cairn_types::{ChunkId, ClientId, CsId, InodeId};
+use cairn_wire::mds::{
+    CsOrder, CsState, CsStats, MdsReply, MdsRequest, OrderDone, OrderKind, ReplicaRole, VolumeOptions,
+};
 
 /// Few servers are left that could take copies; none of them must get one after the other.
 #[test]
@@ -157,7 +160,7 @@ fn copies_that_are_still_being_read_through_are_not_replaced() {
     before.iter().for_each(|cs| cluster.damage(*cs, chunk));
     cluster.run(60);
     cluster.lacking.clear();
-    let (current, told) = (cluster.current(0), cluster.told.clone());
+    let (current, copied) = (cluster.current(0), cluster.copied);
     let damaged = cluster.world.stat().damaged;
     for _ in 0..4300 {
         cluster.run(1);
@@ -166,11 +169,11 @@ fn copies_that_are_still_being_read_through_are_not_replaced() {
         }
     }
     assert_eq!(cluster.world.stat().damaged, damaged - 1);
-    assert_eq!(cluster.told, told, "no copy is made");
+    assert_eq!(cluster.copied, copied, "no copy is made");
     cluster.run(60);
     cluster.heal();
     assert_eq!((cluster.current(0).len(), cluster.world.stat().damaged), (2, 0));
-    assert_eq!(cluster.told, told, "no copy was needed");
+    assert_eq!(cluster.copied, copied, "no copy was needed");
     cluster.world.meta.check();
 }
 
@@ -328,4 +331,25 @@ fn an_old_copy_with_the_lost_block_is_given_up_with_its_server_only_on_request()
     cluster.heal();
     let MdsReply::CsExamined { lost, drain, .. } = cluster.examine(away) else { panic!() };
     assert_eq!((lost.len(), drain), (0, None));
+}
+
+/// Block 3 can be read again where it was written, and only there. The check meets rot further on, which its server
+/// reports as damage, too.
+#[test]
+fn a_copy_that_reads_a_lost_block_again_is_not_covered_any_more() {
+    let (mut cluster, chunk, _) = with_the_block_on_an_old_copy(4);
+    let source = cluster.entry(0).unwrap().replicas[0].cs;
+    let is_ordered = (0..7200).any(|_| {
+        cluster.world.tick(SECOND);
+        cluster.world.meta.orders_for(source, 16).contains(&CsOrder::Check { chunk })
+    });
+    assert!(is_ordered);
+    assert_eq!(cluster.world.meta.chunk_counts().healthy, 1);
+    let version = cluster.entry(0).unwrap().version;
+    let done = vec![OrderDone { lost: Some(9), ..OrderDone::new(chunk, version, OrderKind::Check, None) }];
+    let (stats, damaged) = (CsStats { capacity: 1 << 40, ..CsStats::default() }, vec![(chunk, 9)]);
+    let beat = MdsRequest::CsHeartbeat { cs: source, boot: 1, stats, done, damaged, failed: None };
+    cluster.world.call(ClientId(0), beat).unwrap();
+    let counts = cluster.world.meta.chunk_counts();
+    assert_eq!(counts.degraded + counts.urgent, 1, "its copies are to be gathered anew");
 }

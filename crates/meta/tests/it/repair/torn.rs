@@ -143,7 +143,7 @@ impl Model {
     fn obey(&mut self, cs: CsId, order: CsOrder) -> Option<OrderDone> {
         let copy = self.servers.get_mut(&cs).unwrap().copy.as_mut();
         match order {
-            CsOrder::Raise { chunk, since, version } => {
+            CsOrder::Raise { chunk, since, version, .. } => {
                 let copy = copy.filter(|copy| copy.joined.is_none() && (since..=version).contains(&copy.version));
                 let error = copy.is_none().then(|| "no such copy".to_owned());
                 copy.into_iter().for_each(|copy| copy.version = version);
