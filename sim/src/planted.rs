@@ -7,8 +7,8 @@ use crate::run::{Options, Outcome, run};
 use crate::scenario::{
     SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
     SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LOG_LIES,
-    SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF,
-    SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW,
+    SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use cairn_stdx::planted;
 
@@ -57,6 +57,8 @@ const CUT_HOSTS: (u64, u64) = (SEEDS_CUT_HOST, SEEDS_OF);
 const FAILING_FLUSHES: (u64, u64) = (SEEDS_FLUSH_FAILS, SEEDS_OF);
 /// Chunk servers are started from older copies of their disks.
 const OLD_COPIES: (u64, u64) = (SEEDS_OLD_COPY, SEEDS_OF);
+/// The same, and their clients die with them.
+const NO_WITNESSES: (u64, u64) = (SEEDS_NO_WITNESS, 2 * SEEDS_OF);
 /// A client and a chunk server are cut off together.
 const ISLANDS: (u64, u64) = (SEEDS_ISLAND, SEEDS_OF);
 /// Disks get full.
@@ -102,7 +104,7 @@ pub const PLANTED: &[Planted] = &[
     among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100)),
     among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, 600)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
-    among(OLD_COPIES, bug("settled_before_witnessed", Invariant::I3, 600)),
+    among(NO_WITNESSES, bug("settled_before_witnessed", Invariant::I3, 600)),
     bug("cs_reads_next_block", Invariant::I2, 100),
     bug("cs_reads_next_chunk", Invariant::I2, 100),
     bug("cs_stale_copy_serves", Invariant::I7, 300),

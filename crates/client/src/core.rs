@@ -247,10 +247,11 @@ impl ClientCore {
         self.volumes.get(handle.0).map(|volume| (volume.id, volume.epoch, volume.size))
     }
 
-    /// How long the log of a chunk server was when it last said so, unless the metadata servers have heard that from
+    /// How long the log of a chunk server was when it last said so, and whether the metadata servers have heard it from
     /// here; for checkers.
-    pub fn untold_log(&self, cs: CsId) -> Option<HeardLog> {
-        self.servers.news(self.servers.known(cs)?)
+    pub fn heard_log(&self, cs: CsId) -> Option<(HeardLog, bool)> {
+        let number = self.servers.known(cs)?;
+        Some((self.servers.heard(number)?, self.servers.news(number).is_none()))
     }
 
     /// True when the volume of this handle takes no writes.

@@ -297,6 +297,11 @@ impl CsCore {
         self.admitted && self.mds.marked() >= self.store.durable_lsn()
     }
 
+    /// How much of its log the metadata servers have heard of from this process.
+    pub fn told_lsn(&self) -> u64 {
+        self.mds.marked()
+    }
+
     /// Number drawn at this start.
     pub fn boot(&self) -> u64 {
         self.boot

@@ -63,6 +63,8 @@ pub(super) struct Faults {
     restored_at: u64,
     /// Checkpoints of the stores in which something rotted, as of then.
     rotten_at: BTreeMap<usize, u64>,
+    /// How long the logs of chunk servers were, as only clients knew that died.
+    pub(super) forgotten_logs: BTreeMap<usize, u64>,
 }
 
 impl Faults {
@@ -78,7 +80,13 @@ impl Faults {
             rotten: BTreeMap::new(),
             restored_at: 0,
             rotten_at: BTreeMap::new(),
+            forgotten_logs: BTreeMap::new(),
         }
+    }
+
+    /// True once a disk was copied to start from it later.
+    pub(super) fn uses_old_copies(&self) -> bool {
+        self.old_copy.is_some()
     }
 }
 
@@ -486,8 +494,8 @@ impl Scenario {
         self.cluster.world.note(format_args!("bit rot at {node:?}, page {page}"));
     }
 
-    /// Copies the disk of a chunk server as it runs; the next time starts the server from the copy. That is refused,
-    /// or lacks only what the others have in their tails.
+    /// Copies the disk of a chunk server as it runs; the next time starts the server from the copy, if that is
+    /// survivable (`super::logs`).
     fn use_old_copy(&mut self) -> Verdict {
         let now = self.now();
         let Some(mut copy) = self.faults.old_copy.take() else {
@@ -500,7 +508,7 @@ impl Scenario {
             return Ok(());
         };
         let node = self.cluster.cs[copy.index].node;
-        if !copy.is_in && now > copy.since + SECOND / 10 && self.cluster.is_running(node) {
+        if !copy.is_in && now > copy.since + SECOND / 10 && self.may_fall_back(copy.index) {
             // It lacks all that was written since, also what was flushed meanwhile and nobody heard of.
             self.eras.falls_back(copy.index, now);
             self.power_is_lost(&[copy.index])?;
@@ -517,30 +525,12 @@ impl Scenario {
         Ok(())
     }
 
-    /// Half the time all clients die with a server that may have lost the end of its log, before they can tell how long
-    /// that was.
-    pub(super) fn kill_witnesses(&mut self) -> Verdict {
-        if self.chaos && self.faults.rng.chance(1, 2) {
-            (0..self.plan.shape.clients).try_for_each(|client| self.kill_client(client))?;
-        }
-        Ok(())
-    }
-
-    /// True when a client has heard more of the log of an earlier process of this server than it could tell yet.
-    fn has_witness(&mut self, index: usize) -> bool {
-        let (world, server) = (&mut self.cluster.world, &self.cluster.cs[index]);
-        let boot = world.inspect::<CsCore, _>(server.node, |core| core.boot());
-        let mut untold =
-            |node: &NodeIndex| world.inspect::<ClientCore, _>(*node, |core| core.untold_log(server.id?))?;
-        self.cluster.clients.iter().filter_map(&mut untold).any(|log| boot != Some(log.boot))
-    }
-
     /// A copy that was let in stays; else the right disk comes back.
     fn put_right_disk_back(&mut self, index: usize) {
         let node = self.cluster.cs[index].node;
         // A client that knows better has to be heard first, and the server hears of it with its next heartbeat.
         let is_early = self.faults.old_copy.as_ref().is_some_and(|copy| self.now() < copy.since + HEARD_WITHIN);
-        let untold = is_early || self.has_witness(index);
+        let untold = is_early || (0..self.cluster.clients.len()).any(|client| self.is_witness(client));
         match self.cluster.world.inspect::<CsCore, _>(node, |core| core.is_admitted() && !untold) {
             Some(false) => self.restore_after(SECOND, Restore::RightDisk(index)),
             Some(true) => self.faults.old_copy = None,
@@ -596,8 +586,10 @@ impl Scenario {
         self.restore_after(for_ns, Restore::Unblock(paths));
     }
 
-    fn kill_client(&mut self, index: usize) -> Verdict {
-        if self.cluster.is_running(self.cluster.clients[index]) {
+    pub(super) fn kill_client(&mut self, index: usize) -> Verdict {
+        if self.cluster.is_running(self.cluster.clients[index]) && (self.plan.witnesses_die || !self.is_witness(index))
+        {
+            self.forget_heard(index);
             self.cluster.world.kill(self.cluster.clients[index]);
             self.client_died(index)?;
             self.later(Restore::StartClient(index));

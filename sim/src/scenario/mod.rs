@@ -12,6 +12,7 @@ mod faults;
 mod fsx;
 mod keeper;
 mod load;
+mod logs;
 mod members;
 mod names;
 mod plan;
@@ -46,7 +47,7 @@ pub(crate) use members::{SEEDS_DRAINED, SEEDS_REPLACED_OF};
 use plan::Plan;
 pub(crate) use plan::{
     SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER,
-    SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
+    SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
 };
 use skew::Skew;
 use std::cell::RefCell;

@@ -72,6 +72,8 @@ pub(crate) const SEEDS_CUT_HOST: u64 = 4;
 pub(crate) const SEEDS_ISLAND: u64 = 1;
 pub(crate) const SEEDS_FLUSH_FAILS: u64 = 10;
 pub(crate) const SEEDS_OLD_COPY: u64 = 7;
+/// In every other such seed, by twice [`SEEDS_OF`], clients die with the server.
+pub(crate) const SEEDS_NO_WITNESS: u64 = SEEDS_OLD_COPY + SEEDS_OF;
 /// Among the others, seeds with this remainder have metadata servers whose disks get full, or that lose their image.
 pub(crate) const SEEDS_FULL_MDS_OF: u64 = 17;
 pub(crate) const SEEDS_FULL_MDS: u64 = 5;
@@ -209,6 +211,8 @@ pub(super) struct Plan {
     pub replaced: Option<Replaced>,
     /// The last client changes the volumes, and does nothing else.
     pub keeper: bool,
+    /// Clients die together with a server that lost the end of its log; nothing else takes copies out of reach.
+    pub witnesses_die: bool,
 }
 
 /// The files of a seed.
@@ -314,17 +318,14 @@ impl Plan {
             skew: false,
             replaced: None,
             keeper: false,
+            witnesses_die: false,
         };
         if !faultless && !plan.faults.contains(&FaultKind::Rot) {
             match seed % SEEDS_OF {
                 SEEDS_CUT_HOST => plan.draw_hosts(FaultKind::CutHost, rng),
                 SEEDS_ISLAND => plan.draw_hosts(FaultKind::Island, rng),
                 SEEDS_FLUSH_FAILS => plan.faults = vec![FaultKind::FlushFails, FaultKind::CutCs, FaultKind::CutMds],
-                SEEDS_OLD_COPY => {
-                    plan.fault_every = 600 * MS;
-                    plan.faults =
-                        vec![FaultKind::OldCopy, FaultKind::OldCopy, FaultKind::KillCs, FaultKind::KillClient];
-                }
+                SEEDS_OLD_COPY => plan.draw_old_copies(seed % (2 * SEEDS_OF) == SEEDS_NO_WITNESS),
                 SEEDS_MEMBERS => plan.draw_members(Replaced::of(seed), rng),
                 SEEDS_FULL => plan.draw_full(SEEDS_FULL_DYING.contains(&(seed % SEEDS_FULL_DYING_OF)), rng),
                 _ if seed % SEEDS_FULL_MDS_OF == SEEDS_FULL_MDS => {
@@ -369,14 +370,25 @@ impl Plan {
         // are of the first level again.
         let only_copy = faults_rot || plan.wrong.is_some() || is_stuck;
         plan.skew = seed % SEEDS_SKEW_OF == SEEDS_SKEW && !faultless && !only_copy && !is_disaster(seed);
-        plan.skew &= plan.wrong_log.is_none();
+        plan.skew &= plan.wrong_log.is_none() && !plan.witnesses_die;
         plan
+    }
+
+    /// Chunk servers are started from older copies of their disks.
+    fn draw_old_copies(&mut self, witnesses_die: bool) {
+        self.fault_every = 600 * MS;
+        self.faults = vec![FaultKind::OldCopy, FaultKind::OldCopy, FaultKind::KillCs, FaultKind::KillClient];
+        self.witnesses_die = witnesses_die;
+        if witnesses_die {
+            self.faults.truncate(2);
+            self.volumes.iter_mut().for_each(|volume| volume.replicas = volume.replicas.max(2));
+        }
     }
 
     /// One chunk server has a disk that does wrong; nothing else takes copies away.
     fn draw_wrong(&mut self, wrong: Option<Wrong>, rng: &mut Rng) {
         let Some(wrong) = wrong else { return };
-        self.wrong = Some(wrong);
+        (self.wrong, self.witnesses_die) = (Some(wrong), true);
         self.faults = BESIDE_WRONG.to_vec();
         rng.shuffle(&mut self.faults);
         self.faults.truncate(rng.below(3) as usize);
