@@ -425,7 +425,7 @@ impl ClientCore {
         self.settle(now, out);
     }
 
-    /// Gives a handle up: flushes and settles. The lease itself is kept for a while, in case the volume is opened
+    /// Gives a handle up, and flushes. The lease itself is kept for a while, in case the volume is opened
     /// again, and given back when somebody else wants it. `done` also comes when the flush failed or the lease was
     /// lost: whoever has to know flushes first.
     pub fn close(&mut self, now: Now, handle: VolumeHandle, done: Box<dyn FnOnce()>, out: &mut Effects) {

@@ -465,7 +465,7 @@ impl LocalVolume {
         ended.await.unwrap_or(Err(BlockError::Closed))
     }
 
-    /// Closes this open: flushes and settles, then `done`. The lease is given back later, or when somebody wants it.
+    /// Closes this open: flushes, then `done`. The lease is given back later, or when somebody wants it.
     /// `done` also comes when the flush failed or the lease was lost: whoever has to know flushes first.
     pub fn close_with(self, done: impl FnOnce() + 'static) {
         if self.0.closed.replace(true) {

@@ -37,6 +37,12 @@ pub(crate) fn merge_runs(mut runs: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
     merged
 }
 
+/// True when a block is in one of these runs, which are in order and apart.
+pub(crate) fn is_in_runs(runs: &[(u32, u32)], block: u32) -> bool {
+    let before = &runs[..runs.partition_point(|(first, _)| *first <= block)];
+    before.last().is_some_and(|(first, count)| block.wrapping_sub(*first) < *count)
+}
+
 /// At most `count_max` runs that hold all of these: the smallest gaps are closed. The runs are in order and apart.
 pub(crate) fn widen_runs(runs: &[(u32, u32)], count_max: usize) -> Vec<(u32, u32)> {
     if runs.len() <= count_max {

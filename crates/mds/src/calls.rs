@@ -5,7 +5,7 @@ use crate::core::MdsCore;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::FixedMap;
-use cairn_types::{ClientId, CsId, Level, NodeId};
+use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +29,7 @@ pub(crate) struct Calls {
     writes: FixedMap<u64, Asked>,
     reads: FixedMap<u64, (Asked, Call)>,
     /// Metadata servers that spoke and are not in the state, with their links: whether that is so is a read, too.
-    pub strangers: BTreeMap<u64, (cairn_types::MdsId, LinkId)>,
+    pub strangers: BTreeMap<u64, (MdsId, LinkId)>,
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
     peers: BTreeMap<LinkId, (NodeId, Level)>,
@@ -197,12 +197,14 @@ impl<B: Base> MdsCore<B> {
     }
 
     /// Why the metadata servers that would remain without one of them could not go on, if so: too few of them answer.
-    fn would_lose_majority(&self, leaves: cairn_types::MdsId) -> Option<String> {
-        let leaving: Vec<cairn_types::MdsId> = self.meta.members_leaving().collect();
+    fn would_lose_majority(&self, leaves: MdsId) -> Option<String> {
+        let leaving: Vec<MdsId> = self.meta.members_leaving().collect();
         let status = self.consensus.status();
-        let stay = |id: &cairn_types::MdsId| *id != leaves && !leaving.contains(id);
-        let rest: Vec<cairn_types::MdsId> = status.members.voters.keys().copied().filter(stay).collect();
-        let silent: Vec<cairn_types::MdsId> = self.silent_peers().into_iter().filter(|id| rest.contains(id)).collect();
+        let stay = |id: &MdsId| *id != leaves && !leaving.contains(id);
+        let rest: Vec<MdsId> = status.members.voters.keys().copied().filter(stay).collect();
+        let unheard = self.silent_peers();
+        let is_silent = |id: &MdsId| *id != self.config.id && (unheard.contains(id) || !self.group.reaches(*id));
+        let silent: Vec<MdsId> = rest.iter().copied().filter(is_silent).collect();
         let (answer, majority) = (rest.len() - silent.len(), rest.len() / 2 + 1);
         // The last one that votes is refused by the state itself.
         if rest.is_empty() || answer >= majority {
@@ -326,7 +328,7 @@ impl<B: Base> MdsCore<B> {
     }
 
     /// Metadata servers that have not answered this leader lately; a follower cannot tell.
-    fn silent_peers(&self) -> Vec<cairn_types::MdsId> {
+    fn silent_peers(&self) -> Vec<MdsId> {
         let peers = self.consensus.status().peers;
         peers
             .iter()

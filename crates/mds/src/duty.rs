@@ -82,6 +82,8 @@ pub(crate) struct Duty {
     servers: BTreeMap<CsId, Server>,
     looked: Option<Instant>,
     ticked: Option<Instant>,
+    /// Metadata servers that are to leave, and how much of the log was applied when this leader first saw that.
+    leaving: BTreeMap<MdsId, u64>,
 }
 
 impl Duty {
@@ -185,6 +187,7 @@ impl<B: Base> MdsCore<B> {
         let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
         self.duty.ended = ended.collect();
         self.duty.servers.clear();
+        self.duty.leaving.clear();
         for info in self.meta.cs_infos() {
             self.duty.servers.insert(info.cs, Server::new(now.mono, 0, info.stats, info.stats));
         }
@@ -346,9 +349,22 @@ impl<B: Base> MdsCore<B> {
         }
     }
 
+    /// True once a majority of the other voters has taken the log up to where this one was asked to leave. One that died
+    /// a moment before that still counts as active, and the group could not go on with it.
+    fn can_do_without(&mut self, id: MdsId) -> bool {
+        let asked_at = *self.duty.leaving.entry(id).or_insert(self.applied);
+        let status = self.consensus.status();
+        let rest = || status.members.voters.keys().filter(|voter| **voter != id);
+        let has_taken = |voter: MdsId| status.peers.iter().any(|peer| peer.id == voter && peer.matched >= asked_at);
+        rest().filter(|voter| **voter == self.config.id || has_taken(**voter)).count() > rest().count() / 2
+    }
+
     fn move_out(&mut self, now: Now, id: MdsId, is_member: bool) {
         if !is_member {
+            self.duty.leaving.remove(&id);
             self.propose_own(&Command::MdsLeft { mds: id, wall_ns: now.wall_ns });
+        } else if !self.can_do_without(id) {
+            // It stays, and votes, until they are back.
         } else if id == self.config.id {
             // A leader cannot remove itself: it hands over first, and the next leader goes on.
             // To one that is there and stays: leadership would come back, or go to and fro.

@@ -73,6 +73,11 @@ impl Group {
         self.peers.get(&mds).filter(|peer| peer.up).and_then(|peer| peer.link)
     }
 
+    /// True when there is a link over which to send to a peer.
+    pub fn reaches(&self, mds: MdsId) -> bool {
+        self.link(mds).is_some() || self.heard.contains_key(&mds)
+    }
+
     pub fn send(&mut self, to: MdsId, bytes: Vec<u8>, effects: &mut Effects) {
         if let Some(link) = self.link(to).or_else(|| self.heard.get(&to).copied()) {
             effects.send(link, FrameKind::Raft, 0, bytes);

@@ -465,7 +465,14 @@ impl Recovery<'_> {
                 }
             };
             self.inodes.insert(InodeId(volume.0), inode);
-            self.report.nameless.push(RecoveredVolume { volume, name, block_volume: block, size: 0, chunks: 0 });
+            self.report.nameless.push(RecoveredVolume {
+                volume,
+                name,
+                block_volume: block,
+                redundancy,
+                size: 0,
+                chunks: 0,
+            });
         }
     }
 
@@ -547,6 +554,7 @@ impl Recovery<'_> {
         let seen = claims.get(&id).map_or(&[][..], Vec::as_slice);
         let old = old.filter(|old| old.id == id);
         if elsewhere.is_empty() && self.holds_nothing(seen) {
+            self.report.problems.push(Problem::Empty { volume, index, chunk: id });
             return old.into_iter().for_each(|old| self.note_gone(place, old));
         }
         let (mut replicas, outdated) = choose(seen, old, &elsewhere);
@@ -616,21 +624,27 @@ impl Recovery<'_> {
 
     /// True for a chunk that was never written, or was dropped: all that is there are copies that were begun and are
     /// still empty, and a server they were to be made of has none, on the only disk it ever had. A write is
-    /// acknowledged by all of these.
+    /// acknowledged by all of these. But it may have moved on, too: so no server must be known to be missing.
     fn holds_nothing(&self, seen: &[Seen<'_>]) -> bool {
         let has_none = |cs: CsId| {
             self.read.contains(&cs) && self.meta.disk(cs) == 0 && !seen.iter().any(|(other, _)| *other == cs)
         };
         let latest = seen.iter().map(|(_, copy)| copy).max_by_key(|copy| copy.set_version);
         let mut sources = latest.iter().flat_map(|copy| &copy.replicas).filter(|r| r.role == ReplicaRole::Current);
-        seen.iter().all(|(_, copy)| !copy.whole && copy.mapped_blocks == 0) && sources.any(|r| has_none(r.cs))
+        let is_missing = |problem: &Problem| matches!(problem, Problem::ServerNotGiven { .. });
+        seen.iter().all(|(_, copy)| !copy.whole && copy.mapped_blocks == 0)
+            && sources.any(|source| has_none(source.cs))
+            && !self.report.problems.iter().any(is_missing)
     }
 
-    /// Current replicas of an old record on servers that were not given and are still of the cluster.
+    /// Current replicas of an old record on servers that were not given and are still of the cluster. One that the
+    /// operator calls removed counts only where no other current one was given: that would have the chunk, too.
     fn current_elsewhere(&self, old: &Chunk) -> Vec<Replica> {
+        let is_another_given = old.currents().any(|cs| self.read.contains(&cs));
         let away = |replica: &&Replica| {
             replica.role == ReplicaRole::Current
                 && !self.read.contains(&replica.cs)
+                && !(is_another_given && self.options.removed.contains(&replica.cs))
                 && self.meta.servers.get(&replica.cs).is_some_and(|server| !server.dropped)
         };
         old.replicas.iter().filter(away).copied().collect()

@@ -1,4 +1,7 @@
 //! Rare calls to a chunk server: fencing, tails, versions, repair. The frequent ones are in [`crate::data`].
+//!
+//! To a chunk server a write is *settled* once its holder says so, which is some time after it is durable on all
+//! replicas; until then it is in the tail.
 
 use cairn_types::{ChunkId, ChunkVersion, Epoch, LayerId, Sequence, VolumeId};
 use serde::{Deserialize, Serialize};

@@ -54,7 +54,7 @@ impl fmt::Debug for FileOp {
             }
             FileOp::Truncate { size } => write!(f, "truncate to {size}"),
             FileOp::Range { range, offset, len } => write!(f, "{range:?} {len} at {offset}"),
-            FileOp::Sync => write!(f, "fsync"),
+            FileOp::Sync => write!(f, "fdatasync"),
             FileOp::Close => write!(f, "close"),
             FileOp::Rename { to } => write!(f, "rename to {to}"),
             FileOp::Lookup { name } => write!(f, "look {name} up"),
@@ -252,7 +252,7 @@ impl Scenario {
             FileOp::Range { range, offset, len } => {
                 files.fallocate(handle, offset, len, range, Box::new(move |r| told(r.map(|()| Ended::Done))));
             }
-            FileOp::Sync => files.fsync(handle, Box::new(move |r| told(r.map(|()| Ended::Done)))),
+            FileOp::Sync => files.fdatasync(handle, Box::new(move |r| told(r.map(|()| Ended::Done)))),
             FileOp::Close => files.flush(handle, Box::new(move |r| told(r.map(|()| Ended::Done)))),
             FileOp::Rename { to } => {
                 let told = Box::new(move |r: Result<(), i32>| told(r.map(|()| Ended::Done)));

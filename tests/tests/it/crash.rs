@@ -7,6 +7,7 @@ use cairn_tests::process::{HANGS, poll};
 use cairn_tests::stamped::{Model, StopGuard, wait_for_steps};
 use cairn_tests::tree;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -198,4 +199,35 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
     }
     cluster.wait_until_healthy(HANGS);
     cluster.stop();
+}
+
+#[test]
+fn a_file_is_overwritten_durably_while_no_metadata_server_runs() {
+    needs_fuse!();
+    let mut cluster = Cluster::start(HANGS);
+    let path = cluster.mount().join("table");
+    let (to_test, from_writer) = std::sync::mpsc::channel();
+    let (to_writer, from_test) = std::sync::mpsc::channel();
+    let write = move || {
+        cairn_tests::process::own_descriptors();
+        let file = File::create(path).expect("make a file");
+        for value in 0..20 {
+            file.write_all_at(&[value; 8192], 0).and_then(|()| file.sync_data()).expect("write durably");
+            if value == 0 {
+                to_test.send(()).expect("the test runs");
+                from_test.recv().expect("the test runs");
+            }
+        }
+        to_test.send(()).expect("the test runs");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(write);
+        from_writer.recv_timeout(HANGS).expect("the file is there");
+        ["mds1", "mds2", "mds3"].into_iter().for_each(|label| cluster.kill(label));
+        to_writer.send(()).expect("the writer runs");
+        let written = from_writer.recv_timeout(HANGS);
+        // Closing waits for them.
+        cluster.kill_everything();
+        written.expect("fdatasync ends");
+    });
 }

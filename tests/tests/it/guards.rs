@@ -141,3 +141,16 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     cluster.cairn(&["stat"]).must_fail("no majority", 3, &waits);
     cluster.kill_everything();
 }
+
+/// Refused or put off, as the leader has noticed or not.
+#[test]
+fn no_metadata_server_leaves_beside_one_that_has_just_stopped_answering() {
+    let mut cluster = Cluster::start(HANGS);
+    let leader = cluster.leader();
+    let followers: Vec<u64> = (1..=3).filter(|n| leader != format!("mds{n}")).collect();
+    cairn_tests::process::signal(cluster.processes()[&format!("mds{}", followers[0])], libc::SIGSTOP);
+    let removal = cluster.cairn(&["rm-mds", &followers[1].to_string()]);
+    assert!(removal.code == 1 && removal.stderr.contains("majority"), "{}", removal.text());
+    cluster.cairn(&["volume", "create", "still-served", "1G"]).must_succeed("the majority is there");
+    cluster.kill_everything();
+}

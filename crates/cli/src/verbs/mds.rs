@@ -305,7 +305,11 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
             }
             tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
         }
-        bail!("metadata server {} is being removed and has not left yet; see `cairn stat`", args.id)
+        bail!(
+            "metadata server {} has not left yet, and must go on running: it leaves as soon as a majority of the others \
+             answers; see `cairn stat`",
+            args.id
+        )
     })?;
     eprintln!("metadata server {} has left the cluster; its process ends by itself", args.id);
     Ok(())

@@ -193,7 +193,7 @@ impl Volume {
     // What the servers are told.
 
     /// The settled mark for the servers: writes up to it leave their tails.
-    pub(super) fn mark(&self) -> u64 {
+    pub(super) fn mark_for_servers(&self) -> u64 {
         let settled = self.tracker.settled();
         if planted!("settled_before_witnessed") {
             return settled;
@@ -230,25 +230,26 @@ impl Volume {
 
     fn mark_to_tell(&self, slot: u16) -> bool {
         let server = self.server(slot);
-        let settled = self.mark();
+        let mark = self.mark_for_servers();
         let held = self.tracker.sent_to(slot).max(if server.tail > 0 { self.opening_sequence } else { 0 });
-        let news = settled > server.told && server.told < held;
+        let news = mark > server.told && server.told < held;
         server.fence == Fence::Yes && !server.excused && (news || (server.doubts && held > 0))
     }
 
     /// Tells the settled mark to every server that holds a tail. It says as well that nothing acknowledged is missing
     /// there, so it is told only while nothing is unsettled; requests carry it otherwise.
     pub(super) fn send_settled(&mut self, ctx: &mut Ctx<'_>) {
-        if self.tracker.load().0 > 0 {
+        // Those of a closed volume are told once, when all is witnessed.
+        if self.tracker.load().0 > 0 || (self.refs == 0 && self.unwitnessed().is_some()) {
             return;
         }
-        let settled = self.mark();
+        let mark = self.mark_for_servers();
         for slot in self.all_slots() {
             if self.mark_to_tell(slot) {
                 let server = self.server_mut(slot);
-                (server.told, server.doubts) = (settled, false);
+                (server.told, server.doubts) = (mark, false);
                 self.settles_unanswered += 1;
-                let request = CsRequest::Settle { volume: self.id, epoch: self.epoch, settled: Sequence(settled) };
+                let request = CsRequest::Settle { volume: self.id, epoch: self.epoch, settled: Sequence(mark) };
                 self.cs_call(ctx, slot, &request, CallFor::Settle);
             }
         }

@@ -526,7 +526,7 @@ impl Volume {
 
     // Closing.
 
-    /// One handle fewer; the last one flushes and settles. `done` is called when that is through.
+    /// One handle fewer; the last one flushes. `done` is called when that is through; settling follows.
     pub(crate) fn close(&mut self, ctx: &mut Ctx<'_>, done: Box<dyn FnOnce()>) {
         self.refs = self.refs.saturating_sub(1);
         if planted!("release_before_drain") && self.release_wanted {

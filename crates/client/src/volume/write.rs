@@ -386,7 +386,7 @@ impl Volume {
     /// Sends a write to every target that does not have it and is not being asked.
     pub(super) fn send_unsent(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let (volume, epoch, key) = (self.id, self.epoch, self.key);
-        let settled = self.mark();
+        let mark = self.mark_for_servers();
         let Some(part) = self.parts.get_mut(id) else { return };
         let Body::Write(write) = &mut part.body else { return };
         if write.undoing {
@@ -402,7 +402,7 @@ impl Volume {
                 version: entry.version,
                 epoch,
                 sequence: Sequence(write.sequence),
-                settled: Sequence(settled),
+                settled: Sequence(mark),
                 first_block: part.first,
                 block_count: part.count,
                 checksums: std::mem::take(&mut write.checksums),
@@ -418,7 +418,7 @@ impl Volume {
             target.at = At::Sent;
             target.version = entry.version;
             let server = &mut self.servers[target.slot as usize];
-            server.told = server.told.max(settled);
+            server.told = server.told.max(mark);
             let owner = Owner { volume: key, slot: target.slot, ask: Ask::Write { part: id } };
             ctx.servers.send(&mut ctx.io, server.number, packet.clone(), owner);
         }

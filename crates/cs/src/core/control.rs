@@ -7,7 +7,7 @@
 use super::rebuild::RebuildOrder;
 use super::volume::{Volume, Waiting};
 use super::{Copy, CsCore, Pending};
-use crate::blocks::{merge_runs, no_blocks, set_blocks};
+use crate::blocks::{is_in_runs, merge_runs, no_blocks, set_blocks};
 use crate::links::Caller;
 use crate::tag::{ChunkTag, CopyState, TAG_SUSPECTS_MAX};
 use cairn_stdx::planted;
@@ -174,7 +174,9 @@ impl CsCore {
         volume.controls += 1;
         match &request {
             StoreRequest::SetVersion { chunk, version } => drop(volume.raising.insert(*chunk, *version)),
-            StoreRequest::SetTag { chunk, tag } => drop(volume.tagging.insert(*chunk, tag.clone())),
+            StoreRequest::SetTag { chunk, tag } | StoreRequest::CreateChunk { chunk, tag, .. } => {
+                volume.tagging.insert(*chunk, tag.clone());
+            }
             _ => {}
         }
         self.submit(Pending::Control { volume: id, done }, request);
@@ -417,8 +419,8 @@ impl CsCore {
             if with_lost.len() <= TAG_SUSPECTS_MAX {
                 suspects = with_lost;
             }
-            let is_asked = suspects.iter().any(|(start, count)| (*start..start + count).contains(&first));
-            if !is_asked && self.store.is_given_up(chunk, first) {
+            suspects = merge_runs(suspects);
+            if !is_in_runs(&suspects, first) && self.store.is_given_up(chunk, first) {
                 // The tag is about to forget it, and neither reads nor the scrub tell of blocks that were given up.
                 self.mds.note_damaged(chunk, first);
             }

@@ -17,7 +17,7 @@ use super::data::weight;
 use super::peers::Tail;
 use super::volume::Waiting;
 use super::{CsCore, Pending};
-use crate::blocks::run_outside;
+use crate::blocks::{is_in_runs, run_outside};
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
@@ -694,17 +694,20 @@ impl CsCore {
         (job.progress, job.given, job.busy) = (now.mono, now.mono, 0);
         let (volume, mut at) = (job.order.volume, 0usize);
         let holes = reply.flags & FLAG_ZERO != 0;
+        // Zeros that were written keep their room. Suspects are asked for though they may be holes, and must need none.
+        let suspects = self.copies.get(&chunk).map_or(&[][..], |copy| &copy.suspects);
         let is_hole = |index: usize| {
-            holes
-                || (reply.checksums[index] == ZERO_BLOCK_CHECKSUM
-                    && is_zero(&payload[index * BLOCK_SIZE..][..BLOCK_SIZE]))
+            reply.checksums[index] == ZERO_BLOCK_CHECKSUM
+                && is_in_runs(suspects, first_block + index as u32)
+                && is_zero(&payload[index * BLOCK_SIZE..][..BLOCK_SIZE])
         };
+        let is_hole: Vec<bool> = (0..block_count as usize).map(|index| holes || is_hole(index)).collect();
         // The unsettled write that this very content comes from.
         let tail_of = |index: usize| reply.labels.get(index).copied().filter(|label| *label != Default::default());
         // Runs of equal kind and origin become one write each.
         while at < block_count as usize {
-            let (hole, tail) = (is_hole(at), tail_of(at));
-            let alike = |index: &usize| is_hole(*index) == hole && tail_of(*index) == tail;
+            let (hole, tail) = (is_hole[at], tail_of(at));
+            let alike = |index: &usize| is_hole[*index] == hole && tail_of(*index) == tail;
             let len = (at..block_count as usize).take_while(alike).count();
             let content = match hole {
                 true => Copied::Holes,

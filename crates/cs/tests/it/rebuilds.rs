@@ -80,6 +80,18 @@ fn a_lost_copy_is_made_anew() {
 }
 
 #[test]
+fn zeros_that_were_written_keep_their_room_in_a_new_copy() {
+    let mut world = World::new(51, 2);
+    let client = source(&mut world, 2);
+    let (mut request, _) = write(2, 5, 21, 300, 100, 21);
+    request.checksums.fill(cairn_store::ZERO_BLOCK_CHECKSUM);
+    assert_eq!(world.status(client, &request, Buf::zeroed(100 * BLOCK_SIZE)), DataStatus::Ok);
+    world.order(1, rebuild(1, 2, 2, &[0]));
+    world.pass(Duration::from_secs(2));
+    assert_eq!([0, 1].map(|node| world.core(node).store().chunk(CHUNK).unwrap().mapped_blocks), [160; 2]);
+}
+
+#[test]
 fn a_returning_copy_gets_only_what_changed() {
     let mut world = World::new(2, 2);
     let source = source(&mut world, 2);

@@ -130,9 +130,9 @@ impl Files {
         self.core.fallocate(handle, offset, len, range.mode(), then(done, |()| ()));
     }
 
-    /// `fsync(2)`.
-    pub fn fsync(&self, handle: u64, done: Outcome<()>) {
-        self.core.fsync(handle, then(done, |()| ()));
+    /// `fdatasync(2)`: of content and length it promises as much as `fsync`, and does less.
+    pub fn fdatasync(&self, handle: u64, done: Outcome<()>) {
+        self.core.fsync(handle, true, then(done, |()| ()));
     }
 
     /// A descriptor was closed.

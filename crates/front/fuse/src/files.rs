@@ -131,6 +131,8 @@ pub(crate) struct File {
     pub(crate) mtime_ns: Cell<u64>,
     pub(crate) allocated: Cell<u64>,
     pub(crate) size_dirty: Cell<bool>,
+    /// The change of attributes that is under way tells the size.
+    pub(crate) size_under_way: Cell<bool>,
     pub(crate) mtime_dirty: Cell<bool>,
     pub(crate) writes_answered: Cell<u64>,
     pub(crate) writes_flushed: Cell<u64>,
@@ -192,6 +194,7 @@ impl File {
             mtime_ns: Cell::new(0),
             allocated: Cell::new(0),
             size_dirty: Cell::new(false),
+            size_under_way: Cell::new(false),
             mtime_dirty: Cell::new(false),
             writes_answered: Cell::new(0),
             writes_flushed: Cell::new(0),

@@ -414,9 +414,9 @@ impl Filesystem for Kernel {
         self.run(move |core| core.release(handle.0));
     }
 
-    fn fsync(&self, request: &Request, _inode: INodeNo, handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+    fn fsync(&self, request: &Request, _inode: INodeNo, handle: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        self.run(move |core| core.fsync(handle.0, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.fsync(handle.0, datasync, core.answer_to(caller, empty_reply(reply))));
     }
 
     fn opendir(&self, _request: &Request, _inode: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {

@@ -262,10 +262,13 @@ impl Core {
         let is_direct = write.flags & libc::O_DIRECT != 0;
         let done = if is_direct { self.past_the_cache(file, (offset, len), done) } else { done };
         let durable = write.flags & libc::O_DSYNC != 0;
+        let data_only = write.flags & libc::O_SYNC != libc::O_SYNC;
         let op = BlockOp::Write { offset, data: write.data, fua: durable };
         let written = Rc::clone(file);
         self.io_with_room(file, op, write.caller, move |core, result| match result {
-            Ok(_) if durable => core.report(&written, Box::new(move |result| done(result.map(|()| len as u32)))),
+            Ok(_) if durable => {
+                core.report_for_sync(&written, data_only, Box::new(move |result| done(result.map(|()| len as u32))))
+            }
             Ok(_) => done(Ok(len as u32)),
             Err(errno) => done(Err(errno)),
         });
@@ -279,9 +282,9 @@ impl Core {
         }
     }
 
-    /// Makes content, size and times durable. That writes were lost is told once through each handle that was open
-    /// then, whichever the flush was for that heard of it.
-    pub fn fsync(self: &Rc<Self>, number: u64, done: Done<()>) {
+    /// Makes content and size durable, and times unless `data_only`. That writes were lost is told once through each
+    /// handle that was open then, whichever the flush was for that heard of it.
+    pub fn fsync(self: &Rc<Self>, number: u64, data_only: bool, done: Done<()>) {
         let handle = match self.live_handle(number) {
             Ok(handle) => handle,
             Err(errno) => return done(Err(errno)),
@@ -292,14 +295,14 @@ impl Core {
             let is_news = handle.losses.replace(losses) != losses;
             done(if is_news { Err(Errno::EIO) } else { result });
         };
-        self.sync_file(&file, Box::new(told));
+        self.sync_file(&file, data_only, Box::new(told));
     }
 
     /// As [`Core::fsync`], without a handle.
-    pub fn sync_file(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
+    fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
         let (core, synced) = (Rc::clone(self), Rc::clone(file));
         let report = move |result: Result<(), Errno>| match result {
-            Ok(()) => core.report(&synced, done),
+            Ok(()) => core.report_for_sync(&synced, data_only, done),
             Err(errno) => done(Err(errno)),
         };
         self.flush_data(file, Box::new(report));

@@ -19,6 +19,7 @@ impl Core {
 
     /// Lets the next change of this file's attributes go.
     pub fn leave_attr(self: &Rc<Self>, file: &Rc<File>) {
+        file.size_under_way.set(false);
         let next = file.attr_queue.borrow_mut().pop_front();
         match next {
             Some(job) => job(self),
@@ -61,10 +62,18 @@ impl Core {
         );
     }
 
+    /// As [`Core::report`], as far as the data cannot be read back without it when `data_only` (`fdatasync(2)`): so
+    /// overwriting goes on while no metadata server answers.
+    pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
+        let is_size_known = !file.size_dirty.get() && !file.size_under_way.get();
+        if data_only && is_size_known { done(Ok(())) } else { self.report(file, done) }
+    }
+
     /// What is to be reported; from here on it counts as reported. Call inside [`Core::enter_attr`].
     pub fn take_dirty(&self, file: &File) -> SetAttr {
         self.dirty.borrow_mut().remove(&file.inode);
         let (size, mtime) = (file.size_dirty.replace(false), file.mtime_dirty.replace(false));
+        file.size_under_way.set(size);
         SetAttr {
             grow_to: size.then(|| file.size.get()),
             allocated: (size || mtime).then(|| file.allocated.get()),

@@ -152,6 +152,8 @@ pub struct RecoveredVolume {
     pub name: String,
     /// A block volume rather than a file.
     pub block_volume: bool,
+    /// The copies it is kept in from now on.
+    pub redundancy: Redundancy,
     /// Its size in bytes.
     pub size: u64,
     /// Its chunks.
@@ -226,6 +228,15 @@ pub enum Problem {
         chunk: ChunkId,
         /// Where it is.
         servers: Vec<CsId>,
+    },
+    /// Of a chunk there are only copies that were begun and are empty, and a server they were to be made of has none.
+    Empty {
+        /// The volume.
+        volume: VolumeId,
+        /// Place in it.
+        index: u64,
+        /// The chunk.
+        chunk: ChunkId,
     },
     /// A chunk that had been trimmed, cut off or deleted before the backup: its copies are kept and not reachable.
     Freed {
@@ -313,6 +324,11 @@ impl fmt::Display for Problem {
             Self::Superseded { volume, index, chunk, servers } => {
                 write!(f, "older: {volume} index {index}: {chunk} on {} gave way to one in use later", list(servers))
             }
+            Self::Empty { volume, index, chunk } => write!(
+                f,
+                "empty: {volume} index {index} ({chunk}) reads as zeros: it was never written, or was trimmed, unless it \
+                 moved to servers that were not given"
+            ),
             Self::Freed { volume, index, chunk, servers } => {
                 let servers = list(servers);
                 write!(f, "freed: {volume} index {index}: {chunk} on {servers} was out of use before the backup; kept")
@@ -418,7 +434,11 @@ impl fmt::Display for Report {
         for volume in &self.nameless {
             let kind = if volume.block_volume { "block volume" } else { "file" };
             let (id, size) = (volume.volume, format_size(volume.size.next_multiple_of(BLOCK_SIZE_U64)));
-            writeln!(f, "  {id:<9} {kind} {} ({size}, {} chunks)", volume.name, volume.chunks)?;
+            writeln!(
+                f,
+                "  {id:<9} {kind} {} ({size}, {} chunks, replicas={})",
+                volume.name, volume.chunks, volume.redundancy
+            )?;
         }
         if !self.gone.is_empty() {
             writeln!(f, "Removed, cut or trimmed since the backup, or LOST with a chunk server that was not given:")?;

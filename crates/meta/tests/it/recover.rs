@@ -254,17 +254,18 @@ fn an_empty_piece_of_a_chunk_that_its_sources_never_had_is_no_loss() {
             given.iter().map(|cs| Listing { disk: Some(disk), ..listing(CsId(*cs)) }).collect();
         let (set_version, replicas) = (ChunkVersion(2), set_with_a_copy_being_made());
         let piece = FoundCopy { whole: false, mapped_blocks, set_version, replicas, ..copy(5, volume, 0, 2) };
-        servers.push(Listing { copies: vec![piece], ..listing(CsId(1027)) });
+        servers.push(Listing { copies: vec![piece], mentioned: vec![CsId(1025), CsId(1026)], ..listing(CsId(1027)) });
         let (world, report) = must(&options(), &servers, None);
         world.meta.check();
         let is_lost = report.problems.iter().any(|problem| matches!(problem, Problem::Lost { .. }));
         assert_eq!(world.chunks(volume).len(), usize::from(is_lost), "reads fail, or give zeros");
+        assert_eq!(report.to_string().contains("empty: vol#17 index 0"), !is_lost);
         is_lost
     };
-    assert!(!is_lost(0, 0, &[1025, 1026]) && !is_lost(0, 0, &[1026]));
+    assert!(!is_lost(0, 0, &[1025, 1026]));
     assert!(is_lost(1, 0, &[1025, 1026]), "something was written");
     assert!(is_lost(0, 7, &[1025, 1026]), "their earlier disks may have had it");
-    assert!(is_lost(0, 0, &[]), "nobody has looked");
+    assert!(is_lost(0, 0, &[1026]), "it may be on the other one alone by now");
 }
 
 #[test]
@@ -614,6 +615,18 @@ fn an_older_copy_is_served_only_with_a_word_when_the_latest_version_is_lost() {
     assert!(report.problems.iter().all(outdated) && report.problems.len() == 1, "{report}");
     assert!(!report.is_whole(), "the operator has to accept it");
     assert_eq!(sets(&world, volume), [vec![1025, 1026, 1027]]);
+}
+
+#[test]
+fn a_chunk_that_was_trimmed_since_the_backup_does_not_wait_for_a_server_that_was_removed() {
+    let mut cluster = filled(3, 2);
+    let backup = state(&mut cluster.world);
+    let mut found = listings(&cluster);
+    found.remove(1);
+    found.iter_mut().for_each(|listing| listing.copies.retain(|copy| copy.index == 0));
+    let options = Options { removed: BTreeSet::from([CsId(1026)]), ..options() };
+    let (_, report) = must(&options, &found, Some(backup));
+    assert!(report.is_whole() && report.gone.len() == 1, "{report}");
 }
 
 #[test]

@@ -99,7 +99,7 @@ async fn append_before_a_truncation_has_ended(cluster: Cluster, backend: Rc<dyn 
 async fn write_back_through_an_old_handle(cluster: Cluster, files: Files) -> Vec<u8> {
     let (inode, old) = ask(|done| files.create(b"file".to_vec(), done)).await;
     ask(|done| files.write(old, 0, Buf::copy_from(b"old"), false, false, done)).await;
-    ask(|done| files.fsync(old, done)).await;
+    ask(|done| files.fdatasync(old, done)).await;
     change(&cluster, Cluster::fence_all).await;
     let mut opened = Box::pin(ask(|done| files.open(inode, true, done)));
     let new = loop {
