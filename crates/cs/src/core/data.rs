@@ -351,7 +351,7 @@ impl CsCore {
         let outcome = match result {
             Ok(StoreReply::Written { lsn }) => {
                 volume.marks.done(sequence, if durable { 0 } else { lsn });
-                if let Some(copy) = self.copies.get_mut(&chunk) {
+                if let Some(copy) = self.copies.get_mut(&chunk).filter(|_| !planted!("cs_rebuild_loses_new_writes")) {
                     // A copied piece before it may have failed, and taken these blocks for missed.
                     copy.take(first_block, block_count);
                 }

@@ -626,7 +626,7 @@ fn a_chunk_that_was_trimmed_since_the_backup_does_not_wait_for_a_server_that_was
     found.iter_mut().for_each(|listing| listing.copies.retain(|copy| copy.index == 0));
     let options = Options { removed: BTreeSet::from([CsId(1026)]), ..options() };
     let (_, report) = must(&options, &found, Some(backup));
-    assert!(report.is_whole() && report.gone.len() == 1, "{report}");
+    assert!(report.is_whole() && report.chunks == 1, "{report}");
 }
 
 #[test]
