@@ -355,7 +355,8 @@ impl<B: Base> MdsCore<B> {
         let asked_at = *self.duty.leaving.entry(id).or_insert(self.applied);
         let status = self.consensus.status();
         let rest = || status.members.voters.keys().filter(|voter| **voter != id);
-        let has_taken = |voter: MdsId| status.peers.iter().any(|peer| peer.id == voter && peer.matched >= asked_at);
+        let is_there = |peer: &&PeerStatus| peer.active && peer.matched >= asked_at;
+        let has_taken = |voter: MdsId| status.peers.iter().filter(is_there).any(|peer| peer.id == voter);
         rest().filter(|voter| **voter == self.config.id || has_taken(**voter)).count() > rest().count() / 2
     }
 

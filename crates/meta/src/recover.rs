@@ -638,9 +638,10 @@ impl Recovery<'_> {
     }
 
     /// Current replicas of an old record on servers that were not given and are still of the cluster. One that the
-    /// operator calls removed counts only where no other current one was given: that would have the chunk, too.
+    /// operator calls removed counts only where no other current one was given with the disk it had then: that would
+    /// have the chunk, too.
     fn current_elsewhere(&self, old: &Chunk) -> Vec<Replica> {
-        let is_another_given = old.currents().any(|cs| self.read.contains(&cs));
+        let is_another_given = old.currents().any(|cs| self.read.contains(&cs) && !self.past.is_stranger(cs));
         let away = |replica: &&Replica| {
             replica.role == ReplicaRole::Current
                 && !self.read.contains(&replica.cs)

@@ -221,6 +221,8 @@ fn a_file_is_overwritten_durably_while_no_metadata_server_runs() {
         to_test.send(()).expect("the test runs");
     };
     std::thread::scope(|scope| {
+        // Dropped by a panic, too: else the writer would be waited for for ever.
+        let to_writer = to_writer;
         scope.spawn(write);
         from_writer.recv_timeout(HANGS).expect("the file is there");
         ["mds1", "mds2", "mds3"].into_iter().for_each(|label| cluster.kill(label));

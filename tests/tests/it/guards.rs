@@ -148,7 +148,10 @@ fn no_metadata_server_leaves_beside_one_that_has_just_stopped_answering() {
     let mut cluster = Cluster::start(HANGS);
     let leader = cluster.leader();
     let followers: Vec<u64> = (1..=3).filter(|n| leader != format!("mds{n}")).collect();
-    cairn_tests::process::signal(cluster.processes()[&format!("mds{}", followers[0])], libc::SIGSTOP);
+    let pid = cluster.processes()[&format!("mds{}", followers[0])];
+    cairn_tests::process::signal(pid, libc::SIGSTOP);
+    let is_stopped = || std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") T "));
+    poll("it has stopped", HANGS, || is_stopped().then_some(()));
     let removal = cluster.cairn(&["rm-mds", &followers[1].to_string()]);
     assert!(removal.code == 1 && removal.stderr.contains("majority"), "{}", removal.text());
     cluster.cairn(&["volume", "create", "still-served", "1G"]).must_succeed("the majority is there");

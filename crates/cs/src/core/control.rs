@@ -174,9 +174,9 @@ impl CsCore {
         volume.controls += 1;
         match &request {
             StoreRequest::SetVersion { chunk, version } => drop(volume.raising.insert(*chunk, *version)),
-            StoreRequest::SetTag { chunk, tag } | StoreRequest::CreateChunk { chunk, tag, .. } => {
-                volume.tagging.insert(*chunk, tag.clone());
-            }
+            StoreRequest::SetTag { chunk, tag } => drop(volume.tagging.insert(*chunk, tag.clone())),
+            // Of a copy that was deleted. Once this one is there, the store tells its tag.
+            StoreRequest::CreateChunk { chunk, .. } => drop(volume.tagging.remove(chunk)),
             _ => {}
         }
         self.submit(Pending::Control { volume: id, done }, request);
@@ -410,6 +410,7 @@ impl CsCore {
         if base.is_some_and(|base| cairn_meta::recover::may_have_parted(base, version)) {
             suspects.push((0, order.block_count));
         }
+        let mut suspects = merge_runs(suspects);
         if let Some(first) = gave_up {
             // Nobody could give these when the copy was made, and they did not change since: one may have them by now.
             // Only what is certain: a good block that is asked for is given up if its source does not know it any more.
@@ -419,13 +420,11 @@ impl CsCore {
             if with_lost.len() <= TAG_SUSPECTS_MAX {
                 suspects = with_lost;
             }
-            suspects = merge_runs(suspects);
             if !is_in_runs(&suspects, first) && self.store.is_given_up(chunk, first) {
                 // The tag is about to forget it, and neither reads nor the scrub tell of blocks that were given up.
                 self.mds.note_damaged(chunk, first);
             }
         }
-        let suspects = merge_runs(suspects);
         let copy = Copy { suspects, ..none(base) };
         self.submit_control(id, Done::Step, StoreRequest::SetTag { chunk, tag: tag_of(&copy) });
         self.submit_control(id, Done::Step, StoreRequest::ForgetTail { chunk });

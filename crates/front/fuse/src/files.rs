@@ -328,8 +328,9 @@ impl File {
         let beyond = blocks(end).saturating_sub(blocks(size).max(offset & !4095));
         let filled = if self.allocated.get() < blocks(size) { blocks(inside) } else { 0 };
         let size = size.max(end);
-        self.allocated.set((self.allocated.get() + beyond + filled).min(blocks(size)));
-        if size != self.size.get() {
+        let allocated = self.allocated.replace((self.allocated.get() + beyond + filled).min(blocks(size)));
+        // That there are data at all counts like the size: programs take "no blocks" for "all zeros".
+        if size != self.size.get() || allocated == 0 {
             self.size.set(size);
             self.size_dirty.set(true);
         }

@@ -64,6 +64,10 @@ impl Past {
         self.damaged.get(&(chunk, cs)).copied()
     }
 
+    pub(super) fn is_stranger(&self, cs: CsId) -> bool {
+        self.strangers.contains(&cs)
+    }
+
     pub(super) fn add_stranger(&mut self, cs: CsId) {
         self.strangers.insert(cs);
     }
@@ -81,7 +85,7 @@ impl Past {
 
     /// True when a chunk that the old state does not have at its place had been freed.
     fn has_freed(&self, chunk: ChunkId, seen: &[Seen<'_>]) -> bool {
-        let is_of_strangers = seen.iter().all(|(cs, _)| self.strangers.contains(cs));
+        let is_of_strangers = seen.iter().all(|(cs, _)| self.is_stranger(*cs));
         chunk < self.next_chunk && !(is_of_strangers && self.is_unseen(chunk))
     }
 
