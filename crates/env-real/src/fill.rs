@@ -4,7 +4,8 @@
 //! about twice as long (`docs/design/runtime.md`). Writing the whole file with zeros before first use would take
 //! seconds per store, so the ring writes zeros ahead of the store, one piece at a time. While the store has nothing to
 //! do it fills a long way ahead. While the store is busy, filling is what its requests would wait for (milliseconds per
-//! megabyte), so only what the store is about to reach is filled, in small pieces.
+//! megabyte), so only what the store is about to reach is filled, in small pieces, and only for small writes: large ones
+//! share the cost of the extent map among many blocks, and with zeros before them the disk would write all twice.
 //!
 //! Invariant: a range the store has written, or is about to, is never filled. A range leaves the set of unwritten
 //! ranges when the store asks to write it, and a store write that meets the piece being filled waits for that piece.
@@ -19,6 +20,10 @@ const BUSY_PIECE_MAX: u64 = 128 << 10;
 const NEAR: u64 = 16 << 20;
 /// Places a store writes at: its log, and its checkpoints.
 const PLACES: usize = 2;
+/// Writes of this many bytes or more earn no filling.
+const LARGE: u64 = 256 << 10;
+/// Most bytes of filling that a store can have earned: enough for all its places.
+const EARNED_MAX: i64 = PLACES as i64 * NEAR as i64;
 
 /// Disjoint ranges, start to end.
 #[derive(Clone, Debug, Default)]
@@ -81,6 +86,8 @@ pub struct Filler {
     furthest: u64,
     /// Ends of the last writes, one for each place; the last one used comes first.
     places: [u64; PLACES],
+    /// Bytes that may be filled while the store is busy: twice those of its small writes, so that filling gets ahead.
+    earned: i64,
     busy: Option<(u64, u64)>,
     /// A piece has ended, and nobody has asked yet.
     ended: bool,
@@ -89,7 +96,7 @@ pub struct Filler {
 impl Filler {
     /// Fills `unwritten` up to `ahead` bytes beyond the furthest write.
     pub fn new(unwritten: RangeSet, ahead: u64) -> Self {
-        Self { unwritten, ahead, furthest: 0, places: [0; PLACES], busy: None, ended: false }
+        Self { unwritten, ahead, furthest: 0, places: [0; PLACES], earned: EARNED_MAX, busy: None, ended: false }
     }
 
     /// True when something is left to fill, now or later.
@@ -104,6 +111,9 @@ impl Filler {
             return true;
         }
         self.unwritten.remove(start, end);
+        if end - start < LARGE {
+            self.earned = (self.earned + 2 * (end - start) as i64).min(EARNED_MAX);
+        }
         let near = |place: &u64| start.saturating_add(NEAR) >= *place && start <= place.saturating_add(NEAR);
         let place = self.places.iter().position(near).unwrap_or(PLACES - 1);
         self.places[..=place].rotate_right(1);
@@ -118,9 +128,11 @@ impl Filler {
         }
         self.busy = if quiet {
             self.unwritten.take_first(0, self.furthest.saturating_add(self.ahead), FILL_PIECE_MAX)
-        } else {
+        } else if self.earned > 0 {
             let near = |place: &u64| self.unwritten.take_first(*place, *place + NEAR.min(self.ahead), BUSY_PIECE_MAX);
-            self.places.iter().find_map(near)
+            self.places.iter().find_map(near).inspect(|(start, end)| self.earned -= (end - start) as i64)
+        } else {
+            None
         };
         self.busy
     }
@@ -194,5 +206,26 @@ mod tests {
             filler.piece_done(true);
         }
         assert!((2 * NEAR..=2 * (NEAR + BUSY_PIECE_MAX)).contains(&filled), "{filled} bytes are filled");
+    }
+
+    #[test]
+    fn small_writes_find_their_place_filled_and_large_ones_have_no_zeros_written_before_them() {
+        let mut unwritten = RangeSet::default();
+        unwritten.insert(0, 1 << 40);
+        let (mut filler, mut at) = (Filler::new(unwritten, 512 << 20), 0);
+        let mut filled_beside = |count: u64, len: u64| {
+            let mut filled = 0;
+            for _ in 0..count {
+                assert!(filler.store_writes(at, at + len));
+                at += len;
+                while let Some((start, end)) = filler.start_piece(false) {
+                    filled += end - start;
+                    filler.piece_done(true);
+                }
+            }
+            filled
+        };
+        assert!(filled_beside(1024, 1 << 20) <= EARNED_MAX as u64 + BUSY_PIECE_MAX);
+        assert!(filled_beside(1024, 8192) > 1024 * 8192);
     }
 }
