@@ -4,8 +4,8 @@
 //! about twice as long (`docs/design/runtime.md`). Writing the whole file with zeros before first use would take
 //! seconds per store, so the ring writes zeros ahead of the store, one piece at a time. While the store has nothing to
 //! do it fills a long way ahead. While the store is busy, filling is what its requests would wait for (milliseconds per
-//! megabyte), so only what the store is about to reach is filled, in small pieces, and only for small writes: large ones
-//! share the cost of the extent map among many blocks, and with zeros before them the disk would write all twice.
+//! megabyte), so only what the store is about to reach is filled, in small pieces, and only for small writes: large
+//! ones share the cost of the extent map among many blocks, and with zeros before them the disk would write all twice.
 //!
 //! Invariant: a range the store has written, or is about to, is never filled. A range leaves the set of unwritten
 //! ranges when the store asks to write it, and a store write that meets the piece being filled waits for that piece.

@@ -349,8 +349,8 @@ impl<B: Base> MdsCore<B> {
         }
     }
 
-    /// True once a majority of the other voters has taken the log up to where this one was asked to leave. One that died
-    /// a moment before that still counts as active, and the group could not go on with it.
+    /// True once a majority of the other voters has taken the log up to where this one was asked to leave. One that
+    /// died a moment before that still counts as active, and the group could not go on with it.
     fn can_do_without(&mut self, id: MdsId) -> bool {
         let asked_at = *self.duty.leaving.entry(id).or_insert(self.applied);
         let status = self.consensus.status();

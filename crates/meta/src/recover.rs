@@ -748,8 +748,8 @@ fn part_in(set: &[Replica], (cs, copy): &Seen<'_>) -> Option<Replica> {
 ///
 /// - the old state. Members on servers that were not given count only when there is no other: the set may have changed
 ///   since, and they may have less or more than the others.
-/// - copies, which are told it with each version. Theirs counts only with a copy at the highest version in it: a recovery
-///   that was not given that copy may have made do with those from before it.
+/// - copies, which are told it with each version. Theirs counts only with a copy at the highest version in it: a
+///   recovery that was not given that copy may have made do with those from before it.
 ///
 /// The latest is exact: who is not in it may have left because it had lost something. Without any, the set is the
 /// complete copies at the highest version. True with it: the old state knows a later version, of which nothing is left,

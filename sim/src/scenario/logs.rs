@@ -36,7 +36,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// True when a chunk server may come back with less than anybody relies on: it will be found out, or others have it.
+    /// True when a chunk server may come back with less than anybody relies on: it is found out, or others have it.
     pub(super) fn may_fall_back(&mut self, cs: usize) -> bool {
         let node = self.cluster.cs[cs].node;
         let Some(told) = self.cluster.world.inspect::<CsCore, _>(node, |core| core.told_lsn()) else { return false };
