@@ -1,6 +1,8 @@
 //! CPU time and memory of processes, from `/proc`.
 
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 /// A server process of a cluster on this machine.
 #[derive(Clone, Debug)]
@@ -11,10 +13,12 @@ pub struct ServerProcess {
     pub role: String,
 }
 
-/// The processes of this executable on this machine that serve the repositories below `dir` or, without one, all.
+/// The processes of this executable in these roles that have the configuration directory this one has: those of another
+/// quickstart cluster on the same machine do not count.
 pub fn servers(roles: &[&str]) -> Vec<ServerProcess> {
     let Ok(own) = std::env::current_exe() else { return Vec::new() };
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
+    let config = config_dir(Path::new("/proc/self"));
     let mut found: Vec<ServerProcess> = entries
         .flatten()
         .filter_map(|entry| {
@@ -25,24 +29,29 @@ pub fn servers(roles: &[&str]) -> Vec<ServerProcess> {
             let command = std::fs::read(entry.path().join("cmdline")).ok()?;
             let words: Vec<&[u8]> = command.split(|&byte| byte == 0).collect();
             let role = roles.iter().find(|role| words.contains(&role.as_bytes()))?;
-            Some(ServerProcess { pid, role: (*role).to_owned() })
+            (config_dir(&entry.path()) == config).then(|| ServerProcess { pid, role: (*role).to_owned() })
         })
         .collect();
     found.sort_by_key(|server| server.pid);
     found
 }
 
-/// User and system time of a process in microseconds, all its threads.
-pub fn cpu_us(pid: u32) -> f64 {
-    // schedstat has nanoseconds; stat only has ticks of 10 ms.
-    let tasks = Path::new("/proc").join(pid.to_string()).join("task");
-    let Ok(entries) = std::fs::read_dir(tasks) else { return 0.0 };
-    entries
-        .flatten()
-        .filter_map(|task| std::fs::read_to_string(task.path().join("schedstat")).ok())
-        .filter_map(|text| text.split_whitespace().next()?.parse::<f64>().ok())
-        .sum::<f64>()
-        / 1000.0
+/// The configuration directory of the process with this directory in `/proc`; none where it is the usual one.
+fn config_dir(process: &Path) -> Option<PathBuf> {
+    let environment = std::fs::read(process.join("environ")).ok()?;
+    let dir = environment.split(|&byte| byte == 0).find_map(|entry| entry.strip_prefix(b"CAIRN_CONFIG_DIR="))?;
+    process.join("cwd").join(OsStr::from_bytes(dir)).canonicalize().ok()
+}
+
+/// User and system time of a process in microseconds, with that of its threads that have ended; none when it is gone.
+#[expect(unsafe_code, reason = "clock_getcpuclockid(3): /proc has ticks of 10 ms, or living threads only")]
+fn cpu_us(pid: u32) -> Option<f64> {
+    let (pid, mut clock) = (libc::pid_t::try_from(pid).ok()?, 0);
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: each call writes to the one variable it is given.
+    let is_read =
+        unsafe { libc::clock_getcpuclockid(pid, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0 };
+    is_read.then(|| time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3)
 }
 
 /// Resident memory of a process in bytes.
@@ -59,23 +68,68 @@ pub fn written_bytes(pid: u32) -> u64 {
     line.split_whitespace().nth(1).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
 }
 
-/// A meter over this process and the given servers.
-pub struct Meter {
-    pids: Vec<u32>,
-    start: (f64, f64),
-}
+/// Measures the CPU time of some processes.
+pub struct Meter(Vec<(u32, f64)>);
 
 impl Meter {
-    /// Starts to measure.
-    pub fn start(servers: &[ServerProcess]) -> Self {
-        let mut meter = Self { pids: servers.iter().map(|server| server.pid).collect(), start: (0.0, 0.0) };
-        meter.start = meter.used_us();
-        meter
+    /// Starts to measure these processes.
+    pub fn start(pids: impl IntoIterator<Item = u32>) -> Self {
+        Self(pids.into_iter().filter_map(|pid| Some((pid, cpu_us(pid)?))).collect())
     }
 
-    /// CPU microseconds used since the start by this process, and by the servers together.
-    pub fn used_us(&self) -> (f64, f64) {
-        let servers = self.pids.iter().map(|&pid| cpu_us(pid)).sum::<f64>();
-        (cpu_us(std::process::id()) - self.start.0, servers - self.start.1)
+    /// Starts to measure the [`servers`] in these roles.
+    pub fn of_servers(roles: &[&str]) -> Self {
+        Self::start(servers(roles).iter().map(|server| server.pid))
+    }
+
+    /// How many processes are measured.
+    pub fn processes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Microseconds used since the start by all together. One that has ended meanwhile counts nothing.
+    pub fn used_us(&self) -> f64 {
+        self.0.iter().filter_map(|&(pid, before)| Some(cpu_us(pid)? - before)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::{Child, Command, Stdio};
+
+    /// A process that runs, with this configuration directory, until it is ended.
+    fn process(dir: &Path, config: &str) -> Child {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo; read line"]).current_dir(dir).env("CAIRN_CONFIG_DIR", config);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        child
+    }
+
+    fn end(mut child: Child) {
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_process_that_ends_takes_nothing_from_the_figure() {
+        let child = process(Path::new("/"), "");
+        let meter = Meter::start([child.id()]);
+        assert_eq!(meter.processes(), 1);
+        end(child);
+        assert_eq!(meter.used_us(), 0.0);
+    }
+
+    #[test]
+    fn a_configuration_directory_is_the_same_however_it_is_spelled() {
+        let scratch = tempfile::tempdir().unwrap();
+        let etc = scratch.path().canonicalize().unwrap().join("etc");
+        std::fs::create_dir(&etc).unwrap();
+        for spelled in ["./etc/", etc.to_str().unwrap()] {
+            let child = process(scratch.path(), spelled);
+            assert_eq!(config_dir(&Path::new("/proc").join(child.id().to_string())).as_ref(), Some(&etc));
+            end(child);
+        }
     }
 }

@@ -184,10 +184,10 @@ async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shap
 async fn measure(volume: &cairn_client::LocalVolume, shape: &Shape, span: u64) -> Result<Figures> {
     let warm = Shape { duration: Duration::from_millis(500), ..shape.clone() };
     load::drive(volume, &warm, span).await?;
-    let servers = cpu::servers(&SERVER_ROLES);
-    let meter = Meter::start(&servers);
+    let servers = Meter::of_servers(&SERVER_ROLES);
+    let client = Meter::start([std::process::id()]);
     let mut figures = load::drive(volume, shape, span).await?;
-    let (client, servers) = meter.used_us();
+    let (client, servers) = (client.used_us(), servers.used_us());
     let operations = figures.operations.max(1) as f64;
     (figures.cpu_us, figures.cpu_client_us) = (Some((client + servers) / operations), Some(client / operations));
     Ok(figures)

@@ -131,12 +131,12 @@ async fn lost_while_idle(
         lab.active(client).await?.into_iter().max_by_key(|info| info.stats.used).context("servers are there")?;
     lab.destroy(&victim)?;
     wait_until_silent(client, lab, &victim).await?;
-    let before = lab.cpu_us();
+    let meter = cpu::Meter::of_servers(&super::SERVER_ROLES);
     let begun = now();
     declare_lost(client, victim.cs).await?;
     wait_until_whole(client).await?;
     let took = begun.elapsed();
-    let cpu = (lab.cpu_us() - before) / (victim.stats.used as f64 / MIB);
+    let cpu = meter.used_us() / (victim.stats.used as f64 / MIB);
     let note = format!("; on three servers, {cpu:.0} us of CPU per MiB over all servers");
     lines.push(rebuild_line("lost server, idle: whole", took, victim.stats.used, disk, &note));
     Ok(())
@@ -430,10 +430,6 @@ impl Lab {
 
     fn pid(&self, number: usize) -> u32 {
         self.pids.iter().find(|(other, _)| *other == number).map_or(0, |(_, pid)| *pid)
-    }
-
-    fn cpu_us(&self) -> f64 {
-        cpu::servers(&super::SERVER_ROLES).iter().map(|server| cpu::cpu_us(server.pid)).sum()
     }
 
     /// Ends a process and waits until it is gone; one of the quickstart's stays a zombie until that ends.

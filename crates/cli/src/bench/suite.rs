@@ -118,13 +118,11 @@ pub fn wait_until_settled() {
 
 fn idle_line(lines: &mut Vec<Line>) {
     const SECONDS: u64 = 5;
-    let servers = cpu::servers(&["mds", "cs", "mount"]);
-    let before: f64 = servers.iter().map(|server| cpu::cpu_us(server.pid)).sum();
+    let meter = cpu::Meter::of_servers(&["mds", "cs", "mount"]);
     #[expect(clippy::disallowed_methods, reason = "idle is measured by waiting")]
     std::thread::sleep(Duration::from_secs(SECONDS));
-    let used: f64 = servers.iter().map(|server| cpu::cpu_us(server.pid)).sum::<f64>() - before;
-    let percent = used / (SECONDS as f64 * 1e6) * 100.0;
-    let note = format!("{} processes: all metadata and chunk servers and the mount", servers.len());
+    let percent = meter.used_us() / (SECONDS as f64 * 1e6) * 100.0;
+    let note = format!("{} processes: all metadata and chunk servers and the mount", meter.processes());
     lines.push(Line::new("idle cluster, share of one core", percent, "%", Goal::AtMost, 3.0, note));
 }
 

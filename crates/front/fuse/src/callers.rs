@@ -6,6 +6,7 @@
 //! lease. Who is being killed gets `EINTR`. What it asked for goes on and may take effect, as on any file system
 //! reached over a network; nothing else is ordered differently by it.
 
+use crate::attr::of_inode;
 use crate::core::{Core, Done};
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
@@ -112,6 +113,9 @@ impl Core {
         let core = Rc::clone(self);
         Box::new(move |result| {
             core.waits.waiting.borrow_mut().remove(&number);
+            if result.as_ref().is_err_and(|errno| *errno == Errno::ESTALE) {
+                core.expect_retry(caller);
+            }
             match (wait.0.take(), result) {
                 (Some(done), result) => done(result),
                 (None, Ok(answer)) => late(&core, answer),
@@ -123,6 +127,17 @@ impl Core {
     /// As [`Core::until_killed`] where an answer nobody hears leaves nothing behind.
     pub fn answer_to<T: 'static>(self: &Rc<Self>, caller: Caller, done: Done<T>) -> Done<T> {
         self.until_killed(caller, done, |_, _| ())
+    }
+
+    /// As [`Core::answer_to`] for a request that names an inode and nothing else: one that is gone is stale.
+    pub fn answer_about_inode<T: 'static>(self: &Rc<Self>, caller: Caller, done: Done<T>) -> Done<T> {
+        let done = self.answer_to(caller, done);
+        Box::new(|result| done(result.map_err(of_inode)))
+    }
+
+    /// True while a request of `caller` has no answer.
+    pub fn is_waiting(&self, caller: Caller) -> bool {
+        self.waits.waiting.borrow().values().any(|(waiting, ..)| *waiting == caller)
     }
 
     /// Notes who opened a file, where that counts.

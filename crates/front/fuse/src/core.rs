@@ -13,6 +13,7 @@ use crate::full::Waiting;
 use crate::log::Log;
 use crate::ops_dir::Directory;
 use crate::options::MountOptions;
+use crate::replaced::Retries;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
@@ -119,10 +120,8 @@ pub(crate) struct Core {
     pub parents: RefCell<FixedMap<InodeId, Attr>>,
     /// Changing calls sent or answered, creations of files not counted.
     pub changes: Cell<u64>,
-    /// Opens of this second that found their file replaced: the kernel looks up their names again.
-    pub reopening: Cell<u32>,
-    /// Files kept by a handle because the kernel is about to open them: of this second, and of the last.
-    pub about_to_open: RefCell<[Vec<Rc<File>>; 2]>,
+    /// Threads that walk a path once more, because what they had found was replaced.
+    pub retries: Retries,
     /// Open files the metadata servers have yet to be asked to keep since the last session ended.
     pub to_keep: RefCell<VecDeque<Rc<File>>>,
     /// For how many of them they are being asked.
@@ -200,8 +199,7 @@ impl Core {
             open_count: Cell::new(0),
             parents: RefCell::default(),
             changes: Cell::new(0),
-            reopening: Cell::default(),
-            about_to_open: RefCell::default(),
+            retries: Retries::default(),
             to_keep: RefCell::default(),
             keeps: Cell::new(0),
             keeps_more: Cell::new(false),
@@ -351,7 +349,7 @@ impl Core {
         let now = self.now_tick.get() + 1;
         self.now_tick.set(now);
         self.parents.borrow_mut().clear();
-        self.let_go_of_found();
+        self.expire_retries();
         let recent = std::mem::take(&mut *self.told_new.borrow_mut());
         *self.told_old.borrow_mut() = recent;
         let dirty: Vec<InodeId> = self.dirty.borrow().iter().copied().collect();
@@ -371,7 +369,7 @@ impl Core {
     pub fn close_all(self: &Rc<Self>, done: Box<dyn FnOnce()>) {
         *self.closing.borrow_mut() = Some(done);
         self.give_up_on_room();
-        (0..2).for_each(|_| self.let_go_of_found());
+        self.end_all_retries();
         let numbers: Vec<u64> = self.handles.borrow().keys().copied().collect();
         for number in numbers {
             self.release(number);

@@ -78,7 +78,7 @@ impl Files {
     /// Looks a name in the root up.
     pub fn lookup(&self, name: Vec<u8>, done: Outcome<Option<Attr>>) {
         let done = then(done, |found: Option<crate::core::Stat>| found.map(|stat| stat.attr));
-        self.core.lookup(InodeId::ROOT, name, done);
+        self.core.lookup(InodeId::ROOT, name, Caller::Thread(0), done);
     }
 
     /// Renames within the root; whatever had the new name is gone.

@@ -153,7 +153,7 @@ impl Filesystem for Kernel {
                 Ok(None) => reply.entry(&TTL_NEGATIVE, &absent_attr(), GENERATION),
                 Err(errno) => reply.error(errno),
             };
-            core.lookup(id(parent), name, core.answer_to(caller, Box::new(reply)));
+            core.lookup(id(parent), name, caller, core.answer_to(caller, Box::new(reply)));
         });
     }
 
@@ -198,7 +198,7 @@ impl Filesystem for Kernel {
         };
         let by = ChangedBy { handle: handle.map(|handle| handle.0), privileged: request.uid() == 0 };
         let caller = caller_of(request);
-        self.run(move |core| core.setattr(id(inode), set, by, core.answer_to(caller, attr_reply(reply))));
+        self.run(move |core| core.setattr(id(inode), set, by, core.answer_about_inode(caller, attr_reply(reply))));
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
@@ -208,7 +208,7 @@ impl Filesystem for Kernel {
                 Ok(target) => reply.data(&target),
                 Err(errno) => reply.error(errno),
             };
-            core.readlink(id(inode), core.answer_to(caller, Box::new(reply)));
+            core.readlink(id(inode), core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -537,24 +537,26 @@ impl Filesystem for Kernel {
     ) {
         let (name, value) = (bytes(name), value.to_vec());
         let caller = caller_of(request);
-        self.run(move |core| core.setxattr(id(inode), name, value, flags, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| {
+            core.setxattr(id(inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
+        });
     }
 
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.getxattr(id(inode), name, core.answer_to(caller, xattr_reply(reply, size))));
+        self.run(move |core| core.getxattr(id(inode), name, core.answer_about_inode(caller, xattr_reply(reply, size))));
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = caller_of(request);
-        self.run(move |core| core.listxattr(id(inode), core.answer_to(caller, xattr_reply(reply, size))));
+        self.run(move |core| core.listxattr(id(inode), core.answer_about_inode(caller, xattr_reply(reply, size))));
     }
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.removexattr(id(inode), name, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.removexattr(id(inode), name, core.answer_about_inode(caller, empty_reply(reply))));
     }
 
     fn fallocate(

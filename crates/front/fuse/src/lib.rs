@@ -29,6 +29,7 @@ mod ops_range;
 pub mod options;
 mod pieces;
 mod removed;
+mod replaced;
 mod reports;
 
 pub use client::ClientRunner;

@@ -79,7 +79,6 @@ impl Core {
             }
             Err(errno) => {
                 core.drop_handle(&opened, writer);
-                core.reopening.set(core.reopening.get() + u32::from(errno == Errno::ENOENT));
                 done(Err(of_inode(errno)));
             }
         };

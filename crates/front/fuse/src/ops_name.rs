@@ -1,6 +1,7 @@
 //! Operations on names: lookup, create, links, renames, removal.
 
 use crate::attr::mode_without_privileges;
+use crate::callers::Caller;
 use crate::core::{Core, Done, Handle, Stat};
 use crate::files::File;
 use crate::ops_file::{Opened, open_flags};
@@ -9,9 +10,6 @@ use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX,
 use fuser::Errno;
 use std::cell::Cell;
 use std::rc::Rc;
-
-/// How often in a row a name may be replaced under a lookup for an open that failed already.
-const REPLACED_MAX: u32 = 100;
 
 /// What a new inode is to be.
 pub(crate) struct NewNode {
@@ -33,63 +31,20 @@ fn check_name(name: &[u8]) -> Result<(), Errno> {
 
 impl Core {
     /// Looks a name up; none when it does not exist. `.` and `..` come from kernel NFS exports.
-    pub fn lookup(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<Option<Stat>>) {
+    pub fn lookup(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, caller: Caller, done: Done<Option<Stat>>) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
+        let found: Done<Stat> = Box::new(|result| match result {
+            Err(errno) if errno == Errno::ENOENT => done(Ok(None)),
+            result => done(result.map(Some)),
+        });
         let request = match name.as_slice() {
             b"." => MdsRequest::GetAttr { inode: parent },
             b".." => MdsRequest::Parent { inode: parent },
-            _ if self.reopening.get() > 0 => {
-                self.reopening.set(self.reopening.get() - 1);
-                return self.find_to_open(parent, name, REPLACED_MAX, done);
-            }
-            _ => MdsRequest::Lookup { parent, name },
+            _ => return self.find(caller, (parent, name), found),
         };
-        self.call_attr(request, |core, result| {
-            done(match result {
-                Ok(attr) => Ok(Some(core.stat(attr))),
-                Err(errno) if errno == Errno::ENOENT => Ok(None),
-                Err(errno) => Err(errno),
-            });
-        });
-    }
-
-    /// Looks up a name that was replaced between the kernel's last look and its open. The kernel looks only once more,
-    /// so what it finds now has to be there when it opens it, also where the name is replaced all the time: it is kept
-    /// by a handle for a second or two.
-    fn find_to_open(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, tries: u32, done: Done<Option<Stat>>) {
-        self.call_attr(MdsRequest::Lookup { parent, name: name.clone() }, move |core, result| {
-            let attr = match result {
-                Ok(attr) if attr.kind == InodeKind::File && tries > 0 => attr,
-                Ok(attr) => return done(Ok(Some(core.stat(attr)))),
-                Err(errno) if errno == Errno::ENOENT => return done(Ok(None)),
-                Err(errno) => return done(Err(errno)),
-            };
-            let file = core.file(attr.inode);
-            core.add_handle(&file, false);
-            core.keep(&Rc::clone(&file), move |core, result| match result {
-                Ok(()) => {
-                    core.about_to_open.borrow_mut()[0].push(file);
-                    done(Ok(Some(core.stat(attr))));
-                }
-                Err(_) => {
-                    core.drop_handle(&file, false);
-                    core.find_to_open(parent, name, tries - 1, done);
-                }
-            });
-        });
-    }
-
-    /// Once a second: what was kept for an open has been opened, or nobody wanted it.
-    pub fn let_go_of_found(self: &Rc<Self>) {
-        self.reopening.set(0);
-        let old = {
-            let mut kept = self.about_to_open.borrow_mut();
-            let recent = std::mem::take(&mut kept[0]);
-            std::mem::replace(&mut kept[1], recent)
-        };
-        old.iter().for_each(|file| self.drop_handle(file, false));
+        self.call_attr(request, |core, result| found(result.map(|attr| core.stat(attr))));
     }
 
     /// Makes a directory, a node, or an empty file nobody opens.

@@ -5,7 +5,7 @@ use crate::mounts::has;
 use crate::world::Cluster;
 use cairn_fuse::mount::writes_before_it_forgets;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -560,24 +560,48 @@ fn a_mount_that_reads_begins_to_write_without_closing() {
     }
 }
 
+/// Has two threads of one mount each do something to a name, for which another mount makes file after file: the first
+/// error. Name after name, because a kernel that has a file open believes for a second that its name leads there.
+fn while_replaced(act: fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    let Some((_cluster, a, b)) = two("") else { return Ok(()) };
+    (0..200).map(|number| format!("f{number}")).try_for_each(|name| {
+        let (target, temporary, seen) = (a.path().join(&name), a.path().join("new"), b.path().join(&name));
+        let replace = |round: u32| {
+            fs::write(&temporary, format!("round {round}")).expect("write");
+            fs::rename(&temporary, &target).expect("replace");
+        };
+        replace(0);
+        // What the kernel knows from this is out of date when it is used.
+        fs::metadata(&seen)?;
+        replace(1);
+        std::thread::scope(|scope| {
+            let users = [(); 2].map(|()| scope.spawn(|| (0..3).try_for_each(|_| act(&seen))));
+            (2..).take_while(|_| !users.iter().all(|user| user.is_finished())).for_each(replace);
+            users.into_iter().try_for_each(|user| user.join().expect("it does not panic"))
+        })
+    })
+}
+
 #[test]
 fn a_file_that_is_replaced_all_the_time_opens_as_the_old_or_the_new_one() {
+    let read = |path: &Path| fs::read_to_string(path).map(|text| assert!(text.starts_with("round "), "{text:?}"));
+    while_replaced(read).expect("it is always there");
+}
+
+#[test]
+fn the_mode_of_a_file_that_is_replaced_all_the_time_can_be_changed() {
+    while_replaced(|path| fs::set_permissions(path, Permissions::from_mode(0o600))).expect("it is always there");
+}
+
+#[test]
+fn a_link_that_was_replaced_elsewhere_leads_to_the_old_or_the_new_place() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (target, temporary) = (a.path().join("f"), a.path().join("new"));
-    let replace = |round: u32| {
-        fs::write(&temporary, format!("round {round}")).expect("write");
-        fs::rename(&temporary, &target).expect("replace");
+    let point = |place: &str| {
+        std::os::unix::fs::symlink(place, a.path().join("new")).expect("link");
+        fs::rename(a.path().join("new"), a.path().join("current")).expect("replace");
     };
-    replace(0);
-    let opened = AtomicU64::new(0);
-    let read = std::thread::scope(|scope| {
-        scope.spawn(|| (1..).take_while(|_| opened.load(Ordering::Relaxed) < 400).for_each(replace));
-        let read = |_| {
-            let read = fs::read_to_string(b.path().join("f"));
-            opened.fetch_add(1, Ordering::Relaxed);
-            read.unwrap_or_else(|error| error.to_string())
-        };
-        (0..400).map(read).collect::<Vec<_>>()
-    });
-    assert_eq!(read.iter().find(|text| !text.starts_with("round ")), None);
+    point("one");
+    fs::symlink_metadata(b.path().join("current")).expect("the kernel knows the name, not where it leads");
+    point("two");
+    assert_eq!(fs::read_link(b.path().join("current")).expect("it is always there"), Path::new("two"));
 }
