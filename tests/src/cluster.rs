@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,6 +42,20 @@ pub fn scratch() -> tempfile::TempDir {
         None => builder.tempdir(),
     }
     .expect("make a scratch directory")
+}
+
+/// `cairn quickstart` in `dir`. A new cluster gets ports that no other one of this process has, also not while that is
+/// stopped or some of its servers are dead.
+pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
+    const PORTS: std::ops::Range<u32> = 10_000..15_000;
+    const EACH: u32 = 10;
+    static STARTED: AtomicU32 = AtomicU32::new(0);
+    // Another process that runs tests most likely begins elsewhere.
+    let number = std::process::id() % PORTS.len() as u32 * 101 + STARTED.fetch_add(1, Ordering::Relaxed);
+    let first = PORTS.start + number * EACH % PORTS.len() as u32;
+    let mut command = Command::new(process::binary());
+    command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
+    command
 }
 
 impl Cluster {
@@ -86,8 +101,7 @@ impl Cluster {
         let _ = std::fs::remove_file(self.dir.join("pids"));
         let log_path = self.dir.with_extension("log");
         let log = File::options().create(true).append(true).open(&log_path).expect("open the log");
-        let mut command = Command::new(process::binary());
-        command.args(["quickstart", "--cs-size", self.cs_size, "--dir"]).arg(&self.dir);
+        let mut command = quickstart(&self.dir, self.cs_size);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);
         let begun = process::now();
@@ -206,13 +220,18 @@ impl Cluster {
 
     /// Runs a verb.
     pub fn cairn(&self, words: &[&str]) -> Outcome {
-        process::run(self.command(process::binary()).args(words).args(process::little_space(words)), HANGS)
+        process::run_verb(self.command(process::binary()).args(words).args(process::little_space(words)), "")
     }
 
     /// Runs a verb that prints JSON; none when it fails, as it may while servers are being killed.
     pub fn json(&self, words: &[&str]) -> Option<Value> {
         let outcome = self.cairn(&[words, &["-o", "json"]].concat());
         (outcome.code == 0).then(|| serde_json::from_str(&outcome.stdout).expect("the output is JSON"))
+    }
+
+    /// What `cairn stat` says, as soon as it answers.
+    pub fn stat(&self) -> Value {
+        poll("the cluster tells how it is", HANGS, || self.json(&["stat"]))
     }
 
     /// Runs another program against the cluster; it must succeed.

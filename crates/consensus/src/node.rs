@@ -48,6 +48,9 @@ pub(crate) struct Node {
     pub reads: Reads,
     pub ticks: u64,
     pub next_tick: Instant,
+    /// Who answered this node as its leader within the last election timeout, and in which tick. The library's own
+    /// `recent_active` is cleared for all at each check of the quorum, and is wrong until their next answers.
+    pub answered: BTreeMap<MdsId, u64>,
     pub commit_lag_ticks: u32,
     pub commit_due: bool,
     pub election_key: (u64, StateRole, u64),
@@ -134,6 +137,7 @@ impl Node {
         self.tick_inquiry(out);
         self.tick_hang(config, out);
         let patience = u64::from(config.election_ticks);
+        self.answered.retain(|_, tick| *tick + patience >= self.ticks);
         self.reads.retry_before(self.ticks.saturating_sub(patience));
         self.reads.expire_before(self.ticks.saturating_sub(4 * patience), &mut out.read_dropped);
         // An idle node brings its commit index to disk too. The group proves the one before it, so a torn tail then
@@ -196,6 +200,9 @@ impl Node {
             }
             MessageType::MsgTimeoutNow if !self.may_campaign(config) => return Ok(()),
             _ => {}
+        }
+        if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) && message.term == term {
+            self.answered.insert(from, self.ticks);
         }
         // What the library refuses (an answer of a node that is no member any more) is no error of the connection.
         let _ = self.raw.step(message);

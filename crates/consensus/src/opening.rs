@@ -111,6 +111,7 @@ impl Node {
             reads: Reads::new(nonce),
             ticks: 0,
             next_tick: now + config.tick,
+            answered: BTreeMap::new(),
             commit_lag_ticks: 0,
             commit_due: false,
             election_key: (u64::MAX, StateRole::Follower, 0),
@@ -140,7 +141,7 @@ impl Node {
                         id: MdsId(*id),
                         matched: progress.matched,
                         lag: last.saturating_sub(progress.matched),
-                        active: progress.recent_active,
+                        active: self.answered.contains_key(&MdsId(*id)),
                         in_snapshot: progress.state == ProgressState::Snapshot,
                     })
                     .collect();

@@ -190,7 +190,7 @@ pub struct PeerStatus {
     pub matched: u64,
     /// Entries it lacks.
     pub lag: u64,
-    /// True when it answered since the last check of the quorum.
+    /// True when it answered within the last election timeout.
     pub active: bool,
     /// True while it waits for a state image.
     pub in_snapshot: bool,

@@ -159,13 +159,13 @@ mod tests {
     use super::*;
     use cairn_types::Instant;
 
-    /// A pipe nobody reads at first.
+    /// A pipe that takes one line, and no more at first.
     struct Held(mpsc::Receiver<()>, SyncSender<String>);
 
     impl Write for Held {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let _ = self.0.recv();
             self.1.send(String::from_utf8_lossy(bytes).into_owned()).expect("the test listens");
+            let _ = self.0.recv();
             Ok(bytes.len())
         }
 
@@ -180,12 +180,14 @@ mod tests {
         let (written, read) = mpsc::sync_channel(2 * WAITING_MAX);
         let lines = Lines::to(Held(held, written)).expect("a thread");
         let count = WAITING_MAX + 100;
-        (0..count).for_each(|line| lines.push(format!("{line}\n")));
+        lines.push("0\n".to_owned());
+        let mut all = vec![read.recv().expect("the first line")];
+        (1..count).for_each(|line| lines.push(format!("{line}\n")));
         drop(release);
-        lines.drain();
+        all.extend(read.iter().take(WAITING_MAX));
         lines.push("last\n".to_owned());
-        lines.drain();
-        let all: Vec<String> = read.try_iter().collect();
+        drop(lines);
+        all.extend(read);
         assert_eq!(all[..2], ["0\n", "1\n"]);
         assert_eq!(all.last().map(String::as_str), Some("last\n"));
         let left_out = count - (all.len() - 2);

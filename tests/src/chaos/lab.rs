@@ -132,7 +132,7 @@ impl Lab {
     }
 
     fn done(&self, host: usize, words: &[&str]) -> String {
-        self.cairn(host, words).must_succeed(&words.join(" "))
+        process::run_verb(&mut self.command(host, words), PASSWORD).must_succeed(&words.join(" "))
     }
 
     /// What the cluster says of itself, asked from a host of clients.
@@ -387,7 +387,7 @@ impl Lab {
         process.words = ["mds", "run", "-r", dir].map(str::to_owned).to_vec();
         self.start(&label);
         self.wait_for("the new metadata server votes", host, |stat| voters(stat) == MDS_HOSTS + 1);
-        self.done(host, &["rm-mds", &present.to_string()]);
+        process::remove_mds(|| self.cairn(host, &["rm-mds", &present.to_string()]));
         poll("the removed metadata server ends", HANGS, || leaves.try_wait().expect("wait for a child"));
     }
 

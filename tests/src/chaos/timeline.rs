@@ -93,7 +93,7 @@ impl Meter {
         let mut all = std::mem::take(&mut *self.answered.lock().expect("not poisoned"));
         all.retain(|(_, end)| *end >= from && *end < to);
         all.sort_unstable_by_key(|(_, end)| *end);
-        let mut tenths = vec![0; (to - from).as_millis().div_ceil(TENTH.as_millis()) as usize];
+        let mut tenths = vec![0; (to - from).as_nanos().div_ceil(TENTH.as_nanos()) as usize];
         let mut last = fault;
         let (mut gap, mut still, mut longest) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
         for (_, end) in &all {

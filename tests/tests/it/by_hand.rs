@@ -47,11 +47,11 @@ impl Node {
     }
 
     pub fn cairn(&self, words: &[&str]) -> Outcome {
-        process::run(&mut self.command(words), HANGS)
+        self.with_password(words, "")
     }
 
     pub fn with_password(&self, words: &[&str], password: &str) -> Outcome {
-        process::run_with_input(&mut self.command(words), password, HANGS)
+        process::run_verb(&mut self.command(words), password)
     }
 
     pub fn done(&self, words: &[&str]) -> String {
@@ -322,7 +322,7 @@ fn removes_a_metadata_server(first: &mut Node, third: &mut Node) {
         eprintln!("the third metadata server leads and is removed while it does");
     }
     let id = if id == "1" { "3".to_owned() } else { id };
-    first.done(&["rm-mds", &id]);
+    process::remove_mds(|| first.cairn(&["rm-mds", &id]));
     first.wait_for("two metadata servers are left", |stat| {
         voters(stat) == 2 && stat["mds"].as_array().map(Vec::len) == Some(2)
     });

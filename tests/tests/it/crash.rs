@@ -112,6 +112,7 @@ fn a_killed_chunk_server_costs_no_error_and_the_cluster_heals_when_it_is_back() 
     let mut model = Model::new(3);
     model.run_steps(&mut cluster.nbd(), 1024, 100);
     model.flush(&mut cluster.nbd()).expect("flush");
+    cluster.wait_until_healthy(HANGS);
     cluster.kill("cs2");
     cluster.kill("cs3");
     model.check_all(&mut cluster.nbd(), false);

@@ -6,6 +6,24 @@ use cairn_tests::process::{HANGS, poll};
 use serde_json::Value;
 use std::net::TcpListener;
 
+/// A metadata server that is stopped tries for half a second to have that told, which takes a leader and a disk that
+/// does not stand still just then: it has three attempts.
+fn stop_and_have_it_told(node: &mut Node, name: &str, event: &str) {
+    for _ in 0..3 {
+        node.wait_for("all metadata servers answer", |stat| {
+            stat["mds"].as_array().is_some_and(|all| all.iter().all(|mds| mds["state"] != "silent"))
+        });
+        node.stop(name);
+        // Whatever it got into the log is applied before the session of this verb.
+        let events = poll("the others answer", HANGS, || Some(node.cairn(&["get-event"])).filter(|got| got.code == 0));
+        if events.stdout.contains(event) {
+            return;
+        }
+        node.run("mds", name);
+    }
+    panic!("no event says: {event}");
+}
+
 #[test]
 fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
     let scratch = scratch();
@@ -88,9 +106,7 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
     // A metadata server that is stopped, whether it leads or not: nobody is added beside it.
     for number in [2, 3, 1] {
         let name = format!("mds{number}");
-        node.stop(&name);
-        let who = format!("MDS#{number} at {} was stopped", addrs[number - 1]);
-        said(&node, &who);
+        stop_and_have_it_told(&mut node, &name, &format!("MDS#{number} at {} was stopped", addrs[number - 1]));
         let words = ["make-mds", "-a", &addrs[4], "-r", "mds4"];
         node.cairn(&words).must_fail("a fourth beside one that does not run", 1, "none is added while");
         // Where something else accepts connections there, the cluster itself refuses it.

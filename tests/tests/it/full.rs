@@ -11,6 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 const FILE_SIZE: usize = 8 << 20;
+/// Within this time the metadata servers have heard of room that chunk servers have.
+const FIGURES_LAG: Duration = Duration::from_secs(3);
 
 fn content(number: usize) -> Vec<u8> {
     (0..FILE_SIZE).map(|at| ((number * 31 + at / 4096) % 255) as u8 + 1).collect()
@@ -30,6 +32,17 @@ fn writer(path: &Path) -> Child {
     let target = format!("of={}", path.display());
     let words = ["if=/dev/zero", target.as_str(), "bs=1M", "count=16", "conv=fsync"];
     Command::new("dd").args(words).stderr(Stdio::null()).spawn().expect("start dd")
+}
+
+/// True when all chunk servers are there, and no room is about to be given back.
+fn is_at_rest(cluster: &Cluster) -> bool {
+    let stat = cluster.stat();
+    crate::by_hand::active(&stat) == 4 && stat["chunks"]["deleting"] == 0
+}
+
+/// Bytes taken on all chunk servers, as they last told.
+fn used(cluster: &Cluster) -> u64 {
+    cluster.stat()["cs"].as_array().expect("servers").iter().map(|cs| cs["used"].as_u64().expect("bytes")).sum()
 }
 
 /// Looks for a while whether a process ends; it must not.
@@ -54,14 +67,15 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
 
     // Files until there is no room: the error comes, nothing hangs, and what was written stays.
     // Servers fill unevenly: only when it comes again and again there is no place left for any set of copies.
-    let (mut count, mut refusals) = (0, 0);
-    while refusals < 8 {
+    let (mut count, mut refusals, mut last_room) = (0, 0, process::now());
+    while refusals < 8 || last_room.elapsed() < FIGURES_LAG || !is_at_rest(&cluster) {
         match write_file(&failing.join(name(count)), &content(count)) {
-            Ok(()) => (count, refusals) = (count + 1, 0),
+            Ok(()) => (count, refusals, last_room) = (count + 1, 0, process::now()),
             Err(refused) => {
                 assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
                 fs::remove_file(failing.join(name(count))).expect("remove the file there was no room for");
                 refusals += 1;
+                process::pause();
             }
         }
         assert!(count < 200, "2 GiB of disks hold less");
@@ -94,6 +108,7 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     // A write that waits ends well as soon as something is deleted.
     let mut patient = writer(&waiting);
     still_runs(&mut patient);
+    let full = used(&cluster);
     for number in 0..count / 2 {
         fs::remove_file(failing.join(name(number))).expect("deleting works in a full cluster");
     }
@@ -101,6 +116,8 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     assert!(status.success(), "{status}");
     assert_eq!(fs::metadata(&waiting).expect("stat").len(), 16 << 20);
     assert!(fs::read(&waiting).expect("read").iter().all(|byte| *byte == 0));
+    let is_freed = || is_at_rest(&cluster) && used(&cluster) < full / 4 * 3;
+    poll("the room of what was deleted is free", HANGS, || is_freed().then_some(()));
     for number in 0..count / 4 {
         write_file(&failing.join(name(number)), &content(number)).expect("there is room again");
     }

@@ -3,7 +3,7 @@
 use crate::fsx::fallocate;
 use crate::needs_fuse;
 use cairn_tests::cluster::Cluster;
-use cairn_tests::process::{HANGS, poll};
+use cairn_tests::process::{HANGS, poll, remove_mds};
 use serde_json::Value;
 use std::fs;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// Label and id of each chunk server.
 fn servers(cluster: &Cluster) -> Vec<(String, u64, String)> {
-    let stat = cluster.json(&["stat"]).expect("stat");
+    let stat = cluster.stat();
     let one = |cs: &Value| {
         let label = cs["repository"].as_str()?.rsplit('/').next()?.to_owned();
         Some((label, cs["id"].as_u64()?, cs["state"].as_str()?.to_owned()))
@@ -61,7 +61,7 @@ fn give_up_and_delete(cluster: &Cluster, id: &str, lost: &[String]) {
         let removed = cluster.cairn(&["rm-cs", id, "-f", "--lose-data", "--wait"]);
         assert!(lost.iter().all(|name| removed.stderr.contains(name.as_str())), "{}", removed.text());
         removed.must_succeed("rm-cs -f --lose-data --wait");
-        let stat = cluster.json(&["stat"]).expect("stat");
+        let stat = cluster.stat();
         let lacking = ["degraded", "urgent"].map(|state| stat["chunks"][state].as_u64().expect("a count"));
         assert_eq!(lacking, [0, 0], "it returns when the next server may go");
         let error = reader.join().expect("the reader ends").expect_err("what it reads is lost");
@@ -133,7 +133,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     poll("the killed one is silent", HANGS, || (mds_state(&cluster, followers[0])? == "silent").then_some(()));
     let refused = cluster.cairn(&["rm-mds", &followers[1].to_string()]);
     assert!(refused.code != 0 && refused.stderr.contains("a majority is 2"), "{}", refused.text());
-    cluster.cairn(&["rm-mds", &followers[0].to_string()]).must_succeed("rm-mds of the dead one");
+    remove_mds(|| cluster.cairn(&["rm-mds", &followers[0].to_string()]));
 
     // Of the two that are left one dies: who asks the other hears what it waits for.
     cluster.kill(&format!("mds{}", followers[1]));

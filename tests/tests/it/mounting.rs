@@ -75,6 +75,7 @@ fn mounts_take_options_come_by_fstab_and_replace_a_dead_one() {
     let said = fs::read_link(format!("/proc/{server}/fd/2")).expect("standard error of the mount");
     assert_eq!(said, fs::canonicalize(&log).expect("the log is there"));
     dir.unmount();
+    poll("the process of the mount ends with it", HANGS, || (!process::is_alive(server)).then_some(()));
 
     let refused = cluster.cairn(&["mount", dir.text(), "-o", "ro,frobnicate"]);
     assert!(refused.code != 0 && refused.text().contains("frobnicate"), "{}", refused.text());

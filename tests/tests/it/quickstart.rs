@@ -1,28 +1,23 @@
 //! `cairn quickstart`: a command with its status, and the same data at the next start.
 
 use crate::needs_fuse;
-use cairn_tests::cluster::{Cluster, scratch};
-use cairn_tests::process::{HANGS, binary, poll, run};
+use cairn_tests::cluster::{Cluster, quickstart, scratch};
+use cairn_tests::process::{HANGS, poll, run};
 use cairn_tests::tree;
-use std::process::Command;
 
 #[test]
 fn a_command_runs_against_the_cluster_and_its_status_is_the_status() {
     let scratch = scratch();
     let dir = scratch.path().join("q");
-    let quickstart = |script: &str| {
-        let mut command = Command::new(binary());
-        command.args(["quickstart", "--cs-size", "1536M", "--dir"]).arg(&dir).args(["--", "sh", "-c", script]);
-        run(&mut command, HANGS)
-    };
-    let first = quickstart(
-        "set -e; cairn stat; echo $CAIRN_NBD; if [ -n \"$CAIRN_MOUNT\" ]; then echo kept > $CAIRN_MOUNT/file; fi; \
-         cairn volume create disk1 10G; exit 7",
+    let against = |script: &str| run(quickstart(&dir, "1536M").args(["--", "sh", "-c", script]), HANGS);
+    let first = against(
+        "set -e; until cairn stat | grep '): healthy'; do sleep 0.1; done; echo $CAIRN_NBD; \
+         if [ -n \"$CAIRN_MOUNT\" ]; then echo kept > $CAIRN_MOUNT/file; fi; cairn volume create disk1 10G; exit 7",
     );
     assert_eq!(first.code, 7, "{}", first.text());
     assert!(first.stdout.contains("healthy") && first.stdout.contains("nbd"), "{}", first.text());
     eprint!("{}", first.stderr);
-    let second = quickstart("[ -z \"$CAIRN_MOUNT\" ] || cat $CAIRN_MOUNT/file; cairn volume list; kill -9 $$");
+    let second = against("[ -z \"$CAIRN_MOUNT\" ] || cat $CAIRN_MOUNT/file; cairn volume list; kill -9 $$");
     assert_eq!(second.code, 128 + 9, "{}", second.text());
     let kept = second.stdout.contains("kept") || !std::path::Path::new("/dev/fuse").exists();
     assert!(kept && second.stdout.contains("disk1"), "{}", second.text());
@@ -35,8 +30,10 @@ fn a_command_runs_against_the_cluster_and_its_status_is_the_status() {
 fn a_stopped_cluster_serves_the_same_files_and_blocks_again() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let said = std::fs::read_to_string(cluster.beside("q.log")).expect("quickstart has a log");
-    let parts = ["mds3 ", "cs4 ", "mount ", "Type in another terminal", "cairn stat", "Ctrl-C stops everything"];
+    let said = poll("quickstart has said its last line", HANGS, || {
+        std::fs::read_to_string(cluster.beside("q.log")).ok().filter(|said| said.contains("Ctrl-C stops everything"))
+    });
+    let parts = ["mds3 ", "cs4 ", "mount ", "Type in another terminal", "cairn stat"];
     parts.iter().for_each(|part| assert!(said.contains(part), "{part} is missing: {said}"));
     let source = cluster.beside("source");
     tree::make(&source, 1000, 1).expect("make the source tree");
@@ -107,7 +104,8 @@ fn a_directory_in_use_or_of_something_else_is_refused() {
 fn a_benchmark_tells_its_figures_beside_those_of_the_machine() {
     let cluster = Cluster::start_sized(HANGS, "1G");
     let words = ["bench", "--rw", "randrw", "--iodepth", "2", "--jobs", "2", "--fsync", "8", "--size", "64M"];
-    let outcome = cluster.json(&[&words[..], &["--runtime", "1"]].concat()).expect("it runs");
+    let said = cluster.cairn(&[&words[..], &["--runtime", "1", "-o", "json"]].concat()).must_succeed("bench");
+    let outcome: serde_json::Value = serde_json::from_str(&said).expect("the output is JSON");
     for who in ["cairn", "raw", "loopback"] {
         let figures = &outcome[who];
         assert!(figures["iops"].as_f64() > Some(0.0) && figures["p99_us"].as_f64() > Some(0.0), "{who}: {outcome}");

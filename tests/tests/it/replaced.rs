@@ -9,7 +9,7 @@ const PIECE: usize = 64 << 10;
 
 /// Directory and state of a chunk server.
 fn server(cluster: &Cluster, id: u64) -> (String, String) {
-    let stat = cluster.json(&["stat"]).expect("stat");
+    let stat = cluster.stat();
     let servers = stat["cs"].as_array().expect("servers");
     let text = |value: &Value| value.as_str().expect("text").to_owned();
     let one = servers.iter().find(|cs| cs["id"] == id).expect("a server of that id");
@@ -30,7 +30,7 @@ fn holders(cluster: &Cluster) -> Vec<(String, u64)> {
 
 /// Identity of the host a chunk server counts as.
 fn host_of(cluster: &Cluster, id: u64) -> Value {
-    let stat = cluster.json(&["stat"]).expect("stat");
+    let stat = cluster.stat();
     let servers = stat["cs"].as_array().expect("servers");
     servers.iter().find(|cs| cs["id"] == id).expect("a server of that id")["host_id"].clone()
 }

@@ -13,7 +13,7 @@ const BLOCK: usize = 4096;
 
 /// Revokes the client whose purpose begins so.
 fn revoke(cluster: &Cluster, purpose: &str) {
-    let stat = cluster.json(&["stat"]).expect("stat");
+    let stat = cluster.stat();
     let clients = stat["clients"].as_array().expect("a list");
     let client = clients.iter().find(|client| client["purpose"].as_str().is_some_and(|text| text.starts_with(purpose)));
     let id = client.expect("it is a client")["id"].to_string();

@@ -32,7 +32,7 @@ fn damaged(cluster: &Cluster) -> Option<u64> {
 /// How events begin that tell of bad data on a chunk server.
 fn hard_error_on(cluster: &Cluster, label: &str) -> String {
     let dir = cluster.dir().join(label).display().to_string();
-    let stat = cluster.json(&["stat"]).expect("stat");
+    let stat = cluster.stat();
     let server = stat["cs"].as_array().expect("servers").iter().find(|cs| cs["repository"] == dir.as_str());
     format!("CS#{} has reported hard error on {dir}", server.expect("a server of that directory")["id"])
 }

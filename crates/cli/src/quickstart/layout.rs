@@ -81,7 +81,7 @@ impl State {
         clusters.dedup();
         let [(_, cluster)] = &clusters[..] else { bail!("the servers in {} are not of one cluster", dir.display()) };
         let is_taken = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port);
-        let mut free = free_ports(MDS_COUNT + CS_COUNT + 1)?.into_iter();
+        let mut free = free_ports(None)?.into_iter();
         let nbd_port = free.find(|port| !is_taken(port)).context("one port is left")?;
         Ok(Self { cluster: cluster.clone(), mds_ports, cs_ports, nbd_port, cs_size })
     }
@@ -118,7 +118,7 @@ impl Layout {
 
     /// Begins a new cluster in an empty directory, held by the caller. What an interrupted first start left behind is
     /// replaced.
-    pub fn create(dir: &Path, cs_size: Option<u64>) -> Result<Self> {
+    pub fn create(dir: &Path, cs_size: Option<u64>, first_port: Option<u16>) -> Result<Self> {
         let dir = std::fs::canonicalize(dir)?;
         let marker = dir.join(INCOMPLETE);
         let occupied = std::fs::read_dir(&dir)?.next().is_some();
@@ -150,7 +150,7 @@ impl Layout {
             let (needed, free) = (cairn_types::format_size(needed), cairn_types::format_size(free));
             bail!("this takes {needed} and {} has {free} free; give a smaller --cs-size", dir.display());
         }
-        let mut ports = free_ports(MDS_COUNT + CS_COUNT + 1)?.into_iter();
+        let mut ports = free_ports(first_port)?.into_iter();
         let state = State {
             cluster: "quickstart".to_owned(),
             mds_ports: ports.by_ref().take(MDS_COUNT).collect(),
@@ -358,20 +358,22 @@ fn part_names() -> impl Iterator<Item = String> {
     (1..=MDS_COUNT).map(|n| format!("mds{n}")).chain((1..=CS_COUNT).map(|n| format!("cs{n}")))
 }
 
-/// Ports nobody listens on, all different.
+/// A port for each server and one for NBD, on which nobody listens: the next ones from `first` on, or from anywhere.
 ///
 /// They lie below the range from which systems take ports of outgoing connections (from 32768 on): one of those could
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
-fn free_ports(count: usize) -> Result<Vec<u16>> {
-    const FIRST: u16 = 15_000;
-    const PORT_COUNT: u16 = 17_000;
-    let random: [u8; 2] = cairn_env_real::random_bytes();
-    let start = u16::from_le_bytes(random) % PORT_COUNT;
-    let candidates = (0..PORT_COUNT).map(|step| FIRST + (start + step) % PORT_COUNT);
-    let held: Vec<TcpListener> =
-        candidates.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok()).take(count).collect();
-    if held.len() < count {
-        bail!("no {count} free ports from {FIRST} on");
+fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
+    const USUAL: std::ops::Range<u16> = 15_000..32_000;
+    const COUNT: usize = MDS_COUNT + CS_COUNT + 1;
+    let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
+    let candidates: Vec<u16> = match first {
+        Some(first) => (first..=u16::MAX).collect(),
+        None => (anywhere..USUAL.end).chain(USUAL.start..anywhere).collect(),
+    };
+    let bound = candidates.into_iter().filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
+    let held: Vec<TcpListener> = bound.take(COUNT).collect();
+    if held.len() < COUNT {
+        bail!("no {COUNT} free ports from {} on; give another --first-port", first.unwrap_or(USUAL.start));
     }
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }

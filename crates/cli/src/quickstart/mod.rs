@@ -44,6 +44,9 @@ pub struct QuickstartArgs {
     /// sixteenth of what is free if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
+    /// The servers listen on the next eight free ports from this one on; on any from 15000 on unless given.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    first_port: Option<u16>,
     /// Do not mount the namespace.
     #[arg(long)]
     no_mount: bool,
@@ -58,7 +61,8 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let stop = children::StopFlag::install()?;
     let _alone = layout::keep_others_out(&args.dir)?;
     let fresh = !Layout::exists(&args.dir);
-    let layout = if fresh { Layout::create(&args.dir, args.cs_size)? } else { Layout::open(&args.dir)? };
+    let layout =
+        if fresh { Layout::create(&args.dir, args.cs_size, args.first_port)? } else { Layout::open(&args.dir)? };
     layout.check_ports()?;
     let context = Context::of(&layout.state.cluster, &layout.config_dir());
     let mut children = Children::new(&layout)?;

@@ -59,6 +59,11 @@ fn three_go_on_without_one_and_five_without_two_and_no_fewer() {
 }
 
 #[test]
+fn a_follower_that_answers_never_counts_as_silent_and_one_that_stopped_always() {
+    assert_eq!(World::ever_active_and_silent(), [(true, false), (false, true)]);
+}
+
+#[test]
 fn half_of_an_even_number_is_no_majority() {
     assert_eq!([(4, 1), (4, 2)].map(|(count, stopped)| World::goes_on(count, stopped)), [true, false]);
 }

@@ -827,6 +827,26 @@ impl World {
         world.acknowledged > before + 5
     }
 
+    /// Whether the leader of a quiet group of three ever counts a follower as active, and ever as silent, after each
+    /// step of five seconds: for the one that runs, and for the one that stopped a second before.
+    pub fn ever_active_and_silent() -> [(bool, bool); 2] {
+        let mut world = Self::with_count(3, Rng::new(3), Mode::Fixed, 3);
+        world.faults = false;
+        world.run_for(Duration::from_secs(5));
+        let leader = world.leader().expect("one leads");
+        world.stop(world.status(leader).peers[1].id.0, true);
+        world.run_for(Duration::from_secs(1));
+        let (mut seen, end) = ([(false, false); 2], world.now + 5000 * MS);
+        while world.now < end {
+            world.step();
+            for (peer, (active, silent)) in world.status(leader).peers.iter().zip(&mut seen) {
+                *active |= peer.active;
+                *silent |= !peer.active;
+            }
+        }
+        seen
+    }
+
     /// Milliseconds until a quiet group of `count` acknowledges again after the disk under its leader began to answer
     /// nothing, and how many leaders there were within 30 s from then on, during which it recovers.
     pub fn hang_ms(seed: u64, count: usize) -> (u64, usize) {

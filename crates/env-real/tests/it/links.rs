@@ -245,7 +245,10 @@ fn a_peer_that_does_not_read_is_cut_off_and_one_that_reads_late_gets_everything(
 #[test]
 fn a_link_that_cannot_be_made_is_down_and_a_closed_one_is_silent() {
     run(async {
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        // Bound, so that nobody else gets the port.
+        let deaf = tokio::net::TcpSocket::new_v4().unwrap();
+        deaf.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let nobody = deaf.local_addr().unwrap();
         let server = Host::server(ReactorOptions::default());
         let client = Host::client(identity(CLIENT));
         let link = client.connect(nobody);

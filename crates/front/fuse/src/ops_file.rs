@@ -273,9 +273,10 @@ impl Core {
         });
     }
 
-    /// A descriptor was closed: other mounts see size and time from here on.
+    /// A descriptor was closed: other mounts see size and time from here on. That is no use of its handle: each child
+    /// process closes what it inherited.
     pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
-        match self.live_handle(number) {
+        match self.unspent_handle(number) {
             Ok(handle) => self.report(&handle.file, done),
             Err(errno) => done(Err(errno)),
         }

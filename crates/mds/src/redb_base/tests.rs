@@ -211,10 +211,9 @@ fn pages_that_are_not_in_memory_do_not_block_the_thread() {
     let pair = |key: u32| (key.to_be_bytes().to_vec(), Some(vec![key as u8; 1000]));
     base.begin_flush(ImageMark { index: 5, term: 1, members: vec![9] }, Arc::new((0..pairs).map(pair).collect()));
     wait(&mut base);
-    // What `dd` does with `nocache` and nothing to copy: it has the kernel forget the file.
-    let forget = ["oflag=nocache", "conv=notrunc,fdatasync", "count=0", "status=none"];
-    let done = std::process::Command::new("dd").arg(format!("of={}", path.display())).args(forget).status().unwrap();
-    assert!(done.success());
+    let file = std::fs::File::open(&path).unwrap();
+    file.sync_data().unwrap();
+    cairn_env_real::drop_cached(&file);
     let (stopped, waits) = block_on_local(async {
         let identity = Identity {
             key: cairn_wire::auth::ClusterKey::derive("test", "a password").unwrap(),

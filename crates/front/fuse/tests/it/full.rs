@@ -53,6 +53,9 @@ fn writes_wait_for_room_and_a_kill_ends_the_wait() {
     fs::write(mount.path().join("other"), b"other").expect("write");
     cluster.set_full(true);
     let (mut patient, mut doomed) = (writer(&kept), writer(&given_up));
+    while !given_up.exists() {
+        assert_eq!(ends_within(&mut doomed, Duration::from_millis(10)), None, "it waits");
+    }
     assert_eq!(ends_within(&mut patient, Duration::from_secs(3)), None, "it waits");
     assert_eq!(ends_within(&mut doomed, Duration::ZERO), None, "it waits");
     // Everything but writing goes on, in the same directory too.

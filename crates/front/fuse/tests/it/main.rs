@@ -59,6 +59,19 @@ impl TestMount {
     }
 }
 
+/// As [`TestMount::unmount`], for a while: a test that failed may have left a file open.
+impl Drop for TestMount {
+    #[expect(clippy::disallowed_methods, reason = "it waits for another process")]
+    fn drop(&mut self) {
+        for _ in 0..500 {
+            if !matches!(self.mounted.unmount(), Err(MountError::Busy { .. })) {
+                return;
+            }
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    }
+}
+
 fn is_root() -> bool {
     use std::os::unix::fs::MetadataExt;
     std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)

@@ -13,16 +13,19 @@ use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, mpsc};
 use tempfile::TempDir;
+use tokio::sync::oneshot;
 
 const NAME: &str = "test";
 const STORE_SIZE: u64 = 768 << 20;
 
-/// Servers on threads of this process. They end with it: every test has a process of its own under nextest.
+/// Servers on threads of this process. The chunk servers stop when it is dropped, the metadata server idles on.
 struct RealCluster {
     key: ClusterKey,
     mds: SocketAddr,
+    _chunk_servers: Vec<oneshot::Sender<()>>,
     _directory: TempDir,
 }
 
@@ -31,7 +34,10 @@ fn thread(name: &str, work: impl FnOnce() + Send + 'static) {
 }
 
 fn start_mds(directory: &Path, cluster: ClusterId, key: ClusterKey) -> SocketAddr {
-    let addr = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port");
+    // An address of its own: the port is free again until the server listens.
+    static HOST: AtomicU8 = AtomicU8::new(2);
+    let own = SocketAddr::from(([127, 0, 0, HOST.fetch_add(1, Ordering::Relaxed)], 0));
+    let addr = TcpListener::bind(own).and_then(|socket| socket.local_addr()).expect("a free port");
     let (id, instance) = (MdsId(1), 77);
     let identity = Identity {
         version: 1,
@@ -58,7 +64,8 @@ fn start_mds(directory: &Path, cluster: ClusterId, key: ClusterKey) -> SocketAdd
     is_ready.recv().expect("the metadata server starts")
 }
 
-fn start_cs(directory: &Path, number: u8, cluster: ClusterId, key: ClusterKey, mds: SocketAddr) {
+/// It runs until what is returned is dropped.
+fn start_cs(directory: &Path, number: u8, cluster: ClusterId, key: ClusterKey, mds: SocketAddr) -> oneshot::Sender<()> {
     let make = MakeCs {
         replaces: None,
         dir: directory.to_owned(),
@@ -78,15 +85,18 @@ fn start_cs(directory: &Path, number: u8, cluster: ClusterId, key: ClusterKey, m
     config.listen = Some("127.0.0.1:0".parse().expect("an address"));
     config.host_name = format!("host{number}");
     let (ready, is_ready) = mpsc::channel();
+    let (needed, dropped) = oneshot::channel();
     thread("cs", move || {
         let serve = async move {
             let running = cairn_cs::shell::start(&config).await.expect("the chunk server starts");
             ready.send(()).expect("somebody waits");
-            running.reactor.stopped().await;
+            let _ = dropped.await;
+            running.reactor.stop();
         };
         cairn_env_real::block_on_local(serve).expect("a runtime");
     });
     is_ready.recv().expect("the chunk server starts");
+    needed
 }
 
 impl RealCluster {
@@ -95,10 +105,9 @@ impl RealCluster {
         let cluster = ClusterId(cairn_env_real::random_bytes());
         let key = ClusterKey::derive(NAME, "a password for tests").expect("a key");
         let mds = start_mds(&directory.path().join("mds"), cluster, key.clone());
-        for number in 1..=3 {
-            start_cs(&directory.path().join(format!("cs{number}")), number, cluster, key.clone(), mds);
-        }
-        let cluster = Self { key, mds, _directory: directory };
+        let start = |number| start_cs(&directory.path().join(format!("cs{number}")), number, cluster, key.clone(), mds);
+        let chunk_servers = (1..=3).map(start).collect();
+        let cluster = Self { key, mds, _chunk_servers: chunk_servers, _directory: directory };
         cluster.wait_for_servers(3);
         cluster
     }
@@ -170,7 +179,7 @@ fn a_real_cluster_verifies_under_fio() {
 #[test]
 fn two_mounts_of_a_real_cluster_see_each_others_closed_files() {
     let cluster = RealCluster::start();
-    let (Some(a), Some(b)) = (cluster.mount(""), cluster.mount("")) else { return };
+    let (Some(a), Some(b)) = (cluster.mount("lease-wait=600"), cluster.mount("lease-wait=600")) else { return };
     for round in 0..20_usize {
         let text = format!("round {round} ").repeat(1 + (round * 7919) % 3000);
         let (writer, reader) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };

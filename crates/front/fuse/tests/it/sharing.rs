@@ -216,6 +216,7 @@ fn after_a_lost_lease_nobody_took_over_new_opens_work_at_once() {
     used.write_all_at(b"OLD", 0).expect("write");
     used.sync_all().expect("sync");
     let unused = OpenOptions::new().write(true).open(&here).expect("open");
+    drop(unused.try_clone().expect("as a child process does"));
     cluster.fence_all();
     let fresh = OpenOptions::new().read(true).write(true).open(&here).expect("a new open");
     fresh.write_all_at(b"NEW", 8).expect("acquires anew");

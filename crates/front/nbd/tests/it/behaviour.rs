@@ -393,9 +393,12 @@ fn zeroing_ends_with_its_client() {
         client.send(&Client::request(WRITE_ZEROES, NO_HOLE, 1, 0, (16 * MIB) as u32)).await;
         until("the first pieces are under way", || device.held_count() > 0).await;
         let begun = device.held_count();
+        // A program that another test is starting may hold the socket, too.
+        tokio::io::AsyncWriteExt::shutdown(&mut client.stream).await.unwrap();
         drop(client);
         // The runtime looks at its sockets when it has nothing else to do.
         tokio::time::sleep(Duration::from_millis(1)).await;
+        settle().await;
         while device.release() {
             settle().await;
         }
