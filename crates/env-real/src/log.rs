@@ -195,6 +195,17 @@ mod tests {
     }
 
     #[test]
+    fn what_was_said_is_written_when_a_drain_ends_before_its_patience() {
+        let (written, read) = mpsc::sync_channel(1);
+        let lines = Lines::to(Held(mpsc::channel().1, written)).expect("a thread");
+        lines.push("last words\n".to_owned());
+        let begun = clock::wall_ns();
+        lines.drain();
+        let gave_up = u128::from(clock::wall_ns().abs_diff(begun)) >= DRAIN_PATIENCE.as_nanos();
+        assert!(gave_up || read.try_recv().as_deref() == Ok("last words\n"));
+    }
+
+    #[test]
     fn times_print_as_people_write_them() {
         assert_eq!(utc(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(utc(951_782_399_999_000_000), "2000-02-28T23:59:59.999Z");

@@ -9,16 +9,18 @@ use std::net::TcpListener;
 /// A metadata server that is stopped tries for half a second to have that told, which takes a leader and a disk that
 /// does not stand still just then: it has three attempts.
 fn stop_and_have_it_told(node: &mut Node, name: &str, event: &str) {
+    let has = |stat: &Value, state: &str| {
+        stat["mds"].as_array().is_some_and(|all| all.iter().any(|mds| mds["state"] == state))
+    };
     for _ in 0..3 {
-        node.wait_for("all metadata servers answer", |stat| {
-            stat["mds"].as_array().is_some_and(|all| all.iter().all(|mds| mds["state"] != "silent"))
-        });
+        node.wait_for("all metadata servers answer", |stat| !has(stat, "silent") && !has(stat, "stopped"));
         node.stop(name);
         // Whatever it got into the log is applied before the session of this verb.
         let events = poll("the others answer", HANGS, || Some(node.cairn(&["get-event"])).filter(|got| got.code == 0));
         if events.stdout.contains(event) {
             return;
         }
+        node.wait_for("it is missed", |stat| has(stat, "silent") || has(stat, "stopped"));
         node.run("mds", name);
     }
     panic!("no event says: {event}");

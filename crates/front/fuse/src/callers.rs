@@ -135,11 +135,6 @@ impl Core {
         Box::new(|result| done(result.map_err(of_inode)))
     }
 
-    /// True while a request of `caller` has no answer.
-    pub fn is_waiting(&self, caller: Caller) -> bool {
-        self.waits.waiting.borrow().values().any(|(waiting, ..)| *waiting == caller)
-    }
-
     /// Notes who opened a file, where that counts.
     pub fn opened_by(&self, handle: u64, process: u32) {
         if process != 0

@@ -95,7 +95,8 @@ impl Files {
     /// Opens a file to read and, as a `writer`, to write.
     pub fn open(&self, inode: InodeId, writer: bool, done: Outcome<u64>) {
         let flags = if writer { libc::O_RDWR } else { libc::O_RDONLY };
-        self.core.open(inode, flags, then(done, |opened: Opened| opened.handle));
+        let done = self.core.answer_to(Caller::Thread(0), then(done, |opened: Opened| opened.handle));
+        self.core.open(inode, flags, done);
     }
 
     /// Reads.

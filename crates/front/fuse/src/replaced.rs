@@ -4,7 +4,8 @@
 //! `retry_estale` in its `fs/namei.c`), so what that walk finds has to stay, also where the name is replaced all the
 //! time. The walk asks for the name more than once: whether what it knows still holds, and then what there is instead.
 //! It uses the last answer. So for each thread that was told `ESTALE` the file it last found under that name is kept by
-//! a handle, for a few seconds.
+//! a handle, for a few seconds. Threads outside the mount's namespace of process ids cannot be told apart, and may take
+//! that place from each other.
 
 use crate::callers::Caller;
 use crate::core::{Core, Done, Stat};
@@ -17,8 +18,8 @@ use std::rc::Rc;
 
 /// How often in a row a name may be replaced between finding its file and keeping it.
 const REPLACED_MAX: u32 = 100;
-/// Seconds a thread may take from one step of its second walk to the next.
-const STEP_TICKS: u64 = 3;
+/// Seconds a second walk may take. So much later the room of a file that it found may be given back.
+const WALK_TICKS: u64 = 5;
 
 /// A name in a directory.
 type Name = (InodeId, Vec<u8>);
@@ -30,8 +31,8 @@ struct Retry {
     name: Option<Name>,
     /// What it last found there.
     kept: Option<Rc<File>>,
-    /// Seconds since its last step.
-    idle: u64,
+    /// Seconds since it began, without those in which no metadata server answered.
+    age: u64,
 }
 
 /// The threads that were told `ESTALE` lately.
@@ -43,6 +44,14 @@ impl Retries {
     fn is_for(&self, caller: Caller, name: &Name) -> bool {
         self.0.borrow().get(&caller).is_some_and(|retry| retry.name.as_ref().is_none_or(|own| own == name))
     }
+
+    /// Notes what `caller` has found; gives the file that is not needed any more.
+    fn hold(&self, caller: Caller, name: Name, file: Rc<File>) -> Option<Rc<File>> {
+        let mut retries = self.0.borrow_mut();
+        let Some(retry) = retries.get_mut(&caller) else { return Some(file) };
+        retry.name = Some(name);
+        retry.kept.replace(file)
+    }
 }
 
 impl Core {
@@ -50,7 +59,7 @@ impl Core {
     pub fn expect_retry(&self, caller: Caller) {
         let mut retries = self.retries.0.borrow_mut();
         let retry = retries.entry(caller).or_default();
-        (retry.name, retry.idle) = (None, 0);
+        (retry.name, retry.age) = (None, 0);
     }
 
     /// Looks a name up for `caller`; on its second walk, a file is kept before it is told of.
@@ -75,21 +84,19 @@ impl Core {
                 core.drop_handle(&file, false);
                 return core.find_within(caller, name, tries - 1, done);
             }
-            let retry = Retry { name: Some(name), kept: Some(file), idle: 0 };
-            let before = core.retries.0.borrow_mut().insert(caller, retry);
-            core.end_retries(before);
-            if core.is_closing() {
-                core.end_all_retries();
-            }
+            // Where the walk is over meanwhile, or the mount, nothing is kept.
+            let unneeded = core.retries.hold(caller, name, file);
+            unneeded.iter().for_each(|file| core.drop_handle(file, false));
             done(Ok(core.stat(attr)));
         });
     }
 
-    /// Once a second: what was kept has been used, or nobody wanted it. Who waits for an answer is still on its way.
+    /// Once a second: what was kept has been used, or nobody wanted it.
     pub fn expire_retries(self: &Rc<Self>) {
-        let is_over = |caller: &Caller, retry: &mut Retry| {
-            retry.idle += u64::from(!self.is_waiting(*caller));
-            retry.idle > STEP_TICKS
+        let passed = u64::from(self.backend.is_served());
+        let is_over = |_: &Caller, retry: &mut Retry| {
+            retry.age += passed;
+            retry.age > WALK_TICKS
         };
         let over: Vec<_> = self.retries.0.borrow_mut().extract_if(.., is_over).collect();
         self.end_retries(over.into_iter().map(|(_, retry)| retry));
