@@ -119,7 +119,9 @@ pub fn grant(clean: bool) -> LeaseGrant {
         chunk_size: 1 << 20,
         redundancy: Redundancy::default(),
         clean,
+        remains: !clean,
         servers: vec![CsId(1025), CsId(1026)],
+        boots: vec![1, 0],
     }
 }
 
@@ -345,7 +347,7 @@ pub fn requests() -> Named<MdsRequest> {
         ("volumes_gone", VolumesGone { volumes: vec![volume, VolumeId(1 << 40)] }),
         ("cs_missing", CsMissing { host: HostId([3; 16]), repository: "/cs".into() }),
         ("probe", Probe { addr: addr(3001) }),
-        ("cs_heard", CsHeard { logs: vec![HeardLog { cs, boot: 1, durable: 500, now: 2 }] }),
+        ("cs_heard", CsHeard { logs: vec![HeardLog { cs, boot: 1, durable: 500, written: true, now: 2 }] }),
         ("kv_get", KvGet { key: b"key".to_vec() }),
         ("kv_put", KvPut { key: b"key".to_vec(), value: b"value".to_vec(), expected: Some(1) }),
         ("kv_delete", KvDelete { key: b"key".to_vec(), expected: None }),
@@ -534,6 +536,7 @@ pub fn cs_calls() -> Named<CsRequest> {
         ("extents", CsRequest::Extents { chunk, volume, epoch, version, first_block: 0, block_count: 256 }),
         ("settle", CsRequest::Settle { volume, epoch, settled: Sequence(5) }),
         ("changed", CsRequest::Changed { chunk, version, after: Some(ChunkVersion(1)), from_block: 0 }),
+        ("unsettled", CsRequest::Unsettled { chunk, version, from_block: 0 }),
     ]
 }
 

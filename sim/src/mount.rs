@@ -51,6 +51,7 @@ struct Open {
     handle: Cell<Option<VolumeHandle>>,
     size: Cell<u64>,
     mode: LeaseMode,
+    has_remains: bool,
     fenced: Cell<bool>,
     closed: Cell<bool>,
     on_recall: RefCell<Option<RecallHook>>,
@@ -74,13 +75,14 @@ impl Shared {
 struct SimBackend(Rc<Shared>);
 
 impl SimBackend {
-    fn volume(shared: &Rc<Shared>, id: VolumeId, size: u64, mode: LeaseMode) -> Rc<Open> {
+    fn volume(shared: &Rc<Shared>, id: VolumeId, size: u64, mode: LeaseMode, has_remains: bool) -> Rc<Open> {
         Rc::new(Open {
             shared: Rc::clone(shared),
             id,
             handle: Cell::new(None),
             size: Cell::new(size),
             mode,
+            has_remains,
             fenced: Cell::new(false),
             closed: Cell::new(false),
             on_recall: RefCell::default(),
@@ -99,7 +101,7 @@ impl Backend for SimBackend {
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {
-        let volume = Self::volume(&self.0, grant.volume, grant.size, grant.mode);
+        let volume = Self::volume(&self.0, grant.volume, grant.size, grant.mode, grant.remains);
         self.0.ask(Ask::Adopt(grant, Rc::clone(&volume)));
         VolumeOf::share(volume)
     }
@@ -147,6 +149,10 @@ impl Volume for VolumeOf {
 
     fn mode(&self) -> LeaseMode {
         self.0.mode
+    }
+
+    fn has_remains(&self) -> bool {
+        self.0.has_remains
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
@@ -272,13 +278,13 @@ impl Mount {
             Err(error) => return Err(OpenFailure::Other(error.to_string())),
         };
         let known = world.inspect::<ClientCore, _>(node, |core| {
-            (core.volume(handle), core.is_read_only(handle), core.is_fenced(handle))
+            (core.volume(handle), core.is_read_only(handle), core.has_remains(handle), core.is_fenced(handle))
         });
-        let Some((Some((_, epoch, size)), shared, fenced)) = known else {
+        let Some((Some((_, epoch, size)), shared, has_remains, fenced)) = known else {
             return Err(OpenFailure::Other("the volume went while it was opened".to_owned()));
         };
         let mode = if shared { LeaseMode::Shared } else { LeaseMode::Exclusive };
-        let volume = SimBackend::volume(&self.shared, id, size, mode);
+        let volume = SimBackend::volume(&self.shared, id, size, mode, has_remains);
         volume.handle.set(Some(handle));
         self.volumes.insert(handle, Rc::downgrade(&volume));
         self.shared.news.borrow_mut().push(News::Opened { volume: id, epoch, shared });

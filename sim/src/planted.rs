@@ -105,6 +105,8 @@ pub const PLANTED: &[Planted] = &[
     among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, 600)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
     among(NO_WITNESSES, bug("settled_before_witnessed", Invariant::I3, 600)),
+    among(NO_WITNESSES, bug("client_trusts_any_process", Invariant::I3, 2000)),
+    among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, 2000)),
     bug("cs_reads_next_block", Invariant::I2, 100),
     bug("cs_reads_next_chunk", Invariant::I2, 100),
     bug("cs_stale_copy_serves", Invariant::I7, 300),
@@ -144,6 +146,7 @@ pub const PLANTED: &[Planted] = &[
     among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, 600)),
     among(DISASTERS, bug("recover_trusts_incomplete_copies", Invariant::I21, RARE)),
     on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10)),
+    on_files(bug("remains_stay_past_the_end", Invariant::Files, 40)),
     bug("nonce_not_of_the_seed", Invariant::I20, 1),
 ];
 

@@ -166,7 +166,9 @@ fn main() {
         chunk_size: u64::from(BLOCKS) * 4096,
         redundancy: Redundancy::default(),
         clean: true,
+        remains: false,
         servers: (0..3).map(|n| CsId(1025 + n)).collect(),
+        boots: vec![0; 3],
     };
     let mut handle = None;
     bench.step(|core, now, out| handle = Some(core.adopt(now, grant, SizeRule::Fixed, out)));

@@ -251,12 +251,18 @@ impl ClientCore {
     /// here; for checkers.
     pub fn heard_log(&self, cs: CsId) -> Option<(HeardLog, bool)> {
         let number = self.servers.known(cs)?;
-        Some((self.servers.heard(number)?, self.servers.news(number).is_none()))
+        let log = self.servers.heard(number);
+        (log.durable > 0).then(|| (log, self.servers.news(number).is_none()))
     }
 
     /// True when the volume of this handle takes no writes.
     pub fn is_read_only(&self, handle: VolumeHandle) -> bool {
         self.volumes.get(handle.0).is_none_or(|volume| volume.mode != LeaseMode::Exclusive)
+    }
+
+    /// True when the file of this handle may have content past its end: see [`LeaseGrant::remains`].
+    pub fn has_remains(&self, handle: VolumeHandle) -> bool {
+        self.volumes.get(handle.0).is_some_and(|volume| volume.remains)
     }
 
     /// True when the lease of this handle is lost; also when the volume was closed and its lease given back.
@@ -753,8 +759,7 @@ impl ClientCore {
 
     fn on_server_event(&mut self, now: Now, event: ServerEvent, out: &mut Effects) {
         if let ServerEvent::Heard(number, process) = event {
-            let Some(log) = self.servers.heard(number) else { return };
-            let log = HeardLog { now: process.unwrap_or(0), ..log };
+            let log = HeardLog { now: process.unwrap_or(0), ..self.servers.heard(number) };
             let (mut ctx, _) = self.ctx(now, out);
             return ctx.call(MdsRequest::CsHeard { logs: vec![log] }, Waiter::Heard(log));
         }

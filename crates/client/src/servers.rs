@@ -11,7 +11,8 @@
 //!
 //! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
 //! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
-//! of it: what is settled is not kept here any more, and could not be sent again.
+//! of it: what is settled is not kept here any more, and could not be sent again. Likewise one that is not the process
+//! a lease has named: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
 
 use crate::config::{CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
@@ -142,7 +143,8 @@ enum State {
         link: LinkId,
         since: Instant,
     },
-    /// Another process has greeted than the one that said how long its log is: the metadata servers judge it.
+    /// Another process has greeted than the one that said how long its log is, or that a lease named: the metadata
+    /// servers judge it.
     Judged {
         link: LinkId,
         boot: u64,
@@ -190,7 +192,9 @@ struct Server {
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
-    /// Number of the disk that process has, and of the one that map entries mean.
+    /// The process that the metadata servers have let in, as far as they have said; else zero.
+    boot_meant: u64,
+    /// Number of the disk that the one that answered has, and of the one that map entries mean.
     disk: u32,
     disk_meant: u32,
     /// The metadata servers say that it was removed from the cluster.
@@ -198,9 +202,16 @@ struct Server {
     /// The highest durable number of its log that it has said, and that the metadata servers have heard from here.
     heard_lsn: u64,
     told_lsn: u64,
+    /// It has taken writes from here.
+    written: bool,
 }
 
 impl Server {
+    /// True when the metadata servers have named another process than this.
+    fn is_other(&self, boot: u64) -> bool {
+        self.boot_meant != 0 && self.boot_meant != boot
+    }
+
     /// Somebody waits for an answer.
     fn is_wanted(&self) -> bool {
         self.in_flight > 0 || !self.waiting.is_empty()
@@ -273,11 +284,13 @@ impl Servers {
             refused: None,
             armed: false,
             boot: 0,
+            boot_meant: 0,
             disk: 0,
             disk_meant: 0,
             removed: false,
             heard_lsn: 0,
             told_lsn: 0,
+            written: false,
         });
         self.numbers.insert(cs, number);
         number
@@ -383,6 +396,25 @@ impl Servers {
         if greeted && server.disk < disk && !planted!("client_writes_to_old_disk") {
             self.wants_topology = true;
             self.cut(io, number, "its disk was replaced");
+        }
+    }
+
+    /// A lease names the process of a server. Another one that has greeted is judged before it hears of that lease; so
+    /// is, once more, one whose judgement may be older than the lease.
+    pub(crate) fn means_process(&mut self, io: &mut Io<'_>, number: u32, boot: u64) {
+        if planted!("client_trusts_any_process") {
+            return;
+        }
+        let server = self.at(number);
+        server.boot_meant = boot;
+        let greeted = match server.state {
+            State::Judged { boot, .. } => boot,
+            State::Greeted { .. } | State::Up { .. } => server.boot,
+            _ => return,
+        };
+        if server.is_other(greeted) {
+            self.wants_topology = true;
+            self.cut(io, number, "the metadata servers know another process of it");
         }
     }
 
@@ -627,13 +659,13 @@ impl Servers {
             }
         };
         let server = self.at(number);
-        if let Answer::Data(reply, _) = &answer
-            && reply.status == DataStatus::Ok
-        {
+        let is_ok = matches!(&answer, Answer::Data(reply, _) if reply.status == DataStatus::Ok);
+        if let (Answer::Data(reply, _), true) = (&answer, is_ok) {
             server.heard_lsn = server.heard_lsn.max(reply.detail);
         }
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
         let sent = server.window.get_mut(place)?.take()?;
+        server.written |= is_ok && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
         server.in_flight -= 1;
         server.trim();
         if !server.waiting.is_empty() {
@@ -652,7 +684,9 @@ impl Servers {
                 self.wants_topology = true;
                 self.cut(io, number, "its disk was replaced, and this is the process of the old one");
             }
-            Ok(Ok(CsReply::Hello { boot, disk })) if server.boot != boot && server.heard_lsn > 0 => {
+            Ok(Ok(CsReply::Hello { boot, disk }))
+                if (server.boot != boot && server.heard_lsn > 0) || server.is_other(boot) =>
+            {
                 server.disk = disk;
                 server.state = State::Judged { link, boot };
                 self.events.push_back(ServerEvent::Heard(number, Some(boot)));
@@ -668,7 +702,7 @@ impl Servers {
     fn greeted(&mut self, number: u32, link: LinkId, boot: u64) {
         let server = self.at(number);
         if server.boot != boot {
-            (server.boot, server.heard_lsn, server.told_lsn) = (boot, 0, 0);
+            (server.boot, server.heard_lsn, server.told_lsn, server.written) = (boot, 0, 0, false);
         }
         server.state = State::Greeted { link };
         server.down_since = None;
@@ -682,16 +716,15 @@ impl Servers {
         self.numbers.get(&cs).copied()
     }
 
-    /// How long the log of a server was when it last said so; none when it never did.
-    pub(crate) fn heard(&self, number: u32) -> Option<HeardLog> {
-        let server = &self.servers[number as usize];
-        let log = HeardLog { cs: server.cs, boot: server.boot, durable: server.heard_lsn, now: 0 };
-        (server.heard_lsn > 0).then_some(log)
+    /// How long the log of a server was when it last said so; zero when it never did.
+    pub(crate) fn heard(&self, number: u32) -> HeardLog {
+        let Server { cs, boot, heard_lsn: durable, written, .. } = self.servers[number as usize];
+        HeardLog { cs, boot, durable, written, now: 0 }
     }
 
     /// As [`Servers::heard`], if the metadata servers have not heard it from here.
     pub(crate) fn news(&self, number: u32) -> Option<HeardLog> {
-        self.heard(number).filter(|log| log.durable > self.servers[number as usize].told_lsn)
+        Some(self.heard(number)).filter(|log| log.durable > self.servers[number as usize].told_lsn)
     }
 
     /// As [`Servers::news`], of all servers.
@@ -711,7 +744,10 @@ impl Servers {
             return;
         }
         match result {
-            Ok(MdsReply::Done) => self.greeted(number, link, boot),
+            Ok(MdsReply::Done) => {
+                server.boot_meant = boot;
+                self.greeted(number, link, boot);
+            }
             other => self.cut(io, number, &format!("it may not be used: {other:?}")),
         }
     }

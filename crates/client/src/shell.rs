@@ -107,6 +107,7 @@ struct VolumeInner {
     id: VolumeId,
     size: Cell<u64>,
     read_only: bool,
+    has_remains: bool,
     fenced: Cell<bool>,
     closed: Cell<bool>,
     recall_hooks: RefCell<Vec<RecallHook>>,
@@ -400,6 +401,7 @@ impl LocalClient {
             id,
             size: Cell::new(size),
             read_only,
+            has_remains: self.0.reactor.peek(|core| core.has_remains(handle)),
             fenced: Cell::new(false),
             closed: Cell::new(false),
             recall_hooks: RefCell::default(),
@@ -439,6 +441,11 @@ impl LocalClient {
 }
 
 impl LocalVolume {
+    /// See [`ClientCore::has_remains`].
+    pub fn has_remains(&self) -> bool {
+        self.0.has_remains
+    }
+
     /// The volume's id.
     pub fn id(&self) -> VolumeId {
         self.0.id

@@ -11,7 +11,7 @@ use crate::record::{Chunk, Inode, Lease, SessionState};
 use crate::state::{Meta, decode_record, errno, posix};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Epoch, InodeId, VolumeId};
-use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, Push, SessionKind};
+use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push, SessionKind};
 use std::collections::BTreeSet;
 
 impl<K: Kv> Meta<K> {
@@ -67,6 +67,8 @@ impl<K: Kv> Meta<K> {
         let held = lease.holders().any(|holder| holder == client);
         // A holder that asks again gave up what it had: its old epoch is fenced like anybody's.
         let clean = !lease.unclean;
+        let remains = inode.kind == InodeKind::File && (lease.remains || !clean);
+        lease.remains = remains && mode == LeaseMode::Shared;
         let mode = if clean { mode } else { LeaseMode::Exclusive };
         let joins = mode == LeaseMode::Shared && lease.exclusive.is_none() && !lease.shared.is_empty();
         if !(joins || (planted!("epoch_not_raised_on_regrant") && lease.epoch > Epoch(0))) {
@@ -96,6 +98,8 @@ impl<K: Kv> Meta<K> {
             chunk_size: inode.policy.chunk_size(),
             redundancy: inode.policy.redundancy(),
             clean,
+            remains,
+            boots: servers.iter().map(|cs| self.last_boot(*cs)).collect(),
             servers,
         }
     }

@@ -16,6 +16,10 @@ use serde::{Deserialize, Serialize};
 /// Starts before the last one that are remembered, for clients that were away meanwhile.
 const EARLIER_MAX: usize = 4;
 
+/// What speaks against any store of a server whose line has forked.
+const FORKED: &str = "it was started from an older copy of its directory, or its disk lost what it had confirmed, and \
+                      clients wrote to it before that was found out: no directory of it holds all that was written";
+
 /// A start that was followed by another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Earlier {
@@ -23,12 +27,25 @@ struct Earlier {
     nonce: u64,
     boot: u64,
     durable: u64,
+    written: bool,
     /// What the start after it found of the log.
     found: u64,
 }
 
+/// Whether the last start that was let in still counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Line {
+    /// It does.
+    #[default]
+    Straight,
+    /// It was undone, and the record is of one before it. Whoever answers as this server may be the process of that.
+    Undone,
+    /// It was undone, and clients had written to it. So neither store holds all, and none is let in any more.
+    Forked,
+}
+
 /// What is known of the last start of a server that was let in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
     /// Its number.
     generation: u64,
@@ -40,15 +57,23 @@ pub(crate) struct Known {
     confirmed: bool,
     /// The highest log sequence number that the store said is durable.
     durable: u64,
+    /// Clients have told of writes to it.
+    written: bool,
     /// Another copy was turned away since, and reported.
     reported: bool,
     /// The starts before it, the latest first.
     earlier: [Earlier; EARLIER_MAX],
+    line: Line,
+    /// The processes of starts that were undone, the latest first: clients may yet tell of writes to them.
+    undone: [u64; EARLIER_MAX],
 }
 
 impl Known {
     /// The record once `told` is let in; else what speaks against it.
     fn next(&self, told: &Lineage) -> Result<Self, String> {
+        if self.line == Line::Forked {
+            return Err(FORKED.to_owned());
+        }
         let known = Self {
             generation: told.generation,
             nonce: told.nonce,
@@ -56,7 +81,8 @@ impl Known {
             confirmed: told.previous == told.nonce,
             durable: self.durable.max(told.recovered),
             reported: false,
-            earlier: self.earlier,
+            line: Line::Straight,
+            ..*self
         };
         if told.nonce == self.nonce {
             // The same start again: the answer was lost, the link broke, or its process died before it served.
@@ -91,29 +117,50 @@ impl Known {
         }
         let mut earlier = self.earlier;
         earlier.rotate_right(1);
-        let Self { generation, nonce, boot, durable, .. } = *self;
-        earlier[0] = Earlier { generation, nonce, boot, durable, found: told.recovered };
-        Ok(Self { earlier, ..known })
+        let Self { generation, nonce, boot, durable, written, .. } = *self;
+        earlier[0] = Earlier { generation, nonce, boot, durable, written, found: told.recovered };
+        Ok(Self { earlier, written: false, ..known })
     }
 
-    /// The record once a client has told how long the log was under the process `boot`, if that changes anything.
+    /// The record once a client has told how long the log was under a process, and whether it wrote there.
     ///
     /// When a later start has been let in with less, it is undone with all that followed: the store it was made from
-    /// names a start that nobody knows any more, while the one that ran under `boot` is let in if it comes.
-    fn heard(&self, boot: u64, durable: u64) -> Option<Self> {
-        if boot == self.boot {
-            return (durable > self.durable).then_some(Self { durable, ..*self });
+    /// names a start that nobody knows any more, while the one that ran under that process is let in if it comes.
+    fn heard(&self, log: &HeardLog) -> Self {
+        let forked = Self { line: Line::Forked, confirmed: true, ..Self::default() };
+        let may_fork = !planted!("writes_to_undone_start_forgotten");
+        if log.boot == 0 {
+            return *self;
         }
-        let at = self.earlier.iter().position(|start| boot != 0 && start.boot == boot)?;
-        let start = self.earlier[at];
-        if durable <= start.found {
-            return None;
+        if log.boot == self.boot {
+            return Self { durable: self.durable.max(log.durable), written: self.written || log.written, ..*self };
         }
-        let mut earlier = [Earlier::default(); EARLIER_MAX];
-        earlier[..EARLIER_MAX - at - 1].copy_from_slice(&self.earlier[at + 1..]);
-        let Earlier { generation, nonce, boot, .. } = start;
-        let durable = durable.max(start.durable);
-        Some(Self { generation, nonce, boot, confirmed: true, durable, reported: false, earlier })
+        let Some(at) = self.earlier.iter().position(|start| start.boot == log.boot) else {
+            return if log.written && self.undone.contains(&log.boot) && may_fork { forked } else { *self };
+        };
+        let mut earlier = self.earlier;
+        earlier[at].written |= log.written;
+        let (later, start) = (&self.earlier[..at], earlier[at]);
+        if log.durable <= start.found {
+            return Self { earlier, ..*self };
+        }
+        if (self.written || later.iter().any(|start| start.written)) && may_fork {
+            return forked;
+        }
+        let mut boots = [self.boot].into_iter().chain(later.iter().map(|start| start.boot)).chain(self.undone);
+        let Earlier { generation, nonce, boot, written, .. } = start;
+        Self {
+            generation,
+            nonce,
+            boot,
+            confirmed: true,
+            durable: log.durable.max(start.durable),
+            written,
+            reported: false,
+            earlier: std::array::from_fn(|nth| earlier.get(at + 1 + nth).copied().unwrap_or_default()),
+            line: Line::Undone,
+            undone: std::array::from_fn(|_| boots.next().unwrap_or_default()),
+        }
     }
 }
 
@@ -131,8 +178,7 @@ impl<K: Kv> Meta<K> {
             boot: told.boot,
             confirmed: told.previous == told.nonce,
             durable: told.recovered,
-            reported: false,
-            earlier: Default::default(),
+            ..Known::default()
         };
         match known.map_or(Ok(first), |known| known.next(told)) {
             Ok(next) => {
@@ -146,10 +192,13 @@ impl<K: Kv> Meta<K> {
     }
 
     fn turn_away(&mut self, cs: CsId, why: &str) -> MdsReply {
+        let (why, advice) = match self.lineage(cs).map(|known| known.line) {
+            Some(Line::Forked) => (FORKED, "Remove"),
+            _ => (why, "Start the directory that ran last; if that one is lost, remove"),
+        };
         let reason = format!(
-            "{cs} is turned away and serves nothing: {why}. What it holds may be out of date and is not used. Start the \
-             directory that ran last; if that one is lost, remove the server with `cairn rm-cs -f {}` and make an empty \
-             one: its chunks are copied from the others",
+            "{cs} is turned away and serves nothing: {why}. What it holds may be out of date and is not used. {advice} the \
+             server with `cairn rm-cs -f {}` and make an empty one: its chunks are copied from the others",
             cs.0
         );
         if let Some(known) = self.lineage(cs).filter(|known| !known.reported) {
@@ -162,14 +211,24 @@ impl<K: Kv> Meta<K> {
 
     /// A server begins anew with an empty store: a process that still runs with the old one is turned away, in silence.
     pub(crate) fn forget_starts(&mut self, cs: CsId) {
-        let earlier = Default::default();
-        let none = Known { generation: 0, nonce: 0, boot: 0, confirmed: true, durable: 0, reported: true, earlier };
+        let none = Known { confirmed: true, reported: true, ..Known::default() };
         self.put_record(&keys::server(keys::LINEAGE, cs), &none);
     }
 
     /// True when a process is of the start of its server that was let in last.
     pub fn is_of_last_start(&self, cs: CsId, boot: u64) -> bool {
         self.lineage(cs).is_none_or(|known| known.boot == boot)
+    }
+
+    /// The process of a server that was let in last; zero when none is known, and one that no process has when none may
+    /// serve.
+    pub(crate) fn last_boot(&self, cs: CsId) -> u64 {
+        self.lineage(cs).map_or(0, |known| known.boot.max(1))
+    }
+
+    /// True when the process that answers as this server may be one whose start was undone.
+    pub(crate) fn is_undone(&self, cs: CsId) -> bool {
+        self.lineage(cs).is_some_and(|known| known.line != Line::Straight)
     }
 
     /// The answer to a process whose server was started from another copy of its directory meanwhile.
@@ -201,8 +260,10 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn cs_heard(&mut self, logs: &[HeardLog]) -> Answer {
         for log in logs {
             let Some(known) = self.lineage(log.cs) else { continue };
-            let heard = known.heard(log.boot, log.durable).filter(|_| !planted!("heard_logs_ignored"));
-            let Some(next) = heard else { continue };
+            let next = known.heard(log);
+            if next == known || planted!("heard_logs_ignored") {
+                continue;
+            }
             self.put_record(&keys::server(keys::LINEAGE, log.cs), &next);
             if next.boot != known.boot {
                 let why = format!(
@@ -211,6 +272,8 @@ impl<K: Kv> Meta<K> {
                     log.durable
                 );
                 self.turn_away(log.cs, &why);
+                // The answer to its heartbeat ends the process.
+                self.push_orders(log.cs);
             }
         }
         let refused = logs.iter().find(|log| log.now != 0 && !self.is_of_last_start(log.cs, log.now));
@@ -230,31 +293,58 @@ mod tests {
 
     /// A server at its third start (nonce 30, process 3), which has told of 500 durable groups.
     fn known() -> Known {
-        let earlier = Default::default();
-        Known { generation: 3, nonce: 30, boot: 3, confirmed: true, durable: 500, reported: false, earlier }
+        Known { generation: 3, nonce: 30, boot: 3, confirmed: true, durable: 500, ..Known::default() }
+    }
+
+    fn read(boot: u64, durable: u64) -> HeardLog {
+        HeardLog { cs: CsId(1025), boot, durable, written: false, now: 0 }
+    }
+
+    fn wrote(boot: u64, durable: u64) -> HeardLog {
+        HeardLog { written: true, ..read(boot, durable) }
+    }
+
+    /// The next start was let in with 500 groups; and one more after it.
+    fn started_anew() -> [Known; 2] {
+        let next = known().next(&told(4, 30, 40, 4, 500)).unwrap().next(&told(4, 40, 40, 4, 500)).unwrap();
+        [next, next.next(&told(5, 40, 50, 5, 900)).unwrap()]
     }
 
     #[test]
     fn what_clients_heard_undoes_a_start_that_found_less() {
         // Told before the next start: it is refused as if the server had told it.
-        let heard = known().heard(3, 507).unwrap();
+        let heard = known().heard(&wrote(3, 507));
         assert_eq!(heard.durable, 507);
         assert!(heard.next(&told(4, 30, 40, 4, 506)).is_err());
         assert!(heard.next(&told(4, 30, 40, 4, 507)).is_ok());
         // Told after it: that start and those after it are undone, and the store that ran before is let in.
-        let bad = known().next(&told(4, 30, 40, 4, 500)).unwrap();
-        let bad = bad.next(&told(4, 40, 40, 4, 500)).unwrap();
-        let later = bad.next(&told(5, 40, 50, 5, 900)).unwrap();
-        for known in [bad, later] {
-            assert_eq!(known.heard(3, 500), None, "nothing is missing");
-            assert_eq!(known.heard(77, 9999), None, "of a store that is gone");
-            let undone = known.heard(3, 507).unwrap();
-            assert_eq!((undone.boot, undone.durable), (3, 507));
+        for known in started_anew() {
+            assert_eq!(known.heard(&read(3, 500)), known, "nothing is missing");
+            assert_eq!(known.heard(&wrote(77, 9999)), known, "of a store that is gone");
+            let undone = known.heard(&read(4, 501)).heard(&wrote(3, 507)).heard(&read(4, 502));
+            assert_eq!((undone.boot, undone.durable, undone.line), (3, 507, Line::Undone));
             assert!(undone.next(&told(5, 40, 50, 5, 900)).is_err() && undone.next(&told(6, 50, 60, 6, 999)).is_err());
-            assert!(undone.next(&told(4, 30, 41, 9, 507)).is_ok());
+            assert_eq!(undone.next(&told(4, 30, 41, 9, 507)).unwrap().line, Line::Straight);
         }
-        assert_eq!(later.heard(4, 900), None);
-        assert_eq!(later.heard(4, 901).unwrap().boot, 4);
+        let [_, later] = started_anew();
+        assert_eq!(later.heard(&read(4, 900)), later);
+        assert_eq!(later.heard(&read(4, 901)).boot, 4);
+    }
+
+    #[test]
+    fn after_writes_to_a_start_that_is_undone_no_store_is_let_in() {
+        let (undoing, right) = (wrote(3, 507), told(4, 30, 41, 9, 507));
+        for known in started_anew() {
+            for write in [wrote(4, 501), wrote(known.boot, 501)] {
+                // It is told before, afterwards, and when the right directory runs again.
+                let undone = known.heard(&undoing);
+                let runs = undone.next(&right).unwrap();
+                for forked in [known.heard(&write).heard(&undoing), undone.heard(&write), runs.heard(&write)] {
+                    assert_eq!((forked.line, forked.boot), (Line::Forked, 0));
+                    assert_eq!(forked.heard(&undoing).next(&right), Err(FORKED.to_owned()));
+                }
+            }
+        }
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub struct Lease {
     pub epoch: Epoch,
     /// An exclusive holder has not released cleanly (yet).
     pub unclean: bool,
+    /// A file that was left unclean has had only readers since: see `LeaseGrant::remains`.
+    pub remains: bool,
     /// The exclusive holder.
     pub exclusive: Option<ClientId>,
     /// The shared holders, all of the same epoch.

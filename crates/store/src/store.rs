@@ -154,6 +154,11 @@ impl Store {
         self.engine().into_iter().flat_map(move |engine| engine.state.volumes.tail(volume))
     }
 
+    /// Runs of blocks of a chunk that have the same highest unsettled write, ascending: first block, end, that write.
+    pub fn tail_runs(&self, chunk: ChunkId) -> impl Iterator<Item = (u32, u32, (Epoch, Sequence))> + '_ {
+        self.engine().and_then(|engine| engine.state.chunks.get(chunk)).into_iter().flat_map(|chunk| chunk.tail.spans())
+    }
+
     /// Epoch and sequence of the highest unsettled write of a block.
     pub fn tail_latest(&self, chunk: ChunkId, block: u32) -> Option<(Epoch, Sequence)> {
         self.engine()?.state.chunks.get(chunk)?.tail.latest(block)

@@ -108,6 +108,16 @@ pub enum CsRequest {
         /// First block wanted.
         from_block: u32,
     },
+    /// *Repair*: ranges of blocks whose last write is unsettled, each with that write, from `from_block` on; answered
+    /// by [`CsReply::Ranges`]. Answered only by a copy at exactly `version`.
+    Unsettled {
+        /// The chunk.
+        chunk: ChunkId,
+        /// The version the copy must have.
+        version: ChunkVersion,
+        /// First block wanted.
+        from_block: u32,
+    },
 }
 
 /// One unsettled write.
@@ -138,7 +148,7 @@ pub struct BlockRange {
     pub mapped: bool,
     /// The unsettled write these holes come from, if it is unsettled: a copy made of them has to know it too, or a
     /// version change would not mark the blocks there. None for blocks with data: the answer to a read says it of what
-    /// it carries.
+    /// it carries. The answer to [`CsRequest::Unsettled`] has it of all blocks, and calls them all mapped.
     pub tail: Option<(Epoch, Sequence)>,
 }
 

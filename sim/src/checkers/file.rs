@@ -129,6 +129,7 @@ impl FileModel {
 
     /// The length was set, and that was answered: the metadata servers know it.
     pub fn truncated(&mut self, size: u64) {
+        self.may_have_been_shorter();
         let old = self.longest();
         self.zeroed(size, old.saturating_sub(size));
         self.sizes = BTreeSet::from([size]);
@@ -137,9 +138,16 @@ impl FileModel {
 
     /// The length was set, perhaps.
     pub fn perhaps_truncated(&mut self, size: u64) {
+        self.may_have_been_shorter();
         let old = self.longest();
         self.perhaps_zeroed(size, old.saturating_sub(size));
         self.perhaps_sized(size);
+    }
+
+    /// The length is set while it is in doubt: nobody will see any more where the file ended, and zeros began.
+    fn may_have_been_shorter(&mut self) {
+        let shortest = self.sizes.first().copied().expect("a file has a length");
+        self.perhaps_zeroed(shortest, self.longest() - shortest);
     }
 
     fn replaced(&mut self, offset: u64, data: &[u8]) {
@@ -190,11 +198,9 @@ impl FileModel {
         }
         self.sizes = sizes;
         let (from, to) = (self.longest() as usize, longest as usize);
-        if from < to {
-            // What was written past this end by a writer that is gone may be there, and show when the file grows.
-            self.others.push(Layer { offset: from, bytes: vec![0; to - from] });
-            self.doubt(from..to);
-        }
+        // What a writer that is gone had written past this end never shows again.
+        self.bytes[from..to].fill(0);
+        self.know(from..to);
         Ok(())
     }
 
@@ -294,7 +300,8 @@ mod tests {
         file.size_seen(6).unwrap_err();
         file.truncated(6);
         file.writer_gone();
-        file.read(0, 9, b"onetwo").unwrap();
+        file.read(0, 9, b"onetwo").unwrap_err();
+        file.read(0, 9, b"one\0\0\0").unwrap();
         file.read(0, 9, b"one").unwrap_err();
     }
 }

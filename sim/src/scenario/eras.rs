@@ -69,6 +69,12 @@ impl Eras {
         self.lacking[cs] = true;
     }
 
+    /// True when another chunk server than this may be what lacks writes of a volume that waits for its next holder.
+    pub fn may_another_lack(&self, cs: usize) -> bool {
+        let last = self.lost_power.iter().enumerate().max_by_key(|(_, at)| **at).filter(|(_, at)| at.is_some());
+        self.left_open.contains(&true) && last.is_some_and(|(other, _)| other != cs)
+    }
+
     pub fn know_volumes(&mut self, count: usize) {
         self.holder = vec![None; count];
         self.left_open = vec![false; count];

@@ -31,6 +31,8 @@ pub(super) enum Restore {
     FastDisk(NodeIndex),
     MendDisk(NodeIndex),
     RightDisk(usize),
+    /// No end of a fault: a chunk server that runs from a copy is cut off from the metadata servers for so long.
+    KeepUnaware(usize, u64),
     RoomAtMds(usize),
     Direct(NodeIndex, NodeIndex),
 }
@@ -38,7 +40,7 @@ pub(super) enum Restore {
 /// A copy of a chunk server's disk: taken, then started from while the disk itself lies aside.
 struct OldCopy {
     index: usize,
-    /// When it was taken, or put in.
+    /// When it was taken; once it was put in, from when on nothing keeps it from being found out.
     since: u64,
     /// The copy; once it was put in, the right one.
     other: SimDisk,
@@ -57,6 +59,8 @@ pub(super) struct Faults {
     /// The client on an island.
     isolated: Option<usize>,
     old_copy: Option<OldCopy>,
+    /// The chunk server of which no disk is let in any more, until it is replaced.
+    pub(super) forked: Option<usize>,
     /// Volume and block that rotted, and on which server.
     rotten: BTreeMap<(u64, u64), usize>,
     /// When something that failed was whole again, the last time.
@@ -77,11 +81,17 @@ impl Faults {
             metadata_stuck: false,
             isolated: None,
             old_copy: None,
+            forked: None,
             rotten: BTreeMap::new(),
             restored_at: 0,
             rotten_at: BTreeMap::new(),
             forgotten_logs: BTreeMap::new(),
         }
+    }
+
+    /// True while a server runs from a copy that may yet be found out, or waits to be replaced for it.
+    pub(super) fn is_copy_in_doubt(&self) -> bool {
+        self.forked.is_some() || self.old_copy.as_ref().is_some_and(|copy| copy.is_in)
     }
 
     /// True once a disk was copied to start from it later.
@@ -242,7 +252,7 @@ impl Scenario {
         Ok(())
     }
 
-    fn is_on_copy(&self, index: usize) -> bool {
+    pub(super) fn is_on_copy(&self, index: usize) -> bool {
         self.faults.old_copy.as_ref().is_some_and(|copy| copy.is_in && copy.index == index)
     }
 
@@ -382,6 +392,7 @@ impl Scenario {
                 self.cluster.set_mds_room(index, Room { free: 1 << 40, ..Room::default() })
             }
             Some(Restore::Direct(from, to)) => self.cluster.world.delay_path(from, to, 0),
+            Some(Restore::KeepUnaware(index, for_ns)) => self.cut_from_metadata(self.cluster.cs[index].node, for_ns),
             Some(Restore::RightDisk(index)) => self.put_right_disk_back(index),
             None => {}
         }
@@ -498,8 +509,14 @@ impl Scenario {
     /// survivable (`super::logs`).
     fn use_old_copy(&mut self) -> Verdict {
         let now = self.now();
+        if self.faults.forked.is_some() || !self.members.is_idle() {
+            return Ok(());
+        }
         let Some(mut copy) = self.faults.old_copy.take() else {
             let index = self.faults.rng.below(self.cluster.cs.len() as u64) as usize;
+            if self.cluster.cs[index].retired {
+                return Ok(());
+            }
             let node = self.cluster.cs[index].node;
             let mut other = self.cluster.world.nodes[node.0].disks[0].clone();
             other.kill(&mut self.faults.rng);
@@ -508,6 +525,9 @@ impl Scenario {
             return Ok(());
         };
         let node = self.cluster.cs[copy.index].node;
+        if self.cluster.cs[copy.index].retired {
+            return Ok(());
+        }
         if !copy.is_in && now > copy.since + SECOND / 10 && self.may_fall_back(copy.index) {
             // It lacks all that was written since, also what was flushed meanwhile and nobody heard of.
             self.eras.falls_back(copy.index, now);
@@ -517,12 +537,31 @@ impl Scenario {
             (copy.is_in, copy.since) = (true, now);
             self.cluster.world.note(format_args!("{node:?} starts from an older copy of its disk"));
             self.kill_witnesses()?;
+            copy.since += self.delay_the_truth(copy.index);
             self.cluster.start_cs(copy.index);
             let after = self.faults.rng.range(SECOND, 6 * SECOND);
             self.restore_after(after, Restore::RightDisk(copy.index));
         }
         self.faults.old_copy = Some(copy);
         Ok(())
+    }
+
+    /// Where servers can be replaced, a client is often late to tell what it knows of a server that starts from a copy,
+    /// and then the server late to hear that it is turned away. Gives how long both last.
+    fn delay_the_truth(&mut self, index: usize) -> u64 {
+        if !self.plan.witnesses_die || self.faults.rng.chance(1, 3) {
+            return 0;
+        }
+        let (untold, unaware) = (self.faults.rng.range(20 * MS, 2 * SECOND), self.faults.rng.range(MS, 2 * SECOND));
+        let client = self.faults.rng.below(self.plan.shape.clients as u64) as usize;
+        self.cut_from_metadata(self.cluster.clients[client], untold);
+        self.restore_after(untold - MS, Restore::KeepUnaware(index, unaware));
+        untold + unaware
+    }
+
+    fn cut_from_metadata(&mut self, node: NodeIndex, for_ns: u64) {
+        let paths = self.cluster.mds.iter().flat_map(|mds| [(node, mds.node), (mds.node, node)]).collect();
+        self.block(paths, for_ns);
     }
 
     /// A copy that was let in stays; else the right disk comes back.

@@ -6,7 +6,9 @@
 //! nothing is stopped that only dead clients could find out, and a client that is the only witness lives until it has
 //! told.
 
+use super::plan::FaultKind;
 use super::{Scenario, Verdict};
+use crate::world::NodeIndex;
 use cairn_client::ClientCore;
 use cairn_cs::CsCore;
 use cairn_wire::mds::HeardLog;
@@ -41,12 +43,34 @@ impl Scenario {
         let node = self.cluster.cs[cs].node;
         let Some(told) = self.cluster.world.inspect::<CsCore, _>(node, |core| core.told_lsn()) else { return false };
         if self.plan.witnesses_die {
-            return self.cluster.cs[cs].id.is_some_and(|id| !self.is_last_copy(id));
+            // One that is turned away is out of reach, with what it alone may have in its tail.
+            return !self.eras.may_another_lack(cs) && self.cluster.cs[cs].id.is_some_and(|id| !self.is_last_copy(id));
         }
         let heard =
             (0..self.cluster.clients.len()).filter_map(|client| Some(self.heard_by(client, cs)?.0.durable)).max();
         let forgotten = self.faults.forgotten_logs.get(&cs).copied().unwrap_or(0);
         forgotten <= told.max(heard.unwrap_or(0))
+    }
+
+    /// True when a process has ended because clients wrote to two stores of its server; that is noted.
+    pub(super) fn has_forked(&mut self, node: NodeIndex, why: &str) -> bool {
+        let index = self.cluster.cs.iter().position(|cs| cs.node == node);
+        let may_fork = self.plan.faults.contains(&FaultKind::OldCopy) && why.contains("no directory of it holds all");
+        let Some(index) = index.filter(|_| may_fork) else { return false };
+        if !self.cluster.cs[index].retired {
+            self.faults.forked = Some(index);
+        }
+        true
+    }
+
+    /// An operator replaces such a server, once he has tried the right disk.
+    pub(super) fn replace_forked(&mut self) -> Verdict {
+        if let Some(index) = self.faults.forked.filter(|index| !self.is_on_copy(*index))
+            && self.replace_lost_disk(index)?
+        {
+            self.faults.forked = None;
+        }
+        Ok(())
     }
 
     /// True when a client has heard more of the log of a server that stopped than it could tell yet.

@@ -229,6 +229,7 @@ impl Scenario {
             self.chaos = false;
         }
         self.cluster.world.note(format_args!("healed; {} operations in flight", self.pending.len()));
+        self.wait("older copies of disks are judged", END_WITHIN, |s| !s.faults.is_copy_in_doubt())?;
         self.wait("changes of membership", members::ENDS_WITHIN, |s| s.members.is_idle())?;
         self.await_old_processes()?;
         self.finish_skew()?;
@@ -330,7 +331,11 @@ impl Scenario {
         self.cluster.world.wake_driver(LOOK_EVERY, TOKEN_LOOK);
         self.cluster.keep_what_is_told();
         if let Some((node, why)) = self.cluster.world.fatal.pop() {
-            if !self.may_give_up(node) && !self.may_leave(node) && !self.is_too_old(node) {
+            if !self.has_forked(node, &why)
+                && !self.may_give_up(node)
+                && !self.may_leave(node)
+                && !self.is_too_old(node)
+            {
                 return Err(broken(Invariant::I17, format!("{node:?} gave up: {why}")));
             }
             self.start_after_stall(node);
@@ -352,6 +357,7 @@ impl Scenario {
         self.check_levels()?;
         self.tend_members()?;
         self.tend_volumes()?;
+        self.replace_forked()?;
         self.tend_wrong_disk()?;
         self.tend_wrong_log()?;
         self.check_goes_on()?;

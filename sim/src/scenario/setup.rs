@@ -45,7 +45,7 @@ impl Scenario {
                 })
             })?;
         }
-        let refuses_a_disk = self.wrong.is_some() || self.wrong_log.is_some();
+        let refuses_a_disk = self.plan.witnesses_die || self.wrong_log.is_some();
         if self.plan.faults.contains(&FaultKind::Members) || refuses_a_disk || self.plan.skew {
             self.cluster.create_operator();
         }

@@ -178,6 +178,8 @@ pub(crate) struct Volume {
     settles_unanswered: u32,
     repairs: u32,
     clean: bool,
+    /// See [`LeaseGrant::remains`].
+    pub(crate) remains: bool,
     opening_sequence: u64,
     /// Failed servers, about which the others are heard.
     roll_call: Option<RollCall>,
@@ -238,6 +240,7 @@ impl Volume {
             settles_unanswered: 0,
             repairs: 0,
             clean: true,
+            remains: false,
             opening_sequence: 0,
             roll_call: None,
             reconcile: None,
@@ -361,12 +364,17 @@ impl Volume {
         self.size = grant.size;
         self.chunk_blocks = blocks;
         self.clean = grant.clean;
+        self.remains = grant.remains;
         self.virgin = grant.servers.is_empty() && grant.clean;
         self.state = State::Fencing;
         self.last_traffic = ctx.io.now;
         // The first number stands for the opening itself: no mark above zero, and so no tail of an earlier epoch
         // dropped at a server, before the opening has ended.
         self.opening_sequence = self.tracker.issue(u64::MAX, 0);
+        for (cs, boot) in grant.servers.iter().zip(grant.boots) {
+            let number = ctx.servers.number(*cs);
+            ctx.servers.means_process(&mut ctx.io, number, boot);
+        }
         for cs in grant.servers {
             let slot = self.slot_of(ctx, cs);
             self.ask_fence(ctx, slot);

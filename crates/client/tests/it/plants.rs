@@ -7,7 +7,10 @@ use crate::faults::{
 };
 use crate::full::{volumes_open_while_servers_are_full, what_a_full_server_lost_comes_back};
 use crate::lost_lease::flush_after_a_lost_lease;
-use crate::short_logs::{shorter_log_is_found_out, writer_dies_with_a_disk_that_lied};
+use crate::short_logs::{
+    neither_of_two_written_stores_is_let_in, shorter_log_is_found_out, undone_start_is_not_used_by_the_next,
+    writer_dies_with_a_disk_that_lied,
+};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn found(name: &'static str, seeds: u64, scenario: impl Fn(u64)) {
@@ -85,6 +88,18 @@ fn waiting_for_a_stuck_server_is_seen() {
 #[test]
 fn ignoring_what_clients_heard_of_a_log_is_seen() {
     found("heard_logs_ignored", 1, |seed| shorter_log_is_found_out(90 + seed, false));
+}
+
+#[test]
+fn using_a_process_that_was_turned_away_is_seen() {
+    for has_a_link in [false, true] {
+        found("client_trusts_any_process", 1, |_| undone_start_is_not_used_by_the_next(160, has_a_link));
+    }
+}
+
+#[test]
+fn forgetting_writes_to_a_start_that_is_undone_is_seen() {
+    found("writes_to_undone_start_forgotten", 1, |_| neither_of_two_written_stores_is_let_in(170));
 }
 
 #[test]

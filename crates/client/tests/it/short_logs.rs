@@ -6,6 +6,7 @@ use crate::world::*;
 use cairn_client::VolumeHandle;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
+use cairn_env_sim::SimDisk;
 use cairn_types::VolumeId;
 
 /// Fills the volume, flushes, and fills it again within the second in which a server tells the metadata servers nothing
@@ -71,6 +72,70 @@ fn a_copy_made_in_the_last_second_is_not_read_by_who_wrote() {
 #[test]
 fn a_copy_made_in_the_last_second_is_not_read_by_the_next() {
     (100..110).for_each(|seed| shorter_log_is_found_out(seed, true));
+}
+
+/// Server 1 is let in from a copy of its disk, as the only one who knows better does not reach the metadata server.
+/// Gives the right disk as well.
+fn with_an_older_copy_let_in(seed: u64) -> (World, usize, VolumeId, VolumeHandle, SimDisk) {
+    let mut copy = None;
+    let (mut world, writer, volume, handle) = settle_untold(seed, |world| copy = Some(world.disk(1).clone()));
+    let mut copy = copy.expect("it was taken");
+    copy.kill(&mut world.rng);
+    world.partition(writer, 0, true);
+    world.kill(1);
+    let right = std::mem::replace(world.disk(1), copy);
+    world.expendable = Some(1);
+    world.start_cs(1);
+    world.until(SECOND, |world| world.cs(1, |cs| cs.is_admitted()));
+    (world, writer, volume, handle, right)
+}
+
+/// The process goes on serving, as it does not hear that it is turned away. It has older writes in its tail, and the
+/// others have none any more.
+pub fn undone_start_is_not_used_by_the_next(seed: u64, has_a_link: bool) {
+    let (mut world, writer, volume, handle, _) = with_an_older_copy_let_in(seed);
+    let next = world.add_client();
+    if has_a_link {
+        let other = world.create_volume(next, "other", 1 << 20, "3:2");
+        let other = world.open(next, other);
+        world.write(next, other, 0, &[1; 4096]);
+    }
+    world.partition(1, 0, true);
+    world.partition(writer, 0, false);
+    world.close(writer, handle, true);
+    let handle = world.open(next, volume);
+    for _ in 0..6 {
+        check(&mut world, next, handle, 90);
+    }
+    assert!(world.is_running(1), "it has heard");
+}
+
+#[test]
+fn a_copy_that_was_let_in_and_found_out_is_not_used_by_the_next() {
+    (160..166).for_each(|seed| undone_start_is_not_used_by_the_next(seed, seed % 2 == 0));
+}
+
+/// Somebody else settles writes on the copy before it is found out: the right disk lacks these.
+pub fn neither_of_two_written_stores_is_let_in(seed: u64) {
+    let (mut world, writer, _, _, right) = with_an_older_copy_let_in(seed);
+    let other = world.add_client();
+    let volume = world.create_volume(other, "other", 16 << 20, "3:2");
+    let handle = world.open(other, volume);
+    fill(&mut world, other, handle, 7);
+    world.close(other, handle, true);
+    world.partition(writer, 0, false);
+    world.until(3 * SECOND, |world| !world.is_running(1));
+    *world.disk(1) = right;
+    world.start_cs(1);
+    world.until(3 * SECOND, |world| !world.is_running(1));
+    assert!(world.log.iter().any(|line| line.contains("no directory of it holds all")), "{}", world.log.join("\n"));
+    let handle = world.open(other, volume);
+    check(&mut world, other, handle, 7);
+}
+
+#[test]
+fn the_right_disk_is_turned_away_when_it_lacks_what_was_written_to_the_copy() {
+    (170..173).for_each(neither_of_two_written_stores_is_let_in);
 }
 
 #[test]

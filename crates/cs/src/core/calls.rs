@@ -90,14 +90,7 @@ impl CsCore {
                 self.answer_call(caller, judged.map(|()| CsReply::Done), out);
             }
             CsRequest::Changed { chunk, version, after, from_block } => {
-                let from_server = self.is_from_server(caller);
-                let judged = match self.store.chunk(chunk) {
-                    _ if !from_server => Err(CsError::Invalid("only chunk servers repair".to_owned())),
-                    None => Err(CsError::NoSuchChunk(chunk)),
-                    Some(_) if planted!("cs_source_may_be_stale") => Ok(()),
-                    Some(_) => self.judge_version(chunk, version),
-                };
-                match judged {
+                match self.judge_source(caller, chunk, version) {
                     Ok(()) => {
                         let listing = Listing { caller, chunk, mapped_below: None };
                         self.list(listing, chunk, after.unwrap_or(ChunkVersion(0)), from_block);
@@ -105,6 +98,20 @@ impl CsCore {
                     Err(error) => self.answer_call(caller, Err(error), out),
                 }
             }
+            CsRequest::Unsettled { chunk, version, from_block } => {
+                let result = self.judge_source(caller, chunk, version).map(|()| self.unsettled_page(chunk, from_block));
+                self.answer_call(caller, result, out);
+            }
+        }
+    }
+
+    /// Whether the caller may make a copy of this one.
+    fn judge_source(&self, caller: Caller, chunk: ChunkId, version: ChunkVersion) -> Result<(), CsError> {
+        match self.store.chunk(chunk) {
+            _ if !self.is_from_server(caller) => Err(CsError::Invalid("only chunk servers repair".to_owned())),
+            None => Err(CsError::NoSuchChunk(chunk)),
+            Some(_) if planted!("cs_source_may_be_stale") => Ok(()),
+            Some(_) => self.judge_version(chunk, version),
         }
     }
 
@@ -217,6 +224,18 @@ impl CsCore {
         let page: Vec<TailEntry> = entries.by_ref().take(tail_page_max()).collect();
         let end = entries.next().is_none();
         CsReply::Tail { entries: page, end }
+    }
+
+    fn unsettled_page(&self, chunk: ChunkId, from_block: u32) -> CsReply {
+        let wanted = self.store.tail_runs(chunk).filter(|(_, end, _)| *end > from_block);
+        let mut runs = wanted.map(|(first_block, end, write)| BlockRange {
+            first_block,
+            block_count: end - first_block,
+            mapped: true,
+            tail: Some(write),
+        });
+        let ranges = runs.by_ref().take(tail_page_max()).collect();
+        CsReply::Ranges { ranges, next: runs.next().map(|run| run.first_block) }
     }
 
     fn list(&mut self, listing: Listing, chunk: ChunkId, after: ChunkVersion, from_block: u32) {

@@ -12,6 +12,7 @@
 
 mod lost;
 mod storing;
+mod tails;
 
 use super::CsCore;
 use super::control::{Audience, Control};
@@ -31,6 +32,7 @@ use cairn_wire::{Effects, Now};
 use lost::Bad;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use tails::Tails;
 
 /// Rebuilds that run at a time, beside [`BLOCKED_COPIES_EXTRA`]. Most of the time of a small one is waiting: for the
 /// metadata servers, for a flush.
@@ -117,6 +119,8 @@ struct Job {
     number: u64,
     phase: Phase,
     source: usize,
+    /// Where one source has a later write than another. A round of its own finds that out, before the first block.
+    tails: Tails,
     /// Sources of this round that have no such chunk.
     absent: usize,
     /// Blocks the present source has damaged: the next one is asked for them when all others are here.
@@ -314,6 +318,7 @@ impl CsCore {
                 number: self.rebuilds.attempts,
                 phase: Phase::Beginning,
                 source: 0,
+                tails: Tails::new(order.sources.len()),
                 absent: 0,
                 left: 0,
                 spared: 0,
@@ -382,6 +387,7 @@ impl CsCore {
         job.work.clear();
         job.suspects = copy.suspects.clone();
         job.suspects.extend(job.bad.keys().map(|block| (*block, 1)));
+        job.plan_passing_over();
         job.list_from = Some(0);
         job.listing = false;
     }
@@ -445,8 +451,9 @@ impl CsCore {
         if job.phase != Phase::Copying || job.retry_at.is_some() {
             return;
         }
+        let is_comparing = job.tails.is_comparing();
         let Some(addr) = job.order.sources.get(job.source).map(|source| source.1) else {
-            return self.sources_exhausted(now, chunk, out);
+            return if is_comparing { self.compared(now, chunk, out) } else { self.sources_exhausted(now, chunk, out) };
         };
         let Some(version) = self.store.chunk(chunk).map(|info| info.version) else {
             return self.drop_rebuild(chunk);
@@ -460,7 +467,10 @@ impl CsCore {
         let attempt = job.attempt;
         if let Some(from_block) = job.list_from.filter(|_| !job.listing && job.work.is_empty()) {
             job.listing = true;
-            let request = CsRequest::Changed { chunk, version, after: base, from_block };
+            let request = match is_comparing {
+                true => CsRequest::Unsettled { chunk, version, from_block },
+                false => CsRequest::Changed { chunk, version, after: base, from_block },
+            };
             self.ask_changed(link, chunk, attempt, &request, out);
         }
         while let Some((first_block, block_count)) = self.next_read(now, chunk) {
@@ -485,9 +495,12 @@ impl CsCore {
         }
     }
 
-    /// Everything the source has was copied: that is all, or the next source is asked for what is damaged there.
+    /// Everything the source has was copied: that is all, or the next source is asked for what is damaged there, or
+    /// older.
     fn source_done(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        match self.rebuilds.jobs.get_mut(&chunk).filter(|job| job.left > 0) {
+        let fresh = self.copies.get(&chunk).map(|copy| &copy.fresh);
+        let lacks = |job: &Job| job.left > 0 || fresh.is_some_and(|fresh| job.tails.lacks_any(fresh));
+        match self.rebuilds.jobs.get_mut(&chunk).filter(|job| lacks(job)) {
             Some(job) => {
                 job.spared += 1;
                 self.next_source(now, chunk, None, out);
@@ -621,12 +634,14 @@ impl CsCore {
                     return self.next_source(now, chunk, Some("its list of changed blocks makes no sense".into()), out);
                 }
                 job.list_from = next;
-                job.work.extend(ranges.into_iter().filter(|range| range.block_count > 0));
-                if next.is_none() {
-                    let suspect =
-                        |(first_block, block_count)| BlockRange { first_block, block_count, mapped: true, tail: None };
-                    job.work.extend(std::mem::take(&mut job.suspects).into_iter().map(suspect));
+                if job.tails.is_comparing() {
+                    return self.on_unsettled(now, chunk, &ranges, out);
                 }
+                let suspects = if next.is_none() { std::mem::take(&mut job.suspects) } else { Vec::new() };
+                let suspect =
+                    |(first_block, block_count)| BlockRange { first_block, block_count, mapped: true, tail: None };
+                let ranges = ranges.into_iter().chain(suspects.into_iter().map(suspect));
+                job.work.extend(ranges.flat_map(|range| job.tails.not_passed_over(range)));
                 self.advance(now, chunk, out);
             }
             // The chunk was created there.

@@ -7,7 +7,7 @@ fn each_planted_bug_is_seen() {
     if !planted::available() {
         return;
     }
-    let plants: [(&'static str, fn()); 12] = [
+    let plants: [(&'static str, fn()); 13] = [
         (
             "cs_skip_epoch_check_on_unmap",
             crate::basics::only_the_fenced_epoch_reads_and_writes_across_kill_and_power_cut,
@@ -26,6 +26,7 @@ fn each_planted_bug_is_seen() {
         ("cs_rebuild_begins_when_durable", crate::rebuilds::a_copy_serves_nothing_from_the_moment_its_rebuild_begins),
         ("cs_settles_before_doubts_are_durable", crate::rebuilds::a_settled_mark_waits_for_the_tags_it_stands_behind),
         ("cs_source_may_be_stale", crate::rebuilds::a_stale_source_is_no_source_and_the_next_one_is_tried),
+        ("cs_copy_of_one_source", crate::rebuilds::a_copy_has_the_highest_unsettled_writes_of_all_its_sources),
     ];
     for (bug, test) in plants {
         test();

@@ -260,6 +260,40 @@ pub fn a_stale_source_is_no_source_and_the_next_one_is_tried() {
     same(&mut world, 3);
 }
 
+/// Each of two sources lacks writes that the other has, as when they lost power and their writer is gone.
+#[test]
+pub fn a_copy_has_the_highest_unsettled_writes_of_all_its_sources() {
+    for sources in [[0, 2], [2, 0]] {
+        let mut world = World::new(52, 3);
+        let first = source(&mut world, 2);
+        world.order(2, rebuild(2, 2, 2, &[0]));
+        world.pass(Duration::from_secs(2));
+        let second = world.client(2, 1, 1);
+        world.fence(second, 5).unwrap();
+        // Over a write that both have, into a hole, and both into the same block.
+        let writes = [(first, 13), (second, 26), (first, 400), (second, 402), (first, 404), (second, 404)];
+        for (sequence, (client, block)) in (100..).zip(writes) {
+            let (request, data) = write(2, 5, sequence, block, 1, sequence);
+            assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+        }
+        assert_eq!(world.status(second, &op(DataOp::Unmap, 2, 5, 106, 39), Buf::default()), DataStatus::Ok);
+        let mut expected = world.read_all(first, 2, 5).unwrap();
+        (expected[26], expected[402], expected[404], expected[39]) = (101, 103, 105, 0);
+        raise(&mut world, first, 1, 3);
+        world.order(1, rebuild(1, 3, 3, &sources));
+        world.pass(Duration::from_secs(1));
+        // A source that is not raised yet is waited for.
+        raise(&mut world, second, 2, 3);
+        world.pass(Duration::from_secs(1));
+        assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+        let target = world.client(1, 1, 1);
+        world.fence(target, 5).unwrap();
+        assert_eq!(world.read_all(target, 3, 5).unwrap(), expected, "from {sources:?}");
+        let write_of = |block| world.core(1).store().tail_latest(CHUNK, block).map(|(_, sequence)| sequence.0);
+        assert_eq!([13, 26, 39, 404].map(write_of), [100, 101, 106, 105].map(Some), "the next holder finds them");
+    }
+}
+
 #[test]
 fn sources_that_die_hang_or_rot_are_left_for_others_or_named() {
     let mut world = World::new(7, 3);

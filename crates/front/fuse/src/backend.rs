@@ -44,6 +44,9 @@ pub trait Volume {
     /// The mode of the lease, which may be more than was asked for.
     fn mode(&self) -> LeaseMode;
 
+    /// True when there may be content past the end: see [`LeaseGrant::remains`].
+    fn has_remains(&self) -> bool;
+
     /// Starts an operation; `done` is called exactly once, perhaps before this returns.
     fn submit(&self, op: BlockOp, done: BlockDone);
 

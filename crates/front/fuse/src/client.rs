@@ -76,6 +76,10 @@ impl Volume for ClientVolume {
         if BlockDevice::read_only(&self.0) { LeaseMode::Shared } else { LeaseMode::Exclusive }
     }
 
+    fn has_remains(&self) -> bool {
+        self.0.has_remains()
+    }
+
     fn submit(&self, op: BlockOp, done: BlockDone) {
         BlockDevice::submit(&self.0, op, done);
     }

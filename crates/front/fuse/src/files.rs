@@ -26,6 +26,9 @@
 //!   when it likes, through any handle open for writing. So this is taken only while one is open that was opened since
 //!   the last loss: its open was answered when the kernel had forgotten all older pages. Before Linux 6.16 their writes
 //!   may come later than that, so there it is taken only through such a handle.
+//! - F6: past the end of a file that may be written lie only zeros, so it grows without a write. A writer that is gone
+//!   may have left more than it told the size for: that is zeroed before the next one begins. Readers leave it, and so
+//!   never wait for a write.
 
 use crate::backend::Volume;
 use crate::core::{Core, Later};

@@ -108,6 +108,27 @@ fn who_closes_its_session_in_a_take_over_leaves_the_volume_unclean() {
     world.meta.check();
 }
 
+#[test]
+fn remains_of_a_writer_are_told_until_the_next_one_has_heard() {
+    let mut world = World::new();
+    let (writer, heir) = (world.session(), world.session());
+    let file = VolumeId::of_inode(world.make(writer, InodeId::ROOT, "f", InodeKind::File).unwrap().inode);
+    let volume = world.volume(writer, "v", VolumeOptions::default()).volume;
+    for id in [file, volume] {
+        assert!(!world.acquire(writer, id, LeaseMode::Exclusive).unwrap().remains);
+    }
+    world.command(Command::SessionExpired { client: writer }).unwrap();
+    world.command(Command::LeasesFree { client: writer }).unwrap();
+    assert!(!world.acquire(heir, volume, LeaseMode::Exclusive).unwrap().remains, "a volume does not grow by writes");
+    let (shared, exclusive) = (LeaseMode::Shared, LeaseMode::Exclusive);
+    for (mode, remains) in [(shared, true), (shared, true), (exclusive, true), (exclusive, false), (shared, false)] {
+        let grant = world.acquire(heir, file, mode).unwrap();
+        assert_eq!(grant.remains, remains, "{grant:?}");
+        world.call(heir, MdsRequest::LeaseRelease { leases: vec![(file, grant.epoch)] }).unwrap();
+    }
+    world.meta.check();
+}
+
 /// By that a client knows whether it may begin anew by itself. It may come back long after its session was cleared.
 #[test]
 fn a_session_that_was_revoked_is_told_from_one_that_ran_out() {

@@ -141,8 +141,14 @@ pub struct LeaseGrant {
     /// True when the previous holder released cleanly (or there was none): tails are empty, fencing needs no
     /// reconcile.
     pub clean: bool,
+    /// A file may have content past `size`, of a writer that was gone before it told the size. Who asked for an
+    /// exclusive lease zeroes that before the file grows over it; the next one is not told again.
+    pub remains: bool,
     /// Chunk servers that hold replicas of the volume: each is to be fenced before the first read or write.
     pub servers: Vec<CsId>,
+    /// For each of them the process that was let in last, zero if none is known. Another one may lack what earlier
+    /// holders have settled: it is used only when [`MdsRequest::CsHeard`](super::MdsRequest::CsHeard) says so.
+    pub boots: Vec<u64>,
 }
 
 /// Part a chunk server plays for one chunk.
@@ -657,6 +663,8 @@ pub struct HeardLog {
     pub boot: u64,
     /// The highest log sequence number that was durable.
     pub durable: u64,
+    /// It has taken writes of this client: a store that does not descend from its own lacks them.
+    pub written: bool,
     /// The process that answers there now, when the client waits to hear whether it may be used; else zero.
     pub now: u64,
 }

@@ -122,6 +122,25 @@ fn a_file_is_not_cut_off_when_its_lease_was_lost_while_its_end_was_zeroed() {
 }
 
 #[test]
+fn what_a_writer_that_is_gone_left_past_the_end_never_shows() {
+    let Some((cluster, a, b)) = two("") else { return };
+    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let writer = File::create(&here).expect("create");
+    writer.write_all_at(b"told", 0).and(writer.sync_all()).and(writer.write_all_at(&[7; 9000], 4)).expect("write");
+    cluster.end_sessions();
+    // Readers need not write, and let each other in.
+    cluster.set_lacking(true);
+    let mut expected = fs::read(&there).expect("read");
+    assert_eq!(fs::read(&here).expect("read"), expected);
+    // The size is told each second.
+    assert!([4, 9004].contains(&expected.len()) && expected.starts_with(b"told"), "{expected:?}");
+    cluster.set_lacking(false);
+    OpenOptions::new().write(true).open(&there).and_then(|file| file.set_len(20_000)).expect("it grows");
+    expected.resize(20_000, 0);
+    assert!(fs::read(&there).expect("read") == expected, "it has grown over something else than zeros");
+}
+
+#[test]
 fn a_lease_that_is_lost_before_it_is_there_is_asked_for_again() {
     let Some((cluster, a, b)) = two("") else { return };
     let here = a.path().join("f");

@@ -89,6 +89,7 @@ struct MemVolume {
     epoch: Epoch,
     size: Cell<u64>,
     mode: LeaseMode,
+    remains: bool,
     recall: RefCell<Option<RecallHook>>,
     lost: RefCell<Option<Box<dyn FnOnce()>>>,
 }
@@ -322,7 +323,7 @@ impl World {
     }
 
     fn end_sessions(self: &Rc<Self>) {
-        let losses = self.fence_all();
+        let losses = self.fence(|_, _| ());
         let sessions: Vec<Rc<Session>> = self.sessions.borrow().values().cloned().collect();
         sessions.iter().for_each(|session| self.end_session(session));
         losses.into_iter().for_each(|lost| lost());
@@ -360,8 +361,12 @@ impl World {
         client
     }
 
-    /// Gives what tells the holders.
+    /// Fences and frees every lease; gives what tells the holders.
     fn fence_all(self: &Rc<Self>) -> Vec<Later> {
+        self.fence(|session, lease| drop(self.call(session, MdsRequest::LeaseRelease { leases: vec![lease] })))
+    }
+
+    fn fence(&self, each: impl Fn(&Session, (VolumeId, Epoch))) -> Vec<Later> {
         let mut losses = Vec::new();
         let sessions: Vec<Rc<Session>> = self.sessions.borrow().values().cloned().collect();
         for session in sessions {
@@ -372,8 +377,7 @@ impl World {
                 content.fenced.insert(volume.epoch);
                 content.doubtful |= std::mem::take(&mut content.unflushed);
                 drop(contents);
-                let leases = vec![(volume.id, volume.epoch)];
-                let _ = self.call(&session, MdsRequest::LeaseRelease { leases });
+                each(&session, (volume.id, volume.epoch));
                 losses.extend(volume.lost.borrow_mut().take());
             }
         }
@@ -474,6 +478,7 @@ impl MemVolume {
             epoch: grant.epoch,
             size: Cell::new(grant.size),
             mode: grant.mode,
+            remains: grant.remains,
             recall: RefCell::new(None),
             lost: RefCell::new(None),
         });
@@ -531,6 +536,10 @@ impl MemVolume {
 impl Volume for MemVolume {
     fn mode(&self) -> LeaseMode {
         self.mode
+    }
+
+    fn has_remains(&self) -> bool {
+        self.remains
     }
 
     fn size(&self) -> u64 {
