@@ -10,8 +10,10 @@ mod scenario;
 pub mod stamp;
 pub mod world;
 
-/// Seeds that failed once, with the commit that fixed them; the list only grows.
-pub fn regressions() -> Vec<u64> {
-    let lines = include_str!("../regressions.txt").lines();
+/// Seeds that failed once, with the commit that fixed them; the list only grows. Those with work on files, which have
+/// `--fsx` behind them, or the others.
+pub fn regressions(fsx: bool) -> Vec<u64> {
+    let is_wanted = |line: &&str| (line.split_whitespace().nth(1) == Some("--fsx")) == fsx;
+    let lines = include_str!("../regressions.txt").lines().filter(is_wanted);
     lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
 }

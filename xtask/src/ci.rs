@@ -38,6 +38,7 @@ pub fn run(root: &Path) -> ExitCode {
         // A few seconds for each parser of bytes from outside; longer, and guided by coverage, by hand.
         ("fuzz targets", built("cairn-fuzz", &format!("--total {FUZZ_SECONDS}"))),
         ("regression seeds", sim("--regressions")),
+        ("regression seeds on files", sim("--regressions --fsx")),
         ("fresh seeds without faults", sim(&format!("--seeds {SEEDS_FAULTLESS} --faultless"))),
         ("fresh seeds, the same trace twice", words("cargo xtask traces")),
         ("more fresh seeds", sim(&format!("--seeds {SEEDS}"))),

@@ -659,13 +659,14 @@ impl Servers {
             }
         };
         let server = self.at(number);
-        let is_ok = matches!(&answer, Answer::Data(reply, _) if reply.status == DataStatus::Ok);
-        if let (Answer::Data(reply, _), true) = (&answer, is_ok) {
-            server.heard_lsn = server.heard_lsn.max(reply.detail);
-        }
+        let durable = match &answer {
+            Answer::Data(reply, _) if reply.status == DataStatus::Ok => Some(reply.detail),
+            _ => None,
+        };
+        server.heard_lsn = server.heard_lsn.max(durable.unwrap_or(0));
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
         let sent = server.window.get_mut(place)?.take()?;
-        server.written |= is_ok && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
+        server.written |= durable.is_some() && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
         server.in_flight -= 1;
         server.trim();
         if !server.waiting.is_empty() {

@@ -47,6 +47,7 @@ impl<K: Kv> Meta<K> {
         if let Some(size) = set.grow_to.filter(|size| *size > record.size) {
             self.resize(client, volume, &mut record, size);
         }
+        record.lease.remains &= !(set.remains_zeroed && record.lease.exclusive == Some(client));
         record.mode = set.mode.map_or(record.mode, |mode| mode & 0o7777);
         record.uid = set.uid.unwrap_or(record.uid);
         record.gid = set.gid.unwrap_or(record.gid);

@@ -29,7 +29,7 @@ impl<K: Kv> Meta<K> {
             matches!(state, Some(SessionState::Live | SessionState::Ended))
         };
         let before = lease.holders().count();
-        lease.exclusive = lease.exclusive.filter(holds);
+        lease.remains |= lease.exclusive.take_if(|client| !holds(client)).is_some();
         lease.shared.retain(holds);
         lease.holders().count() != before
     }
@@ -67,14 +67,12 @@ impl<K: Kv> Meta<K> {
         let held = lease.holders().any(|holder| holder == client);
         // A holder that asks again gave up what it had: its old epoch is fenced like anybody's.
         let clean = !lease.unclean;
-        let remains = inode.kind == InodeKind::File && (lease.remains || !clean);
-        lease.remains = remains && mode == LeaseMode::Shared;
         let mode = if clean { mode } else { LeaseMode::Exclusive };
         let joins = mode == LeaseMode::Shared && lease.exclusive.is_none() && !lease.shared.is_empty();
         if !(joins || (planted!("epoch_not_raised_on_regrant") && lease.epoch > Epoch(0))) {
             lease.epoch = Epoch(lease.epoch.0 + 1);
         }
-        lease.exclusive = None;
+        lease.remains |= lease.exclusive.take().is_some();
         lease.shared.retain(|holder| *holder != client);
         match mode {
             LeaseMode::Exclusive => {
@@ -98,7 +96,7 @@ impl<K: Kv> Meta<K> {
             chunk_size: inode.policy.chunk_size(),
             redundancy: inode.policy.redundancy(),
             clean,
-            remains,
+            remains: inode.lease.remains && inode.kind == InodeKind::File,
             boots: servers.iter().map(|cs| self.last_boot(*cs)).collect(),
             servers,
         }

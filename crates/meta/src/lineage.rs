@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 /// Starts before the last one that are remembered, for clients that were away meanwhile.
 const EARLIER_MAX: usize = 4;
 
+/// No process has it: they draw odd numbers.
+const NO_PROCESS: u64 = 2;
+
 /// What speaks against any store of a server whose line has forked.
 const FORKED: &str = "it was started from an older copy of its directory, or its disk lost what it had confirmed, and \
                       clients wrote to it before that was found out: no directory of it holds all that was written";
@@ -30,18 +33,6 @@ struct Earlier {
     written: bool,
     /// What the start after it found of the log.
     found: u64,
-}
-
-/// Whether the last start that was let in still counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Line {
-    /// It does.
-    #[default]
-    Straight,
-    /// It was undone, and the record is of one before it. Whoever answers as this server may be the process of that.
-    Undone,
-    /// It was undone, and clients had written to it. So neither store holds all, and none is let in any more.
-    Forked,
 }
 
 /// What is known of the last start of a server that was let in.
@@ -63,15 +54,21 @@ pub(crate) struct Known {
     reported: bool,
     /// The starts before it, the latest first.
     earlier: [Earlier; EARLIER_MAX],
-    line: Line,
+    /// A start was undone that clients had written to. So neither store holds all, and none is let in any more.
+    forked: bool,
     /// The processes of starts that were undone, the latest first: clients may yet tell of writes to them.
     undone: [u64; EARLIER_MAX],
 }
 
 impl Known {
+    /// No store descends from this start, and no process is of it.
+    fn of_nobody() -> Self {
+        Self { boot: NO_PROCESS, confirmed: true, ..Self::default() }
+    }
+
     /// The record once `told` is let in; else what speaks against it.
     fn next(&self, told: &Lineage) -> Result<Self, String> {
-        if self.line == Line::Forked {
+        if self.forked {
             return Err(FORKED.to_owned());
         }
         let known = Self {
@@ -81,7 +78,6 @@ impl Known {
             confirmed: told.previous == told.nonce,
             durable: self.durable.max(told.recovered),
             reported: false,
-            line: Line::Straight,
             ..*self
         };
         if told.nonce == self.nonce {
@@ -127,7 +123,7 @@ impl Known {
     /// When a later start has been let in with less, it is undone with all that followed: the store it was made from
     /// names a start that nobody knows any more, while the one that ran under that process is let in if it comes.
     fn heard(&self, log: &HeardLog) -> Self {
-        let forked = Self { line: Line::Forked, confirmed: true, ..Self::default() };
+        let forked = Self { forked: true, ..Self::of_nobody() };
         let may_fork = !planted!("writes_to_undone_start_forgotten");
         if log.boot == 0 {
             return *self;
@@ -158,7 +154,7 @@ impl Known {
             written,
             reported: false,
             earlier: std::array::from_fn(|nth| earlier.get(at + 1 + nth).copied().unwrap_or_default()),
-            line: Line::Undone,
+            forked: false,
             undone: std::array::from_fn(|_| boots.next().unwrap_or_default()),
         }
     }
@@ -192,9 +188,9 @@ impl<K: Kv> Meta<K> {
     }
 
     fn turn_away(&mut self, cs: CsId, why: &str) -> MdsReply {
-        let (why, advice) = match self.lineage(cs).map(|known| known.line) {
-            Some(Line::Forked) => (FORKED, "Remove"),
-            _ => (why, "Start the directory that ran last; if that one is lost, remove"),
+        let (why, advice) = match self.lineage(cs).is_some_and(|known| known.forked) {
+            true => (FORKED, "Remove"),
+            false => (why, "Start the directory that ran last; if that one is lost, remove"),
         };
         let reason = format!(
             "{cs} is turned away and serves nothing: {why}. What it holds may be out of date and is not used. {advice} the \
@@ -211,7 +207,7 @@ impl<K: Kv> Meta<K> {
 
     /// A server begins anew with an empty store: a process that still runs with the old one is turned away, in silence.
     pub(crate) fn forget_starts(&mut self, cs: CsId) {
-        let none = Known { confirmed: true, reported: true, ..Known::default() };
+        let none = Known { reported: true, ..Known::of_nobody() };
         self.put_record(&keys::server(keys::LINEAGE, cs), &none);
     }
 
@@ -220,15 +216,9 @@ impl<K: Kv> Meta<K> {
         self.lineage(cs).is_none_or(|known| known.boot == boot)
     }
 
-    /// The process of a server that was let in last; zero when none is known, and one that no process has when none may
-    /// serve.
+    /// The process of a server that was let in last; zero when none is known.
     pub(crate) fn last_boot(&self, cs: CsId) -> u64 {
-        self.lineage(cs).map_or(0, |known| known.boot.max(1))
-    }
-
-    /// True when the process that answers as this server may be one whose start was undone.
-    pub(crate) fn is_undone(&self, cs: CsId) -> bool {
-        self.lineage(cs).is_some_and(|known| known.line != Line::Straight)
+        self.lineage(cs).map_or(0, |known| known.boot)
     }
 
     /// The answer to a process whose server was started from another copy of its directory meanwhile.
@@ -322,9 +312,9 @@ mod tests {
             assert_eq!(known.heard(&read(3, 500)), known, "nothing is missing");
             assert_eq!(known.heard(&wrote(77, 9999)), known, "of a store that is gone");
             let undone = known.heard(&read(4, 501)).heard(&wrote(3, 507)).heard(&read(4, 502));
-            assert_eq!((undone.boot, undone.durable, undone.line), (3, 507, Line::Undone));
+            assert_eq!((undone.boot, undone.durable), (3, 507));
             assert!(undone.next(&told(5, 40, 50, 5, 900)).is_err() && undone.next(&told(6, 50, 60, 6, 999)).is_err());
-            assert_eq!(undone.next(&told(4, 30, 41, 9, 507)).unwrap().line, Line::Straight);
+            assert!(undone.next(&told(4, 30, 41, 9, 507)).is_ok());
         }
         let [_, later] = started_anew();
         assert_eq!(later.heard(&read(4, 900)), later);
@@ -340,8 +330,8 @@ mod tests {
                 let undone = known.heard(&undoing);
                 let runs = undone.next(&right).unwrap();
                 for forked in [known.heard(&write).heard(&undoing), undone.heard(&write), runs.heard(&write)] {
-                    assert_eq!((forked.line, forked.boot), (Line::Forked, 0));
-                    assert_eq!(forked.heard(&undoing).next(&right), Err(FORKED.to_owned()));
+                    assert!(forked.forked && forked.boot == NO_PROCESS);
+                    assert!(forked.heard(&undoing).next(&right).is_err());
                 }
             }
         }

@@ -139,7 +139,7 @@ impl<K: Kv> Meta<K> {
         let mut sources: Vec<_> = chunk
             .currents()
             .filter_map(|cs| Some((cs, self.servers.get(&cs)?)))
-            .filter(|(cs, server)| server.standing().answers() && !self.is_undone(*cs))
+            .filter(|(_, server)| server.standing().answers())
             .collect();
         sources.sort_by_key(|(cs, server)| {
             let place = &server.location;

@@ -58,7 +58,7 @@ pub struct Lease {
     pub epoch: Epoch,
     /// An exclusive holder has not released cleanly (yet).
     pub unclean: bool,
-    /// A file that was left unclean has had only readers since: see `LeaseGrant::remains`.
+    /// One was gone without releasing, and nobody has zeroed past the end since: see `LeaseGrant::remains`.
     pub remains: bool,
     /// The exclusive holder.
     pub exclusive: Option<ClientId>,

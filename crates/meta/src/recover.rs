@@ -254,7 +254,8 @@ impl Recovery<'_> {
             }
             inode.handles = 0;
             inode.chunks = 0;
-            inode.lease.exclusive = None;
+            // What lies past its end may have been synchronised since the backup.
+            (inode.lease.exclusive, inode.lease.remains) = (None, false);
             inode.lease.shared.clear();
             self.inodes.insert(InodeId(keys::number(&key, 1)), inode);
         }

@@ -937,7 +937,9 @@ impl MdsRequest {
     /// session.
     pub fn rests_on_session(&self) -> bool {
         match self {
-            Self::SetAttr { set, .. } => set.size.is_some() || set.grow_to.is_some() || set.allocated.is_some(),
+            Self::SetAttr { set, .. } => {
+                set.size.is_some() || set.grow_to.is_some() || set.allocated.is_some() || set.remains_zeroed
+            }
             // Under this lease the rest of the last chunk was trimmed. Somebody may have written there since.
             Self::VolumeResize { shrink, .. } => *shrink,
             Self::CloseHandle { .. } => true,

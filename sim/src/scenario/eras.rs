@@ -69,7 +69,7 @@ impl Eras {
         self.lacking[cs] = true;
     }
 
-    /// True when another chunk server than this may be what lacks writes of a volume that waits for its next holder.
+    /// True when a volume waits for its next holder, and the last to lose writes was another chunk server than this.
     pub fn may_another_lack(&self, cs: usize) -> bool {
         let last = self.lost_power.iter().enumerate().max_by_key(|(_, at)| **at).filter(|(_, at)| at.is_some());
         self.left_open.contains(&true) && last.is_some_and(|(other, _)| other != cs)

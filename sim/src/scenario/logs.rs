@@ -52,8 +52,8 @@ impl Scenario {
         forgotten <= told.max(heard.unwrap_or(0))
     }
 
-    /// True when a process has ended because clients wrote to two stores of its server; that is noted.
-    pub(super) fn has_forked(&mut self, node: NodeIndex, why: &str) -> bool {
+    /// Notes it when a process has ended because clients wrote to two stores of its server; true then.
+    pub(super) fn note_fork(&mut self, node: NodeIndex, why: &str) -> bool {
         let index = self.cluster.cs.iter().position(|cs| cs.node == node);
         let may_fork = self.plan.faults.contains(&FaultKind::OldCopy) && why.contains("no directory of it holds all");
         let Some(index) = index.filter(|_| may_fork) else { return false };

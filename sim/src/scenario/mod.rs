@@ -331,11 +331,8 @@ impl Scenario {
         self.cluster.world.wake_driver(LOOK_EVERY, TOKEN_LOOK);
         self.cluster.keep_what_is_told();
         if let Some((node, why)) = self.cluster.world.fatal.pop() {
-            if !self.has_forked(node, &why)
-                && !self.may_give_up(node)
-                && !self.may_leave(node)
-                && !self.is_too_old(node)
-            {
+            let has_forked = self.note_fork(node, &why);
+            if !has_forked && !self.may_give_up(node) && !self.may_leave(node) && !self.is_too_old(node) {
                 return Err(broken(Invariant::I17, format!("{node:?} gave up: {why}")));
             }
             self.start_after_stall(node);

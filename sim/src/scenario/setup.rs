@@ -45,8 +45,8 @@ impl Scenario {
                 })
             })?;
         }
-        let refuses_a_disk = self.plan.witnesses_die || self.wrong_log.is_some();
-        if self.plan.faults.contains(&FaultKind::Members) || refuses_a_disk || self.plan.skew {
+        let may_refuse_a_disk = self.plan.witnesses_die || self.wrong_log.is_some();
+        if self.plan.faults.contains(&FaultKind::Members) || may_refuse_a_disk || self.plan.skew {
             self.cluster.create_operator();
         }
         for _ in 0..self.plan.shape.cs {

@@ -45,7 +45,7 @@ pub struct SimArgs {
     /// `--features planted`.
     #[arg(long)]
     planted: Option<String>,
-    /// Runs the seeds of the regression list.
+    /// Runs the seeds of the regression list; with --fsx those with work on files.
     #[arg(long)]
     regressions: bool,
 }
@@ -64,7 +64,7 @@ pub fn run(args: &SimArgs) -> Result<i32> {
         return Ok(i32::from(outcome.is_broken()));
     }
     if args.regressions {
-        return Ok(run_all(cairn_sim::regressions(), None, &options));
+        return Ok(run_all(cairn_sim::regressions(args.fsx), None, &options));
     }
     let first = args.first.unwrap_or_else(|| u64::from_le_bytes(cairn_env_real::random_bytes()) >> 16);
     eprintln!("first seed {first}");

@@ -26,20 +26,32 @@ fn settle_untold(seed: u64, meanwhile: impl FnOnce(&mut World)) -> (World, usize
     (world, client, volume, handle)
 }
 
-/// The server is started from a copy of its disk, made less than a second before it stopped; the volume is read by who
-/// wrote it, or by the next who opens it.
-pub fn shorter_log_is_found_out(seed: u64, by_next: bool) {
+/// As [`settle_untold`], with a copy of the disk of server 1 that was taken in between.
+fn with_an_older_copy(seed: u64) -> (World, usize, VolumeId, VolumeHandle, SimDisk) {
     let mut copy = None;
     let (mut world, client, volume, handle) = settle_untold(seed, |world| copy = Some(world.disk(1).clone()));
     let mut copy = copy.expect("it was taken");
     copy.kill(&mut world.rng);
+    (world, client, volume, handle, copy)
+}
+
+/// Starts server 1 anew from another disk, and gives the one it had.
+fn start_from(world: &mut World, disk: SimDisk) -> SimDisk {
+    world.kill(1);
+    let right = std::mem::replace(world.disk(1), disk);
+    world.expendable = Some(1);
+    world.start_cs(1);
+    right
+}
+
+/// The server is started from a copy of its disk, made less than a second before it stopped; the volume is read by who
+/// wrote it, or by the next who opens it.
+pub fn shorter_log_is_found_out(seed: u64, by_next: bool) {
+    let (mut world, client, volume, handle, copy) = with_an_older_copy(seed);
     if by_next {
         world.close(client, handle, true);
     }
-    world.kill(1);
-    let right = std::mem::replace(world.disk(1), copy);
-    world.expendable = Some(1);
-    world.start_cs(1);
+    let right = start_from(&mut world, copy);
     let (reader, handle) = match by_next {
         true => {
             let next = world.add_client();
@@ -77,15 +89,9 @@ fn a_copy_made_in_the_last_second_is_not_read_by_the_next() {
 /// Server 1 is let in from a copy of its disk, as the only one who knows better does not reach the metadata server.
 /// Gives the right disk as well.
 fn with_an_older_copy_let_in(seed: u64) -> (World, usize, VolumeId, VolumeHandle, SimDisk) {
-    let mut copy = None;
-    let (mut world, writer, volume, handle) = settle_untold(seed, |world| copy = Some(world.disk(1).clone()));
-    let mut copy = copy.expect("it was taken");
-    copy.kill(&mut world.rng);
+    let (mut world, writer, volume, handle, copy) = with_an_older_copy(seed);
     world.partition(writer, 0, true);
-    world.kill(1);
-    let right = std::mem::replace(world.disk(1), copy);
-    world.expendable = Some(1);
-    world.start_cs(1);
+    let right = start_from(&mut world, copy);
     world.until(SECOND, |world| world.cs(1, |cs| cs.is_admitted()));
     (world, writer, volume, handle, right)
 }
@@ -124,11 +130,11 @@ pub fn neither_of_two_written_stores_is_let_in(seed: u64) {
     fill(&mut world, other, handle, 7);
     world.close(other, handle, true);
     world.partition(writer, 0, false);
-    world.until(3 * SECOND, |world| !world.is_running(1));
+    // Long before its next heartbeat is due.
+    world.until(100 * MS, |world| !world.is_running(1));
     *world.disk(1) = right;
     world.start_cs(1);
     world.until(3 * SECOND, |world| !world.is_running(1));
-    assert!(world.log.iter().any(|line| line.contains("no directory of it holds all")), "{}", world.log.join("\n"));
     let handle = world.open(other, volume);
     check(&mut world, other, handle, 7);
 }

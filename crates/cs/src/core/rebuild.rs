@@ -5,7 +5,7 @@
 //! whole (its base); every listed block that is not fresh is read from the source and stored. From the moment the copy
 //! accepts writes of the new version, every new write reaches it directly, so what is copied once stays right. Fresh
 //! blocks are remembered in memory; after a restart the unsettled tail tells them, because what was settled is on the
-//! source too.
+//! source too. Which source a block comes from, where they differ: [`tails`].
 //!
 //! The tag says that a copy is being rebuilt, durably and before its version changes, so a crash never makes it
 //! current.
@@ -125,7 +125,7 @@ struct Job {
     absent: usize,
     /// Blocks the present source has damaged: the next one is asked for them when all others are here.
     left: u32,
-    /// Sources of this round that gave all but such blocks.
+    /// Sources of this round that gave all but such blocks, and in the first round those they were not asked for.
     spared: usize,
     /// What any source ever had damaged. Each is asked for it, whether it lists it as changed or not.
     bad: BTreeMap<u32, Bad>,
@@ -425,7 +425,7 @@ impl CsCore {
             if now.mono >= job.progress + job.patience() {
                 let addr = job.order.sources.get(job.source).map(|source| source.1);
                 let heard = addr.and_then(|addr| self.peers.heard(addr)).filter(|heard| *heard > job.progress);
-                if let Some(heard) = heard.filter(|_| job.busy < BUSY_TIMES) {
+                if let Some(heard) = heard.filter(|_| job.busy < BUSY_TIMES && !job.tails.is_comparing()) {
                     job.busy += 1;
                     job.progress = heard;
                 } else if heard.is_some() {
@@ -453,7 +453,11 @@ impl CsCore {
         }
         let is_comparing = job.tails.is_comparing();
         let Some(addr) = job.order.sources.get(job.source).map(|source| source.1) else {
-            return if is_comparing { self.compared(now, chunk, out) } else { self.sources_exhausted(now, chunk, out) };
+            return if is_comparing {
+                self.begin_copying(now, chunk, out)
+            } else {
+                self.sources_exhausted(now, chunk, out)
+            };
         };
         let Some(version) = self.store.chunk(chunk).map(|info| info.version) else {
             return self.drop_rebuild(chunk);
@@ -615,6 +619,7 @@ impl CsCore {
         }
     }
 
+    /// The answer to a call: a list of changed or of unsettled blocks, or that the chunk was created.
     pub(super) fn on_changed(
         &mut self,
         now: Now,
@@ -631,7 +636,7 @@ impl CsCore {
                 let sane = next.is_none_or(|next| Some(next) > job.list_from)
                     && ranges.iter().all(|range| range.first_block.checked_add(range.block_count).is_some());
                 if !sane {
-                    return self.next_source(now, chunk, Some("its list of changed blocks makes no sense".into()), out);
+                    return self.next_source(now, chunk, Some("its list of blocks makes no sense".into()), out);
                 }
                 job.list_from = next;
                 if job.tails.is_comparing() {

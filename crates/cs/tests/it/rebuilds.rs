@@ -254,6 +254,9 @@ pub fn a_stale_source_is_no_source_and_the_next_one_is_tried() {
     raise(&mut world, source, 1, 3);
     let (request, data) = write(3, 5, 100, 13, 1, 99);
     assert_eq!(world.status(source, &request, data), DataStatus::Ok);
+    // No tail tells of it any more.
+    let settle = CsRequest::Settle { volume: VOLUME, epoch: Epoch(5), settled: Sequence(100) };
+    assert_eq!(world.call(source, settle), Ok(CsReply::Done));
     world.order(1, rebuild(1, 3, 3, &[2, 0]));
     world.pass(Duration::from_secs(12));
     assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);

@@ -26,9 +26,9 @@
 //!   when it likes, through any handle open for writing. So this is taken only while one is open that was opened since
 //!   the last loss: its open was answered when the kernel had forgotten all older pages. Before Linux 6.16 their writes
 //!   may come later than that, so there it is taken only through such a handle.
-//! - F6: past the end of a file that may be written lie only zeros, so it grows without a write. A writer that is gone
-//!   may have left more than it told the size for: that is zeroed before the next one begins. Readers leave it, and so
-//!   never wait for a write.
+//! - F6: past the end of a file lie only zeros, so it grows without a write. A writer that is gone may have left more
+//!   than it told the size for: these *remains* are zeroed before the next change, so that nobody waits for it who only
+//!   reads. Where the end of the file is lost or damaged the change goes on without, and the next lease tries again.
 
 use crate::backend::Volume;
 use crate::core::{Core, Later};
@@ -131,6 +131,8 @@ pub(crate) struct File {
     /// before, unless the caller of a truncation was killed.
     pub(crate) truncations: Cell<u32>,
     pub(crate) after_truncations: RefCell<Vec<Later>>,
+    /// F6 has yet to be made true under the present lease.
+    pub(crate) has_remains: Cell<bool>,
     pub(crate) mtime_ns: Cell<u64>,
     pub(crate) allocated: Cell<u64>,
     pub(crate) size_dirty: Cell<bool>,
@@ -194,6 +196,7 @@ impl File {
             writing: RefCell::default(),
             truncations: Cell::new(0),
             after_truncations: RefCell::default(),
+            has_remains: Cell::new(false),
             mtime_ns: Cell::new(0),
             allocated: Cell::new(0),
             size_dirty: Cell::new(false),

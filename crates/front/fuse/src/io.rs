@@ -34,16 +34,6 @@ impl Core {
         });
     }
 
-    /// Runs `then`, which changes content, as soon as no truncation is under way. Meanwhile the lease may be lost, so
-    /// `then` has to look at its handle again.
-    pub fn after_truncations(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>) + 'static) {
-        if file.truncations.get() == 0 {
-            return then(self);
-        }
-        let cut = Rc::clone(file);
-        file.after_truncations.borrow_mut().push(Box::new(move |core| core.after_truncations(&cut, then)));
-    }
-
     fn submit(
         self: &Rc<Self>,
         file: &Rc<File>,

@@ -1,10 +1,9 @@
 //! How the lease of an open file comes and goes; the states and the invariants F1 to F6 stand in [`crate::files`].
 
-use crate::attr::{FILE_SIZE_MAX, open_errno};
+use crate::attr::open_errno;
 use crate::backend::{OpenFailure, Volume};
 use crate::core::{Core, Later};
 use crate::files::{Departure, File, Lease, Waiter};
-use cairn_env::block::{BlockOp, BlockResult};
 use cairn_stdx::planted;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
@@ -51,6 +50,7 @@ impl Core {
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
         file.size.set(volume.size());
         file.append_end.set(volume.size());
+        file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
         file.owned.set(false);
         file.recalled.set(false);
         file.departing.set(false);
@@ -74,10 +74,11 @@ impl Core {
     }
 
     fn recall(self: &Rc<Self>, file: &Rc<File>, recalled: &Rc<dyn Volume>, wanted: LeaseMode) {
-        if !matches!(&*file.lease.borrow(), Lease::Held { volume, .. } if Rc::ptr_eq(volume, recalled)) {
-            return;
-        }
-        if recalled.mode() == LeaseMode::Shared && wanted == LeaseMode::Shared {
+        let mode = match &*file.lease.borrow() {
+            Lease::Held { volume, mode } if Rc::ptr_eq(volume, recalled) => *mode,
+            _ => return,
+        };
+        if mode == LeaseMode::Shared && wanted == LeaseMode::Shared {
             return;
         }
         file.recalled.set(true);
@@ -166,36 +167,19 @@ impl Core {
         *file.lease.borrow_mut() = Lease::Opening;
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
         let (core, opened) = (Rc::clone(self), Rc::clone(file));
-        let granted = move |result: Result<Rc<dyn Volume>, OpenFailure>| match result {
-            Ok(volume) if exclusive && volume.has_remains() && !planted!("remains_stay_past_the_end") => {
-                core.zero_remains(opened, volume);
-            }
-            result => core.opened(&opened, mode, result),
-        };
-        self.backend.open(VolumeId::of_inode(file.inode), mode, Box::new(granted));
-    }
-
-    /// Makes F6 hold, durably, and ends the opening. Where the end of the file is lost or damaged it opens all the
-    /// same: else nobody could even cut it short.
-    fn zero_remains(self: Rc<Self>, file: Rc<File>, volume: Rc<dyn Volume>) {
-        let op = BlockOp::WriteZeroes { offset: volume.size(), len: FILE_SIZE_MAX - volume.size(), fua: true };
-        let zeroed = Rc::clone(&volume);
-        let done = move |result: BlockResult| {
-            if let Err(error) = result {
-                self.log.line(format_args!("{}: what its last writer left past its end may stay: {error}", file.inode));
-            }
-            self.opened(&file, LeaseMode::Exclusive, Ok(zeroed));
-        };
-        volume.submit(op, Box::new(done));
+        self.backend.open(
+            VolumeId::of_inode(file.inode),
+            mode,
+            Box::new(move |result| core.opened(&opened, mode, result)),
+        );
     }
 
     fn opened(self: &Rc<Self>, file: &Rc<File>, mode: LeaseMode, result: Result<Rc<dyn Volume>, OpenFailure>) {
         self.opening.borrow_mut().remove(&file.inode);
         let failed = match result {
             Ok(volume) => {
-                // A volume that its last holder left unclean is granted exclusively, whatever was asked for. Who
-                // writes asks anew for one with remains (F6).
-                let mode = if volume.has_remains() { mode } else { volume.mode() };
+                // A volume that its last holder left unclean is granted exclusively, whatever was asked for.
+                let mode = if volume.mode() == LeaseMode::Exclusive { LeaseMode::Exclusive } else { mode };
                 self.hold(file, volume, mode);
                 None
             }

@@ -1,7 +1,7 @@
 //! The FUSE front end: a cluster's namespace as a file system of this host.
 //!
 //! [`mount()`] joins the kernel to a client. `kernel` turns requests into jobs on the client's
-//! thread, `core` holds the state of one mount there, `files` the leases of open files (its invariants F1–F5 are the
+//! thread, `core` holds the state of one mount there, `files` the leases of open files (its invariants F1–F6 are the
 //! heart of this crate), `ops_*` one operation each. What users need to know stands in `docs/guide/mount.md`.
 //!
 //! Invariants: no session thread ever waits for another; no lock is held across I/O; a reply is sent exactly once, from
@@ -13,6 +13,7 @@ mod callers;
 mod client;
 mod core;
 pub mod driver;
+mod ends;
 mod files;
 mod full;
 mod io;

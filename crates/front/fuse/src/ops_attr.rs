@@ -190,11 +190,7 @@ impl Core {
         let (core, used) = (Rc::clone(self), Rc::clone(&file));
         let done: Done<Stat> = Box::new(move |result| {
             done(result);
-            used.truncations.set(used.truncations.get() - 1);
-            if used.truncations.get() == 0 {
-                let waiting = std::mem::take(&mut *used.after_truncations.borrow_mut());
-                waiting.into_iter().for_each(|then| then(&core));
-            }
+            core.truncation_ended(&used);
             core.drop_handle(&used, true);
         });
         let cut = Rc::clone(&file);
@@ -203,26 +199,27 @@ impl Core {
                 return done(Err(errno));
             }
             let inside = Rc::clone(&cut);
-            core.enter_attr(
-                &cut,
-                Box::new(move |core| {
-                    // Zeroing waits for the writes under way there. Else they would end after the truncation.
-                    let old = inside.coming_end();
-                    if inside.fences.get() != fences || size >= old || planted!("truncate_leaves_the_tail") {
-                        return core.set_size(fences, inside, size, set, done);
-                    }
-                    let op = BlockOp::Discard { offset: size, len: old - size };
-                    core.io(&Rc::clone(&inside), LeaseMode::Exclusive, op, move |core, result| match result {
-                        Ok(_) => core.set_size(fences, inside, size, set, done),
-                        Err(errno) => {
-                            done(Err(errno));
-                            core.leave_attr(&inside);
-                        }
-                    });
-                }),
-            );
+            let zeroed = move |core: &Rc<Self>, file| core.cut_off(fences, file, size, set, done);
+            core.enter_attr(&cut, Box::new(move |core| core.zero_remains(inside, zeroed)));
         };
         self.begin_use(&file, Waiter { need: LeaseMode::Exclusive, opens: true, then: Box::new(then) });
+    }
+
+    /// Zeroes what lies between a smaller size and the end, then tells the size. Call inside [`Core::enter_attr`].
+    fn cut_off(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+        // Zeroing waits for the writes under way there. Else they would end after the truncation.
+        let old = file.coming_end();
+        if file.fences.get() != fences || size >= old || planted!("truncate_leaves_the_tail") {
+            return self.set_size(fences, file, size, set, done);
+        }
+        let op = BlockOp::Discard { offset: size, len: old - size };
+        self.io(&Rc::clone(&file), LeaseMode::Exclusive, op, move |core, result| match result {
+            Ok(_) => core.set_size(fences, file, size, set, done),
+            Err(errno) => {
+                done(Err(errno));
+                core.leave_attr(&file);
+            }
+        });
     }
 
     /// Tells a new size, unless a lease was lost beyond so many `fences`.

@@ -182,7 +182,7 @@ impl Core {
             return self.write_without_privileges(number, write, done);
         }
         match self.writing_handle(number, &write) {
-            Ok(handle) => self.after_truncations(&handle.file, move |core| core.write_now(number, write, done)),
+            Ok(handle) => self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done)),
             Err(errno) => done(Err(errno)),
         }
     }

@@ -41,8 +41,8 @@ impl Core {
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
         match self.live_handle(number) {
             Ok(handle) => {
-                let then = move |core: &Rc<Self>| core.fallocate_now(number, offset, len, mode, done);
-                self.after_truncations(&handle.file, then);
+                let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
+                self.begin_change(&handle.file, done, then);
             }
             Err(errno) => done(Err(errno)),
         }
@@ -142,8 +142,8 @@ impl Core {
     pub fn copy_range(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
         match (self.live_handle(from.handle), self.live_handle(to.handle)) {
             (Ok(_), Ok(target)) => {
-                let then = move |core: &Rc<Self>| core.copy_range_now(from, to, len, caller, done);
-                self.after_truncations(&target.file, then);
+                let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);
+                self.begin_change(&target.file, done, then);
             }
             (Err(errno), _) | (_, Err(errno)) => done(Err(errno)),
         }

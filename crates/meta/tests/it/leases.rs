@@ -109,7 +109,7 @@ fn who_closes_its_session_in_a_take_over_leaves_the_volume_unclean() {
 }
 
 #[test]
-fn remains_of_a_writer_are_told_until_the_next_one_has_heard() {
+fn remains_of_a_writer_are_told_until_another_has_zeroed_them() {
     let mut world = World::new();
     let (writer, heir) = (world.session(), world.session());
     let file = VolumeId::of_inode(world.make(writer, InodeId::ROOT, "f", InodeKind::File).unwrap().inode);
@@ -120,12 +120,21 @@ fn remains_of_a_writer_are_told_until_the_next_one_has_heard() {
     world.command(Command::SessionExpired { client: writer }).unwrap();
     world.command(Command::LeasesFree { client: writer }).unwrap();
     assert!(!world.acquire(heir, volume, LeaseMode::Exclusive).unwrap().remains, "a volume does not grow by writes");
+    let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
+    let zeroed = MdsRequest::SetAttr { inode: InodeId(file.0), set };
+    // The first grant is exclusive, whatever is asked for; the word of a reader does not count.
     let (shared, exclusive) = (LeaseMode::Shared, LeaseMode::Exclusive);
-    for (mode, remains) in [(shared, true), (shared, true), (exclusive, true), (exclusive, false), (shared, false)] {
+    let turns = [(shared, false), (shared, true), (exclusive, false), (exclusive, true)];
+    for (mode, says_zeroed) in turns {
         let grant = world.acquire(heir, file, mode).unwrap();
-        assert_eq!(grant.remains, remains, "{grant:?}");
+        assert!(grant.remains, "{grant:?}");
+        if says_zeroed {
+            world.call(heir, zeroed.clone()).unwrap();
+        }
         world.call(heir, MdsRequest::LeaseRelease { leases: vec![(file, grant.epoch)] }).unwrap();
     }
+    assert!(!world.acquire(heir, file, exclusive).unwrap().remains);
+    assert!(world.acquire(heir, file, exclusive).unwrap().remains, "who asks again has given up what it had");
     world.meta.check();
 }
 

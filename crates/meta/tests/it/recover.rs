@@ -121,6 +121,7 @@ fn go_on(cluster: &mut Cluster, world: World) {
     let grant = cluster.world.acquire(cluster.session, cluster.volume, LeaseMode::Exclusive).unwrap();
     assert!(grant.epoch > before, "an epoch higher than any seen");
     assert!(!grant.clean, "the tails are reconciled first");
+    assert!(!grant.remains, "nothing is zeroed");
     cluster.epoch = grant.epoch;
     for (cs, server) in &mut cluster.servers {
         server.up = true;

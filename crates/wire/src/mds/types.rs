@@ -86,6 +86,8 @@ pub struct SetAttr {
     pub atime_ns: Option<u64>,
     /// New modification time.
     pub mtime_ns: Option<u64>,
+    /// The exclusive holder has zeroed all that lay past the end, durably: see [`LeaseGrant::remains`].
+    pub remains_zeroed: bool,
 }
 
 /// One directory entry.
@@ -141,13 +143,14 @@ pub struct LeaseGrant {
     /// True when the previous holder released cleanly (or there was none): tails are empty, fencing needs no
     /// reconcile.
     pub clean: bool,
-    /// A file may have content past `size`, of a writer that was gone before it told the size. Who asked for an
-    /// exclusive lease zeroes that before the file grows over it; the next one is not told again.
+    /// A file may have content past `size`, of a writer that was gone before it told the size. Who changes the file
+    /// zeroes that first; grants say so until [`SetAttr::remains_zeroed`].
     pub remains: bool,
     /// Chunk servers that hold replicas of the volume: each is to be fenced before the first read or write.
     pub servers: Vec<CsId>,
-    /// For each of them the process that was let in last, zero if none is known. Another one may lack what earlier
-    /// holders have settled: it is used only when [`MdsRequest::CsHeard`](super::MdsRequest::CsHeard) says so.
+    /// For each of them the process that was let in last: zero if none is known, and an even number, which no process
+    /// draws, if none may serve. Another one may lack what earlier holders have settled:
+    /// it is used only when [`MdsRequest::CsHeard`](super::MdsRequest::CsHeard) says so.
     pub boots: Vec<u64>,
 }
 

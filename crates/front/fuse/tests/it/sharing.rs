@@ -124,20 +124,28 @@ fn a_file_is_not_cut_off_when_its_lease_was_lost_while_its_end_was_zeroed() {
 #[test]
 fn what_a_writer_that_is_gone_left_past_the_end_never_shows() {
     let Some((cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
-    let writer = File::create(&here).expect("create");
-    writer.write_all_at(b"told", 0).and(writer.sync_all()).and(writer.write_all_at(&[7; 9000], 4)).expect("write");
-    cluster.end_sessions();
-    // Readers need not write, and let each other in.
-    cluster.set_lacking(true);
-    let mut expected = fs::read(&there).expect("read");
-    assert_eq!(fs::read(&here).expect("read"), expected);
-    // The size is told each second.
-    assert!([4, 9004].contains(&expected.len()) && expected.starts_with(b"told"), "{expected:?}");
-    cluster.set_lacking(false);
-    OpenOptions::new().write(true).open(&there).and_then(|file| file.set_len(20_000)).expect("it grows");
-    expected.resize(20_000, 0);
-    assert!(fs::read(&there).expect("read") == expected, "it has grown over something else than zeros");
+    let growths: [fn(&File) -> io::Result<()>; 2] = [|file| file.set_len(9000), |file| file.write_all_at(&[0], 8999)];
+    let mut names = (0..100).map(|number| format!("f{number}"));
+    for grow in growths {
+        // Sizes are told each second: that may come in between, and then nothing is left.
+        let has_remains = |name: &String| {
+            let writer = File::create(a.path().join(name)).expect("create");
+            writer.write_all_at(b"told", 0).and(writer.sync_all()).expect("write");
+            writer.write_all_at(&[7; 8000], 4).expect("write");
+            cluster.end_sessions();
+            fs::read(b.path().join(name)).expect("read") == b"told"
+        };
+        let name = names.find(has_remains).expect("a size that was not told");
+        // Nobody waits for copies who does not write.
+        cluster.set_lacking(true);
+        let next = OpenOptions::new().write(true).open(b.path().join(&name)).expect("open");
+        assert_eq!(fs::read(b.path().join(&name)).expect("read"), b"told");
+        cluster.set_lacking(false);
+        grow(&next).expect("it grows");
+        drop(next);
+        let content = fs::read(a.path().join(&name)).expect("read");
+        assert!(content == [&b"told"[..], &[0; 8996]].concat(), "it has grown over something else than zeros");
+    }
 }
 
 #[test]
