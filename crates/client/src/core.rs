@@ -568,8 +568,10 @@ impl ClientCore {
         idle.sort_unstable();
         let surplus = idle.len().saturating_sub(IDLE_LEASES_MAX);
         for (at, (since, key)) in idle.into_iter().enumerate() {
-            if at < surplus || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
-                self.volumes.get_mut(key).expect("just seen").release_wanted = true;
+            let volume = self.volumes.get_mut(key).expect("just seen");
+            // Only a new lease says whether there are still remains.
+            if at < surplus || volume.remains || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
+                volume.release_wanted = true;
                 self.look_after(now, out, key);
             }
         }

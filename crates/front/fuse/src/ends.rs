@@ -6,6 +6,7 @@ use crate::core::{Core, Done};
 use crate::files::File;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
+use fuser::Errno;
 use std::rc::Rc;
 
 impl Core {
@@ -19,7 +20,12 @@ impl Core {
     ) {
         let changed = Rc::clone(file);
         if file.truncations.get() > 0 {
-            let later = move |core: &Rc<Self>| core.begin_change(&changed, done, change);
+            // One whose lease is lost meanwhile will be refused: it must not wait for the next, and take it from others.
+            let fences = file.fences.get();
+            let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
+                true => core.begin_change(&changed, done, change),
+                false => done(Err(Errno::EIO)),
+            };
             file.after_truncations.borrow_mut().push(Box::new(later));
         } else if file.held(LeaseMode::Exclusive).is_none() {
             self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
@@ -27,7 +33,7 @@ impl Core {
                 Err(errno) => done(Err(errno)),
             });
         } else if file.has_remains.get() {
-            // It is a truncation to the size the file has.
+            // Zeroing counts as a truncation, so this call only queues the change behind it, like all that follow.
             file.truncations.set(1);
             self.begin_change(file, done, change);
             let zeroed = |core: &Rc<Self>, file: Rc<File>| {
@@ -49,8 +55,8 @@ impl Core {
         }
     }
 
-    /// Makes F6 true, durably, if that is to be done under the present lease. Call inside [`Core::enter_attr`]: no
-    /// greater size is told before.
+    /// Zeroes the remains, durably, once per lease. `then` runs also when that fails: the next lease tries again (F6).
+    /// Call inside [`Core::enter_attr`], so that no greater size is told meanwhile.
     pub fn zero_remains(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(&Rc<Self>, Rc<File>) + 'static) {
         // Under another lease the file may end elsewhere, so this never waits for one.
         if file.held(LeaseMode::Exclusive).is_none() || !file.has_remains.take() {

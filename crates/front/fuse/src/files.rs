@@ -127,8 +127,8 @@ pub(crate) struct File {
     pub(crate) append_end: Cell<u64>,
     /// The writes under way: offset and length.
     pub(crate) writing: RefCell<Vec<(u64, u64)>>,
-    /// Number of truncations under way, and changes of content that wait for their end. The kernel itself lets none in
-    /// before, unless the caller of a truncation was killed.
+    /// Number of truncations under way, the zeroing of remains among them, and changes of content that wait for their
+    /// end. Before a real truncation has ended the kernel lets none in, unless its caller was killed.
     pub(crate) truncations: Cell<u32>,
     pub(crate) after_truncations: RefCell<Vec<Later>>,
     /// F6 has yet to be made true under the present lease.

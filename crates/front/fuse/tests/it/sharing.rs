@@ -121,21 +121,46 @@ fn a_file_is_not_cut_off_when_its_lease_was_lost_while_its_end_was_zeroed() {
     assert_eq!(fs::metadata(&here).expect("stat").len(), 11);
 }
 
+/// The name of a file that holds "told", and past that what its writer on the mount `a` never told the size for.
+fn leave_remains(cluster: &Cluster, a: &Path, b: &Path, names: &mut impl Iterator<Item = String>) -> String {
+    // Sizes are told each second: that may come in between, and then nothing is left.
+    let has_remains = |name: &String| {
+        let writer = File::create(a.join(name)).expect("create");
+        writer.write_all_at(b"told", 0).and(writer.sync_all()).expect("write");
+        writer.write_all_at(&[7; 8000], 4).expect("write");
+        cluster.end_sessions();
+        fs::read(b.join(name)).expect("read") == b"told"
+    };
+    names.find(has_remains).expect("a size that was not told")
+}
+
+#[test]
+fn a_write_that_lost_its_lease_while_remains_were_zeroed_does_not_wait_for_the_next_holder() {
+    let Some((cluster, a, b)) = two("") else { return };
+    let name = leave_remains(&cluster, a.path(), b.path(), &mut (0..100).map(|number| format!("f{number}")));
+    let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join(&name)).expect("open");
+    let loser = open(b.path());
+    cluster.set_lacking(true);
+    let written = std::thread::scope(|scope| {
+        let write = scope.spawn(|| loser.write_all_at(b"late", 0));
+        while cluster.waiting_for_copies() == 0 {
+            std::thread::yield_now();
+        }
+        cluster.fence_all();
+        let _holder = open(a.path());
+        cluster.set_lacking(false);
+        write.join().expect("it ends")
+    });
+    assert_eq!(written.expect_err("another mount has the file").raw_os_error(), Some(libc::EIO));
+}
+
 #[test]
 fn what_a_writer_that_is_gone_left_past_the_end_never_shows() {
     let Some((cluster, a, b)) = two("") else { return };
     let growths: [fn(&File) -> io::Result<()>; 2] = [|file| file.set_len(9000), |file| file.write_all_at(&[0], 8999)];
     let mut names = (0..100).map(|number| format!("f{number}"));
     for grow in growths {
-        // Sizes are told each second: that may come in between, and then nothing is left.
-        let has_remains = |name: &String| {
-            let writer = File::create(a.path().join(name)).expect("create");
-            writer.write_all_at(b"told", 0).and(writer.sync_all()).expect("write");
-            writer.write_all_at(&[7; 8000], 4).expect("write");
-            cluster.end_sessions();
-            fs::read(b.path().join(name)).expect("read") == b"told"
-        };
-        let name = names.find(has_remains).expect("a size that was not told");
+        let name = leave_remains(&cluster, a.path(), b.path(), &mut names);
         // Nobody waits for copies who does not write.
         cluster.set_lacking(true);
         let next = OpenOptions::new().write(true).open(b.path().join(&name)).expect("open");

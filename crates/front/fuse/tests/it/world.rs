@@ -150,6 +150,11 @@ impl Cluster {
         });
     }
 
+    /// How many changes wait for copies.
+    pub fn waiting_for_copies(&self) -> usize {
+        self.change(|world| world.lacking.borrow().as_ref().map_or(0, Vec::len))
+    }
+
     /// What was written and not flushed is lost, as with the last server that had it; the leases stay.
     pub fn lose_unflushed(&self) {
         self.change(|world| {
