@@ -11,20 +11,24 @@ use std::net::SocketAddr;
 /// A link without traffic for this long is closed.
 const IDLE: Duration = Duration::from_secs(60);
 
+/// A link that has not come up after this time was not refused: nothing answers there.
+const OPENS_WITHIN: Duration = Duration::from_secs(2);
+
 /// The unsettled write that blocks come from, if any.
 pub(super) type Tail = Option<(Epoch, Sequence)>;
 
 /// What was asked of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Asked {
-    /// Which blocks changed.
-    Changed,
+    /// Which blocks changed, which are unsettled, or to create the chunk.
+    Call,
     /// These blocks.
     Blocks { first_block: u32, block_count: u32 },
 }
 
 struct Peer {
     addr: SocketAddr,
+    begun: Instant,
     up: bool,
     next_id: u64,
     /// Chunk, attempt of its rebuild, what was asked.
@@ -39,12 +43,26 @@ struct Peer {
 pub(super) struct Peers {
     by_addr: BTreeMap<SocketAddr, LinkId>,
     links: BTreeMap<LinkId, Peer>,
+    /// Servers that were waited for in vain, and when; until a link to them comes up.
+    silent: BTreeMap<SocketAddr, Instant>,
 }
 
 impl Peers {
     /// When the server last answered anything over its present link.
     pub(super) fn heard(&self, addr: SocketAddr) -> Option<Instant> {
         self.links[self.by_addr.get(&addr)?].heard
+    }
+
+    /// True when no link to the server has come up since it was last waited for in vain, which is not long ago.
+    pub(super) fn is_silent(&self, now: Now, addr: SocketAddr) -> bool {
+        let since = self.silent.get(&addr).is_some_and(|at| now.mono.saturating_since(*at) < IDLE);
+        since || self.by_addr.get(&addr).is_some_and(|link| self.links[link].does_not_open(now))
+    }
+}
+
+impl Peer {
+    fn does_not_open(&self, now: Now) -> bool {
+        !self.up && now.mono.saturating_since(self.begun) >= OPENS_WITHIN
     }
 }
 
@@ -57,7 +75,8 @@ impl CsCore {
             return peer.up.then_some(*link);
         }
         let link = self.new_link();
-        let peer = Peer { addr, up: false, next_id: 1, calls: BTreeMap::new(), used: now.mono, heard: None };
+        let (begun, used) = (now.mono, now.mono);
+        let peer = Peer { addr, begun, up: false, next_id: 1, calls: BTreeMap::new(), used, heard: None };
         self.peers.by_addr.insert(addr, link);
         self.peers.links.insert(link, peer);
         out.net.push(NetEffect::Connect { link, addr });
@@ -72,7 +91,7 @@ impl CsCore {
         id
     }
 
-    pub(super) fn ask_changed(
+    pub(super) fn call_source(
         &mut self,
         link: LinkId,
         chunk: ChunkId,
@@ -80,7 +99,7 @@ impl CsCore {
         request: &CsRequest,
         out: &mut Effects,
     ) {
-        let id = self.peer_call(link, chunk, attempt, Asked::Changed);
+        let id = self.peer_call(link, chunk, attempt, Asked::Call);
         out.send(link, FrameKind::CsCall, id, cairn_wire::encode(request));
     }
 
@@ -97,13 +116,17 @@ impl CsCore {
         peer.up = true;
         peer.used = now.mono;
         let addr = peer.addr;
+        self.peers.silent.remove(&addr);
         self.source_up(now, addr, out);
     }
 
     pub(super) fn peer_down(&mut self, now: Now, link: LinkId, reason: &str, out: &mut Effects) {
         let Some(peer) = self.peers.links.remove(&link) else { return };
         self.peers.by_addr.remove(&peer.addr);
-        self.source_down(now, peer.addr, reason, out);
+        if peer.does_not_open(now) {
+            self.peers.silent.insert(peer.addr, now.mono);
+        }
+        self.source_down(now, peer.addr, reason, peer.up, out);
     }
 
     /// An answer of a peer. Anything that is no answer to what was asked ends the link.
@@ -112,9 +135,9 @@ impl CsCore {
         peer.used = now.mono;
         peer.heard = Some(now.mono);
         let result = match (peer.calls.remove(&frame.id), frame.kind) {
-            (Some((chunk, attempt, Asked::Changed)), FrameKind::CsReply) => {
+            (Some((chunk, attempt, Asked::Call)), FrameKind::CsReply) => {
                 let reply = cairn_wire::decode("chunk server reply", &frame.prefix).map_err(|error| error.to_string());
-                reply.map(|reply| self.on_changed(now, chunk, attempt, reply, out))
+                reply.map(|reply| self.on_source_reply(now, chunk, attempt, reply, out))
             }
             (Some((chunk, attempt, Asked::Blocks { first_block, block_count })), FrameKind::DataReply) => {
                 let reply = cairn_wire::data::DataReply::decode(&frame.prefix, frame.payload.len());
@@ -133,6 +156,7 @@ impl CsCore {
 
     /// Closes links nobody needs and such as do not come up or do not answer.
     pub(super) fn tidy_peers(&mut self, now: Now, out: &mut Effects) {
+        self.peers.silent.retain(|_, at| now.mono.saturating_since(*at) < IDLE);
         let quiet = |peer: &Peer| now.mono.saturating_since(peer.used) >= IDLE;
         let idle: Vec<LinkId> = self.peers.links.iter().filter(|(_, peer)| quiet(peer)).map(|(id, _)| *id).collect();
         for link in idle {
@@ -142,7 +166,8 @@ impl CsCore {
     }
 
     /// Ends the link to a server that does not answer.
-    pub(super) fn drop_peer(&mut self, addr: SocketAddr, out: &mut Effects) {
+    pub(super) fn drop_peer(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
+        self.peers.silent.insert(addr, now.mono);
         if let Some(link) = self.peers.by_addr.remove(&addr) {
             self.peers.links.remove(&link);
             out.net.push(NetEffect::Close { link });

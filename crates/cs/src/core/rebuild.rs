@@ -30,7 +30,7 @@ use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, ChunkEntry, OrderDone, OrderKind, PRIORITY_BLOCKED};
 use cairn_wire::{Effects, Now};
 use lost::Bad;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use tails::Tails;
 
@@ -121,11 +121,13 @@ struct Job {
     source: usize,
     /// Where one source has a later write than another. A round of its own finds that out, before the first block.
     tails: Tails,
+    /// Sources for whose broken link a round was begun anew.
+    relinked: BTreeSet<SocketAddr>,
     /// Sources of this round that have no such chunk.
     absent: usize,
     /// Blocks the present source has damaged: the next one is asked for them when all others are here.
     left: u32,
-    /// Sources of this round that gave all but such blocks, and in the first round those they were not asked for.
+    /// Sources of this round that gave all but damaged blocks and those left for a source with a higher write.
     spared: usize,
     /// What any source ever had damaged. Each is asked for it, whether it lists it as changed or not.
     bad: BTreeMap<u32, Bad>,
@@ -137,7 +139,7 @@ struct Job {
     again: bool,
     /// Rises with every change of source, so that late answers of the old one are known.
     attempt: u64,
-    /// Where to ask on for changed blocks; none when all are known.
+    /// Where to ask on for changed or unsettled blocks; none when all are known.
     list_from: Option<u32>,
     listing: bool,
     work: VecDeque<BlockRange>,
@@ -319,6 +321,7 @@ impl CsCore {
                 phase: Phase::Beginning,
                 source: 0,
                 tails: Tails::new(order.sources.len()),
+                relinked: BTreeSet::new(),
                 absent: 0,
                 left: 0,
                 spared: 0,
@@ -431,8 +434,8 @@ impl CsCore {
                 } else if heard.is_some() {
                     self.next_source(now, chunk, None, out);
                 } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing) {
-                    self.drop_peer(addr, out);
-                    self.source_down(now, addr, "it does not answer", out);
+                    self.drop_peer(now, addr, out);
+                    self.source_down(now, addr, "it does not answer", false, out);
                 } else {
                     self.next_source(now, chunk, None, out);
                 }
@@ -466,7 +469,13 @@ impl CsCore {
         if self.finish_copying(chunk) {
             return self.source_done(now, chunk, out);
         }
-        let Some(link) = self.peer_link(now, addr, out) else { return };
+        let Some(link) = self.peer_link(now, addr, out) else {
+            // Else one server that is out of reach would hold up every copy that it is a source of.
+            if is_comparing && self.peers.is_silent(now, addr) {
+                self.next_source(now, chunk, None, out);
+            }
+            return;
+        };
         let job = self.rebuilds.jobs.get_mut(&chunk).expect("found above");
         let attempt = job.attempt;
         if let Some(from_block) = job.list_from.filter(|_| !job.listing && job.work.is_empty()) {
@@ -475,7 +484,7 @@ impl CsCore {
                 true => CsRequest::Unsettled { chunk, version, from_block },
                 false => CsRequest::Changed { chunk, version, after: base, from_block },
             };
-            self.ask_changed(link, chunk, attempt, &request, out);
+            self.call_source(link, chunk, attempt, &request, out);
         }
         while let Some((first_block, block_count)) = self.next_read(now, chunk) {
             let request = DataRequest {
@@ -524,7 +533,7 @@ impl CsCore {
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         let nowhere = job.absent > 0 && job.absent == job.order.sources.len();
         let (true, Some(version)) = (nowhere && is_new && !job.order.created, version) else {
-            // The first round may take long, and passes over sources that are slow or badly damaged.
+            // The first round may take long, and skips sources that are slow or badly damaged.
             if now.mono < job.given + ORDER_PATIENCE || !job.again {
                 job.again = true;
                 return self.turn_to(now, chunk, 0, Some(now.mono + ROUND_AFTER), out);
@@ -552,7 +561,7 @@ impl CsCore {
             version,
             epoch: Epoch(0),
         };
-        self.ask_changed(link, chunk, attempt, &request, out);
+        self.call_source(link, chunk, attempt, &request, out);
     }
 
     /// True when all work is done. Lists the blocks once more if that is needed, and then it is not.
@@ -620,7 +629,7 @@ impl CsCore {
     }
 
     /// The answer to a call: a list of changed or of unsettled blocks, or that the chunk was created.
-    pub(super) fn on_changed(
+    pub(super) fn on_source_reply(
         &mut self,
         now: Now,
         chunk: ChunkId,
@@ -819,9 +828,16 @@ impl CsCore {
         }
     }
 
-    pub(super) fn source_down(&mut self, now: Now, addr: SocketAddr, reason: &str, out: &mut Effects) {
+    /// The link to a source has ended. Where it `broke` while it worked, the round begins anew, once for each source: that
+    /// may have writes that no other has.
+    pub(super) fn source_down(&mut self, now: Now, addr: SocketAddr, reason: &str, broke: bool, out: &mut Effects) {
         for chunk in self.rebuilds_from(addr) {
-            self.next_source(now, chunk, Some(format!("the link to it ended: {reason}")), out);
+            let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { continue };
+            if broke && job.phase == Phase::Copying && job.relinked.insert(addr) {
+                self.turn_to(now, chunk, 0, None, out);
+            } else {
+                self.next_source(now, chunk, Some(format!("the link to it ended: {reason}")), out);
+            }
         }
     }
 

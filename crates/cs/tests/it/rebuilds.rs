@@ -266,7 +266,7 @@ pub fn a_stale_source_is_no_source_and_the_next_one_is_tried() {
 /// Each of two sources lacks writes that the other has, as when they lost power and their writer is gone.
 #[test]
 pub fn a_copy_has_the_highest_unsettled_writes_of_all_its_sources() {
-    for sources in [[0, 2], [2, 0]] {
+    for (sources, link_breaks) in [([0, 2], false), ([2, 0], false), ([0, 2], true), ([2, 0], true)] {
         let mut world = World::new(52, 3);
         let first = source(&mut world, 2);
         world.order(2, rebuild(2, 2, 2, &[0]));
@@ -287,13 +287,35 @@ pub fn a_copy_has_the_highest_unsettled_writes_of_all_its_sources() {
         world.pass(Duration::from_secs(1));
         // A source that is not raised yet is waited for.
         raise(&mut world, second, 2, 3);
+        world.nodes[2].hold_disk = link_breaks;
         world.pass(Duration::from_secs(1));
+        if link_breaks {
+            world.cut_from(1, 2);
+            world.nodes[2].hold_disk = false;
+            world.pass(Duration::from_secs(3));
+        }
         assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
         let target = world.client(1, 1, 1);
         world.fence(target, 5).unwrap();
         assert_eq!(world.read_all(target, 3, 5).unwrap(), expected, "from {sources:?}");
         let write_of = |block| world.core(1).store().tail_latest(CHUNK, block).map(|(_, sequence)| sequence.0);
         assert_eq!([13, 26, 39, 404].map(write_of), [100, 101, 106, 105].map(Some), "the next holder finds them");
+    }
+}
+
+#[test]
+fn a_source_that_never_answers_holds_up_the_first_copy_only() {
+    let mut world = World::new(53, 3);
+    source(&mut world, 2);
+    world.nodes[2].black_hole = true;
+    for within in [6, 1] {
+        world.order(1, rebuild(1, 2, 2, &[0, 2]));
+        world.pass(Duration::from_secs(within));
+        assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+        same(&mut world, 2);
+        world.order(1, CsOrder::Delete { chunk: CHUNK, version: ChunkVersion(2) });
+        world.pass(Duration::from_secs(2));
+        assert!(world.core(1).store().chunk(CHUNK).is_none());
     }
 }
 

@@ -54,6 +54,8 @@ pub struct Node {
     pub hold_disk: bool,
     /// Connections to it fail while set.
     pub unreachable: bool,
+    /// Who dials it hears nothing, not even a refusal.
+    pub black_hole: bool,
     incarnation: u64,
     pub config: CsConfig,
     /// What the scripted metadata server heard and will answer.
@@ -159,6 +161,7 @@ impl World {
                 wake_at: None,
                 hold_disk: false,
                 unreachable: false,
+                black_hole: false,
                 incarnation: 0,
                 config,
                 orders: Vec::new(),
@@ -333,6 +336,7 @@ impl World {
         }
         let there = self.nodes.iter().position(|n| n.config.addr == addr && n.core.is_some() && !n.unreachable);
         match there {
+            Some(there) if self.nodes[there].black_hole => {}
             Some(there) => {
                 self.accepted += 1;
                 let accepted = LinkId(LinkId::ACCEPTED | self.accepted);

@@ -5,9 +5,9 @@
 //! poorer source alone would lack them, too, and they would go with the last of the others, in a mere drain. So all
 //! sources are asked for their tails of the chunk first, as a take-over does.
 //!
-//! Any source is a current copy, so what is decided here is never wrong, only better. So a source is done without when
-//! it does not tell its tail within the patience that any source is given, does not give a block in its first turn, or
-//! is named only when the copying has begun.
+//! Every source is a current copy, so the rebuild does not wait for the best one. It goes on without the higher writes
+//! of a source that does not tell its tail within `SOURCE_PATIENCE`, does not give the block in the first round, or
+//! joins the order after the copying began.
 
 use super::{CsCore, Job};
 use crate::blocks::{merge_runs, run_outside};
