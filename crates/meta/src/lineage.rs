@@ -61,7 +61,7 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// No store descends from this start, and no process is of it.
+    /// No process is of this start, and only an empty store may follow it.
     fn of_nobody() -> Self {
         Self { boot: NO_PROCESS, confirmed: true, ..Self::default() }
     }
@@ -122,6 +122,7 @@ impl Known {
     ///
     /// When a later start has been let in with less, it is undone with all that followed: the store it was made from
     /// names a start that nobody knows any more, while the one that ran under that process is let in if it comes.
+    /// If clients wrote to a start that is undone, the line has forked and no store is let in.
     fn heard(&self, log: &HeardLog) -> Self {
         let forked = Self { forked: true, ..Self::of_nobody() };
         let may_fork = !planted!("writes_to_undone_start_forgotten");

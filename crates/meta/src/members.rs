@@ -40,7 +40,10 @@ impl<K: Kv> Meta<K> {
                 }
                 self.refuse_beside_silent()?;
                 if self.globals.members.len() >= MEMBERS_MAX {
-                    return Err(MdsError::Refused(format!("a cluster has at most {MEMBERS_MAX} metadata servers")));
+                    return Err(MdsError::Refused(format!(
+                        "a cluster has at most {MEMBERS_MAX} metadata servers; to move one, remove it first with \
+                         `cairn rm-mds`: the others keep the majority meanwhile"
+                    )));
                 }
                 let mds = MdsId(self.globals.next_mds);
                 self.globals.next_mds += 1;

@@ -213,6 +213,20 @@ fn used_space_that_sways_and_servers_that_join_do_not_fill_the_log() {
 }
 
 #[test]
+fn an_eighth_metadata_server_is_refused_until_one_has_left() {
+    let mut world = World::new();
+    let add = |nonce: u64| MdsRequest::MdsAdd { addr: addr(nonce as u16), repository: "/m".into(), nonce };
+    for nth in 2..=7 {
+        world.call(ClientId(0), add(nth)).unwrap();
+        world.command(Command::MdsVoter { mds: MdsId(nth), voter: true, wall_ns: world.wall_ns }).unwrap();
+    }
+    let Err(MdsError::Refused(why)) = world.call(ClientId(0), add(8)) else { panic!("it is refused") };
+    assert!(why.contains("at most 7") && why.contains("`cairn rm-mds`"), "{why}");
+    world.command(Command::MdsLeft { mds: MdsId(2), wall_ns: world.wall_ns }).unwrap();
+    world.call(ClientId(0), add(8)).unwrap();
+}
+
+#[test]
 fn no_metadata_server_is_added_beside_one_that_does_not_run() {
     let mut world = World::new();
     let add = |nonce: u64| MdsRequest::MdsAdd { addr: addr(nonce as u16), repository: "/m".into(), nonce };
