@@ -10,6 +10,11 @@ mod scenario;
 pub mod stamp;
 pub mod world;
 
+/// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is.
+pub fn first_fresh_seed(random: u64) -> u64 {
+    scenario::SEEDS_MIXED_FROM + random % scenario::SEEDS_MIXED_FROM
+}
+
 /// Seeds that failed once, with the commit that fixed them; the list only grows. Those with work on files, which have
 /// `--fsx` behind them, or the others.
 pub fn regressions(fsx: bool) -> Vec<u64> {

@@ -84,43 +84,44 @@ const LYING_LOGS: (u64, u64) = (SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF);
 
 /// The planted bugs.
 pub const PLANTED: &[Planted] = &[
-    bug("acknowledge_before_all_replicas", Invariant::I3, 100),
+    exactly(bug("acknowledge_before_all_replicas", Invariant::I3, 100)),
     bug("forget_replica_in_version_change", Invariant::I17, 200),
     bug("restart_not_sent_again", Invariant::I3, 100),
     among(CUT_HOSTS, bug("flush_ignores_marks", Invariant::I1, 200)),
     bug("sequence_reused_after_reopen", Invariant::I3, 100),
     bug("release_before_drain", Invariant::I3, 300),
     among(CUT_HOSTS, bug("tail_merge_takes_lower_epoch", Invariant::I3, 200)),
-    among(ISLANDS, bug("holder_trusts_its_clock_too_long", Invariant::I6, 1500)),
-    bug("cs_rebuilt_before_last_block", Invariant::I8, 100),
+    exactly(among(ISLANDS, bug("holder_trusts_its_clock_too_long", Invariant::I6, 1500))),
+    exactly(bug("cs_rebuilt_before_last_block", Invariant::I8, 100)),
     bug("cs_rebuild_loses_new_writes", Invariant::I3, RARE),
     bug("cs_late_write_overtakes", Invariant::I3, 100),
     bug("cs_mark_counts_undurable", Invariant::I3, 100),
     exactly(among(CUT_HOSTS, bug("cs_mark_counts_undurable", Invariant::I4, 1000))),
-    bug("cs_duplicate_uncounted", Invariant::I17, 100),
+    exactly(bug("cs_duplicate_uncounted", Invariant::I17, 100)),
     bug("cs_epoch_compared_loosely", Invariant::I5, RARE),
+    exactly(bug("take_over_leaves_differences", Invariant::I5, RARE)),
     among(CUT_HOSTS, bug("cs_tail_forgotten_not_fetched", Invariant::I8, 1000)),
     bug("stale_copy_rejoins_as_current", Invariant::I17, 100),
-    among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100)),
+    exactly(among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100))),
     among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, 600)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
     among(NO_WITNESSES, bug("settled_before_witnessed", Invariant::I3, 600)),
-    among(NO_WITNESSES, bug("client_trusts_any_process", Invariant::I3, 2000)),
-    among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, 2000)),
-    bug("cs_reads_next_block", Invariant::I2, 100),
+    among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, RARE)),
+    exactly(bug("cs_reads_next_block", Invariant::I2, 100)),
     bug("cs_reads_next_chunk", Invariant::I2, 100),
-    bug("cs_stale_copy_serves", Invariant::I7, 300),
+    exactly(bug("cs_stale_copy_serves", Invariant::I7, 300)),
     bug("cs_source_may_be_stale", Invariant::I7, 300),
     among(STUCK_DISKS, bug("client_waits_for_stuck_server", Invariant::I17, RARE)),
     among(LATE_LINKS, bug("cs_old_link_still_served", Invariant::Assertion, RARE)),
     bug("server_figures_told_once", Invariant::Accounting, 100),
     bug("chunk_counts_drift", Invariant::Accounting, 400),
-    bug("rename_retry_executes_again", Invariant::I18, 100),
-    among(LOST_IMAGES, bug("image_misses_a_record", Invariant::I11, 200)),
+    exactly(bug("rename_retry_executes_again", Invariant::I18, 100)),
+    exactly(among(LOST_IMAGES, bug("image_misses_a_record", Invariant::I11, 200))),
+    exactly(bug("rename_retry_executes_again", Invariant::Names, 1000)),
     among(LOST_IMAGES, bug("mds_declined_image_never_asked_again", Invariant::I17, RARE)),
     bug("raft_ack_before_sync", Invariant::I17, 600),
-    bug("raft_apply_before_commit", Invariant::I11, 100),
-    bug("raft_snapshot_without_config", Invariant::Assertion, 100),
+    exactly(bug("raft_apply_before_commit", Invariant::I11, 100)),
+    exactly(bug("raft_snapshot_without_config", Invariant::Assertion, 100)),
     among(FAILING_FLUSHES, bug("raft_recovered_not_rewritten", Invariant::I17, 100)),
     among(LYING_LOGS, bug("raft_start_without_testimony", Invariant::I11, RARE)),
     among(CUT_HOSTS, bug("store_flush_covers_later", Invariant::I3, RARE)),
@@ -134,20 +135,20 @@ pub const PLANTED: &[Planted] = &[
     among(CHANGES, bug("servers_of_the_start_only", Invariant::I8, 600)),
     among(CHANGES, bug("answers_only_whom_it_knows", Invariant::I17, 1000)),
     among(OLD_PROCESSES, bug("client_writes_to_old_disk", Invariant::I3, 300)),
-    among(SMALL_DISKS, bug("full_copy_never_freshened", Invariant::I16, 600)),
-    among(SMALL_DISKS, bug("store_trim_needs_room", Invariant::I16, 100)),
+    among(SMALL_DISKS, bug("full_copy_never_freshened", Invariant::I16, RARE)),
+    exactly(among(SMALL_DISKS, bug("store_trim_needs_room", Invariant::I16, 100))),
     among(SMALL_DISKS, bug("refused_write_not_taken_back", Invariant::I5, 200)),
-    among(UPGRADES, bug("used_before_finalize", Invariant::I15, 100)),
+    exactly(among(UPGRADES, bug("used_before_finalize", Invariant::I15, 100))),
     among(UPGRADES, bug("newer_state_read_as_old", Invariant::I15, 200)),
-    among(FAILING_FLUSHES, bug("store_retry_fsync", Invariant::I12, 100)),
-    among((SEEDS_STALE, SEEDS_WRONG_OF), bug("store_read_unverified", Invariant::I10, 200)),
+    exactly(among(FAILING_FLUSHES, bug("store_retry_fsync", Invariant::I12, 100))),
+    exactly(among((SEEDS_STALE, SEEDS_WRONG_OF), bug("store_read_unverified", Invariant::I10, 200))),
     among((SEEDS_MISDIRECTED, SEEDS_WRONG_OF), bug("cs_repair_passes_damaged_over", Invariant::I3, 2000)),
-    bug("store_trust_tail", Invariant::I1, 100),
-    among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, 600)),
+    exactly(among(FAILING_FLUSHES, bug("store_trust_tail", Invariant::I1, 600))),
+    exactly(among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, 600))),
     among(DISASTERS, bug("recover_trusts_incomplete_copies", Invariant::I21, RARE)),
-    on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10)),
+    exactly(on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10))),
     on_files(bug("remains_stay_past_the_end", Invariant::Files, 40)),
-    bug("nonce_not_of_the_seed", Invariant::I20, 1),
+    exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
 ];
 
 /// What came of proving planted bugs.
@@ -260,11 +261,24 @@ fn changes_traces(name: &'static str, seed: u64) -> bool {
     seen
 }
 
-#[cfg(all(test, feature = "planted"))]
+#[cfg(test)]
 mod tests {
+    use super::*;
+
+    /// Else a checker could be blind, and another one would find its planted bug in its place.
     #[test]
+    fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
+        use Invariant::*;
+        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I10, I11, I12, I15, I16, I17, I18, I20, I21];
+        for invariant in numbered.into_iter().chain([Files, Volumes, Names, Accounting, Assertion]) {
+            assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
+        }
+    }
+
+    #[test]
+    #[cfg(feature = "planted")]
     fn planted_bugs_are_found() {
-        let missed = super::prove_all_again().map(|proven| proven.missed);
+        let missed = prove_all_again().map(|proven| proven.missed);
         assert_eq!(missed, Ok(0), "some were missed, see above");
     }
 }

@@ -11,8 +11,8 @@
 //!
 //! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
 //! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
-//! of it: what is settled is not kept here any more, and could not be sent again. Likewise one that is not the process
-//! a lease has named: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
+//! of it: what is settled is not kept here any more, and could not be sent again. A process other than the one a lease
+//! names is judged, too: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
 
 use crate::config::{CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
@@ -399,8 +399,8 @@ impl Servers {
         }
     }
 
-    /// A lease names the process of a server. Another one that has greeted is judged before it hears of that lease; so
-    /// is, once more, one whose judgement may be older than the lease.
+    /// A lease names the process that was let in. A link to any other is cut, also while that is being judged, as the
+    /// verdict may be older than the lease. It is judged anew when it greets again.
     pub(crate) fn means_process(&mut self, io: &mut Io<'_>, number: u32, boot: u64) {
         if planted!("client_trusts_any_process") {
             return;

@@ -9,7 +9,7 @@ use super::zone::{self, BlockOp};
 use crate::stamp::Stamp;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is checked, by number.
+/// What is checked, by number. Each needs a planted bug that is seen as just that (`crate::planted`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// Acknowledged and flushed data survives.

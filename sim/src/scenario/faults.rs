@@ -12,7 +12,6 @@ use cairn_env_sim::{Fault, OpKind, SimDisk};
 use cairn_mds::Room;
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
-use cairn_wire::mds::MdsRequest;
 use std::collections::BTreeMap;
 
 /// So long after a disk was mended an operation may still be answered with what it did before.
@@ -170,6 +169,7 @@ impl Scenario {
             FaultKind::FullMds => self.fill_mds(),
             FaultKind::LoseImage => self.lose_image(),
             FaultKind::Partition | FaultKind::OneWay => self.partition(&nodes, kind == FaultKind::OneWay),
+            FaultKind::PartialPartition => self.cut_some_paths(&nodes),
             FaultKind::Reset => {
                 let a = *self.faults.rng.choose(&nodes).expect("nodes");
                 let b = *self.faults.rng.choose(&nodes).expect("nodes");
@@ -237,7 +237,7 @@ impl Scenario {
         if self.faults.rng.chance(1, 4) {
             self.kill_client(index)?;
         }
-        self.call_as_operator(caller, MdsRequest::SessionRevoke { client: session });
+        self.revoke_from(caller, session);
         Ok(())
     }
 
@@ -331,7 +331,7 @@ impl Scenario {
     /// them is sound. What rotted in the newest groups of its log would be taken for what a power cut left of them, and
     /// the server turned away as one that lost them: there must have been a checkpoint since.
     fn leaves_a_sound_copy(&mut self, index: usize) -> bool {
-        if !self.plan.faults.contains(&FaultKind::Rot) {
+        if !self.plan.has(FaultKind::Rot) {
             return true;
         }
         let generation = self.generation_of(self.cluster.cs[index].node);
@@ -475,13 +475,14 @@ impl Scenario {
     /// A bit flips in some block of data of the one chunk server whose disk rots in this run. In every other such seed
     /// with servers to spare it is two, and never the same block of both.
     fn rot(&mut self) {
-        let servers = self.cluster.cs.len();
-        let spare = self.plan.volumes.iter().all(|volume| usize::from(volume.replicas) < servers);
+        let servers = self.plan.shape.cs;
+        let stay = servers - usize::from(self.plan.has(FaultKind::Members));
+        let spare = self.plan.volumes.iter().all(|volume| usize::from(volume.replicas) < stay);
         let second = spare && (self.seed / 2).is_multiple_of(2) && self.faults.rng.chance(1, 2);
         let index = (self.seed as usize + usize::from(second)) % servers;
         let node = self.cluster.cs[index].node;
         let generation = self.generation_of(node);
-        if generation.is_none() && self.plan.faults.contains(&FaultKind::KillCs) {
+        if generation.is_none() && self.plan.has(FaultKind::KillCs) {
             return;
         }
         let disk = &self.cluster.world.nodes[node.0].disks[0];
@@ -537,7 +538,7 @@ impl Scenario {
             (copy.is_in, copy.since) = (true, now);
             self.cluster.world.note(format_args!("{node:?} starts from an older copy of its disk"));
             self.kill_witnesses()?;
-            copy.since += self.delay_the_truth(copy.index);
+            self.delay_the_truth(&mut copy)?;
             self.cluster.start_cs(copy.index);
             let after = self.faults.rng.range(SECOND, 6 * SECOND);
             self.restore_after(after, Restore::RightDisk(copy.index));
@@ -547,16 +548,18 @@ impl Scenario {
     }
 
     /// Where servers can be replaced, a client is often late to tell what it knows of a server that starts from a copy,
-    /// and then the server late to hear that it is turned away. Gives how long both last.
-    fn delay_the_truth(&mut self, index: usize) -> u64 {
-        if !self.plan.witnesses_die || self.faults.rng.chance(1, 3) {
-            return 0;
-        }
-        let (untold, unaware) = (self.faults.rng.range(20 * MS, 2 * SECOND), self.faults.rng.range(MS, 2 * SECOND));
-        let client = self.faults.rng.below(self.plan.shape.clients as u64) as usize;
-        self.cut_from_metadata(self.cluster.clients[client], untold);
-        self.restore_after(untold - MS, Restore::KeepUnaware(index, unaware));
-        untold + unaware
+    /// and then the server late to hear that it is turned away. The other clients may be new, and know nothing of it.
+    fn delay_the_truth(&mut self, copy: &mut OldCopy) -> Verdict {
+        let clients = 0..self.plan.shape.clients;
+        let witnesses: Vec<usize> = clients.clone().filter(|client| self.has_untold(*client, copy.index)).collect();
+        let is_late = self.plan.witnesses_die && self.faults.rng.chance(3, 4);
+        let Some(&late) = self.faults.rng.choose(&witnesses).filter(|_| is_late) else { return Ok(()) };
+        let (untold, unaware) = (self.faults.rng.range(20 * MS, SECOND), self.faults.rng.range(MS, 5 * SECOND));
+        self.cut_from_metadata(self.cluster.clients[late], untold);
+        self.restore_after(untold - MS, Restore::KeepUnaware(copy.index, unaware));
+        copy.since += untold + unaware;
+        let are_new = self.faults.rng.chance(1, 2);
+        clients.filter(|client| are_new && *client != late).try_for_each(|client| self.kill_client(client))
     }
 
     fn cut_from_metadata(&mut self, node: NodeIndex, for_ns: u64) {
@@ -613,6 +616,27 @@ impl Scenario {
                 }
             }
         }
+        self.block_a_while(paths);
+    }
+
+    /// Cuts a share of all pairs of nodes apart, a third of them in one direction only.
+    fn cut_some_paths(&mut self, nodes: &[NodeIndex]) {
+        let rng = &mut self.faults.rng;
+        let one_in = rng.range(2, 12);
+        let mut paths = Vec::new();
+        for (at, &a) in nodes.iter().enumerate() {
+            for &b in &nodes[..at] {
+                if rng.chance(1, one_in) {
+                    let mut both = [(a, b), (b, a)];
+                    rng.shuffle(&mut both);
+                    paths.extend(&both[usize::from(rng.chance(1, 3))..]);
+                }
+            }
+        }
+        self.block_a_while(paths);
+    }
+
+    fn block_a_while(&mut self, paths: Vec<(NodeIndex, NodeIndex)>) {
         let longest = *self.faults.rng.choose(&[SECOND, 6 * SECOND, 25 * SECOND]).expect("not empty");
         let after = self.faults.rng.range(10 * MS, longest);
         self.block(paths, after);

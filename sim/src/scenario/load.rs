@@ -12,7 +12,7 @@ use cairn_client::{ClientCore, OpenError, SizeRule, VolumeHandle};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_stdx::Rng;
-use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, ClientId, Epoch, InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, RenameMode};
 use std::collections::BTreeMap;
 
@@ -22,8 +22,10 @@ use std::collections::BTreeMap;
 pub(super) enum Kind {
     /// A call of the setup.
     Setup,
-    /// A call of the operator's.
+    /// A call of the operator's that changes the membership.
     Operator,
+    /// The operator's call to revoke a client: whatever comes of it is right.
+    Revoke,
     /// The operator's call to raise the cluster.
     Raise,
     /// A call of the keeper of the volumes.
@@ -607,11 +609,11 @@ impl Scenario {
         self.call(self.cluster.clients[client], token, request);
     }
 
-    /// An operator works where a client runs.
-    pub(super) fn call_as_operator(&mut self, client: usize, request: MdsRequest) {
-        let token = self.token();
+    /// An operator revokes a session, from where a client runs.
+    pub(super) fn revoke_from(&mut self, client: usize, session: ClientId) {
+        let (token, request) = (self.token(), MdsRequest::SessionRevoke { client: session });
         self.cluster.world.note(format_args!("operator, at client {client}: {request:?}"));
-        self.pending.insert(token, Pending { client, since: self.now(), kind: Kind::Operator });
+        self.pending.insert(token, Pending { client, since: self.now(), kind: Kind::Revoke });
         self.call(self.cluster.clients[client], token, request);
     }
 
@@ -623,6 +625,9 @@ impl Scenario {
         }
         if let (Kind::Raise, Answer::Call(result)) = (&kind, &answer) {
             self.on_raise(result);
+            return Ok(());
+        }
+        if matches!(kind, Kind::Revoke) {
             return Ok(());
         }
         if let (Kind::Operator, Answer::Call(result)) = (&kind, &answer) {

@@ -20,6 +20,11 @@ impl Scenario {
         self.cluster.world.inspect::<ClientCore, _>(node, |core| core.heard_log(id))?
     }
 
+    /// True when a client has heard more of the log of a server than it has told.
+    pub(super) fn has_untold(&mut self, client: usize, cs: usize) -> bool {
+        self.heard_by(client, cs).is_some_and(|(_, told)| !told)
+    }
+
     /// A client is about to die, and what it heard with it.
     pub(super) fn forget_heard(&mut self, client: usize) {
         for cs in 0..self.cluster.cs.len() {
@@ -55,7 +60,7 @@ impl Scenario {
     /// Notes it when a process has ended because clients wrote to two stores of its server; true then.
     pub(super) fn note_fork(&mut self, node: NodeIndex, why: &str) -> bool {
         let index = self.cluster.cs.iter().position(|cs| cs.node == node);
-        let may_fork = self.plan.faults.contains(&FaultKind::OldCopy) && why.contains("no directory of it holds all");
+        let may_fork = self.plan.has(FaultKind::OldCopy) && why.contains("no directory of it holds all");
         let Some(index) = index.filter(|_| may_fork) else { return false };
         if !self.cluster.cs[index].retired {
             self.faults.forked = Some(index);

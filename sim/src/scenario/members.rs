@@ -14,7 +14,7 @@
 use super::cluster::SimMds;
 use super::faults::Restore;
 use super::load::{Kind, Pending};
-use super::plan::{SEEDS_OF, SEEDS_SKEW, SEEDS_SKEW_OF};
+use super::plan::{FaultKind, SEEDS_OF, SEEDS_SKEW, SEEDS_SKEW_OF};
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::Invariant;
 use crate::world::{MS, NodeIndex, SECOND};
@@ -146,7 +146,9 @@ impl Scenario {
         if !self.members.is_idle() {
             return Ok(());
         }
-        let draw = self.members.rng.below(6);
+        // Where the disks of metadata servers are stuck or lose images, the group has no server to spare.
+        let keeps_group = self.plan.has(FaultKind::StuckDisk) || self.plan.has(FaultKind::LoseImage);
+        let draw = self.members.rng.below(if keeps_group { 2 } else { 6 });
         let cs: Vec<usize> = (0..self.cluster.cs.len()).filter(|&index| !self.cluster.cs[index].retired).collect();
         let mds: Vec<usize> = (0..self.cluster.mds.len()).filter(|&index| !self.cluster.mds[index].retired).collect();
         let replicas = self.plan.volumes.iter().map(|volume| usize::from(volume.replicas)).max().unwrap_or_default();
@@ -172,7 +174,7 @@ impl Scenario {
             4 if mds.len() >= 3 && self.voters().len() >= 3 => {
                 Change::RemoveMds(*self.members.rng.choose(&mds).expect("metadata servers"))
             }
-            5 if self.members.wiped_mds.is_none() => {
+            5 if self.members.wiped_mds.is_none() && !self.plan.keeps_disks => {
                 let index = *self.members.rng.choose(&mds).expect("metadata servers");
                 let voters = self.voters();
                 if voters.len() < 3 || !voters.contains(&self.cluster.mds[index].id()) {
@@ -340,7 +342,8 @@ impl Scenario {
     fn begin_drain(&mut self) -> Step {
         let (now, seed) = (self.now(), self.seed);
         let members = &mut self.members;
-        let regret = members.rng.chance(1, 2);
+        // In a full cluster there is no room for its copies.
+        let regret = members.rng.chance(1, 2) || self.plan.full;
         let regret = regret.then(|| now + members.rng.range(10 * MS, 10 * SECOND));
         let dies = SEEDS_DIE_DRAINING.contains(&(seed % SEEDS_DIE_DRAINING_OF)) && members.deaths.chance(1, 2);
         members.dies_at = dies.then(|| now + members.deaths.range(10 * MS, 5 * SECOND));

@@ -82,7 +82,7 @@ impl Scenario {
             Ok(_) => NameResult::Done,
             Err(MdsError::Posix(errno)) if errno == ENOENT => NameResult::Missing,
             Err(MdsError::Posix(errno)) if errno == EEXIST => NameResult::Exists,
-            Err(MdsError::NoSpace(_)) if self.plan.faults.contains(&FaultKind::FullMds) => NameResult::Refused,
+            Err(MdsError::NoSpace(_)) if self.plan.has(FaultKind::FullMds) => NameResult::Refused,
             // It may have happened, or may yet.
             Err(MdsError::Unavailable(_) | MdsError::Unknown) => return Ok(()),
             Err(MdsError::SessionEnded(_) | MdsError::SessionRevoked(_) | MdsError::NotSent(_)) => return Ok(()),

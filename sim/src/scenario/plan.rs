@@ -22,6 +22,8 @@ pub(super) enum FaultKind {
     CutAll,
     Partition,
     OneWay,
+    /// Paths between any nodes are cut, so that two may not reach each other while a third reaches both.
+    PartialPartition,
     Reset,
     Pause,
     Clock,
@@ -64,6 +66,10 @@ pub(super) enum FaultKind {
     Detour,
 }
 
+/// Seeds from here on, and so all fresh ones, draw more on top of all that follows ([`Plan::mix`]). Those below stay
+/// what they were when they broke, or showed a planted bug.
+pub(crate) const SEEDS_MIXED_FROM: u64 = 1 << 48;
+
 /// Seeds with these remainders have hosts that lose power, islands, flushes that fail before a cut, old copies of
 /// disks, small disks, or changes of membership. No draw decides it, so that the seeds of the regression list that have
 /// no such remainder stay what they were.
@@ -89,8 +95,7 @@ pub(crate) const SEEDS_SKEW_OF: u64 = 29;
 pub(crate) const SEEDS_SKEW: u64 = 15;
 /// In these an operator revokes clients, some of them cut off together with a chunk server.
 const SEEDS_REVOKE: u64 = 3;
-/// These are of the newer release from the start; all others of the older one, which keeps the seeds of the regression
-/// list what they were.
+/// Below [`SEEDS_MIXED_FROM`] only these are of the newer release from the start.
 const SEEDS_NEWEST: [u64; 3] = [17, 21, SEEDS_REVOKE];
 
 /// In seeds with these remainders stores keep next to no leaves in memory: the few there are would all fit, and none be
@@ -213,6 +218,8 @@ pub(super) struct Plan {
     pub keeper: bool,
     /// Clients die together with a server that lost the end of its log; nothing else takes copies out of reach.
     pub witnesses_die: bool,
+    /// Servers come and go beside faults that leave no disk to spare: none is wiped.
+    pub keeps_disks: bool,
 }
 
 /// The files of a seed.
@@ -252,6 +259,7 @@ impl Plan {
             rng.shuffle(&mut plan.faults);
             plan.faults.truncate(rng.range(1, 6) as usize);
         }
+        plan.mix(seed, &mut rng.split(2));
         plan.chaos_ns = FILES_NS;
         plan.fault_every = *rng.choose(&[2 * SECOND, 6 * SECOND, 20 * SECOND]).expect("not empty");
         plan.think = *rng.choose(&[20 * MS, 60 * MS, 100 * MS]).expect("not empty");
@@ -319,8 +327,9 @@ impl Plan {
             replaced: None,
             keeper: false,
             witnesses_die: false,
+            keeps_disks: false,
         };
-        if !faultless && !plan.faults.contains(&FaultKind::Rot) {
+        if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {
                 SEEDS_CUT_HOST => plan.draw_hosts(FaultKind::CutHost, rng),
                 SEEDS_ISLAND => plan.draw_hosts(FaultKind::Island, rng),
@@ -345,7 +354,7 @@ impl Plan {
                 plan.draw_apart(seed % SEEDS_APART_OF, rng);
             }
         }
-        let is_stuck = plan.faults.contains(&FaultKind::StuckDisk);
+        let is_stuck = plan.has(FaultKind::StuckDisk);
         if seed % SEEDS_SKEW_OF == SEEDS_REVOKE
             && !faultless
             && !taken
@@ -371,7 +380,34 @@ impl Plan {
         let only_copy = faults_rot || plan.wrong.is_some() || is_stuck;
         plan.skew = seed % SEEDS_SKEW_OF == SEEDS_SKEW && !faultless && !only_copy && !is_disaster(seed);
         plan.skew &= plan.wrong_log.is_none() && !plan.witnesses_die;
+        plan.mix(seed, rng);
         plan
+    }
+
+    /// Mostly the release that ships; partial partitions where there are others; and, in a third of the seeds, changes
+    /// of membership beside whatever else they have.
+    fn mix(&mut self, seed: u64, rng: &mut Rng) {
+        if seed < SEEDS_MIXED_FROM {
+            return;
+        }
+        if seed % SEEDS_SKEW_OF != SEEDS_SKEW && rng.chance(7, 8) {
+            self.shape.level = Level::CURRENT;
+        }
+        if self.has(FaultKind::Partition) || self.has(FaultKind::OneWay) {
+            self.faults.push(FaultKind::PartialPartition);
+        }
+        // Where disks are refused the operator is needed for replacing them.
+        let has_operator = self.has(FaultKind::Members) || self.has(FaultKind::OldCopy);
+        let has_operator = has_operator || self.wrong.is_some() || self.wrong_log.is_some();
+        if !self.faults.is_empty() && !has_operator && rng.chance(1, 3) {
+            self.faults.push(FaultKind::Members);
+            self.keeps_disks = true;
+        }
+    }
+
+    /// True when the seed draws this kind of fault.
+    pub fn has(&self, fault: FaultKind) -> bool {
+        self.faults.contains(&fault)
     }
 
     /// Chunk servers are started from older copies of their disks.
@@ -459,7 +495,10 @@ impl Plan {
     /// get through would leave the lost one alone in it.
     pub fn may_lose_a_disk(&self) -> bool {
         let harmless = |fault: &FaultKind| *fault == FaultKind::Members || WITH_ROT.contains(fault);
-        !self.skew && self.faults.iter().all(harmless) && self.volumes.iter().all(|volume| volume.replicas >= 2)
+        !self.skew
+            && !self.keeps_disks
+            && self.faults.iter().all(harmless)
+            && self.volumes.iter().all(|volume| volume.replicas >= 2)
     }
 
     /// Servers that hold about two thirds of what clients want to write, and few faults, so that they get full.

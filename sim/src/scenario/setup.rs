@@ -45,8 +45,9 @@ impl Scenario {
                 })
             })?;
         }
+        // Witnesses die beside disks that do wrong, and beside old copies, whose line may fork.
         let may_refuse_a_disk = self.plan.witnesses_die || self.wrong_log.is_some();
-        if self.plan.faults.contains(&FaultKind::Members) || may_refuse_a_disk || self.plan.skew {
+        if self.plan.has(FaultKind::Members) || may_refuse_a_disk || self.plan.skew {
             self.cluster.create_operator();
         }
         for _ in 0..self.plan.shape.cs {

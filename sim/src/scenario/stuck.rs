@@ -90,14 +90,14 @@ impl Scenario {
     /// A chunk server that ended because its disk was stuck is started anew, as systemd would.
     pub(super) fn start_after_stall(&mut self, node: NodeIndex) {
         let index = self.cluster.cs.iter().position(|cs| cs.node == node);
-        if let Some(index) = index.filter(|_| self.plan.faults.contains(&FaultKind::StuckDisk)) {
+        if let Some(index) = index.filter(|_| self.plan.has(FaultKind::StuckDisk)) {
             self.restore_after(STARTED_AGAIN_AFTER, Restore::StartCs(index));
         }
     }
 
     /// While one disk is stuck, and nothing else is wrong, everything ends within a bound.
     pub(super) fn check_goes_on(&self) -> Verdict {
-        if !self.chaos || !self.plan.faults.contains(&FaultKind::StuckDisk) {
+        if !self.chaos || !self.plan.has(FaultKind::StuckDisk) {
             return Ok(());
         }
         let now = self.now();

@@ -290,7 +290,7 @@ impl Scenario {
     /// True where reads have failed or returned something else: with a leaf of the index goes who owns the slots that
     /// it referred to.
     fn may_lose_leaves(&self, node: NodeIndex) -> bool {
-        let fails = self.plan.faults.contains(&FaultKind::DiskFails) && self.faults.failing.contains_key(&node);
+        let fails = self.plan.has(FaultKind::DiskFails) && self.faults.failing.contains_key(&node);
         fails || self.may_hold_damage()
     }
 

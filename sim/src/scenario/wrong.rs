@@ -237,6 +237,6 @@ impl Scenario {
 
     /// True when copies may hold what nobody has noticed yet, so that all are verified at the end.
     pub(super) fn may_hold_damage(&self) -> bool {
-        self.wrong.is_some() || self.plan.faults.contains(&FaultKind::Rot)
+        self.wrong.is_some() || self.plan.has(FaultKind::Rot)
     }
 }

@@ -66,7 +66,8 @@ pub fn run(args: &SimArgs) -> Result<i32> {
     if args.regressions {
         return Ok(run_all(cairn_sim::regressions(args.fsx), None, &options));
     }
-    let first = args.first.unwrap_or_else(|| u64::from_le_bytes(cairn_env_real::random_bytes()) >> 16);
+    let fresh = || cairn_sim::first_fresh_seed(u64::from_le_bytes(cairn_env_real::random_bytes()));
+    let first = args.first.unwrap_or_else(fresh);
     eprintln!("first seed {first}");
     match (args.seeds, args.minutes) {
         (Some(count), None) => Ok(run_all(first..first + count, None, &options)),

@@ -487,6 +487,9 @@ impl Volume {
             self.reconcile_again(ctx);
             return;
         }
+        if planted!("take_over_leaves_differences") {
+            copies.clear();
+        }
         let count = copies.len();
         reconcile.stage = Stage::Copy;
         reconcile.copies = copies;
