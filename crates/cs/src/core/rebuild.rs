@@ -828,8 +828,8 @@ impl CsCore {
         }
     }
 
-    /// The link to a source has ended. Where it `broke` while it worked, the round begins anew, once for each source: that
-    /// may have writes that no other has.
+    /// The link to a source has ended. Where it `broke` while it worked, the round begins anew, once for each source:
+    /// that may have writes that no other has.
     pub(super) fn source_down(&mut self, now: Now, addr: SocketAddr, reason: &str, broke: bool, out: &mut Effects) {
         for chunk in self.rebuilds_from(addr) {
             let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { continue };

@@ -20,7 +20,7 @@ impl Core {
     ) {
         let changed = Rc::clone(file);
         if file.truncations.get() > 0 {
-            // One whose lease is lost meanwhile will be refused: it must not wait for the next, and take it from others.
+            // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
             let fences = file.fences.get();
             let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
                 true => core.begin_change(&changed, done, change),
