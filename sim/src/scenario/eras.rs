@@ -214,6 +214,8 @@ impl Scenario {
     /// Asks every metadata server that runs for the chunk maps; the highest version of a chunk counts.
     pub(super) fn learn_sets(&mut self) {
         let lacking = self.lacking();
+        let down = self.cluster.cs.iter().filter(|cs| !cs.retired && !self.cluster.is_running(cs.node));
+        let down: Vec<CsId> = down.filter_map(|cs| cs.id).collect();
         for mds in &self.cluster.mds {
             for (index, volume) in self.volumes.iter().enumerate() {
                 let request = MdsRequest::ChunkMap { volume: volume.info.volume, index: 0, limit: 64 };
@@ -226,9 +228,9 @@ impl Scenario {
                         let current: Vec<CsId> = current.map(|replica| replica.cs).collect();
                         let heirs = &mut self.eras.heirs;
                         let lacks = |cs: &CsId| lacking.contains(cs) || heirs.contains(&(entry.chunk, *cs));
-                        // Who was there before and still is has been the source; where all changed, anybody was.
-                        let mut sources: Vec<CsId> =
-                            known.2.iter().copied().filter(|cs| current.contains(cs)).collect();
+                        // Who was there before and still is has been the source, unless it is down; else anybody was.
+                        let was_source = |cs: &CsId| current.contains(cs) && !down.contains(cs);
+                        let mut sources: Vec<CsId> = known.2.iter().copied().filter(was_source).collect();
                         if sources.is_empty() {
                             sources.clone_from(&known.2);
                         }

@@ -449,7 +449,12 @@ impl Scenario {
             (change, Ok(other)) => {
                 return Err(broken(Invariant::I17, format!("{change:?} was answered with {other:?}")));
             }
-            // Drained before it was called off, or before the answer came.
+            // Drained before it was called off, or before the answer came; there may be no leader to look at just now.
+            (Change::KeepCs(index) | Change::DrainCs(index), Err(MdsError::Refused(why)))
+                if why.ends_with("was removed from the cluster") =>
+            {
+                self.drained(index)
+            }
             (Change::KeepCs(index) | Change::DrainCs(index), Err(MdsError::Refused(_) | MdsError::NotFound(_))) => {
                 if self.is_dropped(index) {
                     self.drained(index)
