@@ -437,7 +437,7 @@ pub enum OpenError {
         expected: [u8; 16],
     },
     /// The device is smaller than the store.
-    #[error("the device has {device_bytes} bytes, the store needs {store_bytes}; was it truncated?")]
+    #[error("the device has {device_bytes} bytes, the store needs {store_bytes}: it is another device, or truncated")]
     Truncated {
         /// Size of the device.
         device_bytes: u64,

@@ -124,6 +124,10 @@ impl fmt::Display for Report {
         match self.findings.iter().map(|finding| finding.severity).max() {
             None | Some(Severity::Note) => write!(f, "healthy"),
             Some(Severity::Damage) => write!(f, "damaged: the store opens; let other replicas repair what is listed"),
+            Some(Severity::Fatal) if self.findings.iter().any(|finding| finding.structure == "device") => write!(
+                f,
+                "cannot be opened: the device is too small; look at it first, and remove this server only if its store is lost"
+            ),
             Some(Severity::Fatal) => write!(f, "cannot be opened: remove this server and let its data be rebuilt"),
         }
     }

@@ -265,7 +265,9 @@ fn print_chunks(stat: &ClusterStat) {
         .filter(|(name, count, _)| *count > 0 || *name == "healthy")
         .map(|(name, count, verdict)| {
             let percent = if c.total == 0 { 100.0 } else { 100.0 * *count as f64 / c.total as f64 };
-            format!("{name} {count} ({percent:.0} %) [{verdict}]")
+            // Of these, copies are counted, and a chunk has several.
+            let share = if *name == "damaged" { "copies".to_owned() } else { format!("({percent:.0} %)") };
+            format!("{name} {count} {share} [{verdict}]")
         })
         .collect();
     println!("Chunks: {} in all; {}", c.total, shown.join(", "));

@@ -270,7 +270,10 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         && old.state != CsState::Dropped
         && context.call(MdsRequest::CsReplace { cs, store: made.store }).is_ok()
     {
-        eprintln!("{} is the store of {cs} already. For another disk name an empty directory there", dir.display());
+        eprintln!(
+            "nothing was changed: {} is the store of {cs} already. To replace that store, name an empty directory",
+            dir.display()
+        );
         return Ok(());
     }
     let old = waits::until_noticed(context, old)?;

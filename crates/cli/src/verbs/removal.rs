@@ -156,10 +156,18 @@ pub fn tell_given_up(context: &Context, cs: CsId) -> Result<()> {
 
 /// Refuses to empty a server whose data have nowhere to go: that would never end.
 pub fn check_drain(context: &Context, cs: CsId) -> Result<()> {
-    match context.block_on(async |client| against_drain(&client, cs).await)? {
-        Some(why) => bail!("refused: {why}"),
-        None => Ok(()),
+    let removal = context.block_on(async |client| examine(&client, cs).await)?;
+    if let Some(why) = &removal.drain {
+        bail!("refused: {why}");
     }
+    awaiting(&removal, cs).for_each(|line| eprintln!("{line}"));
+    Ok(())
+}
+
+/// What cannot be copied before a server answers again, line by line. Only a silent one may be dropped by force.
+fn awaiting(removal: &Removal, cs: CsId) -> impl Iterator<Item = String> {
+    let lost = removal.lost.iter().filter(|_| removal.force.is_none());
+    lost.map(move |lost| format!("{cs} does not answer, and is not empty before it is back: {}", describe(lost)))
 }
 
 /// Shows what a removal would mean; the exit code is that of the real one.
@@ -197,10 +205,12 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
     }
     if force {
         removal.lost.iter().for_each(|lost| println!("lost: {}", describe(lost)));
+    } else {
+        awaiting(&removal, cs).for_each(|line| println!("{line}"));
     }
     match against {
         Some(why) => println!("it would be refused: {why}"),
-        None => println!("nothing speaks against it; nothing was changed"),
+        None => println!("it would not be refused; nothing was changed"),
     }
     Ok(code)
 }
