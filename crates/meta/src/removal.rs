@@ -5,7 +5,6 @@ use crate::keys;
 use crate::kv::Kv;
 use crate::placement::{self, Wish};
 use crate::record::{Chunk, Inode, Presence, Standing};
-use crate::recover::HOLD;
 use crate::state::{Meta, decode_record};
 use cairn_stdx::{limit, planted};
 use cairn_types::{CsId, InodeId, VolumeId, format_size};
@@ -233,14 +232,7 @@ impl<K: Kv> Meta<K> {
                 name(volume)
             )
         };
-        let held = || {
-            format!(
-                "no copy is deleted while {HOLD} is 1, so {cs} would never be empty; look at the data, then `cairn \
-                 set-config {HOLD}=0`"
-            )
-        };
         let drain = words(self.check_drain(cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
-        let drain = drain.or_else(|| (chunks > 0 && self.on_hold()).then(held));
         let force = words(self.check_drop(cs));
         Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
     }

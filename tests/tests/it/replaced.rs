@@ -123,6 +123,7 @@ fn a_drain_is_called_off_and_waited_for() {
     cluster.cairn(&["set-config", "mds.recovery.hold=1"]).must_succeed("set-config");
     cluster.cairn(&["rm-cs", &number]).must_succeed("rm-cs");
     assert_eq!(server(&cluster, id).1, "draining");
+    cluster.cairn(&["rm-cs", &number, "--wait"]).must_fail("rm-cs --wait", 1, "mds.recovery.hold=0");
     cluster.cairn(&["rm-cs", &number, "--cancel"]).must_succeed("rm-cs --cancel");
     assert_eq!(server(&cluster, id).1, "active");
     cluster.cairn(&["set-config", "mds.recovery.hold=0"]).must_succeed("set-config");

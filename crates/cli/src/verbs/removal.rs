@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const WALK_MAX: usize = 200_000;
 /// Entries asked for at once.
 const PAGE: u32 = 1000;
+/// The parameter that is set after metadata were recovered.
+const HOLD: &str = "mds.recovery.hold";
 
 /// A volume or file that would be lost, by a name people know.
 struct Lost {
@@ -26,10 +28,12 @@ struct Removal {
     lost: Vec<Lost>,
     drain: Option<String>,
     force: Option<String>,
+    /// Why it would not become empty, though its copies are made elsewhere.
+    hold: Option<String>,
 }
 
 async fn examine(client: &LocalClient, cs: CsId) -> Result<Removal> {
-    let mut all = Removal { chunks: 0, lost: Vec::new(), drain: None, force: None };
+    let mut all = Removal { chunks: 0, lost: Vec::new(), drain: None, force: None, hold: None };
     let mut from = (VolumeId(0), 0);
     loop {
         let request = MdsRequest::CsExamine { cs, volume: from.0, index: from.1 };
@@ -57,6 +61,11 @@ async fn examine(client: &LocalClient, cs: CsId) -> Result<Removal> {
             None => break,
         }
     }
+    if all.chunks > 0 && is_on_hold(client).await? {
+        all.hold = Some(format!(
+            "no copy is deleted from {cs} while {HOLD} is 1; look at the data, then `cairn set-config {HOLD}=0`"
+        ));
+    }
     let is_file = |lost: &&Lost| lost.chunks.name.is_empty();
     let files: BTreeSet<InodeId> = all.lost.iter().filter(is_file).map(|lost| InodeId(lost.chunks.volume.0)).collect();
     let paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files).await? };
@@ -68,6 +77,13 @@ async fn examine(client: &LocalClient, cs: CsId) -> Result<Removal> {
         };
     }
     Ok(all)
+}
+
+async fn is_on_hold(client: &LocalClient) -> Result<bool> {
+    match client.call(MdsRequest::ConfigList).await? {
+        MdsReply::Pairs(pairs) => Ok(pairs.iter().any(|(key, value)| key == HOLD && value == "1")),
+        other => Err(unexpected(&other)),
+    }
 }
 
 /// Paths of files, as far as a bounded walk finds them.
@@ -141,7 +157,8 @@ pub fn check(context: &Context, cs: CsId) -> Result<()> {
 
 /// Why a server cannot be emptied as things stand, if so.
 pub async fn against_drain(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
-    Ok(examine(client, cs).await?.drain)
+    let removal = examine(client, cs).await?;
+    Ok(removal.drain.or(removal.hold))
 }
 
 /// Tells what is given up with a server that is dropped whatever is lost: nobody can ask for it afterwards.
@@ -164,10 +181,11 @@ pub fn check_drain(context: &Context, cs: CsId) -> Result<()> {
     Ok(())
 }
 
-/// What cannot be copied before a server answers again, line by line. Only a silent one may be dropped by force.
+/// What a drain will wait for, line by line. Only a server that does not answer may be dropped by force.
 fn awaiting(removal: &Removal, cs: CsId) -> impl Iterator<Item = String> {
     let lost = removal.lost.iter().filter(|_| removal.force.is_none());
-    lost.map(move |lost| format!("{cs} does not answer, and is not empty before it is back: {}", describe(lost)))
+    let line = move |lost| format!("{cs} does not answer, and is not empty before it is back: {}", describe(lost));
+    lost.map(line).chain(removal.hold.clone())
 }
 
 /// Shows what a removal would mean; the exit code is that of the real one.

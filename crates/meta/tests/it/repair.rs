@@ -882,18 +882,6 @@ impl Cluster {
 }
 
 #[test]
-fn the_hold_after_a_recovery_speaks_against_a_drain() {
-    let mut cluster = filled(4, 6);
-    let cs = cluster.current(0)[0];
-    for hold in [true, false] {
-        let pairs = vec![("mds.recovery.hold".to_owned(), u8::from(hold).to_string())];
-        cluster.world.call(cluster.session, MdsRequest::ConfigSet { pairs }).unwrap();
-        let MdsReply::CsExamined { drain, .. } = cluster.examine(cs) else { panic!() };
-        assert_eq!(drain.map(|why| why.contains("`cairn set-config mds.recovery.hold=0`")), hold.then_some(true));
-    }
-}
-
-#[test]
 fn what_removing_a_server_would_lose_is_listed_and_refused() {
     let mut cluster = filled(3, 6);
     let all: Vec<CsId> = cluster.servers.keys().copied().collect();
