@@ -35,7 +35,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The parameter that keeps every copy where it is until the operator has looked at the report.
-pub(crate) const HOLD: &str = "mds.recovery.hold";
+pub const HOLD: &str = "mds.recovery.hold";
 /// How far ids, epochs and indexes go beyond the highest one found: more than was handed out unseen.
 const CHUNK_MARGIN: u64 = 1 << 32;
 const INODE_MARGIN: u64 = 1 << 24;

@@ -4,6 +4,7 @@ use crate::context::{Context, unexpected};
 use crate::exit;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
+use cairn_meta::recover::HOLD;
 use cairn_types::{CsId, InodeId, VolumeId};
 use cairn_wire::mds::{InodeKind, LostChunks, MdsReply, MdsRequest};
 use serde_json::json;
@@ -13,8 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const WALK_MAX: usize = 200_000;
 /// Entries asked for at once.
 const PAGE: u32 = 1000;
-/// The parameter that is set after metadata were recovered.
-const HOLD: &str = "mds.recovery.hold";
 
 /// A volume or file that would be lost, by a name people know.
 struct Lost {

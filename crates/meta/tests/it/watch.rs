@@ -212,29 +212,32 @@ fn used_space_that_sways_and_servers_that_join_do_not_fill_the_log() {
     assert!(told(&world) <= swayed + 1, "{}", told(&world));
 }
 
-#[test]
-fn an_eighth_metadata_server_is_refused_until_one_has_left() {
+fn add_mds(nonce: u64) -> MdsRequest {
+    MdsRequest::MdsAdd { addr: addr(nonce as u16), repository: "/m".into(), nonce }
+}
+
+/// A cluster in which so many metadata servers vote.
+fn with_voters(count: u64) -> World {
     let mut world = World::new();
-    let add = |nonce: u64| MdsRequest::MdsAdd { addr: addr(nonce as u16), repository: "/m".into(), nonce };
-    for nth in 2..=7 {
-        world.call(ClientId(0), add(nth)).unwrap();
+    for nth in 2..=count {
+        world.call(ClientId(0), add_mds(nth)).unwrap();
         world.command(Command::MdsVoter { mds: MdsId(nth), voter: true, wall_ns: world.wall_ns }).unwrap();
     }
-    let Err(MdsError::Refused(why)) = world.call(ClientId(0), add(8)) else { panic!("it is refused") };
+    world
+}
+
+#[test]
+fn an_eighth_metadata_server_is_refused_until_one_has_left() {
+    let mut world = with_voters(7);
+    let Err(MdsError::Refused(why)) = world.call(ClientId(0), add_mds(8)) else { panic!("it is refused") };
     assert!(why.contains("at most 7") && why.contains("`cairn rm-mds`"), "{why}");
     world.command(Command::MdsLeft { mds: MdsId(2), wall_ns: world.wall_ns }).unwrap();
-    world.call(ClientId(0), add(8)).unwrap();
+    world.call(ClientId(0), add_mds(8)).unwrap();
 }
 
 #[test]
 fn no_metadata_server_is_added_beside_one_that_does_not_run() {
-    let mut world = World::new();
-    let add = |nonce: u64| MdsRequest::MdsAdd { addr: addr(nonce as u16), repository: "/m".into(), nonce };
-    for nth in 2..=3 {
-        world.call(ClientId(0), add(nth)).unwrap();
-        let wall_ns = world.wall_ns;
-        world.command(Command::MdsVoter { mds: MdsId(nth), voter: true, wall_ns }).unwrap();
-    }
+    let mut world = with_voters(3);
     let is = |world: &mut World, lag: MdsLag| {
         let condition = MdsCondition { no_room: false, lag };
         let wall_ns = world.wall_ns;
@@ -243,15 +246,15 @@ fn no_metadata_server_is_added_beside_one_that_does_not_run() {
     };
     for lag in [MdsLag::Silent, MdsLag::Stopped] {
         is(&mut world, lag);
-        let Err(MdsError::Refused(why)) = world.call(ClientId(0), add(4)) else { panic!("it is refused") };
+        let Err(MdsError::Refused(why)) = world.call(ClientId(0), add_mds(4)) else { panic!("it is refused") };
         assert!(why.contains("MDS#2 does not run") && why.contains("`cairn rm-mds 2`"), "{why}");
-        world.call(ClientId(0), add(3)).expect("one that was admitted is answered as before");
+        world.call(ClientId(0), add_mds(3)).expect("one that was admitted is answered as before");
     }
     is(&mut world, MdsLag::None);
     assert_eq!(said(&world, &["MON-1039"]), ["MDS#2 at 127.0.0.1:2 was stopped", "MDS#2 at 127.0.0.1:2 runs again"]);
     is(&mut world, MdsLag::Stopped);
     world.command(Command::MdsLeft { mds: MdsId(2), wall_ns: world.wall_ns }).unwrap();
-    world.call(ClientId(0), add(4)).unwrap();
+    world.call(ClientId(0), add_mds(4)).unwrap();
 }
 
 #[test]
