@@ -135,6 +135,7 @@ pub fn neither_of_two_written_stores_is_let_in(seed: u64) {
     *world.disk(1) = right;
     world.start_cs(1);
     world.until(3 * SECOND, |world| !world.is_running(1));
+    assert!(world.log.iter().any(|line| line.contains("no directory of it holds all")), "{}", world.log.join("\n"));
     let handle = world.open(other, volume);
     check(&mut world, other, handle, 7);
 }

@@ -412,6 +412,7 @@ impl World {
         }
         if let Some(reason) = out.fatal {
             assert!(self.expendable == Some(place), "{reason}");
+            self.log.push(format!("{place} ends: {reason}"));
             return self.vanish(place);
         }
         let incarnation = self.places[place].incarnation;
