@@ -104,7 +104,7 @@ const SEEDS_SMALL_CACHE_OF: u64 = 73;
 const SEEDS_SMALL_CACHE: [u64; 22] =
     [7, 9, 12, 14, 21, 25, 26, 31, 33, 36, 41, 43, 51, 52, 59, 60, 62, 63, 65, 69, 70, 71];
 
-/// What shows gaps that docs/status.md names is drawn only where the build was told so (`CAIRN_SIM_WIDE=1`): clients
+/// What shows gaps that docs/limits.md names is drawn only where the build was told so (`CAIRN_SIM_WIDE=1`): clients
 /// that die together with a server while disks are full, after which volumes wait for room before they open.
 const WIDE: bool = option_env!("CAIRN_SIM_WIDE").is_some();
 
