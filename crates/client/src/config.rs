@@ -22,9 +22,9 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
 pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(15);
 /// Unsettled writes of one volume; beyond it writes wait for a flush.
 pub(crate) const UNSETTLED_MAX: usize = 16_384;
-/// Settled writes of one volume that stay in the tails until they are witnessed. Beyond it the oldest leave all the
+/// Settled writes of one volume that stay in the tails until they are reported. Beyond it the oldest leave all the
 /// same: I/O goes on while no metadata server answers, and tails must not grow for ever.
-pub(crate) const UNWITNESSED_MAX: u64 = 16_384;
+pub(crate) const UNREPORTED_MAX: u64 = 16_384;
 /// Bytes of unsettled writes of one volume; beyond it writes wait for a flush.
 pub(crate) const UNSETTLED_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of unsettled writes of all volumes of a client: they are kept in memory to be sent again when a server

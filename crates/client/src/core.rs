@@ -3,15 +3,15 @@
 //! Users hand in closures. They are never called from within a step: finished work is kept in order and taken with
 //! [`ClientCore::take_completions`] after the step, so that a callback may use the core again.
 
+use crate::close_report::Left;
 use crate::config::{CoreConfig, IDLE_LEASE_TIME, IDLE_LEASES_MAX, OpenError, RELEASE_BATCH, SizeRule};
-use crate::doubts::Doubts;
 use crate::io::{Ctx, Io, LinkUse, Links};
-use crate::left::Left;
+use crate::log_reports::LogReports;
 use crate::servers::{ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
 use crate::timers::{Timer, Timers};
+use crate::unflushed::UnflushedWrites;
 use crate::volume::Volume;
-use crate::witness::Witness;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_stdx::{Rng, Slab};
@@ -106,8 +106,8 @@ pub struct ClientCore {
     links: Links,
     session: Session,
     servers: Servers,
-    doubts: Doubts,
-    witness: Witness,
+    unflushed_writes: UnflushedWrites,
+    log_reports: LogReports,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
     done: Vec<Completion>,
@@ -146,8 +146,8 @@ impl ClientCore {
             timers: Timers::default(),
             links: Links::default(),
             servers: Servers::default(),
-            doubts: Doubts::default(),
-            witness: Witness::default(),
+            unflushed_writes: UnflushedWrites::default(),
+            log_reports: LogReports::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
             done: Vec::new(),
@@ -239,7 +239,7 @@ impl ClientCore {
     /// True when writes to this volume that were not flushed may be lost: the next flush tells, under this lease or a
     /// later one.
     pub fn is_doubtful(&self, volume: VolumeId) -> bool {
-        self.doubts.has(volume)
+        self.unflushed_writes.has(volume)
     }
 
     /// Volume, epoch and size of an open volume.
@@ -283,7 +283,7 @@ impl ClientCore {
             io,
             session: &mut self.session,
             servers: &mut self.servers,
-            doubts: &mut self.doubts,
+            unflushed_writes: &mut self.unflushed_writes,
             done: &mut self.done,
             config: &self.config,
             zeros: &self.zeros,
@@ -310,8 +310,8 @@ impl ClientCore {
             if refs == 0 && !volume.is_releasing() {
                 self.remove_volume(now, out, key);
             }
-        } else if volume.unwitnessed().is_some() {
-            self.witness.want(now.mono, &mut self.timers, key, volume.is_in_a_hurry());
+        } else if volume.unreported().is_some() {
+            self.log_reports.want(now.mono, &mut self.timers, key, volume.is_in_a_hurry());
         } else if volume.check_idle(now.mono) && volume.release_wanted {
             self.start_release(now, out, key);
         }
@@ -538,7 +538,7 @@ impl ClientCore {
         ctx.session.hang_up(&mut ctx.io);
         ctx.servers.hang_up(&mut ctx.io);
         self.stopped = true;
-        self.left.lost = self.doubts.volumes().collect();
+        self.left.lost = self.unflushed_writes.volumes().collect();
         self.left.revoked = self.session.revoked();
         out.log.extend(self.left.lines());
         if let Some(closing) = self.shutdown.take() {
@@ -636,10 +636,10 @@ impl ClientCore {
                 let (mut ctx, _) = self.ctx(now, out);
                 ctx.servers.on_heard(&mut ctx.io, &log, &result);
             }
-            Waiter::Witnessed(logs, marks) => {
+            Waiter::Reported(logs, marks) => {
                 let (mut ctx, _) = self.ctx(now, out);
                 logs.iter().for_each(|log| ctx.servers.on_heard(&mut ctx.io, log, &result));
-                self.on_witnessed(now, marks, result.is_ok(), out);
+                self.on_reported(now, marks, result.is_ok(), out);
             }
             Waiter::Released(keys) => {
                 if let Err(error) = result {
@@ -665,8 +665,8 @@ impl ClientCore {
                 self.on_server_event(now, event, out);
             } else if !self.release.is_empty() {
                 self.send_releases(now, out);
-            } else if let Some(keys) = self.witness.begin() {
-                self.have_witnessed(now, keys, out);
+            } else if let Some(keys) = self.log_reports.begin() {
+                self.report_logs(now, keys, out);
             } else {
                 break;
             }
@@ -739,22 +739,22 @@ impl ClientCore {
     }
 
     /// The metadata servers hear how long the logs of all chunk servers are by now: these hold what is settled.
-    fn have_witnessed(&mut self, now: Now, keys: BTreeSet<u64>, out: &mut Effects) {
-        let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.unwitnessed()?)));
+    fn report_logs(&mut self, now: Now, keys: BTreeSet<u64>, out: &mut Effects) {
+        let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.unreported()?)));
         let (marks, logs): (Vec<(u64, u64)>, _) = (marks.collect(), self.servers.all_news());
         if marks.is_empty() || logs.is_empty() {
-            return self.on_witnessed(now, marks, true, out);
+            return self.on_reported(now, marks, true, out);
         }
         let (mut ctx, _) = self.ctx(now, out);
-        ctx.call(MdsRequest::CsHeard { logs: logs.clone() }, Waiter::Witnessed(logs, marks));
+        ctx.call(MdsRequest::CsHeard { logs: logs.clone() }, Waiter::Reported(logs, marks));
     }
 
-    fn on_witnessed(&mut self, now: Now, marks: Vec<(u64, u64)>, is_heard: bool, out: &mut Effects) {
-        self.witness.answered();
+    fn on_reported(&mut self, now: Now, marks: Vec<(u64, u64)>, is_heard: bool, out: &mut Effects) {
+        self.log_reports.answered();
         for (key, mark) in marks {
             match is_heard {
-                true => self.with_volume(now, out, key, |volume, ctx| volume.on_witnessed(ctx, mark)),
-                false => self.witness.want(now.mono, &mut self.timers, key, false),
+                true => self.with_volume(now, out, key, |volume, ctx| volume.on_reported(ctx, mark)),
+                false => self.log_reports.want(now.mono, &mut self.timers, key, false),
             }
         }
     }
@@ -792,7 +792,7 @@ impl ClientCore {
                 }
                 Timer::Reconcile(key) => self.with_volume(now, out, key, |v, ctx| v.on_reconcile_timer(ctx)),
                 Timer::RollCall(key) => self.with_volume(now, out, key, |v, ctx| v.on_roll_call_timer(ctx)),
-                Timer::Witness => self.witness.on_timer(),
+                Timer::LogReport => self.log_reports.on_timer(),
                 Timer::Idle => self.release_idle(now, out),
                 Timer::Shutdown => self.on_shutdown_timer(now, out),
             }

@@ -1,7 +1,7 @@
 //! A client on a thread of its own, reached from any thread.
 
+use crate::close_report::CloseError;
 use crate::config::{ClientConfig, ConnectError};
-use crate::left::CloseError;
 use crate::shell::LocalClient;
 use cairn_env_real::block_on_local;
 use std::collections::VecDeque;

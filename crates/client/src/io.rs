@@ -2,10 +2,10 @@
 
 use crate::config::CoreConfig;
 use crate::core::Completion;
-use crate::doubts::Doubts;
 use crate::servers::Servers;
 use crate::session::{Session, Waiter};
 use crate::timers::Timers;
+use crate::unflushed::UnflushedWrites;
 use cairn_env::Buf;
 use cairn_stdx::{FixedMap, Rng};
 use cairn_types::Instant;
@@ -84,7 +84,7 @@ pub(crate) struct Ctx<'a> {
     /// The chunk servers.
     pub servers: &'a mut Servers,
     /// Writes that may be lost.
-    pub doubts: &'a mut Doubts,
+    pub unflushed_writes: &'a mut UnflushedWrites,
     /// Finished work of the users.
     pub done: &'a mut Vec<Completion>,
     /// Settings.

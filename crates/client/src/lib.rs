@@ -12,23 +12,23 @@
 //!
 //! Start at [`ClientCore`] for the state, at `volume/mod.rs` for the data path.
 
+mod close_report;
 pub mod cluster;
 mod config;
 mod core;
-mod doubts;
 mod handle;
 mod io;
-mod left;
+mod log_reports;
 mod servers;
 mod session;
 mod shell;
 mod timers;
+mod unflushed;
 mod volume;
-mod witness;
 
+pub use close_report::{CloseError, Left, LeftVolume};
 pub use config::*;
 pub use core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 pub use handle::Client;
-pub use left::{CloseError, Left, LeftVolume};
 pub use session::CallDone;
 pub use shell::{LocalClient, LocalVolume};

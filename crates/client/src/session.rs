@@ -40,8 +40,8 @@ pub(crate) enum Waiter {
     Topology,
     /// They hear how long the log of a chunk server was.
     Heard(HeardLog),
-    /// The same of all servers, which witnesses these settled marks of volumes, by key.
-    Witnessed(Vec<HeardLog>, Vec<(u64, u64)>),
+    /// The same of all servers, which covers these settled marks of volumes, by key.
+    Reported(Vec<HeardLog>, Vec<(u64, u64)>),
     /// Leases were given back; the volumes by key.
     Released(Vec<u64>),
     /// Nobody.

@@ -3,10 +3,10 @@
 //! Callbacks run after the turn in which their work ended, outside of every borrow: they may submit again, which goes
 //! out with the next turn. All that is submitted within one turn leaves with one write per socket.
 
+use crate::close_report::CloseError;
 use crate::cluster::ClusterFiles;
 use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
 use crate::core::{ClientCore, Completion, Notice, VolumeHandle};
-use crate::left::CloseError;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
 use cairn_stdx::Rng;

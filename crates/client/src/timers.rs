@@ -27,8 +27,8 @@ pub(crate) enum Timer {
     Reconcile(u64),
     /// Servers were asked whether they are there.
     RollCall(u64),
-    /// Have what is settled witnessed.
-    Witness,
+    /// Have what is settled reported.
+    LogReport,
     /// Look for leases to give back.
     Idle,
     /// Shutting down has taken long enough.

@@ -31,7 +31,7 @@ mod reads;
 mod recover;
 mod snapshot;
 mod store;
-mod testimony;
+mod startup_check;
 mod wal;
 pub mod wire;
 

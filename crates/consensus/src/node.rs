@@ -13,7 +13,7 @@ use crate::output::{Committed, CommittedKind, Output, RoleChange, SnapshotMeta, 
 use crate::reads::Reads;
 use crate::snapshot::Install;
 use crate::store::{LogStore, UNWRITTEN};
-use crate::testimony::Inquiry;
+use crate::startup_check::StartupCheck;
 use crate::wal::{Progress, Wal};
 use crate::wire::{self, Identity, Received};
 use cairn_env::{DiskDone, DiskError, DiskRequest};
@@ -63,7 +63,7 @@ pub(crate) struct Node {
     pub waiting: VecDeque<Entry>,
     /// The state machine has nothing, and the log does not begin with the first entry.
     pub state_lost: bool,
-    pub inquiry: Inquiry,
+    pub inquiry: StartupCheck,
     pub hang: Hang,
     pub role: RoleChange,
 }
@@ -157,7 +157,7 @@ impl Node {
         let (received, instance) = wire::decode(&self.identity, from, bytes)?;
         let counts = match &received {
             Received::Raft(message) => wire::counts(message.get_msg_type()),
-            Received::Testimony(testimony) => testimony.is_answer,
+            Received::PeerLogState(testimony) => testimony.is_answer,
         };
         if counts && !planted!("raft_vote_after_amnesia") {
             let known = self.raw.store().members().instance_of(from);
@@ -167,7 +167,7 @@ impl Node {
         }
         let message = match received {
             Received::Raft(message) => message,
-            Received::Testimony(testimony) => {
+            Received::PeerLogState(testimony) => {
                 self.hear_testimony(from, instance, testimony, out);
                 return Ok(());
             }

@@ -10,7 +10,7 @@ use crate::output::{Opened, Output, PeerStatus, Role, RoleChange, SnapshotMeta, 
 use crate::reads::Reads;
 use crate::recover::Recovered;
 use crate::store::LogStore;
-use crate::testimony::Inquiry;
+use crate::startup_check::StartupCheck;
 use crate::wal::Wal;
 use crate::wire::Identity;
 use cairn_types::{Instant, MdsId};
@@ -121,7 +121,7 @@ impl Node {
             waiting: VecDeque::new(),
             state_lost,
             hang: Hang::default(),
-            inquiry: Inquiry::new(nonce, config.election_ticks),
+            inquiry: StartupCheck::new(nonce, config.election_ticks),
             role,
         };
         node.begin_inquiry(out);

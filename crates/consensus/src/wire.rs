@@ -7,7 +7,7 @@ use crate::config::NUMBER_MAX;
 use crate::entry;
 use crate::error::ReceiveError;
 use crate::members::VOTERS_MAX;
-use crate::testimony::{Position, Testimony};
+use crate::startup_check::{Position, PeerLogState};
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{ClusterId, MdsId};
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -140,8 +140,8 @@ pub(crate) fn encode(identity: &Identity, message: &Message) -> Option<Vec<u8>> 
 }
 
 /// The bytes of a question at a start, or of its answer.
-pub(crate) fn encode_testimony(identity: &Identity, to: MdsId, testimony: &Testimony) -> Vec<u8> {
-    let Testimony { is_answer, opening, asked, term, last, heard, members_index, voters } = testimony;
+pub(crate) fn encode_testimony(identity: &Identity, to: MdsId, testimony: &PeerLogState) -> Vec<u8> {
+    let PeerLogState { is_answer, opening, asked, term, last, heard, members_index, voters } = testimony;
     assert!(voters.len() <= VOTERS_MAX, "{} voters", voters.len());
     let mut context: Vec<u8> = [*opening, *asked].iter().flat_map(|number| number.to_le_bytes()).collect();
     context.extend(voters.iter().flat_map(|id| id.0.to_le_bytes()));
@@ -171,7 +171,7 @@ pub(crate) fn encode_testimony(identity: &Identity, to: MdsId, testimony: &Testi
     bytes
 }
 
-fn decode_testimony(header: &MessageHeader, context: &[u8]) -> Result<Testimony, ReceiveError> {
+fn decode_testimony(header: &MessageHeader, context: &[u8]) -> Result<PeerLogState, ReceiveError> {
     let is_answer = header.kind == KIND_ANSWER;
     let (round, ids) = context.split_at_checked(QUESTION_SIZE).ok_or(ReceiveError::Malformed("round of a question"))?;
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
@@ -180,7 +180,7 @@ fn decode_testimony(header: &MessageHeader, context: &[u8]) -> Result<Testimony,
     if !named || (!is_answer && !voters.is_empty()) || header.flags != 0 {
         return Err(ReceiveError::Malformed("voters in a question or its answer"));
     }
-    Ok(Testimony {
+    Ok(PeerLogState {
         is_answer,
         opening: number(&round[..8]),
         asked: number(&round[8..]),
@@ -198,7 +198,7 @@ pub(crate) enum Received {
     /// Something for the library.
     Raft(Message),
     /// A question at a start, or its answer.
-    Testimony(Testimony),
+    PeerLogState(PeerLogState),
 }
 
 /// Reads a message that arrived on the connection of `expected`. Returns it with the sender's instance.
@@ -236,7 +236,7 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
             return Err(malformed("entries in a message without"));
         }
         let testimony = decode_testimony(&header, context)?;
-        return Ok((Received::Testimony(testimony), header.instance.get()));
+        return Ok((Received::PeerLogState(testimony), header.instance.get()));
     }
     let kind = KINDS.iter().find(|(number, _)| *number == header.kind);
     let kind = kind.ok_or(malformed("kind"))?.1;

@@ -8,6 +8,7 @@
 
 mod busy;
 mod calls;
+mod completeness;
 mod control;
 mod data;
 mod flush;
@@ -17,7 +18,6 @@ mod rebuild;
 mod scrub;
 mod stall;
 mod volume;
-mod vouch;
 
 use crate::blocks::{clear_blocks, merge_runs, no_blocks, set_blocks};
 use crate::lineage::Lineage;

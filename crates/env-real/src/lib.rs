@@ -13,6 +13,7 @@
 
 mod awake;
 pub mod clock;
+pub mod coroutine;
 pub mod cutter;
 mod device;
 pub mod disk;
@@ -22,17 +23,18 @@ mod level;
 mod link;
 pub mod log;
 pub mod offline;
-pub mod patient;
 pub mod reactor;
 mod ring;
 mod socket;
 mod sys;
 
+/// The path of [`coroutine`] in release 0.1.0.
+pub use coroutine as patient;
+pub use coroutine::{CoroutineProcess, Patient, wait_for};
 pub use device::stable_name;
 pub use disk::{Disk, DiskOptions, OpenDiskError};
 pub use file::{InBackground, put_in_place, replace_file, sync_parent};
 pub use level::release_level;
 pub use offline::OfflineDisk;
-pub use patient::{Patient, wait_for};
 pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local};
 pub use sys::{drop_cached, free_bytes, random_bytes, reserve_range};

@@ -153,7 +153,7 @@ impl<B: Base> MdsCore<B> {
         };
         // Before all that refuses: whoever reports expects no answer, and would close its only link to this server.
         if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
-            let report = crate::room::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
+            let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
             return self.room_reported(link, mds, report, effects);
         }
         if self.calls.writes.len() + self.calls.reads.len() >= CALLS_MAX {
@@ -236,9 +236,9 @@ impl<B: Base> MdsCore<B> {
             // Only a leader looks after what it has heard.
             Ok(()) => {
                 if let Some(cs) = missed {
-                    self.duty.missed_server(cs);
+                    self.leader_tasks.missed_server(cs);
                 }
-                return self.duty.heard_session(session, now.mono);
+                return self.leader_tasks.heard_session(session, now.mono);
             }
             Err(ProposeError::NotLeader(_)) => self.not_leader(),
             Err(ProposeError::Size { size, max }) => {
@@ -257,7 +257,7 @@ impl<B: Base> MdsCore<B> {
             return Err(self.meta.why_ended(client));
         }
         self.calls.bind_session(client, link);
-        self.duty.heard_session(client, now.mono);
+        self.leader_tasks.heard_session(client, now.mono);
         Ok(MdsReply::Done)
     }
 
@@ -270,7 +270,7 @@ impl<B: Base> MdsCore<B> {
         let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !self.is_active(*cs);
         // One that was started from another copy of its store meanwhile is told so by the state.
         let lasting = lasting || !self.meta.is_of_last_start(*cs, *boot);
-        if self.duty.heard_server(*cs, *boot, stats, lasting, now.mono) {
+        if self.leader_tasks.heard_server(*cs, *boot, stats, lasting, now.mono) {
             return self.propose_call(now, asked, call, effects);
         }
         let mut orders = self.meta.orders_for(*cs, ORDERS_MAX);
@@ -316,13 +316,13 @@ impl<B: Base> MdsCore<B> {
                 if !stat.mds_silent.is_empty() && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
-                let awaits = self.leading && self.duty.awaits_first_words(&stat.cs, now.mono);
+                let awaits = self.leading && self.leader_tasks.awaits_first_words(&stat.cs, now.mono);
                 if awaits && stat.health != ClusterHealth::Failed {
                     stat.health = ClusterHealth::Unknown;
                 }
-                self.duty.freshen(&mut stat.cs);
+                self.leader_tasks.freshen(&mut stat.cs);
             }
-            Ok(MdsReply::Topology { cs, .. }) => self.duty.freshen(cs),
+            Ok(MdsReply::Topology { cs, .. }) => self.leader_tasks.freshen(cs),
             _ => {}
         }
     }
@@ -353,7 +353,7 @@ impl<B: Base> MdsCore<B> {
     pub(crate) fn link_down(&mut self, now: Now, link: LinkId) {
         self.group.link_down(link, now.mono);
         if let Some(cs) = self.calls.forget_link(link) {
-            self.duty.lost_server(cs, now.mono);
+            self.leader_tasks.lost_server(cs, now.mono);
         }
         self.images.link_down(link);
     }

@@ -4,11 +4,11 @@ use crate::backup::Backups;
 use crate::base::{Base, BaseError};
 use crate::calls::Calls;
 use crate::checkpoint::{Checkpoint, decode_members};
-use crate::duty::Duty;
+use crate::free_space::FreeSpace;
 use crate::group::Group;
 use crate::image::Images;
+use crate::leader_tasks::LeaderTasks;
 use crate::probe::Probes;
-use crate::room::Rooms;
 use cairn_consensus::{Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
 use cairn_meta::{Command, CommandError, Meta, MetaEffect};
@@ -58,12 +58,12 @@ pub struct MdsCore<B: Base> {
     pub(crate) consensus: Consensus,
     pub(crate) meta: Meta<Overlay<B>>,
     pub(crate) calls: Calls,
-    pub(crate) duty: Duty,
+    pub(crate) leader_tasks: LeaderTasks,
     pub(crate) group: Group,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) images: Images,
     pub(crate) backups: Backups,
-    pub(crate) rooms: Rooms,
+    pub(crate) rooms: FreeSpace,
     pub(crate) probes: Probes,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
@@ -85,12 +85,12 @@ impl<B: Base> MdsCore<B> {
             consensus: Consensus::new(config.log.clone()),
             meta: Meta::open_at(Overlay::new(base), config.level),
             calls: Calls::default(),
-            duty: Duty::default(),
+            leader_tasks: LeaderTasks::default(),
             group: Group::new(config.id, &config.servers, &config.moved),
             checkpoint: Checkpoint::default(),
             images: Images::default(),
             backups: Backups::default(),
-            rooms: Rooms::default(),
+            rooms: FreeSpace::default(),
             probes: Probes::default(),
             leading: false,
             state_lost: false,
@@ -405,7 +405,7 @@ impl<B: Base> MdsCore<B> {
         if self.images.writing() {
             self.look_at_images(effects);
         }
-        if self.duty.due(now.mono, DUTY_PERIOD) {
+        if self.leader_tasks.due(now.mono, DUTY_PERIOD) {
             self.backups.look(now.mono);
             self.probes.look(now.mono, effects);
             self.look_at_checkpoint(effects);
@@ -444,15 +444,15 @@ impl<B: Base> Process for MdsCore<B> {
             // spin.
             return;
         }
-        let duty = self.duty.next(DUTY_PERIOD).max(now.mono);
+        let duty = self.leader_tasks.next(DUTY_PERIOD).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
         effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| tick.min(duty)));
     }
 }
 
 #[cfg(test)]
-mod duty_tests;
-#[cfg(test)]
 mod image_tests;
+#[cfg(test)]
+mod leader_tests;
 #[cfg(test)]
 mod tests;

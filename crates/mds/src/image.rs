@@ -9,7 +9,7 @@
 use crate::base::{Base, ImageMark, ImageReader, Records};
 use crate::checkpoint::{Flushing, decode_members};
 use crate::core::MdsCore;
-use crate::sending::{Sending, WINDOW};
+use crate::image_sender::{Sending, WINDOW};
 use cairn_consensus::{SnapshotError, SnapshotMeta, SnapshotWanted};
 use cairn_types::{MdsId, NodeId};
 use cairn_wire::mds::ImagePiece;

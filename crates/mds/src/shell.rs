@@ -5,7 +5,7 @@ use crate::core::{MdsConfig, MdsCore};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
 use cairn_env_real::{
-    Disk, DiskOptions, Identity, OpenDiskError, Patient, Reactor, ReactorConfig, ReactorOptions, Stopped,
+    CoroutineProcess, Disk, DiskOptions, Identity, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
 };
 use cairn_stdx::Rng;
 use cairn_types::{ClusterId, Duration, Instant, MdsId, NodeId};
@@ -188,7 +188,7 @@ fn run_core(
     let repository = Rc::clone(repository);
     let watched = Watched { core: Some(core), damage: Rc::clone(&damage), repository, looked: Instant(0) };
     let stopped = cairn_env_real::block_on_local(async move {
-        let reactor = Patient::start(reactor_config, watched)?;
+        let reactor = CoroutineProcess::start(reactor_config, watched)?;
         if let Some(on_ready) = on_ready.take() {
             on_ready(addr);
         }
@@ -243,7 +243,7 @@ impl Watched {
 }
 
 /// Has the cluster know that this server stops, if it can be told in a moment.
-async fn tell_of_stop(reactor: &Reactor<Patient<Watched>>) {
+async fn tell_of_stop(reactor: &Reactor<CoroutineProcess<Watched>>) {
     reactor.with(|patient, now, effects| {
         patient.call(now, effects, |watched, now, effects| {
             if let Some(core) = &mut watched.core {
@@ -260,7 +260,7 @@ async fn tell_of_stop(reactor: &Reactor<Patient<Watched>>) {
     }
 }
 
-fn stop_on_signal(reactor: &Reactor<Patient<Watched>>) -> std::io::Result<()> {
+fn stop_on_signal(reactor: &Reactor<CoroutineProcess<Watched>>) -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut signals = signal(kind)?;

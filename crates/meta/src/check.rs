@@ -1,9 +1,10 @@
 //! The whole state held against itself: every sum and index is counted again. For tests and the simulator.
 
-use crate::kv::Kv;
-use crate::record::{Chunk, Dentry, Inode, Order, OrderKindRecord, SessionState};
 use crate::state::{Meta, decode_record};
-use crate::{chunks, keys};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Dentry, Inode, Order, OrderKindRecord, SessionState};
+use crate::volume::chunks;
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{ChunkCounts, InodeKind, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};

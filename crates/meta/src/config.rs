@@ -1,8 +1,8 @@
 //! Configuration parameters of the cluster: one table with defaults, ranges and explanations.
 
 use crate::command::Answer;
-use crate::kv::Kv;
 use crate::state::{Meta, short};
+use crate::storage::kv::Kv;
 use cairn_stdx::planted;
 use cairn_types::ClientId;
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
@@ -62,7 +62,7 @@ pub const PARAMETERS: &[Parameter] = &[
               looked at its report.",
     },
     Parameter {
-        key: crate::rebalance::GAP,
+        key: crate::redundancy::rebalance::GAP,
         default: 10,
         min: 1,
         max: 100,
@@ -70,7 +70,7 @@ pub const PARAMETERS: &[Parameter] = &[
               which copies begin to move; they do until it is half of it; 100: never.",
     },
     Parameter {
-        key: crate::rebalance::MOVES,
+        key: crate::redundancy::rebalance::MOVES,
         default: 2,
         min: 1,
         max: 256,

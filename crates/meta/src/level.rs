@@ -3,9 +3,9 @@
 //! I15: nothing of a level above the cluster's is ever in the log or in the image, but for the command that raises it.
 
 use crate::command::Answer;
-use crate::kv::Kv;
-use crate::record::{Globals, Server};
 use crate::state::Meta;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Globals, Server};
 use cairn_types::Level;
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
@@ -76,7 +76,7 @@ impl<K: Kv> Meta<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Presence;
+    use crate::storage::record::Presence;
     use crate::{Command, MemKv};
     use cairn_types::{ChunkId, ClientId, ClusterId, CsId, HostId, MdsId};
     use cairn_wire::mds::{Call, CsStats, Location, MdsInfo, MdsRequest};

@@ -18,45 +18,25 @@
 //! Start at [`Meta`] in `state.rs` for the frame, [`Command`] for what goes in, `chunks.rs` for the heart, [`recover`]
 //! for what is done when all of it is lost.
 
-mod ailing;
 mod check;
-mod chunks;
 mod command;
 pub mod config;
-mod events;
-mod exclusion;
-mod full;
-mod inodes;
-mod jobs;
-mod keys;
-mod kv;
-mod leases;
 mod level;
-mod lineage;
-mod load;
-mod members;
+mod monitor;
 mod namespace;
-mod orders;
-pub mod placement;
-mod queue;
-mod rebalance;
-pub mod record;
+mod nodes;
 pub mod recover;
-mod removal;
-mod rename;
-mod repair;
-mod servers;
-mod sessions;
-mod stat;
+mod redundancy;
 mod state;
-mod torn;
+mod storage;
 mod userkv;
-mod volumes;
-mod watch;
+mod volume;
 
 pub use command::{Answer, Applied, Command, CommandError, MetaEffect, Recipient};
-pub use inodes::SIZE_MAX;
-pub use kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
-pub use servers::REPORT_MAX;
+pub use namespace::inodes::SIZE_MAX;
+pub use nodes::servers::REPORT_MAX;
+pub use redundancy::placement;
 pub use state::Meta;
+pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
+pub use storage::record;
 pub use userkv::KV_KEY_MAX;

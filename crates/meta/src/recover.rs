@@ -19,11 +19,11 @@ mod report;
 
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
-use crate::chunks::chunks_end;
-use crate::keys;
-use crate::kv::{BaseKv, Kv, MemKv};
-use crate::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
 use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::{BaseKv, Kv, MemKv};
+use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
+use crate::volume::chunks::chunks_end;
 use cairn_stdx::planted;
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, Level, MdsId, Redundancy, VolumeId,
@@ -713,7 +713,7 @@ impl Recovery<'_> {
 
 /// Size of a chunk as a power of two, if a volume can have chunks of the size of its copies.
 fn chunk_shift(seen: &[Seen<'_>]) -> Option<u8> {
-    let valid = crate::volumes::CHUNK_SIZE_MIN..=crate::volumes::CHUNK_SIZE_MAX;
+    let valid = crate::volume::catalog::CHUNK_SIZE_MIN..=crate::volume::catalog::CHUNK_SIZE_MAX;
     let mut sizes = seen.iter().map(|(_, copy)| u64::from(copy.block_count) * BLOCK_SIZE_U64);
     let size = sizes.find(|size| size.is_power_of_two() && valid.contains(size))?;
     Some(size.trailing_zeros() as u8)

@@ -1,12 +1,13 @@
 //! The state machine itself: opening, applying, querying, checkpoints and digests.
 
 use crate::command::{Answer, Applied, Command, MetaEffect, Recipient};
-use crate::kv::{BaseKv, Kv, Memtable, Overlay, Pairs};
-use crate::orders::OrderIndex;
-use crate::placement::{Domains, Slot};
-use crate::queue::QueueHeads;
-use crate::record::{Globals, Inode, Server, Session};
-use crate::{config, keys};
+use crate::config;
+use crate::redundancy::orders::OrderIndex;
+use crate::redundancy::placement::{Domains, Slot};
+use crate::redundancy::queue::QueueHeads;
+use crate::storage::keys;
+use crate::storage::kv::{BaseKv, Kv, Memtable, Overlay, Pairs};
+use crate::storage::record::{Globals, Inode, Server, Session};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
@@ -232,7 +233,11 @@ impl<K: Kv> Meta<K> {
             }
             Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
-                self.mds_condition_changed(mds, condition, &crate::ailing::Figures { free, lacks, silent_s });
+                self.mds_condition_changed(
+                    mds,
+                    condition,
+                    &crate::nodes::mds_health::Figures { free, lacks, silent_s },
+                );
             }
             Command::MdsLeads { mds, term, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -283,7 +288,7 @@ impl<K: Kv> Meta<K> {
             SessionRevoke { client } => self.session_revoke(client),
             SetAttr { inode, set } => self.set_attr(client, inode, &set, now_ns),
             Create { parent, name, kind, mode, uid, gid, rdev, lease } => {
-                let new = crate::namespace::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
+                let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
                 self.create(client, parent, &name, new, lease, now_ns)
             }
             Symlink { parent, name, target, uid, gid } => self.symlink(client, parent, &name, target, uid, gid, now_ns),
@@ -320,7 +325,7 @@ impl<K: Kv> Meta<K> {
             CsHeard { logs } => self.cs_heard(&logs),
             LevelRaise { level } => self.level_raise(level),
             CsHeartbeat { cs, boot, stats, done, damaged, failed } => {
-                let beat = crate::servers::Heartbeat { boot, stats, done, damaged, failed };
+                let beat = crate::nodes::servers::Heartbeat { boot, stats, done, damaged, failed };
                 self.cs_heartbeat(cs, beat)
             }
             CsReport { cs, after, chunks, last } => self.cs_report(cs, after, &chunks, last),

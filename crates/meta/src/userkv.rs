@@ -1,9 +1,9 @@
 //! The small key-value store for services, with revisions for compare-and-set.
 
 use crate::command::Answer;
-use crate::keys;
-use crate::kv::Kv;
 use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
 use cairn_wire::mds::{KV_VALUE_MAX, LIST_MAX, MdsError, MdsReply};
 
 /// Longest key, in bytes.

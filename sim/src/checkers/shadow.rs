@@ -118,8 +118,8 @@ pub struct Shadow {
     next: u64,
     /// Writes acknowledged that no acknowledged flush covers yet, by volume.
     unflushed: BTreeMap<u64, Vec<OpId>>,
-    /// Eras that ended, by volume.
-    eras: BTreeMap<u64, u64>,
+    /// AllowedLoss that ended, by volume.
+    allowed_loss: BTreeMap<u64, u64>,
     /// When the last acknowledged flush of a volume was answered, in this era.
     flushed: BTreeMap<u64, u64>,
     /// What was written after the last acknowledged flush of the eras that ended, by volume.
@@ -160,7 +160,7 @@ impl Shadow {
 
     /// How many eras of a volume have ended.
     pub fn era(&self, volume: u64) -> u64 {
-        self.eras.get(&volume).copied().unwrap_or_default()
+        self.allowed_loss.get(&volume).copied().unwrap_or_default()
     }
 
     fn record(&mut self, op: OpRecord) -> OpId {
@@ -214,7 +214,7 @@ impl Shadow {
             record.values.push(value);
             self.blocks_read += 1;
         }
-        if record.era != self.eras.get(&record.volume).copied().unwrap_or_default() {
+        if record.era != self.allowed_loss.get(&record.volume).copied().unwrap_or_default() {
             self.ops.remove(&op);
         }
         Ok(())
@@ -281,7 +281,7 @@ impl Shadow {
         }
         let mine = self.blocks.iter_mut().filter(|(key, _)| key.volume == volume);
         mine.for_each(|(_, state)| state.floor = None);
-        *self.eras.entry(volume).or_default() += 1;
+        *self.allowed_loss.entry(volume).or_default() += 1;
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Faults: what breaks, for how long. What that allows to be lost is in `super::eras`.
+//! Faults: what breaks, for how long. What that allows to be lost is in `super::allowed_loss`.
 
 use super::cluster::{Cluster, SimMds};
 use super::plan::{FaultKind, SEEDS_ISLAND, SEEDS_OF};
@@ -203,9 +203,9 @@ impl Scenario {
             FaultKind::Island => self.isolate_host(),
             FaultKind::OldCopy => self.use_old_copy()?,
             FaultKind::Members => self.change_members()?,
-            FaultKind::WrongDisk => self.do_wrong(),
+            FaultKind::FaultyDisk => self.do_wrong(),
             FaultKind::RestartWrong => self.restart_wrong(),
-            FaultKind::WrongLog => self.do_wrong_to_log(),
+            FaultKind::FaultyLog => self.do_wrong_to_log(),
             FaultKind::RestartWrongLog => self.restart_wrong_log(),
             FaultKind::Revoke => self.revoke_client()?,
             FaultKind::StuckDisk => self.stick_disk(),
@@ -531,7 +531,7 @@ impl Scenario {
         }
         if !copy.is_in && now > copy.since + SECOND / 10 && self.may_fall_back(copy.index) {
             // It lacks all that was written since, also what was flushed meanwhile and nobody heard of.
-            self.eras.falls_back(copy.index, now);
+            self.allowed_loss.falls_back(copy.index, now);
             self.power_is_lost(&[copy.index])?;
             self.cluster.world.kill(node);
             std::mem::swap(&mut self.cluster.world.nodes[node.0].disks[0], &mut copy.other);
@@ -596,7 +596,7 @@ impl Scenario {
     pub(super) fn disturb(&mut self, node: NodeIndex) {
         let now = self.now();
         if let Some(index) = self.cluster.cs.iter().position(|cs| cs.node == node) {
-            self.eras.disturb(index, now);
+            self.allowed_loss.disturb(index, now);
         }
     }
 

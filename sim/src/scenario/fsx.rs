@@ -170,7 +170,7 @@ impl Scenario {
             });
         }
         self.loads.iter_mut().for_each(|load| load.know_volumes(self.volumes.len()));
-        self.eras.know_volumes(self.volumes.len());
+        self.allowed_loss.know_volumes(self.volumes.len());
         Ok(())
     }
 
@@ -305,7 +305,7 @@ impl Scenario {
             }
             News::Closed(volume) => {
                 if let Some(index) = index_of(self, volume) {
-                    self.eras.closed(client, index);
+                    self.allowed_loss.closed(client, index);
                 }
                 Ok(())
             }
@@ -377,7 +377,7 @@ impl Scenario {
             }
             (FileOp::Sync, Ended::Done) => {
                 file.model.synchronised();
-                self.eras.flushed(at, since);
+                self.allowed_loss.flushed(at, since);
             }
             (FileOp::Close, Ended::Done) => {
                 if let (Some((handle, _)), Some(Some(mount))) = (file.handle.take(), fsx.mounts.get(client)) {

@@ -29,7 +29,7 @@ pub(super) enum Kind {
     /// The operator's call to raise the cluster.
     Raise,
     /// A call of the keeper of the volumes.
-    Keeper,
+    VolumeAdmin,
     Open {
         volume: usize,
     },
@@ -633,7 +633,7 @@ impl Scenario {
         if let (Kind::Operator, Answer::Call(result)) = (&kind, &answer) {
             return self.on_operator(result.clone());
         }
-        if let (Kind::Keeper, Answer::Call(result)) = (&kind, &answer) {
+        if let (Kind::VolumeAdmin, Answer::Call(result)) = (&kind, &answer) {
             return self.on_keeper(client, result.clone());
         }
         self.loads[client].in_flight = self.loads[client].in_flight.saturating_sub(1);
@@ -646,7 +646,7 @@ impl Scenario {
             (Kind::Close { volume, in_order }, Answer::Closed) => {
                 self.loads[client].holds[volume] = Hold::Closed;
                 if in_order {
-                    self.eras.closed(client, volume);
+                    self.allowed_loss.closed(client, volume);
                 }
                 Ok(())
             }
@@ -775,7 +775,7 @@ impl Scenario {
                 self.loads[client].known.insert((volume, first), new);
             }
             Kind::Flush { volume } => {
-                self.eras.flushed(volume, since);
+                self.allowed_loss.flushed(volume, since);
                 self.shadow.flush_acknowledged(now, since, self.volumes[volume].info.volume.0);
             }
             Kind::Extents { volume, era } => {

@@ -49,7 +49,8 @@ impl Scenario {
         let Some(told) = self.cluster.world.inspect::<CsCore, _>(node, |core| core.told_lsn()) else { return false };
         if self.plan.witnesses_die {
             // One that is turned away is out of reach, with what it alone may have in its tail.
-            return !self.eras.may_another_lack(cs) && self.cluster.cs[cs].id.is_some_and(|id| !self.is_last_copy(id));
+            return !self.allowed_loss.may_another_lack(cs)
+                && self.cluster.cs[cs].id.is_some_and(|id| !self.is_last_copy(id));
         }
         let heard =
             (0..self.cluster.clients.len()).filter_map(|client| Some(self.heard_by(client, cs)?.0.durable)).max();

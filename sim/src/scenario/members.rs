@@ -193,7 +193,7 @@ impl Scenario {
 
     fn add_cs(&mut self) {
         self.cluster.create_cs();
-        self.eras.add_cs();
+        self.allowed_loss.add_cs();
     }
 
     /// Those who vote, as the leader knows them.
@@ -240,7 +240,7 @@ impl Scenario {
         let node = self.cluster.cs[index].node;
         self.cluster.world.note(format_args!("the disk of {node:?} ({id}) is lost"));
         self.power_is_lost(&[index])?;
-        self.eras.falls_back(index, self.now());
+        self.allowed_loss.falls_back(index, self.now());
         self.cluster.cs[index].retired = true;
         if self.plan.replaced == Some(Replaced::CutOff) {
             self.cut_off(index);
@@ -281,7 +281,7 @@ impl Scenario {
     fn start_on_new_disk(&mut self, index: usize, store: [u8; 16]) {
         let id = self.cluster.cs[index].id.take();
         self.cluster.create_cs_as(id, store);
-        self.eras.add_cs();
+        self.allowed_loss.add_cs();
         self.members.replaced.push(self.cluster.cs[index].node);
         let (paths, after) = (self.paths_to_metadata(index), self.members.rng.range(SECOND, CUT_OFF_MAX));
         self.restore_after(after, Restore::Unblock(paths));

@@ -5,12 +5,13 @@
 //! through a fresh client, wait for full redundancy, compare every copy of every chunk and the state of every metadata
 //! server.
 
+mod allowed_loss;
 mod cluster;
 mod disaster;
-mod eras;
 mod faults;
+mod faulty_disk;
+mod faulty_log;
 mod fsx;
-mod keeper;
 mod load;
 mod logs;
 mod members;
@@ -20,14 +21,14 @@ mod setup;
 mod skew;
 mod stuck;
 mod verify;
-mod wrong;
-mod wrong_log;
+mod volume_admin;
 
 use crate::checkers::holders::Holders;
 use crate::checkers::names::Names;
 use crate::checkers::shadow::{Broken, Invariant, Shadow};
 use crate::run::{Options, Outcome};
 use crate::world::{MS, NodeIndex, SECOND};
+use allowed_loss::AllowedLoss;
 use cairn_client::ClientCore;
 use cairn_client::{Completion, Notice, OpenError, VolumeHandle};
 use cairn_env::block::BlockResult;
@@ -37,10 +38,12 @@ use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
 use cluster::{Cluster, SimMds};
 use disaster::Disaster;
 pub(crate) use disaster::{SEEDS_DISASTER, SEEDS_DISASTER_OF};
-use eras::Eras;
 use faults::Faults;
+use faulty_disk::FaultyDisk;
+pub(crate) use faulty_disk::{SEEDS_MISDIRECTED, SEEDS_STALE, SEEDS_WRONG_OF};
+use faulty_log::FaultyLog;
+pub(crate) use faulty_log::{SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF};
 use fsx::Fsx;
-use keeper::Keeper;
 use load::{Load, Pending};
 use members::Members;
 pub(crate) use members::{SEEDS_DRAINED, SEEDS_REPLACED_OF};
@@ -55,10 +58,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 pub(crate) use stuck::{SEEDS_APART_OF, SEEDS_LATE, SEEDS_STUCK};
-use wrong::WrongDisk;
-pub(crate) use wrong::{SEEDS_MISDIRECTED, SEEDS_STALE, SEEDS_WRONG_OF};
-use wrong_log::WrongLog;
-pub(crate) use wrong_log::{SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF};
+use volume_admin::VolumeAdmin;
 
 /// A verdict: nothing, or the first broken invariant.
 pub(crate) type Verdict = Result<(), Box<Broken>>;
@@ -117,12 +117,12 @@ pub(crate) struct Scenario {
     loads: Vec<Load>,
     faults: Faults,
     members: Members,
-    wrong: Option<WrongDisk>,
-    wrong_log: Option<WrongLog>,
+    wrong: Option<FaultyDisk>,
+    wrong_log: Option<FaultyLog>,
     /// Who led in each term (I11).
     leaders: BTreeMap<u64, MdsId>,
     skew: Skew,
-    eras: Eras,
+    allowed_loss: AllowedLoss,
     pending: BTreeMap<u64, Pending>,
     mailbox: Mailbox,
     next_token: u64,
@@ -134,7 +134,7 @@ pub(crate) struct Scenario {
     names_rng: Rng,
     holders: Holders,
     disaster: Disaster,
-    keeper: Keeper,
+    keeper: VolumeAdmin,
     /// Files that clients work on, in runs of that kind.
     fsx: Option<Fsx>,
     chaos: bool,
@@ -159,11 +159,11 @@ impl Scenario {
         cluster.world.net.slow_one_in = plan.slow_one_in;
         cluster.world.sent.watch_levels = plan.skew;
         let loads = (0..plan.shape.clients as u64).map(|i| Load::new(rng.split(100 + i))).collect();
-        let eras = Eras::new(plan.shape.cs);
+        let allowed_loss = AllowedLoss::new(plan.shape.cs);
         let faults = Faults::new(rng.split(13));
-        let wrong = WrongDisk::new(plan.wrong, plan.shape.cs, rng.split(16));
-        let wrong_log = WrongLog::new(plan.wrong_log, plan.shape.mds, rng.split(20));
-        let keeper = Keeper::new(plan.keeper.then(|| plan.shape.clients - 1), rng.split(21));
+        let wrong = FaultyDisk::new(plan.wrong, plan.shape.cs, rng.split(16));
+        let wrong_log = FaultyLog::new(plan.wrong_log, plan.shape.mds, rng.split(20));
+        let keeper = VolumeAdmin::new(plan.keeper.then(|| plan.shape.clients - 1), rng.split(21));
         Self {
             seed,
             plan,
@@ -177,7 +177,7 @@ impl Scenario {
             wrong_log,
             leaders: BTreeMap::new(),
             skew: Skew::new(rng.split(19)),
-            eras,
+            allowed_loss,
             pending: BTreeMap::new(),
             mailbox: Mailbox::default(),
             next_token: 1,

@@ -3,10 +3,10 @@
 
 use super::cluster::{CS_DISK, Shape};
 use super::disaster::is_disaster;
+use super::faulty_disk::SilentFault;
+use super::faulty_log::LogFault;
 use super::members::{NEW_GROUND, Replaced};
 use super::stuck::{SEEDS_APART_OF, SEEDS_LATE, SEEDS_STUCK};
-use super::wrong::Wrong;
-use super::wrong_log::LogWrong;
 use crate::world::{MS, SECOND};
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, Level};
@@ -47,11 +47,11 @@ pub(super) enum FaultKind {
     /// A metadata server is killed and its image is gone when it starts again.
     LoseImage,
     /// The one disk that does wrong is about to do so again.
-    WrongDisk,
+    FaultyDisk,
     /// The server with that disk is killed or loses power.
     RestartWrong,
     /// The disk with the log of one metadata server does wrong.
-    WrongLog,
+    FaultyLog,
     /// That server is killed or loses power.
     RestartWrongLog,
     /// The process of a client stands still, often longer than a lease.
@@ -124,7 +124,7 @@ const SEEDS_ROT_AND_KILLS: [u64; 26] =
     [0, 8, 9, 12, 14, 23, 30, 31, 33, 36, 40, 42, 44, 47, 52, 53, 61, 63, 64, 65, 67, 70, 74, 75, 79, 82];
 
 /// Seeds with these remainders that have nothing else of their own: volumes are resized, deleted and made anew while
-/// clients use them (`super::keeper`). None of the regression list has one, nor any that shows a planted bug.
+/// clients use them (`super::volume_admin`). None of the regression list has one, nor any that shows a planted bug.
 pub(crate) const SEEDS_KEEPER_OF: u64 = 89;
 pub(crate) const SEEDS_KEEPER: [u64; 32] = [
     9, 13, 14, 20, 21, 23, 24, 25, 32, 33, 40, 43, 47, 48, 51, 52, 56, 57, 61, 64, 65, 66, 69, 71, 74, 76, 78, 79, 83,
@@ -207,9 +207,9 @@ pub(super) struct Plan {
     /// Files that clients work on instead of volumes.
     pub files: Option<FilesPlan>,
     /// What one disk does wrong.
-    pub wrong: Option<Wrong>,
+    pub wrong: Option<SilentFault>,
     /// What the disk with the log of one metadata server does wrong.
-    pub wrong_log: Option<LogWrong>,
+    pub wrong_log: Option<LogFault>,
     /// Processes are restarted with another release.
     pub skew: bool,
     /// Servers get new disks and keep their ids.
@@ -349,7 +349,7 @@ impl Plan {
         let taken =
             of_others.contains(&(seed % SEEDS_OF)) || seed % SEEDS_FULL_MDS_OF == SEEDS_FULL_MDS || is_disaster(seed);
         if !faultless && !taken {
-            plan.draw_wrong(Wrong::of(seed), rng);
+            plan.draw_wrong(SilentFault::of(seed), rng);
             if plan.wrong.is_none() && !faults_rot {
                 plan.draw_apart(seed % SEEDS_APART_OF, rng);
             }
@@ -370,7 +370,7 @@ impl Plan {
         let is_apart = SEEDS_STUCK.iter().chain(&SEEDS_LATE).any(|kind| seed % SEEDS_APART_OF == *kind);
         let is_plain = is_plain && !is_apart && seed % SEEDS_SKEW_OF != SEEDS_REVOKE;
         if is_plain {
-            plan.draw_wrong_log(LogWrong::of(seed), rng);
+            plan.draw_wrong_log(LogFault::of(seed), rng);
         }
         let is_free = if faultless { !is_disaster(seed) } else { is_plain && plan.wrong_log.is_none() };
         plan.keeper = is_free && SEEDS_KEEPER.contains(&(seed % SEEDS_KEEPER_OF));
@@ -422,13 +422,13 @@ impl Plan {
     }
 
     /// One chunk server has a disk that does wrong; nothing else takes copies away.
-    fn draw_wrong(&mut self, wrong: Option<Wrong>, rng: &mut Rng) {
+    fn draw_wrong(&mut self, wrong: Option<SilentFault>, rng: &mut Rng) {
         let Some(wrong) = wrong else { return };
         (self.wrong, self.witnesses_die) = (Some(wrong), true);
         self.faults = BESIDE_WRONG.to_vec();
         rng.shuffle(&mut self.faults);
         self.faults.truncate(rng.below(3) as usize);
-        self.faults.extend([FaultKind::WrongDisk, FaultKind::WrongDisk, FaultKind::RestartWrong]);
+        self.faults.extend([FaultKind::FaultyDisk, FaultKind::FaultyDisk, FaultKind::RestartWrong]);
         self.fault_every = self.fault_every.min(2 * SECOND);
         self.chaos_ns = rng.range(20 * SECOND, 60 * SECOND);
         self.shape.scrub = 600;
@@ -436,7 +436,7 @@ impl Plan {
     }
 
     /// The log of one of three or five metadata servers is on a disk that does wrong.
-    fn draw_wrong_log(&mut self, wrong: Option<LogWrong>, rng: &mut Rng) {
+    fn draw_wrong_log(&mut self, wrong: Option<LogFault>, rng: &mut Rng) {
         if wrong.is_none() {
             return;
         }
@@ -445,7 +445,7 @@ impl Plan {
         self.faults = BESIDE_WRONG_LOG.to_vec();
         rng.shuffle(&mut self.faults);
         self.faults.truncate(rng.range(1, 4) as usize);
-        self.faults.extend([FaultKind::WrongLog, FaultKind::WrongLog, FaultKind::RestartWrongLog]);
+        self.faults.extend([FaultKind::FaultyLog, FaultKind::FaultyLog, FaultKind::RestartWrongLog]);
         self.fault_every = self.fault_every.min(2 * SECOND);
         self.chaos_ns = rng.range(20 * SECOND, 60 * SECOND);
     }

@@ -82,7 +82,7 @@ impl Scenario {
             self.volumes.push(SimVolume::new(info, volume.unit));
         }
         self.loads.iter_mut().for_each(|load| load.know_volumes(self.volumes.len()));
-        self.eras.know_volumes(self.volumes.len());
+        self.allowed_loss.know_volumes(self.volumes.len());
         self.set_up_files()
     }
 

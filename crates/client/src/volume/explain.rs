@@ -14,7 +14,7 @@ impl Volume {
         let (unsettled, bytes) = self.tracker.load();
         let mut lines = vec![format!(
             "{} {}: {:?}{}, {} operations, {} parts, {unsettled} unsettled writes ({bytes} bytes) from {}, {} held, \
-             {} throttled, {} settles unanswered, witnessed up to {}{}",
+             {} throttled, {} settles unanswered, reported up to {}{}",
             self.id,
             self.epoch,
             self.state,
@@ -25,7 +25,7 @@ impl Volume {
             self.held_ops.len(),
             self.throttled.len(),
             self.settles_unanswered,
-            self.witnessed,
+            self.reported,
             self.reconcile.as_ref().map(|r| format!(", reconciling: {}", r.explain())).unwrap_or_default(),
         )];
         lines.extend(self.tracker.explain().map(|line| format!("  {line}")));

@@ -6,7 +6,7 @@
 
 use super::ops::{Done, Kind, Op};
 use super::{Fence, State, Volume};
-use crate::config::{UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX, UNWITNESSED_MAX};
+use crate::config::{UNREPORTED_MAX, UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX};
 use crate::io::Ctx;
 use crate::servers::{Ask, CallFor, Owner};
 use crate::timers::Timer;
@@ -47,7 +47,7 @@ impl Volume {
         let op = self.ops.get_mut(&id).expect("the caller holds it");
         op.kind = Kind::flush(upto, covered);
         let by_user = matches!(op.done, Done::User(_));
-        if by_user && ctx.doubts.take(self.id) && !planted!("flush_vouches_for_lost_writes") {
+        if by_user && ctx.unflushed_writes.take(self.id) && !planted!("flush_vouches_for_lost_writes") {
             self.loss_told_upto = covered;
             return self.finish_op(ctx, id, Err(BlockError::LostWrites));
         }
@@ -148,7 +148,7 @@ impl Volume {
             }
         }
         if self.loss_told_upto < last {
-            ctx.doubts.lost(self.id);
+            ctx.unflushed_writes.lost(self.id);
         }
     }
 
@@ -198,25 +198,25 @@ impl Volume {
         if planted!("settled_before_witnessed") {
             return settled;
         }
-        self.witnessed.clamp(settled.saturating_sub(UNWITNESSED_MAX), settled)
+        self.reported.clamp(settled.saturating_sub(UNREPORTED_MAX), settled)
     }
 
-    /// The settled mark, while writes up to it are not all witnessed.
-    pub(crate) fn unwitnessed(&self) -> Option<u64> {
-        Some(self.tracker.settled()).filter(|settled| *settled > self.witnessed && self.state == State::Open)
+    /// The settled mark, while writes up to it are not all reported.
+    pub(crate) fn unreported(&self) -> Option<u64> {
+        Some(self.tracker.settled()).filter(|settled| *settled > self.reported && self.state == State::Open)
     }
 
-    /// True when being witnessed cannot wait: the lease is to go back, or writes come so fast that tails grow long.
+    /// True when being reported cannot wait: the lease is to go back, or writes come so fast that tails grow long.
     pub(crate) fn is_in_a_hurry(&self) -> bool {
-        (self.release_wanted && self.refs == 0) || self.tracker.settled() >= self.witnessed + UNWITNESSED_MAX / 4
+        (self.release_wanted && self.refs == 0) || self.tracker.settled() >= self.reported + UNREPORTED_MAX / 4
     }
 
     /// The metadata servers have heard of logs that hold all writes up to `mark`.
-    pub(crate) fn on_witnessed(&mut self, ctx: &mut Ctx<'_>, mark: u64) {
+    pub(crate) fn on_reported(&mut self, ctx: &mut Ctx<'_>, mark: u64) {
         if self.state != State::Open {
             return;
         }
-        self.witnessed = mark;
+        self.reported = mark;
         if self.refs == 0 {
             self.send_settled(ctx);
         }
@@ -239,8 +239,8 @@ impl Volume {
     /// Tells the settled mark to every server that holds a tail. It says as well that nothing acknowledged is missing
     /// there, so it is told only while nothing is unsettled; requests carry it otherwise.
     pub(super) fn send_settled(&mut self, ctx: &mut Ctx<'_>) {
-        // Those of a closed volume are told once, when all is witnessed.
-        if self.tracker.load().0 > 0 || (self.refs == 0 && self.unwitnessed().is_some()) {
+        // Those of a closed volume are told once, when all is reported.
+        if self.tracker.load().0 > 0 || (self.refs == 0 && self.unreported().is_some()) {
             return;
         }
         let mark = self.mark_for_servers();

@@ -24,11 +24,11 @@ mod write;
 
 use crate::config::{OpenError, SizeRule};
 use crate::core::{Completion, Notice, OpenDone, VolumeHandle};
-use crate::doubts::Unflushed;
 use crate::io::Ctx;
 use crate::servers::{Answer, Ask, CallFor, Owner};
 use crate::session::Waiter;
 use crate::timers::Timer;
+use crate::unflushed::Unflushed;
 use cairn_env::block::BlockError;
 use cairn_stdx::{FixedMap, Slab, planted};
 use cairn_types::{BLOCK_SIZE_U64, CsId, Duration, Epoch, Instant, VolumeId};
@@ -166,8 +166,8 @@ pub(crate) struct Volume {
     slots: FixedMap<u64, u16>,
     read_cursor: usize,
     tracker: Tracker,
-    /// The settled mark up to which writes are [witnessed](crate::witness).
-    witnessed: u64,
+    /// The settled mark up to which writes are [reported](crate::log_reports).
+    reported: u64,
     /// Unsettled bytes of all volumes of the client, and our share in it.
     budget: Rc<Cell<u64>>,
     budgeted: u64,
@@ -230,7 +230,7 @@ impl Volume {
             slots: FixedMap::default(),
             read_cursor: 0,
             tracker: Tracker::new(1),
-            witnessed: 0,
+            reported: 0,
             budget,
             budgeted: 0,
             throttled: VecDeque::new(),
@@ -280,7 +280,7 @@ impl Volume {
 
     /// True when nothing is under way and nothing is unsettled, here or for the servers.
     pub(crate) fn is_settled(&self) -> bool {
-        let is_told = self.unwitnessed().is_none() && self.settles_unanswered == 0;
+        let is_told = self.unreported().is_none() && self.settles_unanswered == 0;
         self.ops.is_empty() && self.tracker.load().0 == 0 && is_told
     }
 
@@ -497,7 +497,7 @@ impl Volume {
 
     fn finish_open(&mut self, ctx: &mut Ctx<'_>) {
         self.state = State::Open;
-        if ctx.doubts.judge(self.id, |written| self.is_left(written)) {
+        if ctx.unflushed_writes.judge(self.id, |written| self.is_left(written)) {
             ctx.log(format!(
                 "what was written to {} under an earlier lease and not flushed may be gone: no server is known to have \
                  kept it; the next flush fails",
@@ -506,7 +506,7 @@ impl Volume {
         }
         self.tracker.acknowledge(self.opening_sequence, None);
         // It is in no log.
-        self.witnessed = self.opening_sequence;
+        self.reported = self.opening_sequence;
         self.advance(ctx);
         self.answer_openers(ctx);
         self.unpause(ctx);
@@ -602,7 +602,7 @@ impl Volume {
             // Before it was open nothing was written but copies of what is there.
             if was != State::Fencing {
                 let process = |slot| (self.server(slot).cs, self.server(slot).boot);
-                ctx.doubts.add(self.id, self.tracker.at_risk(process));
+                ctx.unflushed_writes.add(self.id, self.tracker.at_risk(process));
             }
             ctx.done.push(Completion::Notice(Notice::Fenced(VolumeHandle(self.key))));
         }

@@ -15,7 +15,7 @@
 //! copy.
 
 use super::write::Part;
-use crate::doubts::Unflushed;
+use crate::unflushed::Unflushed;
 use cairn_types::CsId;
 use std::collections::{BTreeSet, VecDeque};
 

@@ -103,7 +103,7 @@ fn forgetting_writes_to_a_start_that_is_undone_is_seen() {
 }
 
 #[test]
-fn settling_what_nobody_else_has_witnessed_is_seen() {
+fn settling_what_nobody_else_has_been_told_is_seen() {
     found("settled_before_witnessed", 20, |seed| writer_dies_with_a_disk_that_lied(130 + seed));
 }
 

@@ -177,7 +177,7 @@ pub fn writer_dies_with_a_disk_that_lied(seed: u64) {
 }
 
 #[test]
-fn a_disk_that_lied_is_not_read_though_its_only_witness_died_with_it() {
+fn a_disk_that_lied_is_not_read_though_its_only_observer_died_with_it() {
     (130..150).for_each(writer_dies_with_a_disk_that_lied);
 }
 

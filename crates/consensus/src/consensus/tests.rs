@@ -1,7 +1,7 @@
 use super::*;
 use crate::members::Member;
 use crate::output::Role;
-use crate::testimony::{Position, Testimony};
+use crate::startup_check::{Position, PeerLogState};
 use crate::wire::{self, Identity};
 use cairn_env::Buf;
 use cairn_types::{ClusterId, Duration};
@@ -49,7 +49,7 @@ impl Lone {
         let mut out = Output::default();
         let peer = Identity { cluster: config().cluster, id: MdsId(from), instance: 100 + from };
         let question = node.question();
-        let answer = Testimony { is_answer: true, term, last, members_index: 3, voters: Vec::new(), ..question };
+        let answer = PeerLogState { is_answer: true, term, last, members_index: 3, voters: Vec::new(), ..question };
         let bytes = wire::encode_testimony(&peer, MdsId(1), &answer);
         self.core.receive(MdsId(from), &bytes, &mut out).unwrap();
         self.settle(out, true);

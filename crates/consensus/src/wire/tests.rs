@@ -93,8 +93,8 @@ fn a_gap_disguised_by_term_zero_is_refused() {
     assert_eq!(decode(&identity(2), MdsId(1), &bytes), Err(ReceiveError::Malformed("term of the previous entry")));
 }
 
-fn answer() -> Testimony {
-    Testimony {
+fn answer() -> PeerLogState {
+    PeerLogState {
         is_answer: true,
         opening: 0xfeed,
         asked: 3,
@@ -133,10 +133,10 @@ fn golden_bytes_of_an_answer_at_a_start() {
         "0200000000000000", // voters
     );
     assert_eq!(hex, golden);
-    assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::Testimony(answer()), 101)));
-    let question = Testimony { is_answer: false, voters: Vec::new(), ..answer() };
+    assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::PeerLogState(answer()), 101)));
+    let question = PeerLogState { is_answer: false, voters: Vec::new(), ..answer() };
     let bytes = encode_testimony(&identity(1), MdsId(2), &question);
-    assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::Testimony(question), 101)));
+    assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::PeerLogState(question), 101)));
 }
 
 proptest! {

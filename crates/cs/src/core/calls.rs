@@ -169,8 +169,8 @@ impl CsCore {
         let is_of_volume = |chunk: &&ChunkId| self.store.chunk(**chunk).is_some_and(|info| info.volume == id);
         let copying: Vec<ChunkId> = self.copies.keys().filter(is_of_volume).copied().collect();
         if let Some(volume) = self.volumes.get_mut(&id) {
-            volume.vouch.told();
-            copying.into_iter().for_each(|chunk| volume.vouch.copied(chunk));
+            volume.completeness.told();
+            copying.into_iter().for_each(|chunk| volume.completeness.copied(chunk));
         }
     }
 

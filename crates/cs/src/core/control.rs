@@ -332,7 +332,7 @@ impl CsCore {
     /// Makes a copy ready for being rebuilt, or tells that it needs none. The volume has no writes under way here.
     fn begin_rebuild(&mut self, id: VolumeId, order: RebuildOrder, out: &mut Effects) {
         let (chunk, version, joined) = (order.entry.chunk, order.entry.version, order.joined);
-        self.volumes.get_mut(&id).expect("its line is moving").vouch.copied(chunk);
+        self.volumes.get_mut(&id).expect("its line is moving").completeness.copied(chunk);
         let none = |base| {
             let fresh = no_blocks(order.block_count);
             Copy { base, joined, suspects: Vec::new(), doubts: Vec::new(), fresh, lost: BTreeSet::new() }
@@ -533,7 +533,7 @@ impl CsCore {
         volume.settled = Sequence(0);
         volume.settle_sent = Sequence(0);
         volume.doubts_noted = false;
-        volume.vouch.fenced();
+        volume.completeness.fenced();
     }
 
     fn refuse_fence(&mut self, caller: Option<Caller>, error: CsError, out: &mut Effects) {

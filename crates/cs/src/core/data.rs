@@ -78,7 +78,7 @@ impl CsCore {
         }
         volume.touched = now.mono;
         if request.settled.0 > 0 {
-            volume.vouch.opened();
+            volume.completeness.opened();
         }
         if request.settled > volume.settled {
             let (id, settled) = (request.volume, request.settled);
@@ -382,7 +382,7 @@ impl CsCore {
             (Ok(()), None) => self.answer_ok(caller, id, out),
             (Err(status), _) => {
                 // What a holder that takes over has to know of a write that others took.
-                let vouch = &self.volumes.get(&id).expect("a volume with writes is kept").vouch;
+                let vouch = &self.volumes.get(&id).expect("a volume with writes is kept").completeness;
                 let vouches = status == DataStatus::NoSpace && vouch.is_given(chunk);
                 self.refuse_in(caller, id, status, u64::from(vouches), out);
             }

@@ -803,7 +803,7 @@ impl CsCore {
                 self.copies.remove(&chunk);
                 let volume = self.store.chunk(chunk).map(|info| info.volume);
                 if let Some(volume) = volume.and_then(|id| self.volumes.get_mut(&id)) {
-                    volume.vouch.copied(chunk);
+                    volume.completeness.copied(chunk);
                 }
                 self.rebuild_told(now, chunk, out);
             }

@@ -1,9 +1,9 @@
 //! What the server keeps in memory of a volume with traffic.
 
+use super::completeness::Completeness;
 use super::control::Control;
 use super::data::DataCall;
 use super::rebuild::RepairWrite;
-use super::vouch::Vouch;
 use crate::marks::Marks;
 use cairn_store::Store;
 use cairn_types::{ChunkId, ChunkVersion, Duration, Epoch, Instant, Sequence, VolumeId};
@@ -81,7 +81,7 @@ pub(super) struct Volume {
     /// Does a flush follow each write?
     pub habit: Habit,
     /// Is everything acknowledged here?
-    pub vouch: Vouch,
+    pub completeness: Completeness,
     /// Last time something was asked of it.
     pub touched: Instant,
 }
@@ -107,7 +107,7 @@ impl Volume {
             doubts_noted: false,
             doubtful: BTreeSet::new(),
             habit: Habit::default(),
-            vouch: Vouch::default(),
+            completeness: Completeness::default(),
             touched: now,
         }
     }

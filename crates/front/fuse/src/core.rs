@@ -2,18 +2,18 @@
 //!
 //! Kernel session threads send closures here through [`with_core`]; every operation is a method that calls `done`
 //! exactly once, with the answer or an errno. Nothing here blocks and nothing waits its turn: what must be ordered is
-//! ordered per file (see [`crate::files`]). No `RefCell` stays borrowed across a call into the backend or into a
+//! ordered per file (see [`crate::file::table`]). No `RefCell` stays borrowed across a call into the backend or into a
 //! completion, because both may come straight back.
 
-use crate::attr::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
 use crate::backend::Backend;
-use crate::callers::Waits;
-use crate::files::File;
-use crate::full::Waiting;
+use crate::file::out_of_space::Waiting;
+use crate::file::table::File;
+use crate::kernel::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
+use crate::kernel::interrupts::Waits;
 use crate::log::Log;
-use crate::ops_dir::Directory;
+use crate::ops::dir::Directory;
+use crate::ops::stale_lookup::Retries;
 use crate::options::MountOptions;
-use crate::replaced::Retries;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};

@@ -5,14 +5,14 @@
 //! second has passed ([`Files::tick`]) and when pages would have been forgotten ([`Files::forget_pages`]).
 
 use crate::backend::Backend;
-use crate::callers::Caller;
 use crate::core::{Core, Done, Notice};
+use crate::file::concat::join;
+use crate::kernel::interrupts::Caller;
 use crate::log::Log;
-use crate::ops_attr::ChangedBy;
-use crate::ops_file::{Opened, WriteArgs};
-use crate::ops_name::NewNode;
+use crate::ops::attr::ChangedBy;
+use crate::ops::file::{Opened, WriteArgs};
+use crate::ops::name::NewNode;
 use crate::options::MountOptions;
-use crate::pieces::join;
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};

@@ -7,31 +7,16 @@
 //! Invariants: no session thread ever waits for another; no lock is held across I/O; a reply is sent exactly once, from
 //! the completion of what it answers.
 
-mod attr;
 pub mod backend;
-mod callers;
 mod client;
 mod core;
 pub mod driver;
-mod ends;
-mod files;
-mod full;
-mod io;
+mod file;
 mod kernel;
-mod leases;
 mod log;
 pub mod mount;
-mod notices;
-mod ops_attr;
-mod ops_dir;
-mod ops_file;
-mod ops_name;
-mod ops_range;
+mod ops;
 pub mod options;
-mod pieces;
-mod removed;
-mod replaced;
-mod reports;
 
 pub use client::ClientRunner;
 pub use mount::{EndError, Ender, MountError, Mounted, mount_with};

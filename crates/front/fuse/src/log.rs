@@ -39,7 +39,7 @@ impl Log {
         if self.silent {
             return;
         }
-        let ns = crate::attr::wall_ns();
+        let ns = crate::kernel::convert::wall_ns();
         let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(text) = repeats.pass(ns, &text.to_string()) else { return };
         let line = format!("{}.{:03} cairn-mount: {text}\n", ns / 1_000_000_000, ns / 1_000_000 % 1000);

@@ -2,7 +2,7 @@
 
 use crate::backend::Runner;
 use crate::core::{Core, Notice, install, remove, with_core};
-use crate::kernel::Kernel;
+use crate::kernel::dispatch::Kernel;
 use crate::log::Log;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
@@ -176,7 +176,7 @@ fn start_notifier(
     notifier: Notifier,
     notices: mpsc::Receiver<Notice>,
 ) -> io::Result<()> {
-    crate::notices::serve(notices, move |Notice { inode, content, token }| {
+    crate::kernel::invalidations::serve(notices, move |Notice { inode, content, token }| {
         // An offset below zero: attributes only. Length zero: to the end.
         // An error means that the kernel does not know the inode, or the mount is gone: nothing is cached then.
         let (offset, len) = content.map_or((-1, 0), |(offset, len)| (offset as i64, len as i64));

@@ -1,6 +1,6 @@
 //! A state that takes long to send, between two servers in virtual time.
 
-use super::duty_tests::{ADMIN, Lone};
+use super::leader_tests::{ADMIN, Lone};
 use super::tests::{addr_of, server_of};
 use super::*;
 use cairn_consensus::{Initial, Member, Members, SnapshotWanted};

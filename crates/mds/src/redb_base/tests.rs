@@ -203,7 +203,7 @@ impl cairn_wire::Process for ReadsAll {
 /// An image larger than redb's own cache, with none of it in the page cache: the step waits, its thread does not.
 #[test]
 fn pages_that_are_not_in_memory_do_not_block_the_thread() {
-    use cairn_env_real::{Identity, Patient, ReactorConfig, ReactorOptions, Stopped, block_on_local};
+    use cairn_env_real::{CoroutineProcess, Identity, ReactorConfig, ReactorOptions, Stopped, block_on_local};
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image.redb");
     let mut base = RedbBase::open(&path).unwrap();
@@ -222,7 +222,7 @@ fn pages_that_are_not_in_memory_do_not_block_the_thread() {
             node: cairn_types::NodeId::Mds(cairn_types::MdsId(1)),
         };
         let config = ReactorConfig { identity, listen: vec![], disks: vec![], options: ReactorOptions::default() };
-        let reactor = Patient::start(config, ReadsAll(base, pairs)).unwrap();
+        let reactor = CoroutineProcess::start(config, ReadsAll(base, pairs)).unwrap();
         let watch = async {
             let mut waits = 0;
             loop {

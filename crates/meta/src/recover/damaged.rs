@@ -5,7 +5,7 @@
 //! only the old state tells: its server finds that out anew when the block is read.
 
 use super::{Recovery, Seen};
-use crate::record::Chunk;
+use crate::storage::record::Chunk;
 
 impl Recovery<'_> {
     /// Notes the members of a set that lack a block, before their chunk is put into the map. Copies outside of it are

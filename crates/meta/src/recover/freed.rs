@@ -8,10 +8,10 @@
 //! do: each recovery goes on with one version for all chunks, above all there were, and keeps it ([`keys::RECOVERED`]).
 
 use super::{Claims, Listing, NO_STORE, Place, Problem, Recovery, Seen, version_after};
-use crate::keys;
-use crate::kv::{BaseKv, Kv, MemKv};
-use crate::record::{Chunk, Damage};
 use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::{BaseKv, Kv, MemKv};
+use crate::storage::record::{Chunk, Damage};
 use cairn_types::{ChunkId, ChunkVersion, CsId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,9 +2,9 @@
 //! went to a server that nobody here knows: both leave no trace. So the operator is asked, by name.
 
 use super::{Place, Problem, Recovery};
-use crate::keys;
-use crate::record::{Chunk, Dentry};
 use crate::state::decode_record;
+use crate::storage::keys;
+use crate::storage::record::{Chunk, Dentry};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //! chunk in one store; they are left out, and told.
 
 use super::{Listing, Problem, VERSION_STEP};
-use crate::inodes::SIZE_MAX;
+use crate::namespace::inodes::SIZE_MAX;
 use cairn_types::{BLOCK_SIZE_U64, CsId, Epoch, VolumeId};
 use std::borrow::Cow;
 use std::collections::BTreeSet;

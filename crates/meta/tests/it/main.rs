@@ -1,9 +1,10 @@
 //! The state machine from outside: commands in, answers and effects out.
 
-mod ailing;
 mod backlog;
 mod bugs;
+mod health_events;
 mod leases;
+mod mds_health;
 mod misc;
 mod namespace;
 mod rebalance;
@@ -12,4 +13,3 @@ mod rename;
 mod repair;
 mod replace;
 mod support;
-mod watch;

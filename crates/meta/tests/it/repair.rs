@@ -10,8 +10,8 @@ use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, VolumeId};
 use cairn_wire::mds::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+mod damaged;
 mod lost;
-mod torn;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Copy {

@@ -1,0 +1,91 @@
+//! Writes that were answered and not flushed when the lease of their volume was lost, or the last server that had them
+//! was given up.
+//!
+//! After a lost lease the next opening finds them in the tails of the replicas, unless no copy has them any more: its
+//! server was restarted before they were durable there, or left the replica set while somebody else had the volume, and
+//! what it holds now was copied from another one. So it is remembered who had them. If no such copy has stayed when the
+//! volume is opened again, the next flush fails, once: whoever relies on it hears that something may be missing, as
+//! after a write-back that failed on a local disk. What went with a server that was given up is nowhere.
+
+use cairn_types::{CsId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Volumes remembered; the lowest are forgotten beyond it.
+const DOUBTS_MAX: usize = 65_536;
+
+/// Who has what was written to a chunk.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Unflushed {
+    /// Index of the chunk.
+    pub index: u64,
+    /// Its version when this was sent: a copy that joined the set later may come from one without it.
+    pub version: u64,
+    /// The servers, each with the boot number of the process that took it; without one where it is durable.
+    pub copies: Vec<(CsId, Option<u64>)>,
+}
+
+enum PossibleLoss {
+    /// A copy of each of these has to be left when the volume is opened again.
+    Open(BTreeSet<Unflushed>),
+    /// Something may be missing.
+    Lost,
+}
+
+/// What is remembered of each volume.
+#[derive(Default)]
+pub(crate) struct UnflushedWrites(BTreeMap<VolumeId, PossibleLoss>);
+
+impl UnflushedWrites {
+    /// The client does not have the data of these writes any more: only these copies do.
+    pub(crate) fn add(&mut self, volume: VolumeId, writes: BTreeSet<Unflushed>) {
+        if writes.is_empty() {
+            return;
+        }
+        if let PossibleLoss::Open(known) = self.0.entry(volume).or_insert_with(|| PossibleLoss::Open(BTreeSet::new())) {
+            known.extend(writes);
+        }
+        self.forget_surplus();
+    }
+
+    /// Nobody has some write to this volume any more.
+    pub(crate) fn lost(&mut self, volume: VolumeId) {
+        self.0.insert(volume, PossibleLoss::Lost);
+        self.forget_surplus();
+    }
+
+    fn forget_surplus(&mut self) {
+        if self.0.len() > DOUBTS_MAX {
+            self.0.pop_first();
+        }
+    }
+
+    /// The volume is open again, and `is_there` tells whether a copy is left. True when writes may be missing.
+    pub(crate) fn judge(&mut self, volume: VolumeId, is_there: impl Fn(&Unflushed) -> bool) -> bool {
+        let missing = match self.0.get(&volume) {
+            None => return false,
+            Some(PossibleLoss::Open(writes)) => !writes.iter().all(is_there),
+            Some(PossibleLoss::Lost) => true,
+        };
+        if missing {
+            self.0.insert(volume, PossibleLoss::Lost);
+        } else {
+            self.0.remove(&volume);
+        }
+        missing
+    }
+
+    /// True when only a flush tells what became of writes to this volume.
+    pub(crate) fn has(&self, volume: VolumeId) -> bool {
+        self.0.contains_key(&volume)
+    }
+
+    /// Volumes that were not flushed since.
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.0.keys().copied()
+    }
+
+    /// A flush of an open volume begins. True when it has to fail; the next one has not.
+    pub(crate) fn take(&mut self, volume: VolumeId) -> bool {
+        self.0.remove(&volume).is_some()
+    }
+}

@@ -1,0 +1,77 @@
+//! The end of a file: changes of content wait for truncations, and for what lies past it to be zeroed (F6 in
+//! [`crate::file::table`]).
+
+use crate::core::{Core, Done};
+use crate::file::table::File;
+use crate::kernel::convert::FILE_SIZE_MAX;
+use cairn_env::block::BlockOp;
+use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
+use fuser::Errno;
+use std::rc::Rc;
+
+impl Core {
+    /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, and F6 holds.
+    /// Meanwhile a lease may be lost, so `change` has to look at its handle again. Without a lease `done` is told why.
+    pub fn begin_change<T: 'static>(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        done: Done<T>,
+        change: impl FnOnce(&Rc<Self>, Done<T>) + 'static,
+    ) {
+        let changed = Rc::clone(file);
+        if file.truncations.get() > 0 {
+            // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
+            let fences = file.fences.get();
+            let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
+                true => core.begin_change(&changed, done, change),
+                false => done(Err(Errno::EIO)),
+            };
+            file.after_truncations.borrow_mut().push(Box::new(later));
+        } else if file.held(LeaseMode::Exclusive).is_none() {
+            self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
+                Ok(_) => core.begin_change(&changed, done, change),
+                Err(errno) => done(Err(errno)),
+            });
+        } else if file.has_remains.get() {
+            // Zeroing counts as a truncation, so this call only queues the change behind it, like all that follow.
+            file.truncations.set(1);
+            self.begin_change(file, done, change);
+            let zeroed = |core: &Rc<Self>, file: Rc<File>| {
+                core.truncation_ended(&file);
+                core.leave_attr(&file);
+            };
+            self.enter_attr(file, Box::new(move |core| core.zero_remains(changed, zeroed)));
+        } else {
+            change(self, done);
+        }
+    }
+
+    /// Lets the changes go on that have waited for truncations, if this was the last.
+    pub fn truncation_ended(self: &Rc<Self>, file: &File) {
+        file.truncations.set(file.truncations.get() - 1);
+        if file.truncations.get() == 0 {
+            let waiting = std::mem::take(&mut *file.after_truncations.borrow_mut());
+            waiting.into_iter().for_each(|then| then(self));
+        }
+    }
+
+    /// Zeroes the remains, durably, once per lease. `then` runs also when that fails: the next lease tries again (F6).
+    /// Call inside [`Core::enter_attr`], so that no greater size is told meanwhile.
+    pub fn zero_remains(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(&Rc<Self>, Rc<File>) + 'static) {
+        // Under another lease the file may end elsewhere, so this never waits for one.
+        if file.held(LeaseMode::Exclusive).is_none() || !file.has_remains.take() {
+            return then(self, file);
+        }
+        let offset = file.coming_end();
+        let op = BlockOp::WriteZeroes { offset, len: FILE_SIZE_MAX - offset, fua: true };
+        let fences = file.fences.get();
+        self.io(&Rc::clone(&file), LeaseMode::Exclusive, op, move |core, result| {
+            if result.is_ok() && file.fences.get() == fences {
+                let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
+                // If this fails, it is only done once more.
+                core.call(MdsRequest::SetAttr { inode: file.inode, set }, |_, _| ());
+            }
+            then(core, file);
+        });
+    }
+}

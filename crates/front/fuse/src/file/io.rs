@@ -1,0 +1,188 @@
+//! Data operations on open files, and what happens when the lease under them is lost.
+
+use crate::backend::Volume;
+use crate::core::{Core, Done};
+use crate::file::table::{File, Lease};
+use crate::kernel::convert::block_errno;
+use cairn_env::block::{BlockError, BlockOp, BlockReply};
+use cairn_types::VolumeId;
+use cairn_wire::mds::LeaseMode;
+use fuser::Errno;
+use std::rc::Rc;
+
+/// Files remembered whose lease was lost before all was flushed.
+const DOUBTFUL_MAX: usize = 65_536;
+
+impl Core {
+    /// One data operation. `done` gets the answer before the operation counts as ended, so a lease never goes with an
+    /// answer outstanding.
+    pub fn io(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        need: LeaseMode,
+        op: BlockOp,
+        done: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
+    ) {
+        if let Some(volume) = file.held(need) {
+            self.submit(file, &volume, op, done);
+            return;
+        }
+        let used = Rc::clone(file);
+        self.with_volume(file, need, move |core, volume| match volume {
+            Ok(volume) => core.submit(&used, &volume, op, done),
+            Err(errno) => done(core, Err(errno)),
+        });
+    }
+
+    fn submit(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        volume: &Rc<dyn Volume>,
+        op: BlockOp,
+        done: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
+    ) {
+        file.in_flight.set(file.in_flight.get() + 1);
+        let is_read = matches!(op, BlockOp::Read { .. });
+        let changes = !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush);
+        let written = match &op {
+            BlockOp::Write { offset, data, .. } => Some((*offset, data.len() as u64)),
+            _ => None,
+        };
+        file.writing.borrow_mut().extend(written);
+        file.reads_in_flight.set(file.reads_in_flight.get() + u32::from(is_read));
+        let losses = file.losses.get();
+        let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
+        let complete = move |result: Result<BlockReply, BlockError>| {
+            if let Some(write) = written {
+                file.write_ended(write);
+            }
+            let result = match result {
+                Ok(reply) => {
+                    if let Some((offset, len)) = written {
+                        file.range_written(offset, len, core.backend.wall_ns());
+                        core.dirty.borrow_mut().insert(file.inode);
+                    }
+                    if changes {
+                        file.writes_answered.set(file.writes_answered.get() + 1);
+                    }
+                    Ok(reply)
+                }
+                Err(error) => {
+                    if error == BlockError::LostWrites {
+                        // All flushes that were under way then say so: that is one loss.
+                        file.losses.set(file.losses.get().max(losses + 1));
+                    }
+                    Err(core.failed(&file, &used, &error, written))
+                }
+            };
+            done(&core, result);
+            file.pages_filled.set(file.pages_filled.get() + 1);
+            file.reads_in_flight.set(file.reads_in_flight.get() - u32::from(is_read));
+            file.in_flight.set(file.in_flight.get() - 1);
+            if file.in_flight.get() == 0 {
+                file.append_end.set(file.size.get());
+                core.leave_when_drained(&file);
+                core.drop_if_unused(&file);
+            }
+        };
+        volume.submit(op, Box::new(complete));
+    }
+
+    fn failed(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        volume: &Rc<dyn Volume>,
+        error: &BlockError,
+        written: Option<(u64, u64)>,
+    ) -> Errno {
+        if !matches!(error, BlockError::NoSpace) {
+            self.log.line(format_args!("{}: {error}", file.inode));
+        }
+        if matches!(error, BlockError::Fenced | BlockError::Closed) {
+            self.fenced(file, volume);
+        } else if let Some(write) = written {
+            // Part of it may have arrived: past the end nothing but zeros may lie, or a later growth would show it.
+            for (offset, len) in file.left_past_end(write) {
+                volume.submit(BlockOp::Discard { offset, len }, Box::new(|_| ()));
+            }
+        }
+        block_errno(error)
+    }
+
+    /// The lease was lost. What this mount knew of the file is void; writers learn it by `EIO`. The next use of the
+    /// file asks for the lease anew.
+    pub(crate) fn fenced(self: &Rc<Self>, file: &Rc<File>, lost: &Rc<dyn Volume>) {
+        let is_current = match &*file.lease.borrow() {
+            Lease::Held { volume, .. } => Rc::ptr_eq(volume, lost),
+            Lease::Leaving { volume, .. } if Rc::ptr_eq(volume, lost) => {
+                // It ends as it would have; what it had yet to flush may be gone.
+                self.doubt(file);
+                false
+            }
+            _ => false,
+        };
+        if !is_current {
+            return;
+        }
+        *file.lease.borrow_mut() = Lease::None;
+        file.departing.set(false);
+        file.fences.set(file.fences.get() + 1);
+        file.new_writers.set(0);
+        file.pages_outdated();
+        self.doubt(file);
+        self.disown(file);
+        self.notify(file.inode, true, Box::new(|_| ()));
+        if !file.waiters.borrow().is_empty() {
+            self.start_open(file);
+        } else {
+            self.drop_if_unused(file);
+        }
+    }
+
+    /// Without the lease this mount's word of size and times counts no more (F2).
+    pub(crate) fn disown(&self, file: &File) {
+        file.size_dirty.set(false);
+        file.mtime_dirty.set(false);
+        file.owned.set(false);
+        file.attr_changing();
+        self.dirty.borrow_mut().remove(&file.inode);
+    }
+
+    /// Remembers, where something was not flushed, that its lease is lost: the next flush asks what became of it.
+    fn doubt(&self, file: &File) {
+        if file.writes_answered.get() > file.writes_flushed.get() {
+            let mut doubtful = self.doubtful.borrow_mut();
+            doubtful.insert(file.inode);
+            if doubtful.len() > DOUBTFUL_MAX {
+                doubtful.pop_first();
+            }
+        }
+    }
+
+    /// Makes every answered write durable; costs nothing when nothing was written since the last time. What was written
+    /// through any handle counts, also one that is closed by now and whose lease was lost, or went back after its chunk
+    /// was given up.
+    pub fn flush_data(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
+        let upto = file.writes_answered.get();
+        let (inode, volume) = (file.inode, VolumeId::of_inode(file.inode));
+        let doubtful = self.backend.is_doubtful(volume) || self.doubtful.borrow().contains(&inode);
+        let flushed = Rc::clone(file);
+        if !doubtful && file.writes_flushed.get() < upto && matches!(&*file.lease.borrow(), Lease::Leaving { .. }) {
+            // That flushes; how it went is known when the lease is gone.
+            file.flushers.borrow_mut().push(Box::new(move |core| core.flush_data(&flushed, done)));
+            return;
+        }
+        if !doubtful && (file.writes_flushed.get() >= upto || !file.is_held()) {
+            done(Ok(()));
+            return;
+        }
+        let need = if doubtful { LeaseMode::Shared } else { LeaseMode::Exclusive };
+        self.io(file, need, BlockOp::Flush, move |core, result| {
+            if result.is_ok() {
+                core.doubtful.borrow_mut().remove(&flushed.inode);
+                flushed.writes_flushed.set(flushed.writes_flushed.get().max(upto));
+            }
+            done(result.map(|_| ()));
+        });
+    }
+}

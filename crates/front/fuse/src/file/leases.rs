@@ -1,0 +1,379 @@
+//! How the lease of an open file comes and goes; the states and the invariants F1 to F6 stand in
+//! [`crate::file::table`].
+
+use crate::backend::{OpenFailure, Volume};
+use crate::core::{Core, Later};
+use crate::file::table::{Departure, File, Lease, Waiter};
+use crate::kernel::convert::open_errno;
+use cairn_stdx::planted;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
+use fuser::Errno;
+use std::rc::Rc;
+
+/// How often pages are dropped again because reads were answered meanwhile, before the lease goes regardless.
+const FORGET_ROUNDS_MAX: u32 = 16;
+/// Most files the metadata servers are asked to keep at the same time after a session ended. The client takes only so
+/// many calls at once, and other work needs some of them.
+const KEEPS_MAX: usize = 256;
+
+impl Core {
+    /// Ends opens that waited too long for another client. While no metadata server answers it is not that client that
+    /// keeps them waiting.
+    pub fn expire_opens(self: &Rc<Self>, now: u64) {
+        if !self.backend.is_served() {
+            let until = now + 1 + self.lease_wait;
+            return self.opening.borrow_mut().values_mut().for_each(|end| *end = until);
+        }
+        let late: Vec<InodeId> =
+            self.opening.borrow().iter().filter(|(_, until)| **until <= now).map(|(inode, _)| *inode).collect();
+        for inode in late {
+            self.opening.borrow_mut().remove(&inode);
+            let Some(file) = self.file_if_known(inode) else { continue };
+            let waiters = std::mem::take(&mut *file.waiters.borrow_mut());
+            let (opens, others): (Vec<Waiter>, Vec<Waiter>) = waiters.into_iter().partition(|waiter| waiter.opens);
+            *file.waiters.borrow_mut() = others;
+            if !opens.is_empty() {
+                self.log.line(format_args!("{inode}: another client did not give its lease back in time"));
+            }
+            for waiter in opens {
+                (waiter.then)(self, Err(Errno::EBUSY));
+            }
+        }
+    }
+
+    /// Takes over the lease of a file just created: it is empty, and the kernel has no page of it.
+    pub fn adopt(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>) {
+        file.capabilities.set(Some(false));
+        self.hold(file, volume, LeaseMode::Exclusive);
+    }
+
+    fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
+        file.size.set(volume.size());
+        file.append_end.set(volume.size());
+        file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
+        file.owned.set(false);
+        file.recalled.set(false);
+        file.departing.set(false);
+        *file.lease.borrow_mut() = Lease::Held { volume: Rc::clone(&volume), mode };
+        self.clean_pages(file);
+        let (core, recalled) = (Rc::downgrade(self), Rc::downgrade(file));
+        let held = Rc::downgrade(&volume);
+        volume.on_recall(Box::new(move |wanted| {
+            if let (Some(core), Some(file), Some(volume)) = (core.upgrade(), recalled.upgrade(), held.upgrade()) {
+                core.recall(&file, &volume, wanted);
+            }
+        }));
+        let (core, lost) = (Rc::downgrade(self), Rc::downgrade(file));
+        let held = Rc::downgrade(&volume);
+        // At once when it is lost already, so it has to be the present one by now.
+        volume.on_lost(Box::new(move || {
+            if let (Some(core), Some(file), Some(volume)) = (core.upgrade(), lost.upgrade(), held.upgrade()) {
+                core.fenced(&file, &volume);
+            }
+        }));
+    }
+
+    fn recall(self: &Rc<Self>, file: &Rc<File>, recalled: &Rc<dyn Volume>, wanted: LeaseMode) {
+        let mode = match &*file.lease.borrow() {
+            Lease::Held { volume, mode } if Rc::ptr_eq(volume, recalled) => *mode,
+            _ => return,
+        };
+        if mode == LeaseMode::Shared && wanted == LeaseMode::Shared {
+            return;
+        }
+        file.recalled.set(true);
+        if file.writers.get() == 0 {
+            self.depart(file, Departure::Wanted);
+        }
+    }
+
+    /// Runs `then` as soon as F1 holds for the pages the kernel has.
+    pub fn with_valid_pages(self: &Rc<Self>, file: &Rc<File>, then: Later) {
+        if file.pages_valid.get() {
+            return then(self);
+        }
+        file.page_waiters.borrow_mut().push(then);
+        self.clean_pages(file);
+    }
+
+    /// Makes the kernel forget pages for which F1 does not hold. Reads under way end under the present lease; where
+    /// there is none, nobody has the file open.
+    pub(crate) fn clean_pages(self: &Rc<Self>, file: &Rc<File>) {
+        if file.pages_valid.get() || file.cleaning.replace(true) {
+            return;
+        }
+        let (round, cleaned) = (file.pages_round.get(), Rc::clone(file));
+        let then = move |core: &Rc<Self>| {
+            cleaned.cleaning.set(false);
+            if cleaned.pages_round.get() != round {
+                return core.clean_pages(&cleaned);
+            }
+            cleaned.pages_valid.set(true);
+            let waiters = std::mem::take(&mut *cleaned.page_waiters.borrow_mut());
+            waiters.into_iter().for_each(|then| then(core));
+            core.drop_if_unused(&cleaned);
+        };
+        self.notify(file.inode, true, Box::new(then));
+    }
+
+    /// Runs `then` with the volume as soon as the lease allows `need`.
+    pub fn with_volume(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        need: LeaseMode,
+        then: impl FnOnce(&Rc<Self>, Result<Rc<dyn Volume>, Errno>) + 'static,
+    ) {
+        if let Some(volume) = file.held(need) {
+            then(self, Ok(volume));
+            return;
+        }
+        self.wait_for_lease(file, Waiter { need, opens: false, then: Box::new(then) });
+    }
+
+    /// As [`Core::with_volume`], for who begins to use a file. While pages are being forgotten nobody may begin to
+    /// write (F4): that one has the next lease.
+    pub fn begin_use(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        let has_to_wait = waiter.need == LeaseMode::Exclusive && file.departing.get();
+        match file.held(waiter.need).filter(|_| !has_to_wait) {
+            Some(volume) => (waiter.then)(self, Ok(volume)),
+            None => self.wait_for_lease(file, waiter),
+        }
+    }
+
+    /// As [`Core::with_volume`], under the next lease when the present one is on its way out or does not suffice.
+    pub(crate) fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        file.waiters.borrow_mut().push(waiter);
+        if matches!(&*file.lease.borrow(), Lease::Opening) {
+            let until = self.now_tick.get() + 1 + self.lease_wait;
+            self.opening.borrow_mut().entry(file.inode).or_insert(until);
+        }
+        let (none, held) = match &*file.lease.borrow() {
+            Lease::None => (true, false),
+            Lease::Held { .. } => (false, true),
+            Lease::Opening | Lease::Leaving { .. } => (false, false),
+        };
+        if none {
+            self.start_open(file);
+        } else if held {
+            // Shared, and exclusive is wanted: there is no upgrade in place, others may have to give theirs back first.
+            self.depart(file, Departure::Wanted);
+        }
+    }
+
+    pub(crate) fn start_open(self: &Rc<Self>, file: &Rc<File>) {
+        let exclusive =
+            file.writers.get() > 0 || file.waiters.borrow().iter().any(|waiter| waiter.need == LeaseMode::Exclusive);
+        let mode = if exclusive { LeaseMode::Exclusive } else { LeaseMode::Shared };
+        *file.lease.borrow_mut() = Lease::Opening;
+        self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
+        let (core, opened) = (Rc::clone(self), Rc::clone(file));
+        self.backend.open(
+            VolumeId::of_inode(file.inode),
+            mode,
+            Box::new(move |result| core.opened(&opened, mode, result)),
+        );
+    }
+
+    fn opened(self: &Rc<Self>, file: &Rc<File>, mode: LeaseMode, result: Result<Rc<dyn Volume>, OpenFailure>) {
+        self.opening.borrow_mut().remove(&file.inode);
+        let failed = match result {
+            Ok(volume) => {
+                // A volume that its last holder left unclean is granted exclusively, whatever was asked for.
+                let mode = if volume.mode() == LeaseMode::Exclusive { LeaseMode::Exclusive } else { mode };
+                self.hold(file, volume, mode);
+                None
+            }
+            Err(error) => {
+                *file.lease.borrow_mut() = Lease::None;
+                let errno = open_errno(&error);
+                // That this mount was revoked is in the log already.
+                if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN {
+                    self.log.line(format_args!("{}: cannot be opened: {error}", file.inode));
+                }
+                Some(errno)
+            }
+        };
+        let waiters = std::mem::take(&mut *file.waiters.borrow_mut());
+        for waiter in waiters {
+            match failed {
+                // Another client still has it, and this one had it open before: it goes on waiting.
+                Some(Errno::EBUSY) if !waiter.opens => self.wait_for_lease(file, waiter),
+                Some(errno) => (waiter.then)(self, Err(errno)),
+                None if file.held(waiter.need).is_none() => self.wait_for_lease(file, waiter),
+                None => self.with_volume(file, waiter.need, waiter.then),
+            }
+        }
+        self.rest(file);
+    }
+
+    /// Starts giving the lease away.
+    pub(crate) fn depart(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
+        if !file.is_held() {
+            return self.drop_if_unused(file);
+        }
+        if file.departing.replace(true) {
+            return;
+        }
+        match why {
+            Departure::Wanted | Departure::Idle => self.forget_pages(file, why, 0),
+            Departure::Orphan => self.leave(file, Departure::Orphan),
+        }
+    }
+
+    /// Drops the kernel's pages. Reads go on under the old lease meanwhile, because the kernel waits for pages locked
+    /// by reads under way. A read answered meanwhile, or still under way now, may fill a page where the kernel has
+    /// already been: so once more. When readers never pause the lease goes regardless, see
+    /// [`Core::leave_when_drained`].
+    fn forget_pages(self: &Rc<Self>, file: &Rc<File>, why: Departure, round: u32) {
+        let before = file.pages_filled.get();
+        let leaving = Rc::clone(file);
+        let then = move |core: &Rc<Self>| {
+            leaving.pages_forgotten.set(before);
+            let late = leaving.has_pages() || leaving.reads_in_flight.get() > 0;
+            if late && round < FORGET_ROUNDS_MAX {
+                core.forget_pages(&leaving, why, round + 1);
+            } else {
+                core.leave(&leaving, why);
+            }
+        };
+        self.notify(file.inode, true, Box::new(then));
+    }
+
+    fn leave(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
+        let volume = match &*file.lease.borrow() {
+            Lease::Held { volume, .. } => Rc::clone(volume),
+            _ => return,
+        };
+        let (waiting, recalled) = (!file.waiters.borrow().is_empty(), file.recalled.get());
+        if why == Departure::Idle && (file.handles.get() > 0 || waiting || recalled) {
+            // Things changed while the kernel was told: the lease stays, or goes the way that drops pages.
+            file.departing.set(false);
+            if waiting || (recalled && file.writers.get() == 0) {
+                self.depart(file, Departure::Wanted);
+            } else {
+                self.rest(file);
+            }
+            return;
+        }
+        *file.lease.borrow_mut() = Lease::Leaving { volume, why, started: false };
+        self.leave_when_drained(file);
+    }
+
+    pub(crate) fn leave_when_drained(self: &Rc<Self>, file: &Rc<File>) {
+        let ready = match &mut *file.lease.borrow_mut() {
+            Lease::Leaving { volume, why, started } if !*started && file.in_flight.get() == 0 => {
+                *started = true;
+                Some((Rc::clone(volume), *why))
+            }
+            _ => None,
+        };
+        let Some((volume, why)) = ready else { return };
+        if file.has_pages() {
+            // From here on they may be older than the file (F1). They are forgotten under the next lease: now, the
+            // kernel would wait for reads that themselves wait for that lease.
+            file.pages_outdated();
+        }
+        // Whoever opens the volume next from this client may get it without a question to the metadata servers.
+        volume.set_size(file.size.get());
+        let leaving = Rc::clone(file);
+        let core = Rc::clone(self);
+        let gone = Box::new(move || core.left(&leaving));
+        // F2: the size goes first, then the lease.
+        let (core, open) = (Rc::clone(self), Rc::clone(file));
+        self.report(
+            file,
+            Box::new(move |_| match why {
+                Departure::Idle => volume.close(gone),
+                Departure::Wanted => core.keep_while_open(&open, Box::new(move |_| volume.release(gone))),
+                Departure::Orphan => volume.release(gone),
+            }),
+        );
+    }
+
+    /// Without a lease nothing keeps a file whose last name goes, so a file open here is kept by a handle from now on.
+    /// Opens that come later wait for the next lease.
+    fn keep_while_open(self: &Rc<Self>, file: &Rc<File>, then: Later) {
+        match file.is_open() {
+            true => self.keep(file, move |core, _| then(core)),
+            false => then(self),
+        }
+    }
+
+    /// Has the metadata servers keep a file that is open here until it is closed, also without a name and a lease. They
+    /// count how often they are asked and hear of one close only, so whoever comes meanwhile waits for the same answer.
+    pub fn keep(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static) {
+        if file.orphan.get() && !file.keeping.get() {
+            return then(self, Ok(()));
+        }
+        file.keepers.borrow_mut().push(Box::new(then));
+        if !file.keeping.replace(true) {
+            file.orphan.set(true);
+            self.ask_to_keep(file);
+        }
+    }
+
+    fn ask_to_keep(self: &Rc<Self>, file: &Rc<File>) {
+        let kept = Rc::clone(file);
+        self.call(MdsRequest::OpenHandle { inode: file.inode }, move |core, result| {
+            let answer = match result {
+                // That session keeps nothing any more.
+                Err(MdsError::SessionEnded(_)) if kept.is_open() => return core.ask_to_keep(&kept),
+                Err(error) => Err(core.refused(&error)),
+                Ok(_) => Ok(()),
+            };
+            kept.keeping.set(false);
+            kept.orphan.set(answer.is_ok());
+            let keepers = std::mem::take(&mut *kept.keepers.borrow_mut());
+            keepers.into_iter().for_each(|then| then(core, answer));
+            core.drop_if_unused(&kept);
+        });
+    }
+
+    /// With the session the metadata servers have forgotten which files they keep for this mount: the next one is asked
+    /// for all that are open. Where they are being asked already, the answer or another call comes from the next one.
+    pub(crate) fn session_ended(self: &Rc<Self>) {
+        let mut files: Vec<Rc<File>> = self.files.borrow().values().cloned().collect();
+        files.retain(|file| !file.keeping.get());
+        files.iter().for_each(|file| file.orphan.set(false));
+        files.retain(|file| file.is_open());
+        *self.to_keep.borrow_mut() = files.into();
+        self.keep_more();
+    }
+
+    /// Goes on with the files to keep since the session ended; each answer makes room for the next.
+    fn keep_more(self: &Rc<Self>) {
+        // An answer may come straight back: then the loop below goes on, and not one inside it for each file.
+        if self.keeps_more.replace(true) {
+            return;
+        }
+        while self.keeps.get() < KEEPS_MAX {
+            let next = self.to_keep.borrow_mut().pop_front();
+            let Some(file) = next else { break };
+            self.keeps.set(self.keeps.get() + 1);
+            let kept = |core: &Rc<Self>| {
+                core.keeps.set(core.keeps.get() - 1);
+                core.keep_more();
+            };
+            self.keep_while_open(&file, Box::new(kept));
+        }
+        self.keeps_more.set(false);
+    }
+
+    fn left(self: &Rc<Self>, file: &Rc<File>) {
+        *file.lease.borrow_mut() = Lease::None;
+        file.departing.set(false);
+        file.recalled.set(false);
+        self.disown(file);
+        // Giving a lease back flushes.
+        file.writes_flushed.set(file.writes_answered.get());
+        let flushers = std::mem::take(&mut *file.flushers.borrow_mut());
+        flushers.into_iter().for_each(|then| then(self));
+        let readers_see_old_pages = file.handles.get() > 0 && !file.pages_valid.get();
+        if readers_see_old_pages || !file.waiters.borrow().is_empty() {
+            self.start_open(file);
+        } else {
+            self.drop_if_unused(file);
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! The FUSE side: requests from the kernel and notifications to it.
+
+pub(crate) mod convert;
+pub(crate) mod dispatch;
+pub(crate) mod interrupts;
+pub(crate) mod invalidations;

@@ -1,0 +1,310 @@
+//! Attributes, extended attributes, figures of the file system.
+
+use crate::core::{Core, Done, Stat};
+use crate::file::table::{File, Waiter};
+use crate::kernel::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
+use cairn_env::block::BlockOp;
+use cairn_stdx::planted;
+use cairn_types::InodeId;
+use cairn_wire::mds::{Attr, InodeKind, LeaseMode, MdsReply, MdsRequest, SetAttr, XATTR_VALUE_MAX};
+use fuser::Errno;
+use std::rc::Rc;
+
+/// Figures of the file system, in bytes and inodes.
+pub(crate) struct Space {
+    /// Bytes in all.
+    pub capacity: u64,
+    /// Bytes free.
+    pub free: u64,
+    /// Inodes in use.
+    pub inodes: u64,
+}
+
+/// On whose behalf attributes change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ChangedBy {
+    /// The open file they are changed through.
+    pub handle: Option<u64>,
+    /// Keeps set-user-id bits over a truncation.
+    pub privileged: bool,
+}
+
+/// The attribute that gives an executable privileges of its own; the kernel asks for it before it writes.
+const CAPABILITY: &[u8] = b"security.capability";
+
+/// Attributes that are kept have one of these before their name, as on other file systems. Not `system.`: access
+/// control lists live there, and keeping them without obeying them would be worse.
+fn is_kept(name: &[u8]) -> bool {
+    [&b"user."[..], b"trusted.", b"security."].iter().any(|space| name.len() > space.len() && name.starts_with(space))
+}
+
+impl Core {
+    /// Attributes of an inode.
+    pub fn getattr(self: &Rc<Self>, inode: InodeId, done: Done<Stat>) {
+        let created_in = self.parents.borrow().get(&inode).cloned();
+        if let Some(attr) = created_in {
+            return done(Ok(Stat { ttl: TTL_CREATED_IN, ..self.stat(attr) }));
+        }
+        let file = self.file_if_known(inode);
+        let now = self.now_tick.get();
+        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now)) {
+            return done(Ok(self.stat(attr)));
+        }
+        let asked_at = file.as_ref().map(|file| file.attr_changes());
+        self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
+            done(result.map_err(of_inode).map(|attr| {
+                if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
+                    file.learn(&attr, core.now_tick.get());
+                }
+                core.stat(attr)
+            }));
+        });
+    }
+
+    /// Changes attributes on behalf of a caller.
+    pub fn setattr(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        if set.size.is_some_and(|size| size > FILE_SIZE_MAX) {
+            return done(Err(Errno::EFBIG));
+        }
+        let done = match by.handle.filter(|_| set.size.is_some()) {
+            Some(handle) => match self.live_handle(handle) {
+                Ok(_) => done,
+                Err(errno) => return done(Err(errno)),
+            },
+            None => self.again_under_next_lease(inode, &set, by, done),
+        };
+        let fences = self.fences(inode);
+        let new_owner = set.uid.is_some() || set.gid.is_some();
+        let clears = set.mode.is_none() && (new_owner || (set.size.is_some() && !by.privileged));
+        if !clears {
+            return self.set_under(fences, inode, set, done);
+        }
+        // The kernel leaves it to us to take privileges from a file whose owner or content changes.
+        self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| match result {
+            Ok(attr) => {
+                let mut set = set;
+                let cleared = mode_without_privileges(attr.mode);
+                if attr.kind != InodeKind::Directory && cleared != attr.mode {
+                    set.mode = Some(cleared);
+                }
+                core.set_under(fences, inode, set, done);
+            }
+            Err(errno) => done(Err(errno)),
+        });
+    }
+
+    /// How often this mount has lost the lease of a file in use.
+    fn fences(&self, inode: InodeId) -> u64 {
+        self.file_if_known(inode).map_or(0, |file| file.fences.get())
+    }
+
+    /// What is changed by name begins anew when the lease, and with it what was on its way, was lost meanwhile.
+    fn again_under_next_lease(
+        self: &Rc<Self>,
+        inode: InodeId,
+        set: &SetAttr,
+        by: ChangedBy,
+        done: Done<Stat>,
+    ) -> Done<Stat> {
+        let (core, set, fences) = (Rc::clone(self), set.clone(), self.fences(inode));
+        Box::new(move |result| match result {
+            Err(errno) if errno == Errno::EIO && core.fences(inode) != fences => core.setattr(inode, set, by, done),
+            result => done(result),
+        })
+    }
+
+    /// Changes attributes as told, in step with reports of the same file (F2).
+    pub fn set_attributes(self: &Rc<Self>, inode: InodeId, set: SetAttr, done: Done<Stat>) {
+        self.set_under(self.fences(inode), inode, set, done);
+    }
+
+    /// As [`Core::set_attributes`]; the size only as long as no lease is lost beyond so many `fences`.
+    fn set_under(self: &Rc<Self>, fences: u64, inode: InodeId, set: SetAttr, done: Done<Stat>) {
+        if set == SetAttr::default() {
+            return self.getattr(inode, done);
+        }
+        if let Some(size) = set.size {
+            return self.truncate(fences, inode, size, set, done);
+        }
+        let Some(file) = self.file_if_known(inode) else {
+            return self.call_attr(MdsRequest::SetAttr { inode, set }, move |core, result| {
+                done(result.map(|attr| core.stat(attr)));
+            });
+        };
+        let changed = Rc::clone(&file);
+        self.enter_attr(
+            &file,
+            Box::new(move |core| {
+                // What is dirty goes along, so that no later report overwrites a time set by hand.
+                let dirty = core.take_dirty(&changed);
+                let set = SetAttr {
+                    grow_to: dirty.grow_to,
+                    allocated: dirty.allocated,
+                    mtime_ns: set.mtime_ns.or(dirty.mtime_ns),
+                    ..set
+                };
+                core.change(changed, set, dirty, done, |_, _, _| ());
+            }),
+        );
+    }
+
+    /// One attribute change inside [`Core::enter_attr`].
+    fn change(
+        self: &Rc<Self>,
+        file: Rc<File>,
+        set: SetAttr,
+        dirty: SetAttr,
+        done: Done<Stat>,
+        on_success: impl FnOnce(&Rc<Self>, &File, &Attr) + 'static,
+    ) {
+        file.attr_changing();
+        let (inode, mtime, fences) = (file.inode, set.mtime_ns, file.fences.get());
+        self.call_attr(MdsRequest::SetAttr { inode, set }, move |core, result| {
+            file.attr_changing();
+            let answer = match result {
+                Ok(attr) => {
+                    on_success(core, &file, &attr);
+                    if let Some(mtime) = mtime {
+                        file.mtime_set(mtime);
+                    }
+                    file.learn(&attr, core.now_tick.get());
+                    Ok(core.stat(attr))
+                }
+                Err(errno) => {
+                    core.restore_dirty(&file, fences, &dirty);
+                    Err(errno)
+                }
+            };
+            done(answer);
+            core.leave_attr(&file);
+        });
+    }
+
+    /// Sets the size under the exclusive lease. What lies past a smaller size is zeroed first: the metadata servers
+    /// drop whole chunks only, and a later growth must find zeros.
+    fn truncate(self: &Rc<Self>, fences: u64, inode: InodeId, size: u64, set: SetAttr, done: Done<Stat>) {
+        let file = self.file(inode);
+        // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
+        self.add_handle(&file, true);
+        file.truncations.set(file.truncations.get() + 1);
+        let (core, used) = (Rc::clone(self), Rc::clone(&file));
+        let done: Done<Stat> = Box::new(move |result| {
+            done(result);
+            core.truncation_ended(&used);
+            core.drop_handle(&used, true);
+        });
+        let cut = Rc::clone(&file);
+        let then = move |core: &Rc<Self>, volume: Result<_, Errno>| {
+            if let Err(errno) = volume {
+                return done(Err(errno));
+            }
+            let inside = Rc::clone(&cut);
+            let zeroed = move |core: &Rc<Self>, file| core.cut_off(fences, file, size, set, done);
+            core.enter_attr(&cut, Box::new(move |core| core.zero_remains(inside, zeroed)));
+        };
+        self.begin_use(&file, Waiter { need: LeaseMode::Exclusive, opens: true, then: Box::new(then) });
+    }
+
+    /// Zeroes what lies between a smaller size and the end, then tells the size. Call inside [`Core::enter_attr`].
+    fn cut_off(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+        // Zeroing waits for the writes under way there. Else they would end after the truncation.
+        let old = file.coming_end();
+        if file.fences.get() != fences || size >= old || planted!("truncate_leaves_the_tail") {
+            return self.set_size(fences, file, size, set, done);
+        }
+        let op = BlockOp::Discard { offset: size, len: old - size };
+        self.io(&Rc::clone(&file), LeaseMode::Exclusive, op, move |core, result| match result {
+            Ok(_) => core.set_size(fences, file, size, set, done),
+            Err(errno) => {
+                done(Err(errno));
+                core.leave_attr(&file);
+            }
+        });
+    }
+
+    /// Tells a new size, unless a lease was lost beyond so many `fences`.
+    fn set_size(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+        if file.fences.get() != fences {
+            // What was waited for may have been another client, which has written it since.
+            done(Err(Errno::EIO));
+            return self.leave_attr(&file);
+        }
+        let dirty = self.take_dirty(&file);
+        let allocated = dirty.allocated.map(|bytes| bytes.min(size.next_multiple_of(4096)));
+        let mtime_ns = set.mtime_ns.or(Some(self.backend.wall_ns()));
+        let set = SetAttr { size: Some(size), allocated, mtime_ns, ..set };
+        self.change(file, set, dirty, done, move |core, file, attr| core.truncated(file, size, attr));
+    }
+
+    /// Value of an extended attribute.
+    pub fn getxattr(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, done: Done<Vec<u8>>) {
+        if !is_kept(&name) {
+            return done(Err(Errno::EOPNOTSUPP));
+        }
+        let file = if name == CAPABILITY { self.file_if_known(inode) } else { None };
+        if let Some(file) = &file
+            && file.is_exclusive()
+            && file.capabilities.get() == Some(false)
+        {
+            return done(Err(Errno::ENODATA));
+        }
+        let learn = Box::new(move |result: Result<Vec<u8>, Errno>| {
+            if let Some(file) = file {
+                let known = match &result {
+                    Ok(_) => Some(true),
+                    Err(errno) if *errno == Errno::ENODATA => Some(false),
+                    Err(_) => None,
+                };
+                file.capabilities.set(known);
+            }
+            done(result);
+        });
+        self.call_bytes(MdsRequest::GetXattr { inode, name }, learn);
+    }
+
+    /// Sets an extended attribute; `flags` as `setxattr(2)`.
+    pub fn setxattr(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, value: Vec<u8>, flags: i32, done: Done<()>) {
+        if !is_kept(&name) {
+            return done(Err(Errno::EOPNOTSUPP));
+        }
+        if value.len() > XATTR_VALUE_MAX {
+            return done(Err(Errno::E2BIG));
+        }
+        let exists = match flags & (libc::XATTR_CREATE | libc::XATTR_REPLACE) {
+            0 => None,
+            libc::XATTR_CREATE => Some(false),
+            libc::XATTR_REPLACE => Some(true),
+            _ => return done(Err(Errno::EINVAL)),
+        };
+        if name == CAPABILITY
+            && let Some(file) = self.file_if_known(inode)
+        {
+            file.capabilities.set(None);
+        }
+        self.call_done(MdsRequest::SetXattr { inode, name, value, exists }, done);
+    }
+
+    /// Names of extended attributes, each ended by NUL.
+    pub fn listxattr(self: &Rc<Self>, inode: InodeId, done: Done<Vec<u8>>) {
+        self.call_bytes(MdsRequest::ListXattr { inode }, done);
+    }
+
+    /// Removes an extended attribute.
+    pub fn removexattr(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, done: Done<()>) {
+        if !is_kept(&name) {
+            return done(Err(Errno::EOPNOTSUPP));
+        }
+        self.call_done(MdsRequest::RemoveXattr { inode, name }, done);
+    }
+
+    /// Space and inodes.
+    pub fn statfs(self: &Rc<Self>, done: Done<Space>) {
+        self.call(MdsRequest::StatFs, |core, result| {
+            done(match result {
+                Ok(MdsReply::StatFs { capacity, free, inodes }) => Ok(Space { capacity, free, inodes }),
+                Ok(other) => Err(core.unexpected(&other)),
+                Err(error) => Err(core.refused(&error)),
+            });
+        });
+    }
+}

@@ -1,0 +1,322 @@
+//! Open files: open, read, write, flush, fsync, release.
+
+use crate::core::{Core, Done, Handle};
+use crate::file::table::{File, Waiter};
+use crate::kernel::convert::{FILE_SIZE_MAX, of_inode};
+use crate::kernel::interrupts::Caller;
+use cairn_env::Buf;
+use cairn_env::block::{BlockOp, BlockReply};
+use cairn_types::InodeId;
+use cairn_wire::mds::{LeaseMode, MdsRequest};
+use fuser::{Errno, FopenFlags};
+use std::rc::Rc;
+
+/// Seconds within which all pieces of one direct write come.
+const DIRECT_WRITE_TICKS: u64 = 30;
+
+/// What the kernel is told of a file just opened.
+pub(crate) struct Opened {
+    /// Handle number.
+    pub handle: u64,
+    /// How the kernel may cache.
+    pub flags: FopenFlags,
+}
+
+/// One write as the kernel sends it.
+pub(crate) struct WriteArgs {
+    /// Where, as the kernel thinks.
+    pub offset: u64,
+    /// What.
+    pub data: Buf,
+    /// Flags of the open file.
+    pub flags: i32,
+    /// The page cache writes back: the offset is right even for a file opened to append.
+    pub from_cache: bool,
+    /// Who waits for it.
+    pub caller: Caller,
+    /// The caller has no right to keep set-user-id and set-group-id bits on files it changes.
+    pub kill_privileges: bool,
+}
+
+/// How the kernel is to treat an open file with these flags.
+pub(crate) fn open_flags(flags: i32) -> FopenFlags {
+    // Without this every open would drop the pages, and that at a moment of the kernel's choice (F4).
+    let mut answer = FopenFlags::FOPEN_KEEP_CACHE;
+    if flags & libc::O_DIRECT != 0 {
+        answer |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
+    }
+    if flags & libc::O_ACCMODE == libc::O_RDONLY {
+        // Nothing to say at the close of a file that was only read.
+        answer |= FopenFlags::FOPEN_NOFLUSH;
+    }
+    answer
+}
+
+impl Core {
+    /// Opens a file and acquires its lease, so that a conflict with another mount shows here and not at some later
+    /// read.
+    pub fn open(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
+        let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let is_held = || self.file_if_known(inode).is_some_and(|file| file.is_held());
+        if writer && !self.backend.is_served() && is_held() {
+            // Perhaps this process was stopped and the lease is lost. That is heard before any call is answered, and
+            // what is written here then has the next lease.
+            return self.call(MdsRequest::GetAttr { inode }, move |core, _| core.open_now(inode, flags, done));
+        }
+        self.open_now(inode, flags, done);
+    }
+
+    fn open_now(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
+        let file = self.file(inode);
+        let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        self.add_handle(&file, writer);
+        let need = if writer { LeaseMode::Exclusive } else { LeaseMode::Shared };
+        let opened = Rc::clone(&file);
+        let then = move |core: &Rc<Self>, volume: Result<_, Errno>| match volume {
+            Ok(_) => {
+                let file = Rc::clone(&opened);
+                core.with_valid_pages(&opened, Box::new(move |core| core.opened_file(&file, flags, done)));
+            }
+            Err(errno) => {
+                core.drop_handle(&opened, writer);
+                done(Err(of_inode(errno)));
+            }
+        };
+        self.begin_use(&file, Waiter { need, opens: true, then: Box::new(then) });
+    }
+
+    fn opened_file(self: &Rc<Self>, file: &Rc<File>, flags: i32, done: Done<Opened>) {
+        let handle = self.enter_handle(file, flags);
+        let answer = Opened { handle, flags: open_flags(flags) };
+        // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
+        let outdated = self.told(file.inode).is_some_and(|told| told.size != file.size());
+        if outdated {
+            self.notify(file.inode, false, Box::new(move |_| done(Ok(answer))));
+        } else {
+            done(Ok(answer));
+        }
+    }
+
+    /// The handle of an operation, unless the lease it was used under as a writer was lost since. One that nothing was
+    /// done with has nothing to lose: it may have been opened before it was known here that the lease was lost.
+    pub fn live_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+        let handle = self.unspent_handle(number)?;
+        handle.fences.set(handle.file.fences.get());
+        handle.used.set(true);
+        Ok(handle)
+    }
+
+    /// As [`Core::live_handle`] for what comes before an operation: the handle does not count as used by it.
+    fn unspent_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+        let handle = self.handle(number)?;
+        let is_lost = handle.writer && handle.used.get() && handle.fences.get() != handle.file.fences.get();
+        if is_lost { Err(Errno::EIO) } else { Ok(handle) }
+    }
+
+    /// The handle through which the page cache writes back, unless what it writes may be from before the lease was lost
+    /// (F5). The kernel takes any handle open for writing, so an old one says nothing of who wrote.
+    fn cache_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+        let handle = self.handle(number)?;
+        if handle.opened_after == handle.file.fences.get() {
+            return self.live_handle(number);
+        }
+        let is_accepted = self.writes_before_it_forgets && handle.file.new_writers.get() > 0;
+        // The next `fsync` tells of a refusal.
+        if is_accepted { Ok(handle) } else { Err(Errno::EIO) }
+    }
+
+    /// Reads up to `len` bytes; fewer only at the end of the file. A read during which the lease was lost waits for the
+    /// next one, as a read that comes later does.
+    pub fn read(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+        let handle = match self.live_handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        let file = Rc::clone(&handle.file);
+        let (core, read, fences) = (Rc::clone(self), Rc::clone(&file), file.fences.get());
+        let cached = !handle.direct;
+        file.cached_reads.set(file.cached_reads.get() + u32::from(cached));
+        let then = move |result: Result<Vec<Buf>, Errno>| {
+            if cached {
+                read.cached_reads.set(read.cached_reads.get() - 1);
+                read.cached_read_at.set(Some(core.now_tick.get()));
+            }
+            match result {
+                Err(errno) if errno == Errno::EIO && read.fences.get() != fences => {
+                    core.read(number, offset, len, done);
+                }
+                result => done(result),
+            }
+        };
+        self.read_file(&file, offset, len, Box::new(then));
+    }
+
+    /// As [`Core::read`], without a handle.
+    pub fn read_file(self: &Rc<Self>, file: &Rc<File>, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+        let read = Rc::clone(file);
+        self.with_volume(file, LeaseMode::Shared, move |core, volume| {
+            if let Err(errno) = volume {
+                return done(Err(of_inode(errno)));
+            }
+            let left = read.size().saturating_sub(offset);
+            let len = u64::from(len).min(left) as u32;
+            if len == 0 {
+                return done(Ok(Vec::new()));
+            }
+            core.io(&read, LeaseMode::Shared, BlockOp::Read { offset, len }, move |core, result| {
+                done(match result {
+                    Ok(BlockReply::Data(pieces)) => Ok(pieces),
+                    Ok(_) => {
+                        core.log.line(format_args!("a read was answered without data"));
+                        Err(Errno::EIO)
+                    }
+                    Err(errno) => Err(errno),
+                });
+            });
+        });
+    }
+
+    /// Writes; answered when every replica has the data.
+    pub fn write(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
+        if std::mem::take(&mut write.kill_privileges) {
+            return self.write_without_privileges(number, write, done);
+        }
+        match self.writing_handle(number, &write) {
+            Ok(handle) => self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done)),
+            Err(errno) => done(Err(errno)),
+        }
+    }
+
+    fn writing_handle(&self, number: u64, write: &WriteArgs) -> Result<Rc<Handle>, Errno> {
+        if write.from_cache { self.cache_handle(number) } else { self.live_handle(number) }
+    }
+
+    fn write_now(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
+        let handle = match self.writing_handle(number, &write) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        if !handle.direct {
+            write.flags &= !libc::O_DIRECT;
+        }
+        self.write_file(&handle.file, write, done);
+    }
+
+    /// Writes once set-user-id and set-group-id are gone. Until then the lease may be lost, so the handle is looked at
+    /// again.
+    fn write_without_privileges(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
+        let handle = match self.unspent_handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        self.drop_privileges(&handle.file, move |core, result| match result {
+            Ok(()) => core.write(number, write, done),
+            Err(errno) => done(Err(errno)),
+        });
+    }
+
+    /// Linux forgets the pages under a direct write before it sends it, not after: one that was read meanwhile would
+    /// keep what was there before. A write of many MiB comes in pieces, so reads of a while ago count as well.
+    fn past_the_cache(self: &Rc<Self>, file: &Rc<File>, (offset, len): (u64, u64), done: Done<u32>) -> Done<u32> {
+        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        Box::new(move |result| {
+            let recent = |at: u64| core.now_tick.get() - at <= DIRECT_WRITE_TICKS;
+            if file.cached_reads.get() == 0 && !file.cached_read_at.get().is_some_and(recent) {
+                done(result);
+            } else {
+                core.forget(file.inode, Some((offset, len)), Box::new(move |_| done(result)));
+            }
+        })
+    }
+
+    fn write_file(self: &Rc<Self>, file: &Rc<File>, write: WriteArgs, done: Done<u32>) {
+        let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache && !self.writeback;
+        if !appends {
+            let offset = write.offset;
+            return self.write_at(file, offset, write, done);
+        }
+        // Where the end is, only the holder of the exclusive lease knows.
+        let appended = Rc::clone(file);
+        self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
+            Ok(_) => {
+                let offset = appended.append_offset(write.data.len() as u64);
+                core.write_at(&appended, offset, write, done);
+            }
+            Err(errno) => done(Err(errno)),
+        });
+    }
+
+    fn write_at(self: &Rc<Self>, file: &Rc<File>, offset: u64, write: WriteArgs, done: Done<u32>) {
+        let len = write.data.len() as u64;
+        if offset.checked_add(len).is_none_or(|end| end > FILE_SIZE_MAX) {
+            return done(Err(Errno::EFBIG));
+        }
+        if len == 0 {
+            return done(Ok(0));
+        }
+        if offset != write.offset {
+            // The kernel appended at an end it knew wrongly: what it cached there is not what lies there.
+            self.notify(file.inode, true, Box::new(|_| ()));
+        }
+        let is_direct = write.flags & libc::O_DIRECT != 0;
+        let done = if is_direct { self.past_the_cache(file, (offset, len), done) } else { done };
+        let durable = write.flags & libc::O_DSYNC != 0;
+        let data_only = write.flags & libc::O_SYNC != libc::O_SYNC;
+        let op = BlockOp::Write { offset, data: write.data, fua: durable };
+        let written = Rc::clone(file);
+        self.io_with_room(file, op, write.caller, move |core, result| match result {
+            Ok(_) if durable => {
+                core.report_for_sync(&written, data_only, Box::new(move |result| done(result.map(|()| len as u32))))
+            }
+            Ok(_) => done(Ok(len as u32)),
+            Err(errno) => done(Err(errno)),
+        });
+    }
+
+    /// A descriptor was closed: other mounts see size and time from here on. That is no use of its handle: each child
+    /// process closes what it inherited.
+    pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
+        match self.unspent_handle(number) {
+            Ok(handle) => self.report(&handle.file, done),
+            Err(errno) => done(Err(errno)),
+        }
+    }
+
+    /// Makes content and size durable, and times unless `data_only`. That writes were lost is told once through each
+    /// handle that was open then, whichever the flush was for that heard of it.
+    pub fn fsync(self: &Rc<Self>, number: u64, data_only: bool, done: Done<()>) {
+        let handle = match self.live_handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        let file = Rc::clone(&handle.file);
+        let told = move |result: Result<(), Errno>| {
+            let losses = handle.file.losses.get();
+            let is_news = handle.losses.replace(losses) != losses;
+            done(if is_news { Err(Errno::EIO) } else { result });
+        };
+        self.sync_file(&file, data_only, Box::new(told));
+    }
+
+    /// As [`Core::fsync`], without a handle.
+    fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
+        let (core, synced) = (Rc::clone(self), Rc::clone(file));
+        let report = move |result: Result<(), Errno>| match result {
+            Ok(()) => core.report_for_sync(&synced, data_only, done),
+            Err(errno) => done(Err(errno)),
+        };
+        self.flush_data(file, Box::new(report));
+    }
+
+    /// The last reference to an open file is gone. The kernel does not wait for this.
+    pub fn release(self: &Rc<Self>, number: u64) {
+        let handle = self.handles.borrow_mut().remove(&number);
+        if let Some(handle) = handle {
+            let file = &handle.file;
+            if handle.writer && handle.opened_after == file.fences.get() {
+                file.new_writers.set(file.new_writers.get() - 1);
+            }
+            self.drop_handle(&handle.file, handle.writer);
+        }
+    }
+}

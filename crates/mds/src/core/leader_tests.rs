@@ -1,0 +1,507 @@
+//! What a server notes and does by itself, in virtual time; clients and chunk servers are played by hand.
+
+use super::tests::{carry_out, server};
+use super::*;
+use crate::base::MemBase;
+use cairn_consensus::{Change, Initial, Member};
+use cairn_env::{Buf, DiskDone};
+use cairn_types::{ClientId, CsId, Epoch, HostId, Instant, NodeId, VolumeId};
+use cairn_wire::mds::*;
+use cairn_wire::{Frame, NetEffect};
+use std::collections::BTreeMap;
+
+pub(super) const ADMIN: LinkId = LinkId(LinkId::ACCEPTED | 1);
+const HOLDER: LinkId = LinkId(LinkId::ACCEPTED | 2);
+const SERVER: LinkId = LinkId(LinkId::ACCEPTED | 3);
+
+pub(super) struct Lone {
+    pub core: MdsCore<MemBase>,
+    log: Vec<u8>,
+    pub ms: u64,
+    next: u64,
+    answers: BTreeMap<(LinkId, u64), Result<MdsReply, MdsError>>,
+    pushes: Vec<(LinkId, Push)>,
+    /// What else it wants of the network.
+    pub other: Vec<NetEffect>,
+}
+
+impl Lone {
+    /// The first server of a cluster, or one of a group that never answers it.
+    fn start(leads: bool) -> Self {
+        let voters = if leads { 1..=1 } else { 1..=3 };
+        let voters = voters.map(|id| Member { id: MdsId(id), instance: 100 + id }).collect();
+        let mut lone = Self::new(server(leads, &Initial::Bootstrap { voters }));
+        lone.begin();
+        assert_eq!(lone.core.is_leader(), leads);
+        lone
+    }
+
+    /// A server that was not started yet.
+    pub fn new((core, log): (MdsCore<MemBase>, Vec<u8>)) -> Self {
+        let (answers, pushes, other) = (BTreeMap::new(), Vec::new(), Vec::new());
+        Self { core, log, ms: 0, next: 0, answers, pushes, other }
+    }
+
+    /// Starts it, with links of two clients and a chunk server.
+    pub fn begin(&mut self) {
+        self.step(Event::Start);
+        for (link, peer) in
+            [(ADMIN, NodeId::Client(ClientId(0))), (HOLDER, NodeId::Client(ClientId(0))), (SERVER, NodeId::Cs(CsId(0)))]
+        {
+            self.step(Event::Net(NetEvent::Up { link, peer, level: Level::CURRENT }));
+        }
+        self.run(5_000);
+    }
+
+    pub fn step(&mut self, event: Event) {
+        let now = Now { mono: Instant(self.ms * 1_000_000), wall_ns: 0 };
+        let mut effects = Effects::default();
+        self.core.step(now, event, &mut effects);
+        self.core.step(now, Event::Turn, &mut effects);
+        while !effects.disk.is_empty() {
+            for (index, request) in std::mem::take(&mut effects.disk) {
+                let result = Ok(carry_out(&mut self.log, &request.op));
+                self.core.step(now, Event::Disk(index, DiskDone { io: request.io, result }), &mut effects);
+            }
+            self.core.step(now, Event::Turn, &mut effects);
+        }
+        assert_eq!(effects.fatal, None);
+        for effect in effects.net {
+            match effect {
+                NetEffect::Send { link, kind: FrameKind::MdsReply, id, prefix, .. } => {
+                    self.answers.insert((link, id), cairn_wire::decode("answer", &prefix).unwrap());
+                }
+                NetEffect::Send { link, kind: FrameKind::MdsPush, prefix, .. } => {
+                    self.pushes.push((link, cairn_wire::decode("push", &prefix).unwrap()));
+                }
+                other => self.other.push(other),
+            }
+        }
+    }
+
+    pub fn run(&mut self, ms: u64) {
+        for _ in (0..ms).step_by(50) {
+            self.ms += 50;
+            self.step(Event::Timer);
+        }
+    }
+
+    pub fn call(&mut self, link: LinkId, session: ClientId, request: MdsRequest) -> Result<MdsReply, MdsError> {
+        let number = self.ask(link, session, request);
+        self.answers.remove(&(link, number)).expect("a lone server answers at once")
+    }
+
+    /// Sends a call and waits for nothing; gives its number.
+    pub fn ask(&mut self, link: LinkId, session: ClientId, request: MdsRequest) -> u64 {
+        self.next += 1;
+        let call = Call { session, sequence: self.next, acknowledged: self.next - 1, wall_ns: 0, request };
+        let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
+        let frame = Frame { kind, id: self.next, prefix, payload: Buf::default() };
+        self.step(Event::Net(NetEvent::Frame { link, frame }));
+        self.next
+    }
+
+    pub fn open_session(&mut self, link: LinkId) -> ClientId {
+        let (kind, host) = (SessionKind::Client, HostId([1; 16]));
+        let (host_name, purpose) = ("h".to_owned(), "test".to_owned());
+        let open = MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce: link.0 };
+        match self.call(link, ClientId(0), open) {
+            Ok(MdsReply::Session { client, .. }) => client,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn join(&mut self) -> CsId {
+        let server = CsProfile {
+            cs: None,
+            store: [3; 16],
+            addr: SocketAddr::from(([127, 0, 0, 1], 2)),
+            location: Location { host: HostId([2; 16]), host_name: "s".to_owned(), ..Location::default() },
+            tier: 0,
+            capacity: 1 << 40,
+            repository: "/srv/cs".to_owned(),
+        };
+        let lineage = Lineage { boot: 5, ..Lineage::default() };
+        match self.call(SERVER, ClientId(0), MdsRequest::CsJoin { server, lineage }) {
+            Ok(MdsReply::CsRegistered { cs, .. }) => cs,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// A heartbeat; gives what is to be fenced.
+    fn beat(&mut self, cs: CsId) -> Vec<(VolumeId, Epoch)> {
+        let stats = CsStats { capacity: 1 << 40, ..CsStats::default() };
+        let beat = MdsRequest::CsHeartbeat { cs, boot: 5, stats, done: Vec::new(), damaged: Vec::new(), failed: None };
+        let Ok(MdsReply::Orders(orders)) = self.call(SERVER, ClientId(0), beat) else { panic!("no orders") };
+        let fences = orders.into_iter().filter_map(|order| match order {
+            CsOrder::Fence(volumes) => Some(volumes),
+            _ => None,
+        });
+        fences.flatten().collect()
+    }
+
+    /// Another metadata server tells how it is.
+    fn report(&mut self, link: LinkId, mds: MdsId, repository: &str) {
+        let repository = repository.to_owned();
+        let report = MdsRequest::MdsReport { mds, short: false, free: 1, state_wanted: 0, stopping: false, repository };
+        self.ask(link, ClientId(0), report);
+    }
+
+    fn state(&self, cs: CsId) -> CsState {
+        self.core.meta().servers().find(|(other, _)| *other == cs).expect("it joined").1
+    }
+
+    /// A volume with a chunk, held by a session.
+    fn hold(&mut self, client: ClientId) -> (VolumeId, Epoch) {
+        let options = VolumeOptions { redundancy: Some("1".parse().unwrap()), ..VolumeOptions::default() };
+        let create = MdsRequest::VolumeCreate { name: "disk".to_owned(), size: 1 << 30, options };
+        let Ok(MdsReply::Volume(info)) = self.call(HOLDER, client, create) else { panic!("no volume") };
+        let volume = info.volume;
+        let epoch = self.acquire(HOLDER, client, volume).expect("nobody has it");
+        self.call(HOLDER, client, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
+        (volume, epoch)
+    }
+
+    fn acquire(&mut self, link: LinkId, client: ClientId, volume: VolumeId) -> Result<Epoch, MdsError> {
+        match self.call(link, client, MdsRequest::LeaseAcquire { volume, mode: LeaseMode::Exclusive })? {
+            MdsReply::Lease(grant) => Ok(grant.epoch),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn after_a_pause_of_a_lone_server_no_chunk_server_is_taken_for_silent() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let pairs = vec![("mds.wd.offline_tout".to_owned(), "10".to_owned())];
+    lone.call(ADMIN, admin, MdsRequest::ConfigSet { pairs }).unwrap();
+    let cs = lone.join();
+    lone.beat(cs);
+    lone.run(1_000);
+    // Stopped for a minute, in which the links broke.
+    lone.ms += 60_000;
+    lone.step(Event::Net(NetEvent::Down { link: SERVER, reason: "reset".into() }));
+    lone.run(1_000);
+    assert_eq!(lone.state(cs), CsState::Active);
+    // It does not come back: from here on it counts as silent, and later as lost.
+    lone.run(4_000);
+    assert_eq!(lone.state(cs), CsState::Inactive);
+    lone.run(8_000);
+    assert_eq!(lone.state(cs), CsState::Offline);
+}
+
+#[test]
+fn who_does_not_lead_notes_no_session() {
+    let mut follower = Lone::start(false);
+    for session in 0..100 {
+        let create = MdsRequest::KvDelete { key: b"k".to_vec(), expected: None };
+        let refused = follower.call(ADMIN, ClientId(5000 + session), create);
+        assert!(matches!(refused, Err(MdsError::NotLeader { .. })), "{refused:?}");
+        // As the log tells it of one that another server let in.
+        let now = Now { mono: Instant(follower.ms * 1_000_000), wall_ns: 0 };
+        let ended = MetaEffect::SessionEnded(ClientId(5000 + session));
+        follower.core.meta_effect(now, ended, &mut Effects::default());
+    }
+    assert_eq!(follower.core.leader_tasks.sessions_noted(), 0);
+}
+
+#[test]
+fn leases_of_a_revoked_client_pass_on_when_its_servers_have_fenced_them_and_its_term_is_over() {
+    let mut lone = Lone::start(true);
+    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    lone.beat(cs);
+    let (volume, epoch) = lone.hold(holder);
+    lone.run(1_000);
+    assert_eq!(lone.beat(cs), []);
+    lone.call(HOLDER, holder, MdsRequest::SessionRenew).unwrap();
+    lone.pushes.clear();
+    lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder }).unwrap();
+    lone.run(200);
+    assert!(lone.pushes.contains(&(SERVER, Push::OrdersWaiting)), "it is asked at once");
+    lone.run(3_600);
+    assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { alive: false, .. })), "its term");
+    assert_eq!(lone.beat(cs), [(volume, Epoch(epoch.0 + 1))]);
+    lone.run(600);
+    assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { .. })), "no receipt yet");
+    assert_eq!(lone.beat(cs), []);
+    lone.run(200);
+    assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)), "the epoch that is fenced already");
+    let gone = lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder });
+    assert!(matches!(gone, Err(MdsError::NotFound(_))), "by that `cairn revoke` knows: {gone:?}");
+    let told = lone.call(HOLDER, holder, MdsRequest::SessionRenew);
+    assert_eq!(told, Err(MdsError::SessionRevoked(holder)), "by that the client knows");
+}
+
+/// Fenced at once; but it reads by itself as long as its last renewal lets it.
+#[test]
+fn leases_of_a_revoked_client_outlast_its_term_however_soon_they_are_fenced() {
+    let passes_early = || {
+        let mut lone = Lone::start(true);
+        let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+        lone.beat(cs);
+        let (volume, epoch) = lone.hold(holder);
+        lone.call(HOLDER, holder, MdsRequest::SessionRenew).unwrap();
+        lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder }).unwrap();
+        lone.run(100);
+        assert_eq!(lone.beat(cs), [(volume, Epoch(epoch.0 + 1))]);
+        lone.run(100);
+        assert_eq!(lone.beat(cs), [], "that is the receipt");
+        lone.run(3_300);
+        lone.acquire(ADMIN, admin, volume).is_ok()
+    };
+    assert!(!passes_early());
+    if cairn_stdx::planted::available() {
+        cairn_stdx::planted::activate(Some("lease_of_revoked_passes_at_once"));
+        let passed = passes_early();
+        cairn_stdx::planted::activate(None);
+        assert!(passed, "the planted bug was not seen");
+    }
+}
+
+#[test]
+fn a_chunk_server_that_says_nothing_delays_the_leases_of_a_revoked_client_for_a_bounded_time() {
+    let mut lone = Lone::start(true);
+    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    lone.beat(cs);
+    let (volume, _) = lone.hold(holder);
+    lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder }).unwrap();
+    // Silent for four seconds, it is no longer waited for.
+    lone.run(3_500);
+    lone.acquire(ADMIN, admin, volume).unwrap_err();
+    lone.run(1_000);
+    lone.acquire(ADMIN, admin, volume).unwrap();
+}
+
+#[test]
+fn a_server_that_falls_silent_while_it_is_drained_counts_as_silent() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let holder = lone.open_session(HOLDER);
+    let cs = lone.join();
+    lone.beat(cs);
+    // What it has can go nowhere.
+    lone.hold(holder);
+    lone.call(ADMIN, admin, MdsRequest::CsRemove { cs, force: false, cancel: false }).unwrap();
+    assert_eq!(lone.state(cs), CsState::Draining);
+    lone.run(10_000);
+    assert_eq!(lone.state(cs), CsState::Inactive);
+    lone.beat(cs);
+    assert_eq!(lone.state(cs), CsState::Draining);
+}
+
+#[test]
+fn metadata_servers_are_listed_in_the_directories_they_run_in() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let (mds, link, addr) = (MdsId(2), LinkId(LinkId::ACCEPTED | 4), SocketAddr::from(([127, 0, 0, 1], 3)));
+    lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/old".to_owned(), nonce: 9 }).unwrap();
+    lone.core.propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: 0 });
+    lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
+    lone.report(link, mds, "/new");
+    lone.run(200);
+    let listed: Vec<String> = lone.core.meta().members().map(|info| info.repository).collect();
+    assert_eq!(listed, ["/srv/mds", "/new"], "the first one was made without saying where");
+}
+
+/// Whoever reports takes an answer for a fault of its link.
+#[test]
+fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() {
+    let mut lone = Lone::start(true);
+    let (mds, link) = (MdsId(2), LinkId(LinkId::ACCEPTED | 4));
+    lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::OLDEST }));
+    lone.report(link, mds, "/new");
+    lone.report(HOLDER, mds, "/forged");
+    assert!(lone.answers.is_empty(), "{:?}", lone.answers);
+    let now = Instant(lone.ms * 1_000_000);
+    assert_eq!(lone.core.repository_of(mds, now).as_deref(), Some("/new"), "only its own word counts");
+}
+
+#[test]
+fn a_link_to_another_server_that_is_closed_here_is_opened_anew() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let (mds, addr) = (MdsId(2), SocketAddr::from(([127, 0, 0, 1], 3)));
+    lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/srv/mds".to_owned(), nonce: 9 }).unwrap();
+    let opened = |lone: &mut Lone| -> Vec<LinkId> {
+        lone.other.clear();
+        lone.run(500);
+        let link = |effect: &NetEffect| if let NetEffect::Connect { link, .. } = effect { Some(*link) } else { None };
+        lone.other.iter().filter_map(link).collect()
+    };
+    let before = opened(&mut lone);
+    assert_eq!(before.len(), 1);
+    let link = before[0];
+    lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
+    assert_eq!(lone.core.group.link(mds), Some(link));
+    let answer: Result<MdsReply, MdsError> = Err(MdsError::Unavailable("nobody asked".to_owned()));
+    let (kind, prefix) = (FrameKind::MdsReply, cairn_wire::encode(&answer));
+    lone.step(Event::Net(NetEvent::Frame { link, frame: Frame { kind, id: 0, prefix, payload: Buf::default() } }));
+    assert_eq!(lone.core.group.link(mds), None);
+    let after = opened(&mut lone);
+    assert!(after.len() == 1 && after != before, "{after:?}");
+}
+
+/// One that was frozen may have a successor, which admitted the server that speaks.
+#[test]
+fn a_leader_tells_another_server_that_it_was_removed_only_when_a_majority_confirms_it() {
+    let mut lone = Lone::start(true);
+    let speak = |lone: &mut Lone, mds: MdsId| {
+        let link = LinkId(LinkId::ACCEPTED | (100 + mds.0));
+        lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
+        let frame = Frame { kind: FrameKind::Raft, id: 0, prefix: vec![0; 112], payload: Buf::default() };
+        lone.step(Event::Net(NetEvent::Frame { link, frame }));
+        link
+    };
+    let removed = MdsId(7);
+    let link = speak(&mut lone, removed);
+    assert_eq!(lone.answers.remove(&(link, 0)), Some(Ok(MdsReply::MdsRemoved { mds: removed })));
+    // From here on it needs the vote of one that does not answer.
+    let voter = Change::AddVoter(Member { id: MdsId(2), instance: 102 });
+    lone.core.consensus.propose_change(0, voter).unwrap();
+    lone.step(Event::Turn);
+    assert_eq!(lone.core.consensus().status().members.voters.len(), 2);
+    speak(&mut lone, MdsId(8));
+    assert!(lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
+    lone.run(5_000);
+    assert!(!lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
+    assert!(lone.core.calls.strangers.is_empty(), "it asks anew if it leads again");
+}
+
+#[test]
+fn a_new_leader_does_not_tell_the_health_before_it_has_heard_all_chunk_servers() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let cs = lone.join();
+    lone.beat(cs);
+    let health = |lone: &mut Lone| match lone.call(ADMIN, admin, MdsRequest::Stat) {
+        Ok(MdsReply::Stat(stat)) => stat.health,
+        other => panic!("{other:?}"),
+    };
+    assert_ne!(health(&mut lone), ClusterHealth::Unknown);
+    let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
+    lone.core.begin_duty(now);
+    assert_eq!(health(&mut lone), ClusterHealth::Unknown);
+    lone.beat(cs);
+    assert_ne!(health(&mut lone), ClusterHealth::Unknown);
+    // The same when it counted as inactive before, as all do after a recovery; but not for longer than it may take.
+    lone.run(10_000);
+    assert_eq!((lone.state(cs), health(&mut lone)), (CsState::Inactive, ClusterHealth::Degraded));
+    let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
+    lone.core.begin_duty(now);
+    assert_eq!(health(&mut lone), ClusterHealth::Unknown);
+    lone.run(10_000);
+    assert_eq!(health(&mut lone), ClusterHealth::Degraded);
+}
+
+#[test]
+fn a_new_leader_gives_chunk_servers_time_to_find_it() {
+    let mut lone = Lone::start(true);
+    let cs = lone.join();
+    lone.beat(cs);
+    let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
+    lone.core.begin_duty(now);
+    lone.run(7_000);
+    assert_eq!(lone.state(cs), CsState::Active);
+    lone.run(3_000);
+    assert_eq!(lone.state(cs), CsState::Inactive);
+}
+
+/// It died with the last leader.
+#[test]
+fn a_new_leader_does_not_wait_longer_for_a_chunk_server_that_a_client_misses() {
+    let mut lone = Lone::start(true);
+    let cs = lone.join();
+    lone.beat(cs);
+    let client = lone.open_session(HOLDER);
+    let (volume, epoch) = lone.hold(client);
+    let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
+    lone.core.begin_duty(now);
+    let request = MdsRequest::ReplicaFailed { volume, epoch, cs, chunks: Vec::new(), answering: Vec::new() };
+    lone.call(HOLDER, client, request).unwrap();
+    assert_eq!(lone.state(cs), CsState::Active);
+    lone.run(5_000);
+    assert_eq!(lone.state(cs), CsState::Inactive);
+}
+
+#[test]
+fn whoever_asks_hears_whether_a_server_reaches_an_address() {
+    // No leader is needed for it.
+    let mut lone = Lone::start(false);
+    let addr = SocketAddr::from(([10, 0, 0, 9], 3001));
+    let ask = |lone: &mut Lone| {
+        lone.other.clear();
+        let number = lone.ask(ADMIN, ClientId(0), MdsRequest::Probe { addr });
+        let tried = lone.other.iter().find_map(|effect| match effect {
+            NetEffect::Connect { link, addr: to } if *to == addr => Some(*link),
+            _ => None,
+        });
+        (number, tried)
+    };
+    let closed = |lone: &Lone| -> Vec<LinkId> {
+        let link = |effect: &NetEffect| if let NetEffect::Close { link } = effect { Some(*link) } else { None };
+        lone.other.iter().filter_map(link).collect()
+    };
+    let told = |lone: &mut Lone, number: u64| match lone.answers.remove(&(ADMIN, number)) {
+        Some(Ok(MdsReply::Probed { failure })) => Some(failure),
+        Some(other) => panic!("{other:?}"),
+        None => None,
+    };
+    let (number, Some(link)) = ask(&mut lone) else { panic!("nothing is tried") };
+    assert_eq!(told(&mut lone, number), None);
+    lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Cs(CsId(0)), level: Level::CURRENT }));
+    assert_eq!(told(&mut lone, number), Some(None));
+    assert_eq!((closed(&lone), lone.core.calls.peer(link)), (vec![link], None));
+
+    let (number, Some(link)) = ask(&mut lone) else { panic!("nothing is tried") };
+    lone.step(Event::Net(NetEvent::Down { link, reason: "refused".into() }));
+    assert_eq!(told(&mut lone, number), Some(Some("refused".to_owned())));
+
+    // Packets that a firewall drops are not answered at all.
+    let asked: Vec<_> = (0..100).map(|_| ask(&mut lone)).collect();
+    let tried = asked.iter().filter(|(_, link)| link.is_some()).count();
+    assert!((1..100).contains(&tried), "{tried} at a time");
+    let refused = lone.answers.remove(&(ADMIN, asked[99].0));
+    assert!(matches!(refused, Some(Err(MdsError::Unavailable(_)))), "{refused:?}");
+    lone.run(1_500);
+    assert_eq!(told(&mut lone, asked[0].0), None);
+    lone.run(1_000);
+    assert_eq!(told(&mut lone, asked[0].0), Some(Some("no answer within 2 s".to_owned())));
+    assert_eq!(closed(&lone).len(), tried);
+}
+
+#[test]
+fn calls_that_are_refused_do_not_fill_the_log() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    for _ in 0..40 {
+        let put = MdsRequest::KvPut { key: b"k".to_vec(), value: vec![1; 10_000], expected: Some(7) };
+        let refused = lone.call(ADMIN, admin, put);
+        assert!(matches!(refused, Err(MdsError::Refused(_))), "{refused:?}");
+        lone.run(100);
+    }
+}
+
+/// Killed when the image was written and before the log was shortened. It is the same after an image came that ends
+/// where the log does.
+#[test]
+fn a_log_full_of_what_the_image_contains_is_shortened_though_nothing_changes() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    for key in 0..8 {
+        let put = MdsRequest::KvPut { key: vec![key], value: vec![1; 10_000], expected: None };
+        lone.call(ADMIN, admin, put).unwrap();
+    }
+    let mut log = Vec::new();
+    while lone.core.meta().kv().base().mark().index == 0 {
+        log.clone_from(&lone.log);
+        lone.run(50);
+    }
+    let base = lone.core.meta().kv().base().reopen();
+    let mut again = Lone::new((MdsCore::new(lone.core.config.clone(), base, Rng::new(1)), log));
+    again.step(Event::Start);
+    let logged = |lone: &Lone| lone.core.consensus().status().live_bytes;
+    assert!(logged(&again) > 80_000);
+    again.run(200);
+    assert!(logged(&again) < 10_000, "{} bytes stay in the log", logged(&again));
+}

@@ -1,0 +1,412 @@
+//! What a leader does by itself: ends silent sessions, notices silent chunk servers, moves members in and out, lets the
+//! background work of the state go on. What it knows for that is volatile; a new leader starts with everybody heard
+//! just now.
+
+use crate::base::Base;
+use crate::core::MdsCore;
+use cairn_consensus::{Change, Member, PeerStatus};
+use cairn_meta::{Command, Recipient};
+use cairn_stdx::planted;
+use cairn_types::{ClientId, CsId, Duration, Instant, Level, MdsId, VolumeId};
+use cairn_wire::mds::{CsInfo, CsOrder, CsState, CsStats, LEASE_TERM, LIST_MAX, MdsInfo, Push, SESSION_TERM};
+use cairn_wire::{Effects, LinkId, Now};
+use std::collections::BTreeMap;
+
+/// Chunk servers that are heard have so long to fence what a revoked client held; then its leases pass on without that.
+const FENCE_PATIENCE: Duration = SESSION_TERM;
+/// A chunk server silent for this long is inactive.
+const SERVER_SILENT: Duration = Duration::from_secs(4);
+/// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
+/// (3 s), then try the others with pauses of up to 2 s.
+const FIRST_WORDS: Duration = Duration::from_secs(8);
+/// A chunk server whose link broke gets this long to come back before it counts as inactive.
+const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
+/// Figures of a chunk server enter the log this often at most, unless they moved a lot.
+const STATS_PERIOD: Duration = Duration::from_secs(20);
+/// Background work of the state is asked for this often while there is some.
+const TICK_PERIOD: Duration = Duration::from_millis(100);
+/// ... and this often otherwise, so that work with a time of its own comes up.
+const TICK_PERIOD_IDLE: Duration = Duration::from_secs(1);
+/// A learner this close to the end of the log becomes a voter.
+const PROMOTE_LAG_MAX: u64 = 256;
+
+/// A learner that may vote: it has taken entries, lately, and lacks few. One that was admitted and never started has
+/// taken none, however short the log is.
+fn has_caught_up(peer: &PeerStatus) -> bool {
+    peer.active && peer.matched > 0 && peer.lag <= PROMOTE_LAG_MAX && !peer.in_snapshot
+}
+
+struct Server {
+    heard: Instant,
+    link_lost: Option<Instant>,
+    boot: u64,
+    /// A client does not reach it.
+    missed: bool,
+    stats: CsStats,
+    logged: CsStats,
+    logged_at: Option<Instant>,
+}
+
+impl Server {
+    /// One that is heard just now. `logged`: its figures in the log.
+    fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
+        Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
+    }
+}
+
+/// A session that has ended and still has its leases.
+struct Ended {
+    /// Last renewal.
+    renewed: Instant,
+    /// How far chunk servers have fenced what it held; none where it was silent for its whole term: then it is the next
+    /// holder who fences, and a client that was only stopped may find that nobody came.
+    fences: Option<BTreeMap<CsId, Fencing>>,
+}
+
+/// Volumes a chunk server was told to fence.
+struct Fencing {
+    /// Over which link: its next heartbeat there says that it has done so.
+    link: LinkId,
+    upto: VolumeId,
+    done: bool,
+}
+
+/// A look so much later than it was due means that the process was stopped meanwhile.
+const SLEPT: Duration = Duration::from_secs(2);
+
+/// The leader's volatile knowledge.
+#[derive(Default)]
+pub(crate) struct LeaderTasks {
+    sessions: BTreeMap<ClientId, Instant>,
+    ended: BTreeMap<ClientId, Ended>,
+    servers: BTreeMap<CsId, Server>,
+    looked: Option<Instant>,
+    ticked: Option<Instant>,
+    /// Metadata servers that are to leave, and how much of the log was applied when this leader first saw that.
+    leaving: BTreeMap<MdsId, u64>,
+}
+
+impl LeaderTasks {
+    pub fn due(&mut self, now: Instant, period: Duration) -> bool {
+        let due = self.looked.is_none_or(|at| now >= at + period);
+        if due && self.looked.replace(now).is_some_and(|at| now > at + period + SLEPT) {
+            // This process was not running: nobody could be heard, so everybody gets a new term.
+            let ended = self.ended.values_mut().map(|ended| &mut ended.renewed);
+            self.sessions.values_mut().chain(ended).for_each(|heard| *heard = now);
+            self.servers.values_mut().for_each(|server| (server.heard, server.link_lost) = (now, None));
+        }
+        due
+    }
+
+    pub fn next(&self, period: Duration) -> Instant {
+        self.looked.map_or(Instant(0), |at| at + period)
+    }
+
+    /// Sessions whose terms are watched, those that have ended included.
+    #[cfg(test)]
+    pub fn sessions_noted(&self) -> usize {
+        self.sessions.len() + self.ended.len()
+    }
+
+    pub fn heard_session(&mut self, client: ClientId, now: Instant) {
+        if client.0 != 0 {
+            let heard = self.sessions.entry(client).or_insert(now);
+            *heard = now.max(*heard);
+        }
+    }
+
+    /// Notes a heartbeat; true when it enters the log, because it says something that must last (`lasting`), or for its
+    /// figures.
+    pub fn heard_server(&mut self, cs: CsId, boot: u64, stats: &CsStats, lasting: bool, now: Instant) -> bool {
+        let new = || Server::new(now, boot, *stats, CsStats::default());
+        let server = self.servers.entry(cs).or_insert_with(new);
+        server.heard = now;
+        server.link_lost = None;
+        server.stats = *stats;
+        let restarted = std::mem::replace(&mut server.boot, boot) != boot;
+        let moved = stats.capacity != server.logged.capacity
+            || stats.flags != server.logged.flags
+            || stats.used.abs_diff(server.logged.used) > (stats.capacity / 64).max(1);
+        let old = server.logged_at.is_none_or(|at| now >= at + STATS_PERIOD);
+        let differs = stats.used != server.logged.used || stats.chunks != server.logged.chunks;
+        let late = old && differs && !planted!("server_figures_told_once");
+        let news = lasting || restarted || server.logged_at.is_none() || moved || late;
+        if news {
+            server.logged = *stats;
+            server.logged_at = Some(now);
+        }
+        news
+    }
+
+    pub fn lost_server(&mut self, cs: CsId, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            server.link_lost = Some(now);
+        }
+    }
+
+    /// A client gave a server up. If it never spoke to this leader either, it more likely died than looks for it: while
+    /// it counts as active it is given copies, and writes wait for them.
+    pub fn missed_server(&mut self, cs: CsId) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            server.missed = true;
+        }
+    }
+
+    /// True when a server that may live has said nothing since this leader began: whether it does shows when its term
+    /// is over. One that was inactive may have come back with this leader, as all do in a recovered cluster.
+    pub fn awaits_first_words(&self, servers: &[CsInfo], now: Instant) -> bool {
+        servers.iter().any(|info| {
+            let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
+            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_WORDS)
+        })
+    }
+
+    /// Puts the figures of the last heartbeats in place of those in the log.
+    pub fn freshen(&self, servers: &mut [CsInfo]) {
+        for info in servers {
+            if let Some(server) = self.servers.get(&info.cs) {
+                let flags = info.stats.flags.with(server.stats.flags);
+                info.stats = CsStats { flags, ..server.stats };
+            }
+        }
+    }
+}
+
+impl<B: Base> MdsCore<B> {
+    /// True when the state counts a chunk server as active or being drained.
+    pub(crate) fn is_active(&self, cs: CsId) -> bool {
+        self.meta.servers().any(|(other, state)| other == cs && state.serves())
+    }
+
+    /// Begins to lead: everybody is heard just now. Whoever led before answered no renewal that was sent later, since a
+    /// majority confirms each.
+    pub(crate) fn begin_duty(&mut self, now: Now) {
+        let (alive, ended): (Vec<_>, Vec<_>) = self.meta.sessions().partition(|(_, alive)| *alive);
+        let renewed = now.mono;
+        self.leader_tasks.sessions = alive.into_iter().map(|(client, _)| (client, renewed)).collect();
+        let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
+        self.leader_tasks.ended = ended.collect();
+        self.leader_tasks.servers.clear();
+        self.leader_tasks.leaving.clear();
+        for info in self.meta.cs_infos() {
+            self.leader_tasks.servers.insert(info.cs, Server::new(now.mono, 0, info.stats, info.stats));
+        }
+    }
+
+    pub(crate) fn session_ended(&mut self, now: Now, client: ClientId) {
+        // Counted from its last renewal, or from now when that is not known.
+        let renewed = self.leader_tasks.sessions.remove(&client).unwrap_or(now.mono);
+        let was_revoked = now.mono <= renewed + SESSION_TERM;
+        self.leader_tasks.ended.insert(client, Ended { renewed, fences: was_revoked.then(BTreeMap::new) });
+    }
+
+    /// What a chunk server that sends a heartbeat over this link has to fence, because clients were revoked.
+    pub(crate) fn fence_orders(&mut self, link: LinkId, cs: CsId) -> Option<CsOrder> {
+        let mut volumes = Vec::new();
+        if self.meta.level() < Level::FENCE_ORDERS {
+            return None;
+        }
+        for (client, ended) in &mut self.leader_tasks.ended {
+            let Some(fences) = &mut ended.fences else { continue };
+            let told = fences.entry(cs).or_insert(Fencing { link, upto: VolumeId(0), done: false });
+            if told.link != link {
+                // Nobody knows whether the last answer arrived, or whether this is the same start of the server.
+                *told = Fencing { link, upto: VolumeId(0), done: false };
+            }
+            if told.done || volumes.len() >= LIST_MAX {
+                continue;
+            }
+            let (more, last) = self.meta.fences(*client, cs, told.upto, LIST_MAX - volumes.len());
+            match last {
+                Some(last) => told.upto = last,
+                None => told.done = true,
+            }
+            volumes.extend(more);
+        }
+        (!volumes.is_empty()).then_some(CsOrder::Fence(volumes))
+    }
+
+    /// Asks chunk servers that are heard and have yet to fence what a revoked client held; true when there is none.
+    fn is_fenced(&self, client: ClientId, effects: &mut Effects) -> bool {
+        let Some(Ended { fences: Some(fences), .. }) = self.leader_tasks.ended.get(&client) else { return true };
+        if self.meta.level() < Level::FENCE_ORDERS {
+            return true;
+        }
+        let has_done = |cs: CsId, link: LinkId| fences.get(&cs).is_some_and(|told| told.done && told.link == link);
+        let active = self.meta.servers().filter(|(_, state)| state.serves());
+        let heard = active.filter_map(|(cs, _)| Some((cs, self.calls.server_link(cs)?)));
+        let late: Vec<CsId> = heard.filter(|(cs, link)| !has_done(*cs, *link)).map(|(cs, _)| cs).collect();
+        late.iter().for_each(|cs| self.calls.push(Recipient::Cs(*cs), &Push::OrdersWaiting, effects));
+        late.is_empty()
+    }
+
+    pub(crate) fn look_at_duties(&mut self, now: Now, effects: &mut Effects) {
+        self.look_at_bootstrap(now);
+        self.look_at_sessions(now, effects);
+        self.look_at_servers(now);
+        self.look_at_members(now);
+        let period = if self.meta.has_work() { TICK_PERIOD } else { TICK_PERIOD_IDLE };
+        if self.leader_tasks.ticked.is_none_or(|at| now.mono >= at + period) && self.meta.identity().is_some() {
+            self.leader_tasks.ticked = Some(now.mono);
+            self.propose_own(&Command::Tick { wall_ns: now.wall_ns });
+        }
+    }
+
+    fn look_at_bootstrap(&mut self, now: Now) {
+        if self.config.bootstrap && self.meta.identity().is_none() {
+            let first = self.config.servers.iter().find(|info| info.mds == self.config.id);
+            let bootstrap = Command::Bootstrap {
+                cluster: self.config.cluster,
+                name: self.config.cluster_name.clone(),
+                first: first.expect("the list of servers contains this one").clone(),
+                wall_ns: now.wall_ns,
+            };
+            // A cluster begins at the level of its first server.
+            let token = self.calls.next_token();
+            let _ = self.consensus.propose(token, bootstrap.encode_at(self.config.level));
+        }
+    }
+
+    fn look_at_sessions(&mut self, now: Now, effects: &mut Effects) {
+        let (known, ended): (Vec<_>, Vec<_>) = self.meta.sessions().partition(|(_, alive)| *alive);
+        let known: Vec<ClientId> = known.into_iter().map(|(client, _)| client).collect();
+        let ended: Vec<ClientId> = ended.into_iter().map(|(client, _)| client).collect();
+        self.leader_tasks.sessions.retain(|client, _| known.binary_search(client).is_ok());
+        for client in known {
+            let heard = *self.leader_tasks.sessions.entry(client).or_insert(now.mono);
+            if now.mono > heard + SESSION_TERM {
+                self.propose_own(&Command::SessionExpired { client });
+            }
+        }
+        self.leader_tasks.ended.retain(|client, _| ended.binary_search(client).is_ok());
+        for client in ended {
+            let new = || Ended { renewed: now.mono, fences: Some(BTreeMap::new()) };
+            let renewed = self.leader_tasks.ended.entry(client).or_insert_with(new).renewed;
+            // Clients of the first release read alone for nearly as long as a session lasts.
+            let term = if self.meta.level() < Level::FENCE_ORDERS { SESSION_TERM } else { LEASE_TERM };
+            let is_fenced = self.is_fenced(client, effects) || now.mono > renewed + term + FENCE_PATIENCE;
+            let is_over = now.mono > renewed + term || planted!("lease_of_revoked_passes_at_once");
+            if is_fenced && is_over {
+                self.propose_own(&Command::LeasesFree { client });
+            }
+        }
+    }
+
+    fn look_at_servers(&mut self, now: Now) {
+        let offline_after = Duration::from_secs(self.meta.config("mds.wd.offline_tout"));
+        for info in self.meta.cs_infos() {
+            let Some(server) = self.leader_tasks.servers.get(&info.cs) else {
+                // Registered under this leader and not heard since: begin to count now.
+                self.leader_tasks.heard_server(info.cs, 0, &info.stats, false, now.mono);
+                continue;
+            };
+            let link_gone = server.link_lost.is_some_and(|at| now.mono > at + SERVER_LINK_GRACE);
+            let patience = if server.boot == 0 && !server.missed { FIRST_WORDS } else { SERVER_SILENT };
+            let silent = now.mono > server.heard + patience || link_gone;
+            let long_silent = now.mono > server.heard + offline_after;
+            let state = match info.state {
+                CsState::Active | CsState::Draining if silent => CsState::Inactive,
+                CsState::Inactive if long_silent => CsState::Offline,
+                _ => continue,
+            };
+            self.propose_own(&Command::CsSilent { cs: info.cs, state, wall_ns: now.wall_ns });
+        }
+    }
+
+    /// Brings the group in line with the registry: admitted servers become learners, then voters; removed ones leave.
+    fn look_at_members(&mut self, now: Now) {
+        let status = self.consensus.status();
+        let registry: Vec<_> = self.meta.registry().cloned().collect();
+        for entry in registry {
+            let id = entry.info.mds;
+            self.look_where_it_is(now, &entry.info);
+            let (votes, learns) = (status.members.voters.contains_key(&id), status.members.learners.contains_key(&id));
+            if entry.leaving {
+                self.move_out(now, id, votes || learns);
+            } else if !votes && !learns {
+                let member = Member { id, instance: entry.nonce };
+                let token = self.calls.next_token();
+                let _ = self.consensus.propose_change(token, Change::AddLearner(member));
+            } else if learns {
+                let caught_up = status.peers.iter().any(|p| p.id == id && has_caught_up(p));
+                if caught_up {
+                    let member = Member { id, instance: entry.nonce };
+                    let token = self.calls.next_token();
+                    let _ = self.consensus.propose_change(token, Change::AddVoter(member));
+                }
+            } else if !entry.info.voter {
+                self.propose_own(&Command::MdsVoter { mds: id, voter: true, wall_ns: now.wall_ns });
+            }
+        }
+    }
+
+    /// A metadata server is where `configure-mds` moved it to, and in the directory that it says itself.
+    fn look_where_it_is(&mut self, now: Now, info: &MdsInfo) {
+        let addr = self.group.moved_to(info).unwrap_or(info.addr);
+        let repository = self.repository_of(info.mds, now.mono).unwrap_or_else(|| info.repository.clone());
+        if self.meta.level() >= Level::MDS_MOVES && self.meta.has_moved(info.mds, addr, &repository) {
+            self.propose_own(&Command::MdsMoved { mds: info.mds, addr, repository, wall_ns: now.wall_ns });
+        }
+    }
+
+    /// True once a majority of the other voters has taken the log up to where this one was asked to leave. One that
+    /// died a moment before that still counts as active, and the group could not go on with it.
+    fn can_do_without(&mut self, id: MdsId) -> bool {
+        let asked_at = *self.leader_tasks.leaving.entry(id).or_insert(self.applied);
+        let status = self.consensus.status();
+        let rest = || status.members.voters.keys().filter(|voter| **voter != id);
+        let is_there = |peer: &&PeerStatus| peer.active && peer.matched >= asked_at;
+        let has_taken = |voter: MdsId| status.peers.iter().filter(is_there).any(|peer| peer.id == voter);
+        rest().filter(|voter| **voter == self.config.id || has_taken(**voter)).count() > rest().count() / 2
+    }
+
+    fn move_out(&mut self, now: Now, id: MdsId, is_member: bool) {
+        if !is_member {
+            self.leader_tasks.leaving.remove(&id);
+            self.propose_own(&Command::MdsLeft { mds: id, wall_ns: now.wall_ns });
+        } else if !self.can_do_without(id) {
+            // It stays, and votes, until they are back.
+        } else if id == self.config.id {
+            // A leader cannot remove itself: it hands over first, and the next leader goes on.
+            // To one that is there and stays: leadership would come back, or go to and fro.
+            let leaving: Vec<MdsId> = self.meta.members_leaving().collect();
+            let status = self.consensus.status();
+            let fits = |peer: &&PeerStatus| {
+                status.members.voters.contains_key(&peer.id) && !leaving.contains(&peer.id) && has_caught_up(peer)
+            };
+            let next = status.peers.iter().filter(fits).max_by_key(|peer| peer.matched);
+            if let Some(next) = next.map(|peer| peer.id) {
+                let _ = self.consensus.transfer_leader(next);
+            }
+        } else {
+            let token = self.calls.next_token();
+            let _ = self.consensus.propose_change(token, Change::Remove(id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_learner_that_took_entries_gets_a_vote() {
+        let peer = |matched, lag, active| PeerStatus { id: MdsId(2), matched, lag, active, in_snapshot: false };
+        assert!(has_caught_up(&peer(90, 10, true)));
+        assert!(!has_caught_up(&peer(0, 10, true)), "admitted, and never started");
+        assert!(!has_caught_up(&peer(90, 10, false)) && !has_caught_up(&peer(90, 1000, true)));
+    }
+
+    #[test]
+    fn figures_that_go_back_to_what_was_logged_before_are_news() {
+        let mut duty = LeaderTasks::default();
+        let mut hear = |used: u64, lasting: bool, second: u64| {
+            let stats = CsStats { capacity: 1 << 30, used, ..CsStats::default() };
+            duty.heard_server(CsId(1), 1, &stats, lasting, Instant(0) + Duration::from_secs(second))
+        };
+        assert!(hear(4096, false, 1), "the first");
+        assert!(hear(8192, true, 2), "what it says besides takes its figures along");
+        assert!(!hear(8192, false, 30));
+        assert!(hear(4096, false, 31), "the log says 8192");
+    }
+}

@@ -1,0 +1,272 @@
+//! What the log of events says of the cluster as a whole and of its servers' disks, and of whom a call came from.
+//!
+//! The log is for people and of bounded length, so nothing that sways may fill it: each change of health doubles the
+//! pause before the next is told, and a server that comes and goes is told of a few times and then counted.
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::Chunk;
+use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
+use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsError, MdsReply, Severity};
+use serde::{Deserialize, Serialize};
+
+/// First and longest pause between two events about the health of the cluster. After twice the longest of rest the
+/// first one holds again.
+const PAUSE_NS: [u64; 2] = [1_000_000_000, 600_000_000_000];
+/// So many times within [`SWAY_NS`] is told that a server is silent or back.
+const SWAYS_MAX: u32 = 6;
+/// See [`SWAYS_MAX`].
+const SWAY_NS: u64 = 600_000_000_000;
+/// Marks the record that counts failures of the copies of a server; no id has this bit.
+const COPIES_OF: u32 = 1 << 31;
+/// Marks the record that counts refused calls that had changed something: the copies of no server.
+const HALF_DONE: CsId = CsId(COPIES_OF);
+/// Marks the record that counts how often chunks went offline; chunk servers have higher ids.
+const OUT_OF_REACH_OFTEN: CsId = CsId(COPIES_OF | 2);
+/// Chunks are offline for so long before it is told: a server that restarts is back by then, and others may follow.
+const OFFLINE_WAIT_NS: u64 = 3_000_000_000;
+/// Servers named in one event.
+const NAMED_MAX: usize = 64;
+
+/// What was last told of the cluster's health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Told {
+    health: ClusterHealth,
+    active: u32,
+    inactive: u32,
+    offline: u32,
+    at_ns: u64,
+    pause_ns: u64,
+}
+
+/// The first of the chunks that are offline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct OutOfReach {
+    volume: VolumeId,
+    /// A server that has a current copy.
+    cs: CsId,
+    /// When it is to be told.
+    due_ns: u64,
+    told: bool,
+}
+
+/// How often a server was silent and back lately.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FlapCounter {
+    since_ns: u64,
+    changes: u32,
+}
+
+fn names(servers: &[CsId]) -> String {
+    let shown: Vec<String> = servers.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    match servers.len().saturating_sub(NAMED_MAX) {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// Says how the cluster is when that changed, with the servers that are active.
+    pub(crate) fn tell_health(&mut self) {
+        let key = keys::server(keys::HEALTH, CsId(0));
+        let told: Option<Told> = self.record(&key);
+        let count = |state: CsState| self.servers.values().filter(|server| server.state() == state).count() as u32;
+        let active = count(CsState::Active) + count(CsState::Draining);
+        let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
+        let health = self.health();
+        // A cluster that has no server yet is not worth a word, and of a failed one MDS-5020 says why.
+        let same =
+            |told: Told| (told.health, told.active, told.inactive, told.offline) == (health, active, inactive, offline);
+        if active + inactive + offline == 0 || health == ClusterHealth::Failed || told.is_some_and(same) {
+            return;
+        }
+        let now = self.globals.clock_ns;
+        let pause_ns = match told {
+            Some(told) if now < told.at_ns.saturating_add(told.pause_ns) => return,
+            Some(told) if now < told.at_ns.saturating_add(2 * PAUSE_NS[1]) => (told.pause_ns * 2).min(PAUSE_NS[1]),
+            _ => PAUSE_NS[0],
+        };
+        self.put_record(&key, &Told { health, active, inactive, offline, at_ns: now, pause_ns });
+        let of = |wanted: &[CsState]| -> Vec<CsId> {
+            self.servers.iter().filter(|(_, server)| wanted.contains(&server.state())).map(|(cs, _)| *cs).collect()
+        };
+        let working = names(&of(&[CsState::Active, CsState::Draining]));
+        if health == ClusterHealth::Healthy {
+            let text = format!("the cluster is healthy with {active} active chunk servers: {working}");
+            return self.event(Severity::Info, "MDS-1050", text);
+        }
+        let counts = self.globals.counts;
+        let lacking = counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby;
+        let away = names(&of(&[CsState::Inactive, CsState::Offline, CsState::Failed]));
+        let mut text = format!(
+            "the cluster is degraded with {active} active, {inactive} inactive and {offline} offline chunk servers; \
+             {lacking} chunks lack copies"
+        );
+        if !away.is_empty() {
+            text.push_str(&format!("; not active: {away}"));
+        }
+        self.event(Severity::Warning, "MDS-1051", text);
+    }
+
+    /// A chunk went offline: the first one is remembered, to be told with those that follow.
+    pub(crate) fn note_offline(&mut self, volume: VolumeId, chunk: &Chunk) {
+        let key = [keys::OFFLINE];
+        if self.kv.get(&key).is_some() {
+            return;
+        }
+        let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
+        let due_ns = self.globals.clock_ns + OFFLINE_WAIT_NS;
+        self.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
+    }
+
+    /// Says once that chunks are offline, and once that none is any more.
+    pub(crate) fn tell_offline(&mut self) {
+        let key = [keys::OFFLINE];
+        let Some(first) = self.record::<OutOfReach>(&key) else { return };
+        let (count, now) = (self.globals.counts.offline, self.globals.clock_ns);
+        if count == 0 {
+            self.delete(&key);
+            if first.told {
+                self.event(Severity::Info, "MDS-5051", "no chunk is offline any more".to_owned());
+            }
+            return;
+        }
+        if first.told || now < first.due_ns {
+            return;
+        }
+        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
+        if nth > SWAYS_MAX {
+            // They come and go: again when that may be over.
+            self.put_record(&key, &OutOfReach { due_ns: now + SWAY_NS, ..first });
+            return;
+        }
+        self.put_record(&key, &OutOfReach { told: true, ..first });
+        let (what, cs) = (self.what_is(first.volume), first.cs);
+        let text = format!(
+            "chunks offline: {count}; no server with a copy answers, and what needs them waits. The first is of {what}; \
+             `cairn rm-cs {} -f --dry-run` lists all that need {cs}, and removes nothing",
+            cs.0
+        );
+        self.event(Severity::Error, "MDS-5050", text);
+    }
+
+    /// A new leader says how the cluster is, even if nothing changed.
+    pub(crate) fn tell_health_again(&mut self) {
+        let key = keys::server(keys::HEALTH, CsId(0));
+        if let Some(told) = self.record::<Told>(&key) {
+            self.put_record(&key, &Told { health: ClusterHealth::Unknown, ..told });
+        }
+    }
+
+    /// True when it is worth an event that a server is silent or back; how often it was not lately stands in the text.
+    pub(crate) fn may_tell_presence(&mut self, cs: CsId, text: &mut String) -> bool {
+        let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, cs));
+        if unsaid > 0 {
+            text.push_str(&format!("; it came and went {unsaid} times without a word here"));
+        }
+        if nth == SWAYS_MAX {
+            text.push_str("; it comes and goes: look at its network and its log; it is not told of for ten minutes");
+        }
+        nth <= SWAYS_MAX
+    }
+
+    /// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for
+    /// the others.
+    pub(crate) fn tell_of_copy(&mut self, severity: Severity, code: &str, cs: CsId, mut text: String) {
+        let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
+        if unsaid > 0 {
+            text.push_str(&format!("; {unsaid} more failures of copies on {cs} were not told of here"));
+        }
+        if nth == SWAYS_MAX {
+            text.push_str(&format!("; further ones of {cs} are not told of for ten minutes"));
+        }
+        if nth <= SWAYS_MAX {
+            self.event(severity, code, text);
+        }
+    }
+
+    /// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
+    /// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
+    /// [`Meta::check`] does not let it pass.
+    pub(crate) fn tell_half_done(&mut self, refusal: &MdsError) {
+        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, HALF_DONE));
+        if nth <= SWAYS_MAX {
+            let text = format!("a call was refused after it had changed something; please report this: {refusal}");
+            self.event(Severity::Error, "MDS-1060", text);
+        }
+    }
+
+    /// True when a refused call has ever changed something.
+    pub(crate) fn is_half_done(&self) -> bool {
+        self.kv.get(&keys::server(keys::HEALTH, HALF_DONE)).is_some()
+    }
+
+    /// Counts something that may happen over and over. Returns how often it did lately, and how many times before that
+    /// were too many to be told.
+    fn count_sway(&mut self, key: &[u8]) -> (u32, u32) {
+        let now = self.globals.clock_ns;
+        let old: FlapCounter = self.record(key).unwrap_or_default();
+        let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
+        let new = match is_over {
+            true => FlapCounter { since_ns: now, changes: 1 },
+            false => FlapCounter { changes: old.changes.saturating_add(1), ..old },
+        };
+        self.put_record(key, &new);
+        (new.changes, if is_over { old.changes.saturating_sub(SWAYS_MAX) } else { 0 })
+    }
+
+    /// Says what a disk did wrong for the first time since its server started. Of damaged blocks there are events of
+    /// their own.
+    pub(crate) fn tell_flags(&mut self, cs: CsId, new: CsFlags) {
+        for (flag, letter, what) in CsFlags::ALL {
+            if new.has(flag) && flag != CsFlags::DAMAGED {
+                let text = self.hard_error(cs, &format!("{what} (flag {letter})"));
+                self.event(Severity::Warning, "MDS-4005", text);
+            }
+        }
+    }
+
+    /// `CS#1025 has reported hard error on /srv/disk1/cs: …`.
+    pub(crate) fn hard_error(&self, cs: CsId, what: &str) -> String {
+        let place = self.servers.get(&cs).map_or("", |server| &server.repository);
+        format!("{cs} has reported hard error on {place}: {what}")
+    }
+
+    /// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
+    pub(crate) fn cs_missing(&mut self, host: HostId, repository: &str) -> Answer {
+        let is_it = |server: &crate::storage::record::Server| {
+            server.location.host == host && server.repository == repository && !server.dropped
+        };
+        let away = |state| !matches!(state, CsState::Active | CsState::Draining);
+        let found = self.servers.iter().find(|(_, server)| is_it(server) && away(server.state())).map(|(cs, _)| *cs);
+        let Some(cs) = found else { return Ok(MdsReply::Done) };
+        let flags = &mut self.servers.get_mut(&cs).expect("found above").stats.flags;
+        if flags.has(CsFlags::MISSING) {
+            return Ok(MdsReply::Done);
+        }
+        *flags = flags.with(CsFlags::MISSING);
+        self.changed();
+        self.digest(&cairn_wire::encode(&(cs, CsFlags::MISSING)));
+        let text = format!("{cs} cannot start: {repository} is not there (flag R); is the disk attached and mounted?");
+        self.event(Severity::Warning, "MON-4006", text);
+        Ok(MdsReply::Done)
+    }
+
+    /// Who calls, for people: `CL#2049 (mount /mnt/stor1 on host7)`.
+    pub(crate) fn requester(&self, client: ClientId) -> String {
+        match self.sessions.get(&client) {
+            Some(session) => format!("{client} ({} on {})", session.purpose, session.host_name),
+            None => client.to_string(),
+        }
+    }
+
+    /// A volume by its name; a file has only its number here.
+    pub(crate) fn what_is(&self, volume: VolumeId) -> String {
+        match self.inode(InodeId(volume.0)) {
+            Ok(inode) if !inode.text.is_empty() => format!("volume {}", String::from_utf8_lossy(&inode.text)),
+            _ => format!("the file with inode {}", volume.0),
+        }
+    }
+}

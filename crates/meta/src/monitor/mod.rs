@@ -1,0 +1,5 @@
+//! What operators see: the event log and the cluster summary.
+
+pub(crate) mod events;
+pub(crate) mod health_events;
+pub(crate) mod stat;

@@ -1,0 +1,5 @@
+//! The file namespace: directories, inodes and renames.
+
+pub(crate) mod inodes;
+pub(crate) mod rename;
+pub(crate) mod tree;

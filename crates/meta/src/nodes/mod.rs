@@ -1,0 +1,8 @@
+//! Cluster membership: metadata servers, chunk servers and client sessions.
+
+pub(crate) mod lineage;
+pub(crate) mod mds_health;
+pub(crate) mod members;
+pub(crate) mod removal;
+pub(crate) mod servers;
+pub(crate) mod sessions;

@@ -1,0 +1,454 @@
+//! Removal of chunk servers: draining, dropping, what would be lost by it, and a new store in place of a removed one.
+
+use crate::command::Answer;
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Inode, Presence, Standing};
+use cairn_stdx::{limit, planted};
+use cairn_types::{CsId, InodeId, VolumeId, format_size};
+use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaRole, Severity};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Copies looked at for one answer.
+const EXAMINE_MAX: usize = 4096;
+
+/// Copies looked at by the call that removes a server.
+fn call_copies() -> usize {
+    limit!(16_384, 3)
+}
+
+/// The same by a tick, on behalf of a call that has to come again.
+fn tick_copies() -> usize {
+    limit!(8192, 2)
+}
+
+/// What was found is of use for so long: other servers may come or go.
+const SURVEY_KEPT_NS: u64 = 10_000_000_000;
+/// Volumes named in one event or refusal.
+const NAMED_MAX: usize = 5;
+
+/// What becomes of a chunk without one of its copies.
+enum Fate {
+    /// Another current copy is in reach, or it is an old one that is not needed.
+    Kept,
+    /// There are other current copies, none of which can be reached and is without known damage.
+    Unreachable,
+    /// There is no other current copy.
+    Lost,
+}
+
+/// A piece of what was found on a server.
+#[derive(Default)]
+struct Examined {
+    chunks: u64,
+    lost: Vec<LostChunks>,
+    next: Option<(VolumeId, u64)>,
+    /// A volume with a copy that no other server can take at present: a drain would never end.
+    homeless: Option<VolumeId>,
+    /// A volume with an old copy there that may have what no other in reach can give: a drain does not wait for it.
+    needed: Option<VolumeId>,
+}
+
+/// What would be lost with a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Lost {
+    chunks: u64,
+    /// Volumes and files they are of.
+    volumes: u64,
+    last: Option<VolumeId>,
+    /// The first few, with the names of volumes and the chunks of each.
+    named: Vec<(VolumeId, String, u64)>,
+}
+
+/// How much of a server has been looked at for that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Survey {
+    lost: Lost,
+    /// The next copy; none when all were looked at.
+    next: Option<(VolumeId, u64)>,
+    /// When it last went on, on the clock of ticks.
+    looked_ns: u64,
+    /// Servers that have not been in reach since it began.
+    away: Vec<CsId>,
+}
+
+impl Survey {
+    fn is_old(&self, now_ns: u64) -> bool {
+        now_ns > self.looked_ns + SURVEY_KEPT_NS
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn cs_remove(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
+        let server = self.known_server(cs)?;
+        if cancel {
+            if !server.draining {
+                return Err(MdsError::Refused(format!("{cs} is not being removed")));
+            }
+        } else if force {
+            self.check_drop(cs)?;
+            let lost = self.all_lost(cs)?;
+            if lost.chunks > 0 {
+                return Err(MdsError::Refused(format!(
+                    "{} have no undamaged copy in reach and may need that on {cs}: {}; bring {cs} or the other servers back; \
+                     `cairn rm-cs -f --dry-run {}` lists them, and with --lose-data they are given up",
+                    lost.count(),
+                    lost.names(),
+                    cs.0
+                )));
+            }
+        } else {
+            self.check_drain(cs)?;
+        }
+        self.begin_removal(cs, force, cancel)
+    }
+
+    /// Drops a server whatever is lost with it.
+    pub(crate) fn cs_abandon(&mut self, cs: CsId) -> Answer {
+        self.known_server(cs)?;
+        self.check_drop(cs)?;
+        let lost = self.all_lost(cs)?;
+        let answer = self.begin_removal(cs, true, false);
+        if answer.is_ok() && lost.chunks > 0 {
+            let text = format!(
+                "{cs} was removed although {} had no undamaged copy in reach: {}; what is lost of them stays unreadable until \
+                 it is deleted",
+                lost.count(),
+                lost.names()
+            );
+            self.event(Severity::Error, "MDS-4014", text);
+        }
+        answer
+    }
+
+    /// Does what was checked.
+    fn begin_removal(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
+        let server = self.known_server(cs)?;
+        let was = server.state();
+        match (cancel, force) {
+            (true, _) => server.draining = false,
+            (false, true) => server.dropped = true,
+            (false, false) => server.draining = true,
+        }
+        self.changed();
+        self.digest(&cairn_wire::encode(&(cs, force, cancel)));
+        self.topology_changed();
+        self.server_state_changed(cs, was);
+        // A silent server that is drained stays inactive in name, yet its chunks count differently.
+        self.sweep_start(cs);
+        Ok(MdsReply::Done)
+    }
+
+    /// Gives a removed server a new, empty store.
+    pub(crate) fn cs_replace(&mut self, cs: CsId, store: [u8; 16]) -> Answer {
+        let server = self.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
+        if !server.dropped {
+            return match server.store == store {
+                // The answer was lost.
+                true => Ok(MdsReply::CsReplaced { left: 0 }),
+                false => Err(MdsError::Refused(format!(
+                    "{cs} is of the cluster; remove it first, with `cairn rm-cs --wait {0}`, or `cairn rm-cs -f {0}` when its \
+                     disk is lost",
+                    cs.0
+                ))),
+            };
+        }
+        if let Some(other) = self.servers.iter().find_map(|(other, server)| (server.store == store).then_some(other)) {
+            return Err(MdsError::Refused(format!("this store is that of {other}; make a new one")));
+        }
+        let prefix = keys::server(keys::COPY, cs);
+        let left = self.kv.scan(&prefix, &keys::after(&prefix), EXAMINE_MAX).len() as u64;
+        if left > 0 && !planted!("replaced_store_keeps_copies") {
+            if self.kv.get(&keys::server(keys::SWEEP, cs)).is_some() {
+                return Ok(MdsReply::CsReplaced { left });
+            }
+            // What was given up with `--lose-data`: an empty store must not be taken for these copies.
+            let lost = self.all_lost(cs)?;
+            return Err(MdsError::Refused(format!(
+                "{} had their only copy on {cs}: {}; delete what needs them first, or join the disk as a new server with \
+                 `cairn make-cs`",
+                lost.count(),
+                lost.names()
+            )));
+        }
+        self.drop_orders(cs);
+        self.forget_starts(cs);
+        let disk = self.next_disk(cs);
+        self.set_disk(cs, disk);
+        let server = self.servers.get_mut(&cs).expect("looked up above");
+        let was = server.state();
+        (server.store, server.dropped, server.draining) = (store, false, false);
+        (server.failed, server.presence, server.stats) = (None, Presence::Inactive, CsStats::default());
+        self.changed();
+        self.digest(&cairn_wire::encode(&(cs, store)));
+        self.event(Severity::Info, "MDS-4012", format!("{cs} gets a new store, empty, in place of the one it had"));
+        self.topology_changed();
+        self.server_state_changed(cs, was);
+        Ok(MdsReply::CsReplaced { left: 0 })
+    }
+
+    /// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
+    /// they ever were.
+    pub(crate) fn next_disk(&self, cs: CsId) -> u32 {
+        let seconds = u32::try_from(self.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
+        seconds.max(self.disk(cs).saturating_add(1))
+    }
+
+    pub(crate) fn set_disk(&mut self, cs: CsId, disk: u32) {
+        self.disks.insert(cs, disk);
+        self.put_record(&keys::server(keys::DISK, cs), &disk);
+    }
+
+    /// A piece of what removing a server would mean.
+    pub(crate) fn cs_examine(&self, cs: CsId, volume: VolumeId, index: u64) -> Answer {
+        let server = self.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
+        if server.dropped {
+            return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
+        }
+        let Examined { chunks, lost, next, homeless, needed } = self.examine(cs, (volume, index), EXAMINE_MAX, true);
+        let words = |checked: Result<(), MdsError>| match checked {
+            Ok(()) => None,
+            Err(MdsError::Refused(why)) => Some(why),
+            Err(other) => Some(other.to_string()),
+        };
+        let name = |volume: VolumeId| match self.volume_name(volume).as_str() {
+            "" => format!("the file with inode {}", volume.0),
+            name => format!("volume {name}"),
+        };
+        let no_place = |volume| {
+            format!(
+                "no other chunk server may take the copies that {} has on {cs}: it has as many copies as there are places \
+                 for them, or the others are full; add servers first, or lower its replicas or its failure domain",
+                name(volume)
+            )
+        };
+        let not_yet = |volume| {
+            format!(
+                "an old copy on {cs} may have blocks of {} that no other copy in reach can give: start {cs}, so that they can \
+                 be copied",
+                name(volume)
+            )
+        };
+        let drain = words(self.check_drain(cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
+        let force = words(self.check_drop(cs));
+        Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
+    }
+
+    /// What would be lost with a server. Of one with very many copies it takes several commands to know: until then who
+    /// asks is told to come again.
+    fn all_lost(&mut self, cs: CsId) -> Result<Lost, MdsError> {
+        let key = keys::server(keys::SURVEY, cs);
+        let away: Vec<CsId> = self.servers.keys().copied().filter(|cs| !self.standing(*cs).answers()).collect();
+        let begun: Option<Survey> = self.record(&key);
+        let is_begun = begun.is_some();
+        // Copies that were in reach may no longer be when another server has gone since.
+        let holds =
+            |survey: &Survey| !survey.is_old(self.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs));
+        let begun = begun.filter(holds);
+        let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: 0, away };
+        let survey = self.go_on(cs, begun.unwrap_or_else(new), call_copies());
+        if survey.next.is_some() {
+            self.in_steps(|meta| meta.put_record(&key, &survey));
+            return Err(MdsError::Unavailable(format!("the copies on {cs} are being looked at")));
+        }
+        if is_begun {
+            self.in_steps(|meta| meta.delete(&key));
+        }
+        Ok(survey.lost)
+    }
+
+    /// Looks at up to `limit` copies more.
+    fn go_on(&self, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
+        if let Some(from) = survey.next {
+            // What is found beside a server that has returned holds no longer when it goes again.
+            survey.away.retain(|cs| !self.standing(*cs).answers());
+            let Examined { lost, next, .. } = self.examine(cs, from, limit, false);
+            lost.into_iter().for_each(|lost| survey.lost.add(lost));
+            (survey.next, survey.looked_ns) = (next, self.globals.clock_ns);
+        }
+        survey
+    }
+
+    /// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
+    /// for it now no longer holds.
+    pub(crate) fn forget_surveys(&mut self, chunk: &Chunk) {
+        for cs in chunk.servers() {
+            let key = keys::server(keys::SURVEY, cs);
+            if !matches!(self.fate_without(chunk, cs), Fate::Kept) && self.kv.get(&key).is_some() {
+                self.delete(&key);
+            }
+        }
+    }
+
+    /// Goes on for those who were told to come again.
+    pub(crate) fn run_surveys(&mut self) {
+        let surveys = self.kv.scan(&[keys::SURVEY], &[keys::SURVEY + 1], usize::MAX);
+        let share = (tick_copies() / surveys.len().max(1)).max(1);
+        for (key, value) in surveys {
+            let survey: Survey = decode_record(&value);
+            if survey.is_old(self.globals.clock_ns) {
+                self.delete(&key);
+            } else if survey.next.is_some() {
+                let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
+                let survey = self.go_on(cs, survey, share);
+                self.put_record(&key, &survey);
+            }
+        }
+    }
+
+    /// Looks at copies of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
+    fn examine(&self, cs: CsId, from: (VolumeId, u64), limit: usize, moving: bool) -> Examined {
+        let end = keys::after(&keys::server(keys::REPLICA, cs));
+        let replicas = self.kv.scan(&keys::replica(cs, from.0, from.1), &end, limit);
+        let place = |key: &[u8]| (VolumeId(keys::number(key, 5)), keys::number(key, 13));
+        let mut places: BTreeSet<(VolumeId, u64)> = replicas.iter().map(|(key, _)| place(key)).collect();
+        let last = places.last().copied().filter(|_| replicas.len() == limit);
+        // An old copy counts where the others are damaged.
+        let damaged = self.damaged.iter().filter_map(|(chunk, _)| self.place(cs, *chunk));
+        places.extend(damaged.filter(|place| *place >= from && last.is_none_or(|last| *place <= last)));
+        let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
+        for (volume, index) in places {
+            let Some(chunk) = self.chunk(volume, index) else { continue };
+            let (fate, is_old) = (self.fate_without(&chunk, cs), chunk.replica(cs).is_none());
+            if is_old && matches!(fate, Fate::Kept) {
+                continue;
+            }
+            examined.chunks += 1;
+            let is_away = !self.standing(cs).answers();
+            examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
+            if moving && examined.homeless.is_none() && !self.can_move(&chunk, volume, cs) {
+                examined.homeless = Some(volume);
+            }
+            let (only, unreachable) = match fate {
+                Fate::Kept => continue,
+                Fate::Lost => (1, 0),
+                Fate::Unreachable => (0, 1),
+            };
+            match examined.lost.last_mut().filter(|lost| lost.volume == volume) {
+                Some(lost) => {
+                    lost.only += only;
+                    lost.unreachable += unreachable;
+                }
+                None => examined.lost.push(LostChunks { volume, name: self.volume_name(volume), only, unreachable }),
+            }
+        }
+        examined
+    }
+
+    /// True when the copy on this server could be made elsewhere, or is one more than wanted.
+    fn can_move(&self, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
+        let stays =
+            |other: &CsId| *other != cs && self.standing(*other) == Standing::Good && !self.is_damaged(chunk, *other);
+        let taken: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).collect();
+        let members: Vec<CsId> = taken.iter().copied().filter(stays).collect();
+        let Ok(Inode { policy, .. }) = self.inode(InodeId(volume.0)) else { return true };
+        let is_spare = members.len() >= policy.replicas as usize;
+        // What only this one may have is gathered in another copy first. One that is covered can make room for it.
+        let is_gathered = || self.may_go(chunk, cs) || self.next_covered(chunk, 0).is_some_and(|other| other != cs);
+        if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
+            return true;
+        }
+        let wish = PlacementRequest { members: &members, excluded: &taken, ..self.wish(chunk.id, &policy, true) };
+        !placement::choose(&wish, self.slots()).is_empty()
+    }
+
+    fn fate_without(&self, chunk: &Chunk, cs: CsId) -> Fate {
+        let answers = |cs: CsId| self.standing(cs).answers();
+        let is_source = |cs: CsId| answers(cs) && !self.is_marked(chunk, cs);
+        if self.is_covered(chunk, cs) {
+            return Fate::Kept;
+        }
+        let mut others = chunk.currents().filter(|other| *other != cs).peekable();
+        if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
+            // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
+            // one that left the set may have been complete, and the others were damaged since.
+            let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
+            let is_needed = is_old && self.is_torn(chunk);
+            return if is_needed { Fate::Unreachable } else { Fate::Kept };
+        }
+        if others.peek().is_none() {
+            return Fate::Lost;
+        }
+        if others.any(is_source) { Fate::Kept } else { Fate::Unreachable }
+    }
+
+    fn volume_name(&self, volume: VolumeId) -> String {
+        let inode: Option<Inode> = self.record(&keys::inode(InodeId(volume.0)));
+        let is_volume = |inode: &Inode| inode.kind == cairn_wire::mds::InodeKind::Volume;
+        inode.filter(is_volume).map_or_else(String::new, |inode| String::from_utf8_lossy(&inode.text).into_owned())
+    }
+
+    /// Refuses to drop a server that works.
+    fn check_drop(&self, cs: CsId) -> Result<(), MdsError> {
+        match self.servers[&cs].state() {
+            CsState::Active | CsState::Draining => {
+                Err(MdsError::Refused(format!("{cs} answers; remove it without force, which moves its data first")))
+            }
+            CsState::Inactive | CsState::Offline | CsState::Failed | CsState::Dropped => Ok(()),
+        }
+    }
+
+    /// Refuses a drain that cannot end.
+    fn check_drain(&self, cs: CsId) -> Result<(), MdsError> {
+        let leaving = &self.servers[&cs];
+        let others = self.servers.iter().filter(|(other, server)| **other != cs && server.state() == CsState::Active);
+        let (count, free) = others.fold((0u64, 0u64), |(count, free), (_, server)| {
+            (count + 1, free.saturating_add(server.stats.capacity.saturating_sub(server.stats.used)))
+        });
+        let root = self.inode(cairn_types::InodeId::ROOT)?.policy;
+        if leaving.stats.used > 0 && count < u64::from(root.replicas) {
+            return Err(MdsError::Refused(format!(
+                "{count} active chunk servers would remain and {} replicas are wanted; add servers first, or lower replicas",
+                root.replicas
+            )));
+        }
+        if leaving.stats.used > free {
+            return Err(MdsError::Refused(format!(
+                "{cs} holds {} and the others have {} free; add space first",
+                format_size(leaving.stats.used),
+                format_size(free)
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl Lost {
+    fn add(&mut self, lost: LostChunks) {
+        let chunks = lost.only + lost.unreachable;
+        self.chunks += chunks;
+        // What was found of one volume may come in two pieces.
+        if self.last != Some(lost.volume) {
+            self.volumes += 1;
+            self.last = Some(lost.volume);
+            if self.volumes <= NAMED_MAX as u64 {
+                self.named.push((lost.volume, lost.name, 0));
+            }
+        }
+        if self.volumes <= NAMED_MAX as u64
+            && let Some((.., count)) = self.named.last_mut()
+        {
+            *count += chunks;
+        }
+    }
+
+    fn count(&self) -> String {
+        format!("{} chunk{}", self.chunks, if self.chunks == 1 { "" } else { "s" })
+    }
+
+    /// The first few of the volumes and files.
+    fn names(&self) -> String {
+        let one = |(volume, name, chunks): &(VolumeId, String, u64)| match name.as_str() {
+            "" => format!("{chunks} of the file with inode {}", volume.0),
+            name => format!("{chunks} of volume {name}"),
+        };
+        let mut words: Vec<String> = self.named.iter().map(one).collect();
+        if self.volumes > NAMED_MAX as u64 {
+            words.push(format!("and {} more", self.volumes - NAMED_MAX as u64));
+        }
+        words.join(", ")
+    }
+}

@@ -1,0 +1,337 @@
+//! Background work, in bounded steps driven by ticks: looking again at the chunks of a server that changed its state,
+//! freeing what was deleted, giving volumes a new redundancy, clearing away ended sessions, repairing.
+//!
+//! Each job is a record and its progress is what is left to do, so that it goes on after any crash where it was.
+
+use crate::nodes::sessions::session_clear_step;
+use crate::redundancy::placement::Domains;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Inode, Presence, Server, SessionState, Standing};
+use cairn_stdx::limit;
+use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, VolumeId};
+use cairn_wire::mds::{Location, Severity};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Chunks looked at by one command for background work of each kind.
+pub(crate) fn step_chunks() -> usize {
+    limit!(2048, 3)
+}
+
+/// Chunks of the repair queue worked on by one tick.
+fn step_plans() -> usize {
+    // More than is kept for later lines, see `looks_reserved`.
+    limit!(512, 6)
+}
+
+/// The clock follows the leader's clock by at most this much per tick.
+const CLOCK_STEP_MAX_NS: u64 = 10_000_000_000;
+
+/// The levels on which what is offline as a whole counts once, the widest first: the host and, while most servers are
+/// there, the named rack, row, room and site around it.
+fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Iterator<Item = FailureDomain> {
+    let Location { rack, row, room, site, .. } = location;
+    let wide = [(FailureDomain::Site, site), (FailureDomain::Room, room)];
+    let named = wide.into_iter().chain([(FailureDomain::Row, row), (FailureDomain::Rack, rack)]);
+    let named = named.filter(move |(_, name)| most_are_there && !name.is_empty());
+    named.map(|(level, _)| level).chain([FailureDomain::Host])
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn tick(&mut self, wall_ns: u64) {
+        let passed = wall_ns.saturating_sub(self.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
+        self.globals.tick_wall_ns = wall_ns;
+        self.globals.clock_ns += passed;
+        self.digest(&self.globals.clock_ns.to_le_bytes());
+        self.changed();
+        self.update_brake();
+        self.clear_sessions();
+        self.run_sweeps(step_chunks());
+        self.run_garbage(step_chunks());
+        self.run_drops(step_chunks());
+        self.run_exclusions();
+        self.run_surveys();
+        self.run_retarget(step_chunks());
+        self.run_queue(step_plans());
+        self.run_balance();
+        self.finish_drains();
+        self.report_repair();
+        self.tell_offline();
+        self.tell_health();
+    }
+
+    /// True while a tick has something to do at once; otherwise one a second is enough.
+    pub fn has_work(&self) -> bool {
+        let any = |table: u8| !self.kv.scan(&[table], &[table + 1], 1).is_empty();
+        self.is_queue_due()
+            || any(keys::SWEEP)
+            || (any(keys::GARBAGE) && !self.on_hold())
+            || any(keys::RETARGET)
+            || any(keys::DROP)
+            || self.is_excluding()
+            || any(keys::SURVEY)
+            || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing))
+    }
+
+    fn clear_sessions(&mut self) {
+        let freeing = |(client, session): (&ClientId, &crate::storage::record::Session)| {
+            matches!(session.state, SessionState::Freeing).then_some(*client)
+        };
+        let clients: Vec<ClientId> = self.sessions.iter().filter_map(freeing).collect();
+        let mut budget = session_clear_step();
+        for client in clients {
+            if budget == 0 {
+                break;
+            }
+            budget -= self.session_clear(client, budget).min(budget);
+        }
+    }
+
+    /// All chunks of a server are to be looked at again, from the first on.
+    pub(crate) fn sweep_start(&mut self, cs: CsId) {
+        self.put_record(&keys::server(keys::SWEEP, cs), &ChunkId(0));
+        self.swept = true;
+    }
+
+    /// Looks again at up to `budget` chunks of servers that changed. All of these servers get equal shares: one that
+    /// comes and goes begins anew each time, and with many copies would never let the others have their turn.
+    pub(crate) fn run_sweeps(&mut self, mut budget: usize) {
+        while budget > 0 {
+            let sweeps = self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+            if sweeps.is_empty() {
+                return;
+            }
+            let share = budget.div_ceil(sweeps.len());
+            for (key, value) in sweeps {
+                if budget == 0 {
+                    return;
+                }
+                budget -= self.sweep(&key, decode_record(&value), share.min(budget));
+            }
+        }
+    }
+
+    /// Goes on with one of the sweeps, for at most `limit` chunks. Returns how many it were.
+    fn sweep(&mut self, key: &[u8], after: ChunkId, limit: usize) -> usize {
+        let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
+        let end = keys::after(&keys::server(keys::COPY, cs));
+        let copies = self.kv.scan(&keys::copy(cs, ChunkId(after.0 + 1)), &end, limit);
+        for (_, place) in &copies {
+            let (volume, index) = decode_record(place);
+            self.look_again(cs, volume, index);
+        }
+        match copies.last() {
+            Some((last, _)) if copies.len() == limit => self.put_record(key, &ChunkId(keys::number(last, 5))),
+            _ => self.delete(key),
+        }
+        copies.len()
+    }
+
+    fn look_again(&mut self, cs: CsId, volume: VolumeId, index: u64) {
+        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let mut new = old.clone();
+        if self.servers[&cs].dropped {
+            // Its copies are no more. The last current one stays in the record: it is what is missing.
+            new.stale.retain(|stale| stale.cs != cs);
+            if new.replica(cs).is_some() && !new.is_last_current(cs) {
+                new.bump();
+                new.take_out(cs, false);
+                new.stale.retain(|stale| stale.cs != cs);
+            }
+        }
+        let (state, work) = self.evaluate(&new);
+        if new == old && state == old.state && work == old.queued.map(|(priority, _)| priority) {
+            // Work that waited for this server need not wait any longer.
+            match old.queued {
+                Some((priority, due_ns)) if due_ns > self.globals.clock_ns => {
+                    new.queued = Some((priority, self.globals.clock_ns));
+                }
+                _ => return,
+            }
+        }
+        self.change_chunk(volume, index, &old, &mut new);
+    }
+
+    fn run_garbage(&mut self, mut budget: usize) {
+        if self.on_hold() {
+            return;
+        }
+        // Looked for once: a store passes over what was removed one by one until it is flushed.
+        for (key, _) in self.kv.scan(&[keys::GARBAGE], &[keys::GARBAGE + 1], budget) {
+            if budget == 0 {
+                return;
+            }
+            budget -= self.collect(InodeId(keys::number(&key, 1)), budget).min(budget);
+        }
+    }
+
+    /// Goes on with dropping chunks that were too many for one command.
+    fn run_drops(&mut self, mut budget: usize) {
+        for (key, value) in self.kv.scan(&[keys::DROP], &[keys::DROP + 1], budget) {
+            if budget == 0 {
+                return;
+            }
+            let (inode, indexes): (_, Range<u64>) = (InodeId(keys::number(&key, 1)), decode_record(&value));
+            let Some(mut record) = self.record::<Inode>(&keys::inode(inode)) else {
+                // It was deleted with its last chunk, before the job had another look.
+                self.delete(&key);
+                budget -= 1;
+                continue;
+            };
+            let freed = self.free_chunks(VolumeId(inode.0), indexes.start, indexes.end, budget);
+            record.chunks -= freed as u64;
+            self.put_inode(inode, &record);
+            match self.rest_of_drop(VolumeId(inode.0), indexes) {
+                Some(rest) => self.put_record(&key, &rest),
+                None => self.delete(&key),
+            }
+            budget -= freed.max(1);
+        }
+    }
+
+    /// Gives the chunks of a volume the redundancy of its inode, from the first on.
+    pub(crate) fn retarget_start(&mut self, inode: InodeId) {
+        self.put_record(&keys::one(keys::RETARGET, inode.0), &0u64);
+    }
+
+    fn run_retarget(&mut self, mut budget: usize) {
+        for (key, value) in self.kv.scan(&[keys::RETARGET], &[keys::RETARGET + 1], budget) {
+            if budget == 0 {
+                return;
+            }
+            let volume = VolumeId(keys::number(&key, 1));
+            let Some(inode) = self.record::<Inode>(&keys::inode(InodeId(volume.0))) else {
+                self.delete(&key);
+                budget -= 1;
+                continue;
+            };
+            let end = keys::after(&keys::one(keys::CHUNK, volume.0));
+            let chunks = self.kv.scan(&keys::chunk(volume, decode_record(&value)), &end, budget);
+            for (key, value) in &chunks {
+                let old: Chunk = decode_record(value);
+                let mut new = old.clone();
+                (new.replicas_normal, new.minimum) = (inode.policy.replicas, inode.policy.minimum);
+                if new != old {
+                    self.change_chunk(volume, keys::number(key, 9), &old, &mut new);
+                }
+            }
+            self.push_map_changed(volume, &inode, None);
+            match chunks.last() {
+                Some((last, _)) if chunks.len() == budget => self.put_record(&key, &(keys::number(last, 9) + 1)),
+                _ => self.delete(&key),
+            }
+            budget -= chunks.len();
+        }
+    }
+
+    /// True when a server may be ordered to make another copy of this priority.
+    pub(crate) fn any_takes_copies(&self, priority: u8) -> bool {
+        let limit = self.copies_max(priority);
+        let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
+        self.servers.values().any(takes)
+    }
+
+    /// A drained server without copies has left.
+    fn finish_drains(&mut self) {
+        let draining = |(cs, server): (&CsId, &Server)| (server.draining && !server.dropped).then_some(*cs);
+        let draining: Vec<CsId> = self.servers.iter().filter_map(draining).collect();
+        for cs in draining {
+            let prefix = keys::server(keys::COPY, cs);
+            if self.kv.scan(&prefix, &keys::after(&prefix), 1).is_empty() {
+                self.servers.get_mut(&cs).expect("listed above").dropped = true;
+                let host = self.servers[&cs].location.host_name.clone();
+                self.drop_orders(cs);
+                self.topology_changed();
+                self.event(Severity::Info, "MDS-4011", format!("{cs} on {host} is drained and was removed"));
+            }
+        }
+        // Servers dropped by force keep no orders either, once their copies are out of the sets.
+        let swept = |cs: &CsId| self.kv.get(&keys::server(keys::SWEEP, *cs)).is_none();
+        let dropped = self.servers.iter().filter(|(_, server)| server.dropped).map(|(cs, _)| *cs);
+        let dropped: Vec<CsId> = dropped.filter(swept).collect();
+        for cs in dropped {
+            self.drop_orders(cs);
+        }
+    }
+
+    pub(crate) fn drop_orders(&mut self, cs: CsId) {
+        let prefix = keys::server(keys::ORDER, cs);
+        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), step_chunks()) {
+            self.set_order(cs, ChunkId(keys::number(&key, 5)), Some(decode_record(&value)), None);
+        }
+    }
+
+    /// Stops copying to new servers when too much is offline: a bigger outage is for an operator.
+    fn update_brake(&mut self) {
+        let brake = self.outage();
+        if brake.is_some() != self.globals.brake.is_some() {
+            match &brake {
+                Some(reason) => {
+                    let text = format!("copying to other servers waits for an operator: {reason}");
+                    self.event(Severity::Error, "MDS-5020", text);
+                }
+                None => self.event(Severity::Info, "MDS-5021", "copying to other servers goes on".into()),
+            }
+        }
+        self.globals.brake = brake;
+    }
+
+    /// Which limit the servers that are offline exceed. What is gone as a whole counts once
+    /// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
+    /// servers, 5 % of the hosts. Zero turns a limit off.
+    fn outage(&self) -> Option<String> {
+        let in_use = self.servers.values().zip(self.domains()).filter(|(server, _)| !server.dropped);
+        let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
+        if offline.is_empty() {
+            return None;
+        }
+        let living: BTreeSet<u32> = there.iter().flat_map(|(_, domains)| **domains).collect();
+        let host_of = |(_, domains): &(&Server, &Domains)| domains[FailureDomain::Host as usize];
+        let hosts: BTreeSet<u32> = offline.iter().chain(&there).map(host_of).collect();
+        let most_are_there = offline.len() < there.len();
+        let place_of = |(server, domains): &(&Server, &Domains)| {
+            let levels = levels_that_count_once(&server.location, most_are_there);
+            levels.map(|level| domains[level as usize]).find(|domain| !living.contains(domain))
+        };
+        let places: Vec<u32> = offline.iter().filter_map(place_of).collect();
+        let single = (offline.len() - places.len()) as u64;
+        let whole = places.into_iter().collect::<BTreeSet<u32>>().len() as u64;
+        let exceeded = |key: &str, found: u64, scaled: usize| {
+            let limit = self.config(key);
+            Some(limit.max(scaled as u64)).filter(|most| limit > 0 && found > *most)
+        };
+        if let Some(limit) = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() / 20) {
+            let gone = hosts.difference(&living).count() as u64;
+            let counted = match gone == whole {
+                true => String::new(),
+                false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
+            };
+            return Some(format!(
+                "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, {limit} are repaired by itself"
+            ));
+        }
+        let limit = exceeded("mds.wd.max_offline_cs", single, (offline.len() + there.len()) / 50)?;
+        Some(format!(
+            "mds.wd.max_offline_cs: {single} chunk servers of otherwise living hosts are offline, {limit} are repaired by \
+             itself"
+        ))
+    }
+
+    fn report_repair(&mut self) {
+        let counts = self.globals.counts;
+        let queued = counts.blocked + counts.urgent + counts.degraded;
+        match (self.globals.repairing, queued) {
+            (false, 1..) => {
+                self.event(Severity::Info, "MDS-5030", format!("replication started, {queued} chunks queued"));
+                self.globals.repairing = true;
+            }
+            (true, 0) if counts.replicating == 0 => {
+                self.event(Severity::Info, "MDS-5031", "replication completed".into());
+                self.globals.repairing = false;
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Torn chunks: those of which no copy in reach is whole, because each of them has a damaged block.
+//!
+//! Nobody knows which blocks each of them has still, so three rules hold until one is whole again:
+//!
+//! 1. **No copy goes that was ever complete**, for whatever reason, unless a current copy in reach was made of it. Only
+//!    a copy that was begun with nothing, is not complete and never left the set holds nothing of its own.
+//! 2. **All in reach are gathered in one**: a copy is made anew, of all of them. It has whatever any of them could
+//!    give, and so *covers* them ([`Chunk::gathered`], its server first). When another server with a copy comes back,
+//!    the next one is made. Old copies are brought up to date first, however many there are: they may have what is
+//!    missing.
+//! 3. **One copy more than wanted stays**: the one that covers the others. Beyond that covered ones go, and those on
+//!    servers that are to be emptied.
+//!
+//! Copies are read through once an hour. One that can give everything, since the blocks were written anew or are
+//! readable again, is whole, and the chunk is repaired like any other.
+
+use crate::redundancy::repair::SECOND_NS;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
+use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
+
+/// The copies of a torn chunk are read through this often.
+const CHECK_NS: u64 = 3600 * SECOND_NS;
+
+impl Chunk {
+    /// Keeps [`Chunk::gathered`] after a change of the set.
+    pub(crate) fn note_gathered(&mut self) {
+        let currents: Vec<CsId> = self.currents().collect();
+        if self.gathered.first().is_none_or(|holder| !currents.contains(holder)) {
+            self.gathered.clear();
+        }
+        self.gathered.retain(|cs| currents.contains(cs));
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// True for a copy with a block that is known to be damaged there.
+    pub(crate) fn is_marked(&self, chunk: &Chunk, cs: CsId) -> bool {
+        !self.damaged.is_empty() && self.damaged.contains(&(chunk.id, cs))
+    }
+
+    fn damage(&self, chunk: &Chunk, cs: CsId) -> Option<Damage> {
+        self.record(&keys::damaged(cs, chunk.id))
+    }
+
+    /// A block of a copy is damaged. `is_old`: it was found long ago, and may be mended since.
+    pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
+        self.damaged.insert((chunk.id, cs));
+        let seen_ns = if is_old { 0 } else { self.globals.clock_ns };
+        self.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
+    }
+
+    /// True when none of the current copies in reach is whole. Without any in reach all count.
+    pub(crate) fn is_torn(&self, chunk: &Chunk) -> bool {
+        if self.damaged.is_empty() {
+            return false;
+        }
+        let answers = |cs: &CsId| self.standing(*cs).answers();
+        let is_offline = !chunk.currents().any(|cs| answers(&cs));
+        chunk.currents().filter(|cs| is_offline || answers(cs)).all(|cs| self.is_marked(chunk, cs))
+    }
+
+    /// True when a current copy in reach was made of the one on `cs`, and has all it has.
+    pub(crate) fn is_covered(&self, chunk: &Chunk, cs: CsId) -> bool {
+        let Some((holder, others)) = chunk.gathered.split_first() else { return false };
+        // The first damaged one is known of each. It has a block that the other lacks if its own is a later one.
+        let first_bad = |cs| self.damage(chunk, cs).map(|damage| damage.block);
+        others.contains(&cs) && self.standing(*holder) == Standing::Good && first_bad(cs) <= first_bad(*holder)
+    }
+
+    /// True when the copy on `cs` may be deleted: what it has is elsewhere.
+    pub(crate) fn may_go(&self, chunk: &Chunk, cs: CsId) -> bool {
+        !self.is_torn(chunk) || chunk.anew.contains(&cs) || self.is_covered(chunk, cs)
+    }
+
+    /// True when a torn chunk has copies in reach that are not gathered in one.
+    pub(crate) fn is_scattered(&self, chunk: &Chunk) -> bool {
+        // One that has just become silent may have it all.
+        let is_silent = |cs| matches!(self.standing(cs), Standing::Silent | Standing::SilentLeaving);
+        if !self.is_torn(chunk) || chunk.currents().any(is_silent) {
+            return false;
+        }
+        let in_reach: Vec<CsId> = chunk.currents().filter(|cs| self.standing(*cs).answers()).collect();
+        let holder = if let [only] = in_reach[..] { Some(only) } else { chunk.gathered.first().copied() };
+        let is_holder = |cs: CsId| holder == Some(cs) && self.standing(cs) == Standing::Good;
+        !in_reach.iter().all(|cs| is_holder(*cs) || self.is_covered(chunk, *cs))
+    }
+
+    /// Servers in reach with an old copy of a torn chunk, which may have what is missing.
+    pub(crate) fn returning(&self, chunk: &Chunk) -> Vec<CsId> {
+        if chunk.stale.is_empty() || self.on_hold() || !self.is_torn(chunk) {
+            return Vec::new();
+        }
+        let is_back = chunk.stale.iter().filter(|stale| !stale.deleting && !stale.failed);
+        is_back.map(|stale| stale.cs).filter(|cs| self.standing(*cs).answers()).collect()
+    }
+
+    /// The next copy of a torn chunk that goes, if one does: `spare` may stay beside those that are wanted.
+    pub(crate) fn next_covered(&self, chunk: &Chunk, spare: usize) -> Option<CsId> {
+        if chunk.gathered.is_empty() || self.on_hold() || !self.is_torn(chunk) {
+            return None;
+        }
+        let staying = chunk.currents().filter(|cs| self.standing(*cs) == Standing::Good).count();
+        let wanted = usize::from(chunk.replicas_normal);
+        let covered = || chunk.replicas.iter().filter(|replica| self.is_covered(chunk, replica.cs));
+        let leaving = covered().find(|replica| self.standing(replica.cs) == Standing::Leaving);
+        let leaving = leaving.filter(|_| staying >= wanted);
+        // Where a block was written first, the disk may read it again one day: what was made last goes first.
+        let latest = || {
+            let staying_here = covered().filter(|replica| self.standing(replica.cs) == Standing::Good);
+            staying_here.max_by_key(|replica| (replica.since, replica.cs)).filter(|_| staying > wanted + spare)
+        };
+        leaving.or_else(latest).map(|replica| replica.cs)
+    }
+
+    /// A copy is complete but for blocks that none of its sources could give, `lost` first.
+    pub(crate) fn note_lost(&mut self, old: &Chunk, new: &mut Chunk, cs: CsId, done: &OrderDone, lost: u32) {
+        // One that was damaged meanwhile, or was there before, may lack what others have.
+        let covers = old.anew.contains(&cs) && !self.is_marked(old, cs) && !done.sources.is_empty();
+        let sources = done.sources.iter().copied().filter(|source| old.currents().any(|other| other == *source));
+        let all: Vec<CsId> = [cs].into_iter().chain(sources).collect();
+        for other in &all {
+            self.mark(new, *other, lost, false);
+        }
+        new.gathered = if covers { all } else { Vec::new() };
+        let text = format!(
+            "no copy of {} in reach can give its block {lost}, and perhaps others: to read them fails until they are \
+             written anew, or a server with a good copy returns",
+            new.id
+        );
+        self.tell_of_copy(Severity::Error, "MDS-5011", cs, text);
+    }
+
+    /// Damage was found that a check may have passed before: its answer would not count it.
+    pub(crate) fn call_check_off(&mut self, cs: CsId, chunk: ChunkId) {
+        let standing: Option<Order> = self.record(&keys::order(cs, chunk));
+        if standing.is_some_and(|order| order.kind == OrderKindRecord::Check) {
+            self.set_order(cs, chunk, standing, None);
+        }
+    }
+
+    /// More of a copy is damaged, or is found once more. If others are covered by it, that is over.
+    pub(crate) fn more_damaged(&mut self, cs: CsId, (volume, index): (VolumeId, u64), old: &Chunk, block: u32) {
+        let Some(known) = self.damage(old, cs) else { return };
+        self.mark(old, cs, known.block.min(block), false);
+        if old.gathered.first() == Some(&cs) {
+            let mut new = Chunk { gathered: Vec::new(), ..old.clone() };
+            self.change_chunk(volume, index, old, &mut new);
+        }
+    }
+
+    /// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
+    fn age_of_mark(&self, chunk: &Chunk, cs: CsId) -> (u64, bool) {
+        let seen_ns = self.damage(chunk, cs).map_or(0, |damage| damage.seen_ns);
+        let age_ns = self.globals.clock_ns.saturating_sub(seen_ns);
+        (age_ns, seen_ns == 0 || age_ns >= CHECK_NS)
+    }
+
+    /// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
+    fn was_seen(&self, chunk: &Chunk, cs: CsId) -> bool {
+        self.damage(chunk, cs).is_some_and(|damage| damage.seen_ns > 0)
+    }
+
+    /// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
+    /// one of which nothing is heard for long counts as damaged.
+    pub(crate) fn is_in_doubt(&self, chunk: &Chunk, cs: CsId) -> bool {
+        if !self.is_marked(chunk, cs) || !self.standing(cs).answers() || !self.was_seen(chunk, cs) {
+            return false;
+        }
+        let standing: Option<Order> = self.record(&keys::order(cs, chunk.id));
+        let (age_ns, is_due) = self.age_of_mark(chunk, cs);
+        let is_checked = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
+        (is_checked || is_due) && age_ns < 2 * CHECK_NS
+    }
+
+    /// Has the marked copies of a chunk read through when it is time for one of them. Those that were looked at not
+    /// long ago are left out; the others go together, for the answers are compared.
+    pub(crate) fn check_copies(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) {
+        let is_marked = |cs: &CsId| self.is_marked(chunk, *cs) && self.standing(*cs).answers();
+        let is_torn = self.is_torn(chunk);
+        let marked = chunk.currents().filter(is_marked).filter(|cs| is_torn || self.was_seen(chunk, *cs));
+        let marked: Vec<CsId> = marked.collect();
+        if !marked.iter().any(|cs| self.age_of_mark(chunk, *cs).1) {
+            return;
+        }
+        for cs in marked {
+            let (age_ns, is_due) = self.age_of_mark(chunk, cs);
+            let is_wanted = is_due || age_ns >= CHECK_NS / 2;
+            if is_wanted && self.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
+                let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
+                self.set_order(cs, chunk.id, None, Some(order));
+            }
+        }
+    }
+
+    /// A copy was read through.
+    pub(crate) fn check_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {
+        self.set_order(cs, done.chunk, Some(order), None);
+        let old = self.chunk(order.volume, order.index).filter(|chunk| chunk.id == done.chunk);
+        let is_current = |chunk: &Chunk| chunk.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current);
+        let Some(old) = old.filter(|old| is_current(old) && self.is_marked(old, cs)) else { return };
+        let mut new = old.clone();
+        match done.lost {
+            // Nothing is known: it counts as damaged until the next time.
+            _ if done.error.is_some() => {
+                let known = self.damage(&old, cs).map_or(0, |damage| damage.block);
+                self.mark(&old, cs, known, false);
+            }
+            Some(block) => self.mark(&old, cs, block, false),
+            None => {
+                self.damaged.remove(&(old.id, cs));
+                self.delete(&keys::damaged(cs, old.id));
+                new.gathered.clear();
+            }
+        }
+        self.change_chunk(order.volume, order.index, &old, &mut new);
+    }
+}

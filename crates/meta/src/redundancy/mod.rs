@@ -1,0 +1,11 @@
+//! Replica placement, repair and rebalancing.
+
+pub(crate) mod background;
+pub(crate) mod damaged;
+pub(crate) mod load_balance;
+pub(crate) mod orders;
+pub(crate) mod out_of_space;
+pub mod placement;
+pub(crate) mod queue;
+pub(crate) mod rebalance;
+pub(crate) mod repair;

@@ -1,0 +1,163 @@
+//! Orders to chunk servers: which of those that are outstanding a server is told of.
+//!
+//! One server may have to delete hundreds of thousands of copies, and a few at a time is enough for that. Copies to be
+//! made, the most urgent first, and versions to be adopted come before them: chunks wait for these. Copies to be read
+//! through take their server long: only a few are named at a time, so that they hold up no deletes.
+
+use crate::redundancy::repair::priority_of;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Inode, Order, OrderKindRecord};
+use cairn_types::{ChunkId, CsId, InodeId};
+use cairn_wire::mds::{CsOrder, ReplicaRole};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Orders read from the store at once when it is opened.
+const LOAD_PAGE: usize = 4096;
+/// Copies that a server is told at once to read through.
+const CHECKS_MAX: usize = 16;
+
+/// Orders kept in memory, the most urgent first: all but deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgent {
+    Rebuild,
+    Raise,
+    Check,
+}
+
+impl Urgent {
+    fn of(order: Option<Order>) -> Option<Self> {
+        match order?.kind {
+            OrderKindRecord::Rebuild => Some(Self::Rebuild),
+            OrderKindRecord::Raise => Some(Self::Raise),
+            OrderKindRecord::Check => Some(Self::Check),
+            OrderKindRecord::Delete => None,
+        }
+    }
+}
+
+/// What this process keeps to find orders quickly. All of it follows from the records.
+#[derive(Debug, Default)]
+pub(crate) struct OrderIndex {
+    urgent: BTreeSet<(CsId, Urgent, ChunkId)>,
+    /// Below this a server has no orders. A store passes over what was removed one by one until it is flushed.
+    heads: BTreeMap<CsId, Cell<ChunkId>>,
+}
+
+impl OrderIndex {
+    /// The order of a server for a chunk was replaced.
+    pub fn replaced(&mut self, cs: CsId, chunk: ChunkId, old: Option<Order>, new: Option<Order>) {
+        if let Some(urgent) = Urgent::of(old) {
+            self.urgent.remove(&(cs, urgent, chunk));
+        }
+        if let Some(urgent) = Urgent::of(new) {
+            self.urgent.insert((cs, urgent, chunk));
+        }
+        let head = self.heads.entry(cs).or_default();
+        if new.is_some() {
+            head.set(chunk.min(head.get()));
+        }
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// Reads the index anew.
+    pub(crate) fn load_orders(&mut self) {
+        self.orders = OrderIndex::default();
+        let mut from = vec![keys::ORDER];
+        loop {
+            let page = self.kv.scan(&from, &[keys::ORDER + 1], LOAD_PAGE);
+            for (key, value) in &page {
+                let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
+                self.orders.replaced(cs, ChunkId(keys::number(key, 5)), None, Some(decode_record(value)));
+            }
+            match page.last() {
+                Some((last, _)) if page.len() == LOAD_PAGE => from = [last.as_slice(), &[0]].concat(),
+                _ => return,
+            }
+        }
+    }
+
+    /// What a server is to do now, at most `max` orders. They are repeated until their effect is reported.
+    pub fn orders_for(&self, cs: CsId, max: usize) -> Vec<CsOrder> {
+        // All of these are looked at: a server makes only so many copies at a time.
+        let mut orders: Vec<CsOrder> = self.urgent_orders(cs, Urgent::Rebuild).collect();
+        orders.sort_by_key(|order| match order {
+            CsOrder::Rebuild { priority, .. } => *priority,
+            _ => u8::MAX,
+        });
+        // Sources have to be raised before anything can be copied from them.
+        orders.truncate(max - max / 4);
+        orders.extend(self.urgent_orders(cs, Urgent::Raise).take(max - orders.len()));
+        let checks = CHECKS_MAX.min((max - orders.len()) / 2);
+        orders.extend(self.urgent_orders(cs, Urgent::Check).take(checks));
+        if orders.len() < max {
+            orders.extend(self.deletes(cs, max).into_iter().take(max - orders.len()));
+        }
+        orders
+    }
+
+    /// The orders of one kind for a server, by chunk.
+    fn urgent_orders(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = CsOrder> {
+        self.chunks_with(cs, kind).filter_map(move |chunk| self.urgent_order(cs, chunk))
+    }
+
+    fn chunks_with(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = ChunkId> {
+        let all = self.orders.urgent.range((cs, kind, ChunkId(0))..=(cs, kind, ChunkId(u64::MAX)));
+        all.map(|(_, _, chunk)| *chunk)
+    }
+
+    /// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
+    fn deletes(&self, cs: CsId, looks: usize) -> Vec<CsOrder> {
+        let Some(head) = self.orders.heads.get(&cs) else { return Vec::new() };
+        let looks = looks + self.chunks_with(cs, Urgent::Check).count();
+        let orders = self.kv.scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
+        head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));
+        let orders = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
+        let deletes = orders.filter(|(_, order)| order.kind == OrderKindRecord::Delete);
+        deletes.map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version }).collect()
+    }
+
+    fn urgent_order(&self, cs: CsId, id: ChunkId) -> Option<CsOrder> {
+        let order: Order = self.record(&keys::order(cs, id))?;
+        let chunk = self.chunk(order.volume, order.index)?;
+        match order.kind {
+            OrderKindRecord::Raise => {
+                let since = chunk.replica(cs)?.since;
+                Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
+            }
+            OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
+            _ => self.rebuild_order(cs, order, &chunk),
+        }
+    }
+
+    fn rebuild_order(&self, cs: CsId, order: Order, chunk: &Chunk) -> Option<CsOrder> {
+        let inode: Inode = self.record(&keys::inode(InodeId(order.volume.0)))?;
+        let home = &self.servers.get(&cs)?.location;
+        let mut sources: Vec<_> = chunk
+            .currents()
+            .filter_map(|cs| Some((cs, self.servers.get(&cs)?)))
+            .filter(|(_, server)| server.standing().answers())
+            .collect();
+        sources.sort_by_key(|(cs, server)| {
+            let place = &server.location;
+            let near =
+                [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
+            (self.is_marked(chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
+        });
+        if sources.is_empty() {
+            return None;
+        }
+        Some(CsOrder::Rebuild {
+            entry: self.map_entry(order.volume, order.index, chunk),
+            volume: order.volume,
+            block_count: u32::try_from(inode.policy.chunk_size() / cairn_types::BLOCK_SIZE_U64)
+                .expect("256 MiB at most"),
+            sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
+            created: chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
+            priority: priority_of(self.evaluate(chunk).0),
+        })
+    }
+}

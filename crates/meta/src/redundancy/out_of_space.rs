@@ -1,0 +1,225 @@
+//! Space that runs out: which copies move away from a full server, and what the event log says of it.
+//!
+//! New chunks go to servers below `mds.alloc.fill_margin` only, but chunks are thin: what is placed grows until its
+//! server has no room left. Then its holder asks for another place. A server keeps working space of its own beyond the
+//! capacity it reports, so that deleting, reading, and overwriting what is mapped never need any.
+
+use crate::command::Answer;
+use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT};
+use crate::redundancy::repair::PRIORITY_MOVE;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Inode, Policy};
+use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId, format_size};
+use cairn_wire::mds::{MdsError, MdsReply, Replica, ReplicaRole, Severity};
+use serde::{Deserialize, Serialize};
+
+/// Per cent at which a server, or the cluster, is said to be filling up, and full.
+const FILL_LEVELS: [u64; 2] = [80, 95];
+/// So many per cent below a level it is said to be over. Without this, one that sways would fill the log.
+const FILL_SWAY: u64 = 2;
+/// The space that the cluster uses is told again when it has moved by so many thousandths of the capacity.
+const USAGE_STEP: u16 = 50;
+/// Least time between two such events: servers that join one by one, and files that come and go, would fill the log.
+const USAGE_PAUSE_NS: u64 = 600_000_000_000;
+
+/// What was last told of the space that the cluster uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Usage {
+    /// Thousandths of the capacity.
+    used: u16,
+    /// On the clock of ticks.
+    at_ns: u64,
+}
+
+/// A new place for a copy.
+enum Room {
+    Found(CsId),
+    /// All that have room are busy with other copies, or are rid of an old one soon.
+    Busy,
+    /// Nowhere, and why.
+    None(String),
+}
+
+/// The level of `used` after `old`.
+fn fill_level(old: u8, used: u64, capacity: u64) -> u8 {
+    let reached = |margin: u64| {
+        let parts = u128::from(used) * 100;
+        let is_over = |level: &&u64| parts >= u128::from(capacity) * u128::from(**level - margin);
+        FILL_LEVELS.iter().filter(is_over).count() as u8
+    };
+    // It falls only once it is clearly below, and rises at once.
+    reached(0).max(old.min(reached(FILL_SWAY)))
+}
+
+/// `physical free space 900 GiB (90 %) of 1000 GiB`.
+fn free_space(used: u64, capacity: u64) -> String {
+    let free = capacity.saturating_sub(used);
+    let share = u128::from(free) * 100 / u128::from(capacity);
+    format!("physical free space {} ({share} %) of {}", format_size(free), format_size(capacity))
+}
+
+impl<K: Kv> Meta<K> {
+    /// A server has no room for what the holder writes to a chunk.
+    pub(crate) fn replica_full(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        cs: CsId,
+        chunk: ChunkId,
+    ) -> Answer {
+        let inode = self.held_inode(client, volume, epoch, true)?;
+        let Some((_, index)) = self.place(cs, chunk).filter(|(of, _)| *of == volume) else {
+            return Ok(MdsReply::Chunks(Vec::new()));
+        };
+        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let mut new = old.clone();
+        match old.replica(cs).map(|replica| replica.role) {
+            // It was to get a copy and has no room for it either: repair finds another. Or there are enough besides.
+            Some(role) if role == ReplicaRole::Rebuilding || self.has_extra(&old) => {
+                new.bump();
+                self.take_out_unfinished(&mut new, cs, !self.on_hold());
+                let (targets, _) = self.targets(&new, &inode.policy, 1);
+                if !new.has_stale(cs) || targets.iter().any(|target| *target != cs) {
+                    // At once: the write may wait for it.
+                    new.queued = None;
+                }
+            }
+            Some(ReplicaRole::Current) if old.replicas.iter().all(|r| r.role == ReplicaRole::Current) => {
+                match self.room_beside(&old, cs, &inode) {
+                    Room::Found(target) => {
+                        new.bump();
+                        // Its copy may be the only one left when the others do not answer.
+                        let others = old.replicas.iter().filter(|replica| replica.cs != cs);
+                        let left = others.filter(|replica| self.standing(replica.cs).answers()).count();
+                        if left >= usize::from(new.minimum) {
+                            new.take_out(cs, false);
+                        }
+                        new.stale.retain(|stale| stale.cs != target);
+                        let replica = Replica { cs: target, role: ReplicaRole::Rebuilding, since: new.version };
+                        new.replicas.push(replica);
+                    }
+                    Room::Busy => {}
+                    Room::None(refusal) => {
+                        self.report_no_space(1, volume, client, &refusal);
+                        return Err(MdsError::NoSpace(refusal));
+                    }
+                }
+            }
+            _ => {}
+        }
+        if new.version != old.version {
+            self.set_chunk(volume, index, Some(&old), Some(&mut new), true);
+            self.push_map_changed(volume, &inode, Some(client));
+        }
+        Ok(MdsReply::Chunks(vec![self.map_entry(volume, index, &new)]))
+    }
+
+    /// True for a server on which a whole chunk finds no room.
+    pub(crate) fn is_tight(&self, cs: CsId, policy: &Policy) -> bool {
+        let stats = &self.servers[&cs].stats;
+        (stats.capacity / 100 * REPAIR_FILL_PER_CENT).saturating_sub(stats.used) < policy.chunk_size()
+    }
+
+    /// Where a whole further copy of a chunk has room, in place of the one on `full`.
+    fn room_beside(&mut self, chunk: &Chunk, full: CsId, inode: &Inode) -> Room {
+        let policy = &inode.policy;
+        let busy_at = self.copies_max(PRIORITY_MOVE);
+        let members: Vec<CsId> = chunk.replicas.iter().map(|r| r.cs).filter(|cs| *cs != full).collect();
+        // Stale copies of a chunk that has all it needs are being deleted: soon there is room where they are.
+        let complete = chunk.current() >= usize::from(chunk.replicas_normal);
+        let mut excluded: Vec<CsId> =
+            if complete { chunk.replicas.iter().map(|r| r.cs).collect() } else { chunk.servers().collect() };
+        excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
+        let idle = excluded.len();
+        excluded.extend(chunk.servers());
+        excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));
+        let base = PlacementRequest { members: &members, ..self.wish(chunk.id, policy, true) };
+        let wish = |excluded| PlacementRequest { excluded, ..base };
+        let slots = self.slots();
+        if let Some(target) = placement::choose(&wish(&excluded), slots).first() {
+            return Room::Found(*target);
+        }
+        if placement::choose(&wish(&excluded[..idle]), slots).is_empty() {
+            let all = wish(&excluded[..idle]);
+            return Room::None(format!("{full} is full; {}", placement::explain(&all, 1, 0, slots)));
+        }
+        Room::Busy
+    }
+
+    /// Says when a server, or the cluster as a whole, fills up, and when there is room again.
+    pub(crate) fn watch_fill(&mut self, cs: CsId) {
+        let Some(server) = self.servers.get(&cs) else { return };
+        let (used, capacity) = (server.stats.used, server.stats.capacity);
+        self.note_fill(cs, used, capacity);
+        let in_use = self.servers.values().filter(|server| !server.dropped);
+        let (used, capacity) = in_use.fold((0u64, 0u64), |(used, capacity), s| {
+            (used.saturating_add(s.stats.used), capacity.saturating_add(s.stats.capacity))
+        });
+        self.note_fill(CsId(0), used, capacity);
+        self.note_usage(used, capacity);
+    }
+
+    fn note_fill(&mut self, cs: CsId, used: u64, capacity: u64) {
+        let key = keys::server(keys::FILL, cs);
+        let old: u8 = self.record(&key).unwrap_or(0);
+        let new = if capacity == 0 { old } else { fill_level(old, used, capacity) };
+        if new == old {
+            return;
+        }
+        if new == 0 {
+            self.delete(&key);
+        } else {
+            self.put_record(&key, &new);
+        }
+        let who = if cs == CsId(0) { "the cluster".to_owned() } else { cs.to_string() };
+        let space = free_space(used, capacity);
+        // Of several levels left at once the highest is told, as it is of several reached.
+        let level = FILL_LEVELS[usize::from(new.max(old)) - 1];
+        let (severity, code, text) = match (new > old, level) {
+            (true, 95) => {
+                let text = format!("{who} is {level} % full: {space}; add servers or delete data");
+                (Severity::Error, "MDS-3003", text)
+            }
+            (true, _) => (Severity::Warning, "MDS-3002", format!("{who} is {level} % full: {space}")),
+            (false, _) => (Severity::Info, "MDS-3004", format!("{who} is less than {level} % full: {space}")),
+        };
+        self.event(severity, code, text);
+    }
+
+    /// Keeps the history of the space that the cluster uses: an event each time it has clearly moved.
+    fn note_usage(&mut self, used: u64, capacity: u64) {
+        if capacity == 0 {
+            return;
+        }
+        let told: Option<Usage> = self.record(&[keys::USAGE]);
+        let now = self.globals.clock_ns;
+        let share = (u128::from(used.min(capacity)) * 1000 / u128::from(capacity)) as u16;
+        // A cluster begins empty, and that is not worth an event.
+        let moved = share.abs_diff(told.map_or(0, |told| told.used));
+        if moved < USAGE_STEP || told.is_some_and(|told| now < told.at_ns.saturating_add(USAGE_PAUSE_NS)) {
+            return;
+        }
+        self.put_record(&[keys::USAGE], &Usage { used: share, at_ns: now });
+        let before = told.map_or_else(String::new, |told| format!(", it was {} %", told.used / 10));
+        let text = format!("the cluster is {} % full{before}: {}", share / 10, free_space(used, capacity));
+        self.event(Severity::Info, "MDS-3005", text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fill_level;
+
+    #[test]
+    fn a_level_is_reached_at_once_and_left_with_delay() {
+        let steps = [(79, 0), (80, 1), (79, 1), (78, 1), (77, 0), (95, 2), (94, 2), (92, 1), (99, 2), (10, 0)];
+        let mut level = 0;
+        for (used, expected) in steps {
+            level = fill_level(level, used, 100);
+            assert_eq!(level, expected, "at {used}");
+        }
+    }
+}

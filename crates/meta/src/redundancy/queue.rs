@@ -1,0 +1,241 @@
+//! The repair queue: one line for each priority, in which chunks stand by when they are to be looked at.
+//!
+//! A chunk that cannot be helped now, for want of room or because all servers are busy, comes up again and again. With
+//! tens of thousands of them these looks would be all that is done; so each line has looks of its own, and the more
+//! chunks wait, the later each of them is looked at again.
+
+use crate::redundancy::placement;
+use crate::redundancy::repair::{
+    PRIORITY_DEGRADED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET_NS, SECOND_NS,
+};
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Server, Standing};
+use cairn_stdx::limit;
+use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
+use std::cell::Cell;
+
+/// Looks of one tick that are left for each of the lines behind.
+fn looks_reserved() -> usize {
+    limit!(32, 1)
+}
+
+/// Chunks of a line looked at by one tick while no server takes another copy.
+const IDLE_LOOKS: usize = 16;
+/// Chunks of a line looked at for the next one of a server.
+const NEXT_LOOKS: usize = 32;
+/// Chunks of a line looked at before their time by a tick that has no others.
+const EARLY_LOOKS: usize = 256;
+/// Chunks of a line looked at to find one that nobody can take.
+const STUCK_LOOKS: usize = 16;
+/// Chunks that wait are looked at again at most this often a second, all together.
+const RETRIES_PER_SECOND: u64 = 1000;
+
+/// A place in a line: when it is due, the volume, the index.
+type Place = (u64, u64, u64);
+
+/// Before these places the lines are empty. A store passes over what was removed one by one until it is flushed, and
+/// that may be most of a long line. Of this process only, and all the same to what is found.
+#[derive(Debug, Default)]
+pub(crate) struct QueueHeads([Cell<Place>; PRIORITY_TIDY as usize + 1]);
+
+impl QueueHeads {
+    /// A chunk joined a line.
+    pub fn joined(&self, priority: u8, place: Place) {
+        let head = &self.0[usize::from(priority)];
+        head.set(place.min(head.get()));
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// The first `limit` chunks of a line that are due before `until_ns`.
+    fn line(&self, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
+        let head = &self.queue_heads.0[usize::from(priority)];
+        let (due_ns, volume, index) = head.get();
+        let from = keys::queue(priority, due_ns, VolumeId(volume), index);
+        let line = self.kv.scan(&from, &keys::queue(priority, until_ns, VolumeId(0), 0), limit);
+        let place = |key: &[u8]| (keys::number(key, 2), keys::number(key, 10), keys::number(key, 18));
+        match line.first() {
+            Some((first, _)) => head.set(place(first)),
+            None if limit > 0 => head.set(head.get().max((until_ns, 0, 0))),
+            None => {}
+        }
+        line.iter().map(|(key, _)| place(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
+    }
+
+    /// True when a chunk is to be looked at now.
+    pub(crate) fn is_queue_due(&self) -> bool {
+        let until_ns = self.globals.clock_ns.saturating_add(1);
+        (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !self.line(priority, until_ns, 1).is_empty())
+    }
+
+    /// Looks at up to `budget` chunks that are due.
+    pub(crate) fn run_queue(&mut self, mut budget: usize) {
+        if !self.is_queue_due() {
+            return self.look_early();
+        }
+        for priority in PRIORITY_BLOCKED..=PRIORITY_TIDY {
+            let reserved = looks_reserved() * usize::from(PRIORITY_TIDY - priority);
+            let due = self.line(priority, self.globals.clock_ns.saturating_add(1), budget.saturating_sub(reserved));
+            for (looks, (volume, index)) in due.into_iter().enumerate() {
+                // With all servers at their limit most of the line stays where it is, and is first in line when one of
+                // them has ended a copy; tidying needs no room at a server.
+                if looks >= IDLE_LOOKS && priority != PRIORITY_TIDY && !self.any_takes_copies(priority) {
+                    break;
+                }
+                self.plan(volume, index);
+                budget -= 1;
+            }
+        }
+    }
+
+    /// Nothing is due: where servers take copies, chunks that wait long only because many did have their turn.
+    fn look_early(&mut self) {
+        for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
+            if !self.any_takes_copies(priority) {
+                return;
+            }
+            for (volume, index) in self.long_waiting(priority) {
+                self.plan(volume, index);
+            }
+        }
+    }
+
+    /// The first chunks of a line that wait for longer than one for which there is no server.
+    fn long_waiting(&self, priority: u8) -> Vec<(VolumeId, u64)> {
+        let usual_ns = self.globals.clock_ns.saturating_add(RETRY_NO_TARGET_NS + 1);
+        let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
+        let waiting = self.kv.scan(&from, &to, EARLY_LOOKS);
+        waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
+    }
+
+    /// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
+    /// the others.
+    pub(crate) fn stuck(&self) -> Option<String> {
+        let counts = &self.globals.counts;
+        if counts.blocked + counts.urgent + counts.degraded == 0 {
+            return None;
+        }
+        if let Some(brake) = &self.globals.brake {
+            return Some(format!("copying to other servers waits for an operator: {brake}"));
+        }
+        // One that has just become silent may be the one that is missing.
+        let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);
+        if self.servers.values().any(is_silent) {
+            return None;
+        }
+        (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
+            let waiting = self.line(priority, u64::MAX, STUCK_LOOKS);
+            waiting.into_iter().find_map(|(volume, index)| self.why_no_copy(volume, index))
+        })
+    }
+
+    /// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
+    /// that those that were looked at together do not come back together.
+    pub(crate) fn backlog_delay_ns(&self, priority: u8, chunk: ChunkId) -> u64 {
+        let counts = self.globals.counts;
+        let waiting = match priority {
+            PRIORITY_BLOCKED => counts.blocked,
+            PRIORITY_URGENT => counts.blocked + counts.urgent,
+            _ => counts.blocked + counts.urgent + counts.degraded,
+        };
+        let mean_ns = waiting / RETRIES_PER_SECOND * SECOND_NS;
+        placement::scramble(chunk.0 ^ self.globals.clock_ns) % (2 * mean_ns + 1)
+    }
+
+    /// A server has ended a copy: the next of those that only it can freshen has its turn, without waiting for the time
+    /// to look at it again. A server that was away may have thousands, most of them done in no time.
+    pub(crate) fn next_for(&mut self, cs: CsId) {
+        for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
+            for (volume, index) in self.line(priority, u64::MAX, NEXT_LOOKS) {
+                let chunk = self.chunk(volume, index).expect("the queue names chunks that exist");
+                if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
+                    return self.plan(volume, index);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemKv;
+    use crate::storage::kv::{BaseKv, Pairs};
+    use std::cell::RefCell;
+
+    #[test]
+    fn the_more_chunks_wait_the_later_each_is_looked_at_again() {
+        let mut meta = Meta::open(MemKv::new());
+        let mean = |meta: &Meta<MemKv>, priority| {
+            (0..1000).map(|chunk| meta.backlog_delay_ns(priority, ChunkId(chunk))).sum::<u64>() / 1000 / SECOND_NS
+        };
+        meta.globals.counts.blocked = 900;
+        assert_eq!(mean(&meta, PRIORITY_BLOCKED), 0);
+        meta.globals.counts.urgent = 50_000;
+        assert_eq!(mean(&meta, PRIORITY_BLOCKED), 0, "those that are worse off do not wait for the others");
+        assert!((45..55).contains(&mean(&meta, PRIORITY_URGENT)));
+        assert!((45..55).contains(&mean(&meta, PRIORITY_TIDY)));
+    }
+
+    #[test]
+    fn only_those_that_wait_longer_than_usual_are_looked_at_early() {
+        let mut meta = Meta::open(MemKv::new());
+        meta.globals.clock_ns = 100 * SECOND_NS;
+        for (index, due_s) in [90, 130, 131, 1900].into_iter().enumerate() {
+            meta.kv.put(&keys::queue(PRIORITY_URGENT, due_s * SECOND_NS, VolumeId(1), index as u64), Vec::new());
+        }
+        assert_eq!(meta.long_waiting(PRIORITY_URGENT), [(VolumeId(1), 2), (VolumeId(1), 3)]);
+        assert_eq!(meta.long_waiting(PRIORITY_BLOCKED), []);
+    }
+
+    /// A store that remembers where it was last read from.
+    #[derive(Default)]
+    struct Watched {
+        kv: MemKv,
+        from: RefCell<Vec<u8>>,
+    }
+
+    impl BaseKv for Watched {
+        fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+            self.kv.get(key)
+        }
+
+        fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Pairs {
+            *self.from.borrow_mut() = from.to_vec();
+            self.kv.scan(from, to, limit)
+        }
+    }
+
+    impl Kv for Watched {
+        fn put(&mut self, key: &[u8], value: Vec<u8>) {
+            self.kv.put(key, value);
+        }
+
+        fn delete(&mut self, key: &[u8]) {
+            self.kv.delete(key);
+        }
+    }
+
+    #[test]
+    fn what_has_left_a_line_is_not_passed_over_again() {
+        let mut kv = Watched::default();
+        let key = |index| keys::queue(PRIORITY_URGENT, 7, VolumeId(1), index);
+        (0..100).for_each(|index| kv.put(&key(index), Vec::new()));
+        let mut meta = Meta::open(kv);
+        let line = |meta: &Meta<Watched>| meta.line(PRIORITY_URGENT, 8, 2);
+        assert_eq!(line(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
+        (0..50).for_each(|index| meta.kv.delete(&key(index)));
+        for _ in 0..2 {
+            assert_eq!(line(&meta), [(VolumeId(1), 50), (VolumeId(1), 51)]);
+        }
+        assert_eq!(*meta.kv.from.borrow(), key(50));
+        // Whoever joins in front of them is found.
+        meta.kv.put(&keys::queue(PRIORITY_URGENT, 6, VolumeId(9), 3), Vec::new());
+        meta.queue_heads.joined(PRIORITY_URGENT, (6, 9, 3));
+        assert_eq!(line(&meta), [(VolumeId(9), 3), (VolumeId(1), 50)]);
+        assert_eq!(meta.line(PRIORITY_BLOCKED, 8, 2), []);
+    }
+}

@@ -1,0 +1,5 @@
+//! How the state is stored: the ordered store, its keys and its records.
+
+pub(crate) mod keys;
+pub(crate) mod kv;
+pub mod record;

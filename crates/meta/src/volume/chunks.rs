@@ -1,0 +1,512 @@
+//! Chunk maps: allocating, dropping, and every change of a replica set.
+//!
+//! All changes of a chunk go through [`Meta::set_chunk`]: it keeps the counts, the repair queue, the indexes by server
+//! and the outstanding orders in step with the record. A version change is a record with a higher version; the set of a
+//! version never changes.
+
+use crate::command::Answer;
+use crate::redundancy::background::step_chunks;
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::repair::RETRY_WAIT_NS;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
+use cairn_stdx::planted;
+use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, VolumeId};
+use cairn_wire::mds::{
+    ALLOCATE_MAX, ChunkCounts, ChunkEntry, InodeKind, LIST_MAX, MdsError, MdsReply, Replica, ReplicaRole, Severity,
+};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// An allocation that failed is reported at most this often.
+const NO_SPACE_REPORT_NS: u64 = 60_000_000_000;
+
+/// The one layer of a volume without snapshots: ids are shared with volumes.
+fn layer_of(volume: VolumeId) -> LayerId {
+    LayerId(volume.0)
+}
+
+/// Adds one chunk to the counts, or takes it out.
+pub(crate) fn tally(counts: &mut ChunkCounts, chunk: &Chunk, add: bool) {
+    let apply = |count: &mut u64, counts_here: bool| {
+        if counts_here {
+            *count = count.checked_add_signed(if add { 1 } else { -1 }).expect("I8: a count of chunks went below zero");
+        }
+    };
+    let state = chunk.state;
+    apply(&mut counts.total, true);
+    apply(&mut counts.offline, state == ChunkState::Offline);
+    apply(&mut counts.blocked, state == ChunkState::Blocked);
+    apply(&mut counts.urgent, state == ChunkState::Urgent);
+    apply(&mut counts.degraded, state == ChunkState::Degraded);
+    apply(&mut counts.standby, state == ChunkState::Standby);
+    apply(&mut counts.overcommitted, state == ChunkState::Overcommitted);
+    apply(&mut counts.healthy, state == ChunkState::Healthy);
+    apply(&mut counts.pending, state == ChunkState::Blocked && chunk.queued.is_some());
+    apply(&mut counts.replicating, chunk.is_replicating());
+    apply(&mut counts.void, !chunk.used);
+}
+
+impl Chunk {
+    /// A version change: the next record has a set of its own.
+    pub(crate) fn bump(&mut self) {
+        self.version = ChunkVersion(self.version.0 + 1);
+    }
+
+    /// Takes a server out of the set; its copy stays behind as a stale one.
+    pub(crate) fn take_out(&mut self, cs: CsId, deleting: bool) {
+        self.replicas.retain(|replica| replica.cs != cs);
+        self.holders.retain(|holder| *holder != cs);
+        self.stale.retain(|stale| stale.cs != cs);
+        self.stale.push(StaleCopy { cs, deleting, failed: false });
+    }
+
+    /// A server of the set has shown its copy.
+    pub(crate) fn is_held_by(&mut self, cs: CsId) {
+        self.used = true;
+        if self.replica(cs).is_some() && !self.holders.contains(&cs) {
+            self.holders.push(cs);
+        }
+    }
+
+    /// Keeps [`Chunk::anew`] after a change from `old`.
+    fn note_anew(&mut self, old: Option<&Chunk>) {
+        let is_anew = |cs: &CsId| {
+            let known = old.filter(|old| old.servers().any(|other| other == *cs));
+            known.is_none_or(|old| old.anew.contains(cs))
+        };
+        let being_made = self.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
+        self.anew = being_made.map(|replica| replica.cs).filter(is_anew).collect();
+    }
+
+    /// True when a server has a copy outside the set that may be freshened.
+    pub(crate) fn has_stale(&self, cs: CsId) -> bool {
+        self.stale.iter().any(|stale| stale.cs == cs && !stale.deleting)
+    }
+
+    /// True when it failed to be freshened the last time.
+    pub(crate) fn has_failed(&self, cs: CsId) -> bool {
+        self.stale.iter().any(|stale| stale.cs == cs && stale.failed)
+    }
+
+    /// True when taking `cs` out would leave no current replica.
+    pub(crate) fn is_last_current(&self, cs: CsId) -> bool {
+        self.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current) && self.current() == 1
+    }
+}
+
+/// The key behind all chunks of a volume below an index.
+pub(crate) fn chunks_end(volume: VolumeId, index: u64) -> Vec<u8> {
+    match index {
+        u64::MAX => keys::after(&keys::one(keys::CHUNK, volume.0)),
+        index => keys::chunk(volume, index).to_vec(),
+    }
+}
+
+fn still_dropping(volume: VolumeId) -> MdsError {
+    MdsError::Unavailable(format!("{volume} was cut a moment ago, and its chunks are still being dropped"))
+}
+
+impl<K: Kv> Meta<K> {
+    /// A chunk as clients and chunk servers see it.
+    pub(crate) fn map_entry(&self, volume: VolumeId, index: u64, chunk: &Chunk) -> ChunkEntry {
+        ChunkEntry {
+            index,
+            chunk: chunk.id,
+            layer: layer_of(volume),
+            version: chunk.version,
+            minimum: chunk.minimum,
+            replicas: chunk.replicas.clone(),
+            disks: chunk.replicas.iter().map(|replica| self.disk(replica.cs)).collect(),
+        }
+    }
+
+    /// Number of the disk that a server has: zero for its first one, then it rises.
+    pub(crate) fn disk(&self, cs: CsId) -> u32 {
+        self.disks.get(&cs).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn chunk(&self, volume: VolumeId, index: u64) -> Option<Chunk> {
+        self.record(&keys::chunk(volume, index))
+    }
+
+    /// Where a chunk is of which `cs` has a copy.
+    pub(crate) fn place(&self, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
+        self.record(&keys::copy(cs, chunk))
+    }
+
+    /// Replaces a chunk's record (none: it did not or does not exist), with all that follows. `raise` orders the
+    /// current replicas to adopt the version, for changes that no lease holder carries out.
+    pub(crate) fn set_chunk(
+        &mut self,
+        volume: VolumeId,
+        index: u64,
+        old: Option<&Chunk>,
+        new: Option<&mut Chunk>,
+        raise: bool,
+    ) {
+        let Some(id) = old.or(new.as_deref()).map(|chunk| chunk.id) else { return };
+        let new = new.map(|chunk| {
+            self.check_change(old, chunk);
+            chunk.note_anew(old);
+            chunk.note_gathered();
+            let (state, work) = self.evaluate(chunk);
+            chunk.state = state;
+            chunk.queued = match (work, chunk.queued) {
+                (None, _) => None,
+                (Some(priority), Some(queued)) if queued.0 == priority => Some(queued),
+                // Nothing is lost by waiting for the one server that has it all: its last words may be on their way.
+                (Some(priority), _) if state == ChunkState::Offline => {
+                    Some((priority, self.globals.clock_ns + RETRY_WAIT_NS))
+                }
+                (Some(priority), _) => Some((priority, self.globals.clock_ns)),
+            };
+            &*chunk
+        });
+        if let Some(old) = old.filter(|_| !(planted!("chunk_counts_drift") && new.is_none())) {
+            tally(&mut self.globals.counts, old, false);
+        }
+        if let Some(new) = new {
+            tally(&mut self.globals.counts, new, true);
+            if new.state == ChunkState::Offline && old.is_none_or(|old| old.state != ChunkState::Offline) {
+                self.note_offline(volume, new);
+            }
+        }
+        let (old_queued, new_queued) = (old.and_then(|chunk| chunk.queued), new.and_then(|chunk| chunk.queued));
+        if old_queued != new_queued {
+            if let Some((priority, due_ns)) = old_queued {
+                self.delete(&keys::queue(priority, due_ns, volume, index));
+            }
+            if let Some((priority, due_ns)) = new_queued {
+                self.put(&keys::queue(priority, due_ns, volume, index), Vec::new());
+                self.queue_heads.joined(priority, (due_ns, volume.0, index));
+            }
+        }
+        self.index_copies(volume, index, id, old, new);
+        if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
+            self.forget_surveys(new);
+        }
+        if let Some(old) = old {
+            // A rebuild needs its sources at the very version, also when the lease holder that should raise them died.
+            let raise = raise || new.is_some_and(|new| new.version > old.version && new.is_replicating());
+            self.reconcile_orders(volume, index, Some(old), new, raise);
+        }
+        match new {
+            Some(new) => self.put_record(&keys::chunk(volume, index), new),
+            None => self.delete(&keys::chunk(volume, index)),
+        }
+    }
+
+    /// Changes a chunk. When that is a version change, its current replicas are ordered to adopt the version, and the
+    /// holders of the volume are told.
+    pub(crate) fn change_chunk(&mut self, volume: VolumeId, index: u64, old: &Chunk, new: &mut Chunk) {
+        let is_other_version = new.version != old.version;
+        self.set_chunk(volume, index, Some(old), Some(new), is_other_version);
+        if is_other_version && let Some(inode) = self.record::<Inode>(&keys::inode(InodeId(volume.0))) {
+            self.push_map_changed(volume, &inode, None);
+        }
+    }
+
+    fn check_change(&self, old: Option<&Chunk>, new: &Chunk) {
+        assert!(new.current() > 0, "rule 13: {} lost its last current replica", new.id);
+        let servers: BTreeSet<CsId> = new.servers().collect();
+        assert_eq!(servers.len(), new.replicas.len() + new.stale.len(), "{} has a server twice", new.id);
+        if let Some(old) = old {
+            let same_set = old.replicas == new.replicas;
+            assert!(
+                new.version > old.version || (new.version == old.version && same_set),
+                "I7: the set of {} changed within {}",
+                new.id,
+                new.version
+            );
+        }
+    }
+
+    fn index_copies(&mut self, volume: VolumeId, index: u64, id: ChunkId, old: Option<&Chunk>, new: Option<&Chunk>) {
+        let replicas = |chunk: Option<&Chunk>| -> Vec<CsId> {
+            chunk.map_or(Vec::new(), |chunk| chunk.replicas.iter().map(|replica| replica.cs).collect())
+        };
+        let copies =
+            |chunk: Option<&Chunk>| -> Vec<CsId> { chunk.map_or(Vec::new(), |chunk| chunk.servers().collect()) };
+        let (old_replicas, new_replicas) = (replicas(old), replicas(new));
+        for cs in old_replicas.iter().filter(|cs| !new_replicas.contains(cs)) {
+            self.delete(&keys::replica(*cs, volume, index));
+        }
+        for cs in new_replicas.iter().filter(|cs| !old_replicas.contains(cs)) {
+            self.put(&keys::replica(*cs, volume, index), Vec::new());
+        }
+        let (old_copies, new_copies) = (copies(old), copies(new));
+        for cs in old_copies.iter().filter(|cs| !new_copies.contains(cs)) {
+            self.delete(&keys::copy(*cs, id));
+        }
+        // What is known to be damaged stays so for as long as the copy may come back into the set: only what changed
+        // meanwhile would be copied to it. What comes after one that is deleted is made anew.
+        let may_return = |cs: CsId| new.is_some_and(|new| new.replica(cs).is_some() || new.has_stale(cs));
+        for cs in old_copies.iter().filter(|cs| !may_return(**cs)) {
+            if self.damaged.remove(&(id, *cs)) {
+                self.delete(&keys::damaged(*cs, id));
+            }
+        }
+        for cs in new_copies.iter().filter(|cs| !old_copies.contains(cs)) {
+            self.put_record(&keys::copy(*cs, id), &(volume, index));
+        }
+    }
+
+    /// Each server has at most one order per chunk, which follows from its part: rebuild when rebuilding, delete when
+    /// its copy is to go, raise when it is current and the version was changed by us.
+    fn reconcile_orders(
+        &mut self,
+        volume: VolumeId,
+        index: u64,
+        old: Option<&Chunk>,
+        new: Option<&Chunk>,
+        raise: bool,
+    ) {
+        let Some(id) = old.or(new).map(|chunk| chunk.id) else { return };
+        let version = old.into_iter().chain(new).map(|chunk| chunk.version).max().unwrap_or_default();
+        let servers: BTreeSet<CsId> = old.into_iter().chain(new).flat_map(Chunk::servers).collect();
+        for cs in servers {
+            let standing: Option<Order> = self.record(&keys::order(cs, id));
+            let is_raise = standing.is_some_and(|order| order.kind == OrderKindRecord::Raise);
+            let is_check = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
+            let part = new.and_then(|chunk| chunk.replica(cs)).map(|replica| replica.role);
+            let deleting = new.is_none_or(|chunk| chunk.stale.iter().any(|stale| stale.cs == cs && stale.deleting));
+            let kind = match part {
+                Some(ReplicaRole::Rebuilding) => Some(OrderKindRecord::Rebuild),
+                // A check that gives way is ordered anew.
+                Some(ReplicaRole::Current) if raise || is_raise => Some(OrderKindRecord::Raise),
+                Some(ReplicaRole::Current) => is_check.then_some(OrderKindRecord::Check),
+                None => deleting.then_some(OrderKindRecord::Delete),
+            };
+            let gone = self.servers.get(&cs).is_none_or(|server| server.dropped);
+            let wanted = kind.filter(|_| !gone).map(|kind| Order { kind, volume, index, version });
+            self.set_order(cs, id, standing, wanted);
+        }
+    }
+
+    /// Replaces the order of a server for a chunk.
+    pub(crate) fn set_order(&mut self, cs: CsId, chunk: ChunkId, old: Option<Order>, new: Option<Order>) {
+        if old == new {
+            return;
+        }
+        for (order, delta) in [(old, -1), (new, 1)] {
+            let Some(order) = order else { continue };
+            match order.kind {
+                OrderKindRecord::Delete => {
+                    let deleting = &mut self.globals.counts.deleting;
+                    *deleting = deleting.checked_add_signed(delta).expect("delete orders are counted");
+                }
+                OrderKindRecord::Rebuild => {
+                    if let Some(server) = self.servers.get_mut(&cs) {
+                        server.rebuilding =
+                            server.rebuilding.checked_add_signed(delta as i32).expect("orders are counted");
+                    }
+                }
+                OrderKindRecord::Raise | OrderKindRecord::Check => {}
+            }
+        }
+        self.orders.replaced(cs, chunk, old, new);
+        match new {
+            Some(order) => {
+                self.put_record(&keys::order(cs, chunk), &order);
+                self.push_orders(cs);
+            }
+            None => self.delete(&keys::order(cs, chunk)),
+        }
+    }
+
+    pub(crate) fn chunk_map(&self, volume: VolumeId, index: u64, limit: u32) -> Answer {
+        self.volume_inode(volume)?;
+        let end = keys::after(&keys::one(keys::CHUNK, volume.0));
+        let limit = (limit as usize).clamp(1, LIST_MAX);
+        // What is being dropped is gone for everybody.
+        let dropping = self.dropping(volume);
+        let mut chunks = self.kv.scan(&keys::chunk(volume, index), &keys::chunk(volume, dropping.start), limit);
+        let behind = keys::chunk(volume, index.max(dropping.end));
+        chunks.extend(self.kv.scan(&behind, &end, limit - chunks.len()));
+        let entries =
+            chunks.iter().map(|(key, value)| self.map_entry(volume, keys::number(key, 9), &decode_record(value)));
+        Ok(MdsReply::Chunks(entries.collect()))
+    }
+
+    pub(crate) fn chunk_allocate(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        indexes: &[u64],
+    ) -> Answer {
+        let mut inode = self.held_inode(client, volume, epoch, true)?;
+        let limit = match inode.kind {
+            InodeKind::Volume => inode.size.div_ceil(inode.policy.chunk_size()),
+            _ => crate::namespace::inodes::SIZE_MAX >> inode.policy.chunk_shift,
+        };
+        if indexes.len() > ALLOCATE_MAX || indexes.iter().any(|index| *index >= limit) {
+            return Err(MdsError::Invalid(format!("at most {ALLOCATE_MAX} indexes below {limit}")));
+        }
+        let dropping = self.dropping(volume);
+        if indexes.iter().any(|index| dropping.contains(index)) {
+            return Err(still_dropping(volume));
+        }
+        let mut entries = Vec::with_capacity(indexes.len());
+        let mut new_chunks = Vec::new();
+        let mut next_chunk = self.globals.next_chunk;
+        for &index in indexes {
+            if new_chunks.iter().any(|(known, _)| *known == index) {
+                continue;
+            }
+            if let Some(chunk) = self.chunk(volume, index) {
+                entries.push(self.map_entry(volume, index, &chunk));
+                continue;
+            }
+            let chunk = self.place_chunk(ChunkId(next_chunk), client, volume, &inode)?;
+            next_chunk += 1;
+            new_chunks.push((index, chunk));
+        }
+        self.globals.next_chunk = next_chunk;
+        inode.chunks += new_chunks.len() as u64;
+        if !new_chunks.is_empty() {
+            self.put_inode(InodeId(volume.0), &inode);
+        }
+        for (index, mut chunk) in new_chunks {
+            self.set_chunk(volume, index, None, Some(&mut chunk), false);
+            entries.push(self.map_entry(volume, index, &chunk));
+        }
+        entries.sort_by_key(|entry| entry.index);
+        Ok(MdsReply::Chunks(entries))
+    }
+
+    /// A place wanted for a copy of a chunk with this policy, whatever else is on the servers.
+    pub(crate) fn wish(&self, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
+        PlacementRequest {
+            chunk,
+            count: 1,
+            domain: policy.domain,
+            tier: policy.tier,
+            strict_domain: self.config("mds.alloc.strict_failure_domain") != 0,
+            strict_tier: self.config("mds.alloc.strict_tier") != 0,
+            repair,
+            members: &[],
+            excluded: &[],
+        }
+    }
+
+    /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need.
+    fn place_chunk(
+        &mut self,
+        id: ChunkId,
+        client: ClientId,
+        volume: VolumeId,
+        inode: &Inode,
+    ) -> Result<Chunk, MdsError> {
+        let policy = &inode.policy;
+        let wish = PlacementRequest { count: policy.replicas as usize, ..self.wish(id, policy, false) };
+        let chosen = placement::choose(&wish, self.slots());
+        let needed = policy.minimum as usize;
+        if chosen.len() < needed {
+            let refusal = placement::explain(&wish, needed, chosen.len(), self.slots());
+            self.report_no_space(needed, volume, client, &refusal);
+            return Err(MdsError::NoSpace(refusal));
+        }
+        let version = ChunkVersion(1);
+        let replica = |cs| Replica { cs, role: ReplicaRole::Current, since: version };
+        Ok(Chunk {
+            id,
+            version,
+            replicas_normal: policy.replicas,
+            minimum: policy.minimum,
+            used: false,
+            holders: Vec::new(),
+            replicas: chosen.into_iter().map(replica).collect(),
+            stale: Vec::new(),
+            anew: Vec::new(),
+            gathered: Vec::new(),
+            state: ChunkState::Healthy,
+            queued: None,
+        })
+    }
+
+    /// Says once a while what could not be placed, for whom, and why.
+    pub(crate) fn report_no_space(&mut self, needed: usize, volume: VolumeId, client: ClientId, refusal: &str) {
+        let now = self.globals.clock_ns;
+        if self.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_NS) {
+            self.globals.no_space_reported_ns = Some(now);
+            let tier = self.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
+            let (what, who) = (self.what_is(volume), self.requester(client));
+            let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");
+            let registered = self.servers.values().filter(|server| !server.dropped).count();
+            let text = match registered < needed {
+                true => format!("cannot allocate {request}, only {registered} chunk servers are registered"),
+                false => format!("failed to allocate {request}: {refusal}"),
+            };
+            self.event(Severity::Warning, "MDS-3001", text);
+        }
+    }
+
+    pub(crate) fn chunk_drop(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        index: u64,
+        count: u64,
+    ) -> Answer {
+        let mut inode = self.held_inode(client, volume, epoch, true)?;
+        let before = inode.chunks;
+        self.drop_chunks(volume, &mut inode, index..index.saturating_add(count))?;
+        if inode.chunks != before {
+            self.put_inode(InodeId(volume.0), &inode);
+        }
+        Ok(MdsReply::Done)
+    }
+
+    /// Frees chunks of a volume. What is too much for one command is left to ticks; nobody sees those chunks any more,
+    /// and new ones in their places have to wait. The caller writes the inode.
+    pub(crate) fn drop_chunks(
+        &mut self,
+        volume: VolumeId,
+        inode: &mut Inode,
+        indexes: Range<u64>,
+    ) -> Result<(), MdsError> {
+        if inode.chunks == 0 {
+            return Ok(());
+        }
+        let running = self.dropping(volume);
+        if !running.is_empty() {
+            if indexes.start > running.end || running.start > indexes.end {
+                return Err(still_dropping(volume));
+            }
+            let both = running.start.min(indexes.start)..running.end.max(indexes.end);
+            self.put_record(&keys::one(keys::DROP, volume.0), &both);
+            return Ok(());
+        }
+        inode.chunks -= self.free_chunks(volume, indexes.start, indexes.end, step_chunks()) as u64;
+        if let Some(rest) = self.rest_of_drop(volume, indexes) {
+            self.put_record(&keys::one(keys::DROP, volume.0), &rest);
+        }
+        Ok(())
+    }
+
+    /// What a drop has yet to free, if anything: what lies before it may be used again.
+    pub(crate) fn rest_of_drop(&self, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
+        let (next, _) = self.kv.scan(&keys::chunk(volume, indexes.start), &chunks_end(volume, indexes.end), 1).pop()?;
+        Some(keys::number(&next, 9)..indexes.end)
+    }
+
+    /// Indexes whose chunks are being dropped.
+    pub(crate) fn dropping(&self, volume: VolumeId) -> Range<u64> {
+        self.record(&keys::one(keys::DROP, volume.0)).unwrap_or_default()
+    }
+
+    /// Frees at most `limit` chunks with `from <= index < to`; the caller updates the inode. Returns how many.
+    pub(crate) fn free_chunks(&mut self, volume: VolumeId, from: u64, to: u64, limit: usize) -> usize {
+        let chunks = self.kv.scan(&keys::chunk(volume, from), &chunks_end(volume, to), limit);
+        for (key, value) in &chunks {
+            let chunk: Chunk = decode_record(value);
+            self.set_chunk(volume, keys::number(key, 9), Some(&chunk), None, false);
+        }
+        chunks.len()
+    }
+}

@@ -1,0 +1,228 @@
+//! Servers that the holder of a lease does not reach: they are taken out of the replica sets of its volume.
+//!
+//! The holder opens a volume without having fenced such a server, so it may go on only when none of the copies there
+//! counts any more. They may be hundreds of thousands, too many for one command: then the holder is told to come again,
+//! ticks go on with it, and the call is answered when all is done.
+//!
+//! A copy leaves only while another one is known to be there: the holder names the servers that still answer it. When
+//! a power cut takes all servers of a chunk, or the holder itself is cut off, none of them leaves. Taken out one after
+//! the other, the last would be the only one that counts, and all would depend on its return.
+
+use crate::command::Answer;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, ChunkState, Inode};
+use cairn_stdx::{limit, planted};
+use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId};
+use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsError, MdsReply};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Chunks that a call takes a server from; a terabyte of them with chunks of the usual size.
+fn call_chunks() -> usize {
+    limit!(16_384, 3)
+}
+
+/// The same for a tick, on behalf of a call that has to come again.
+fn tick_chunks() -> usize {
+    limit!(8192, 2)
+}
+
+/// A server that does not answer a client is found silent by the metadata servers, too, within this time of the
+/// client's report (which comes 0.5 s after a broken link or 3 s after the last answer; theirs after 1.5 s and 4 s).
+const SILENCE_NOTICED_NS: u64 = 2_000_000_000;
+
+/// How far a server has been taken out of the sets of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Exclusion {
+    /// Of the holder that asked.
+    epoch: Epoch,
+    /// The servers that answered it.
+    answering: Vec<CsId>,
+    /// See [`MdsReply::Excluded`]; of the chunks looked at so far.
+    needed: BTreeSet<CsId>,
+    /// The next index to look at; none when all is done and the holder has yet to hear of it.
+    next: Option<u64>,
+}
+
+/// What a step of it did.
+#[derive(Default)]
+struct Step {
+    /// The chunks, at most [`LIST_MAX`] of them.
+    entries: Vec<ChunkEntry>,
+    /// All of them are there.
+    complete: bool,
+    changed: bool,
+    needed: BTreeSet<CsId>,
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn replica_failed(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        cs: CsId,
+        chunks: &[ChunkId],
+        answering: Vec<CsId>,
+    ) -> Answer {
+        let inode = self.held_inode(client, volume, epoch, false)?;
+        if chunks.len() > LIST_MAX || answering.len() > LIST_MAX {
+            return Err(MdsError::Invalid(format!(
+                "at most {LIST_MAX} chunks (none means all) and {LIST_MAX} answering servers"
+            )));
+        }
+        if chunks.is_empty() {
+            return self.server_failed(client, volume, &inode, cs, answering);
+        }
+        let places = chunks.iter().filter_map(|chunk| self.place(cs, *chunk));
+        let indexes = places.filter(|(of, _)| *of == volume).map(|(_, index)| index).collect();
+        let Step { entries, changed, needed, .. } = self.exclude(volume, cs, indexes, None);
+        if changed {
+            self.push_map_changed(volume, &inode, Some(client));
+        }
+        Ok(MdsReply::Excluded { entries, needed: needed.into_iter().collect() })
+    }
+
+    /// Takes a server out of all sets of a volume.
+    fn server_failed(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        inode: &Inode,
+        cs: CsId,
+        answering: Vec<CsId>,
+    ) -> Answer {
+        // It is true whatever becomes of this call.
+        self.in_steps(|meta| meta.forget_answering(volume, cs));
+        let (key, epoch) = (keys::exclusion(volume, cs), inode.lease.epoch);
+        let begun: Option<Exclusion> = self.record(&key).filter(|begun: &Exclusion| begun.epoch == epoch);
+        let was_begun = begun.is_some();
+        let mut exclusion =
+            begun.unwrap_or_else(|| Exclusion { epoch, answering, needed: BTreeSet::new(), next: Some(0) });
+        let step = self.in_steps(|meta| meta.exclude_next(volume, cs, &mut exclusion, call_chunks()));
+        // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
+        let is_told = !was_begun && exclusion.next.is_none() && step.complete;
+        if step.changed {
+            self.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
+        }
+        if exclusion.next.is_some() {
+            self.in_steps(|meta| meta.put_record(&key, &exclusion));
+            return Err(MdsError::Unavailable(format!("{cs} is being taken out of the replica sets of {volume}")));
+        }
+        if was_begun {
+            self.delete(&key);
+        }
+        Ok(MdsReply::Excluded { entries: step.entries, needed: exclusion.needed.into_iter().collect() })
+    }
+
+    /// A server beside which others leave sets does not answer any more.
+    fn forget_answering(&mut self, volume: VolumeId, cs: CsId) {
+        let prefix = keys::one(keys::EXCLUSION, volume.0);
+        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), usize::MAX) {
+            let mut exclusion: Exclusion = decode_record(&value);
+            if exclusion.answering.contains(&cs) {
+                exclusion.answering.retain(|other| *other != cs);
+                self.put_record(&key, &exclusion);
+            }
+        }
+    }
+
+    /// Goes on for holders that were told to come again; all get equal shares of a tick.
+    pub(crate) fn run_exclusions(&mut self) {
+        let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+        let share = (tick_chunks() / all.len().max(1)).max(1);
+        for (key, value) in all {
+            let (volume, cs) = (VolumeId(keys::number(&key, 1)), CsId(keys::number(&key, 9) as u32));
+            let mut exclusion: Exclusion = decode_record(&value);
+            let held = |inode: &Inode| inode.lease.epoch == exclusion.epoch && !inode.lease.is_free();
+            let Some(inode) = self.volume_inode(volume).ok().filter(held) else {
+                // Nobody will ask any more: the next holder begins anew.
+                self.delete(&key);
+                continue;
+            };
+            if exclusion.next.is_none() {
+                continue;
+            }
+            let step = self.exclude_next(volume, cs, &mut exclusion, share);
+            if step.changed {
+                self.push_map_changed(volume, &inode, None);
+            }
+            self.put_record(&key, &exclusion);
+        }
+    }
+
+    /// True while a tick has something to do for them.
+    pub(crate) fn is_excluding(&self) -> bool {
+        let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+        all.iter().any(|(_, value)| decode_record::<Exclusion>(value).next.is_some())
+    }
+
+    /// Takes a server out of the sets of the next chunks of a volume, up to `limit`.
+    fn exclude_next(&mut self, volume: VolumeId, cs: CsId, exclusion: &mut Exclusion, limit: usize) -> Step {
+        let Some(from) = exclusion.next else { return Step::default() };
+        let (first, end) = (keys::replica(cs, volume, from), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+        let found = self.kv.scan(&first, &end, limit);
+        let indexes: Vec<u64> = found.iter().map(|(key, _)| keys::number(key, 13)).collect();
+        exclusion.next = indexes.last().filter(|_| indexes.len() == limit).map(|last| last + 1);
+        let mut step = self.exclude(volume, cs, indexes, Some(&exclusion.answering));
+        exclusion.needed.append(&mut step.needed);
+        step
+    }
+
+    /// Takes a server out of the sets of these chunks, where it is not needed: because nothing is heard of it, but of
+    /// the servers `answering`; or because its copies are of no use.
+    fn exclude(&mut self, volume: VolumeId, cs: CsId, mut indexes: Vec<u64>, answering: Option<&[CsId]>) -> Step {
+        let dropping = self.dropping(volume);
+        indexes.retain(|index| !dropping.contains(index));
+        // A client may still reach a server that was dropped, whose copies are about to leave.
+        let is_here = |cs: &CsId| self.servers.get(cs).is_some_and(|server| !server.dropped);
+        let answering: Option<Vec<CsId>> =
+            answering.map(|answering| answering.iter().copied().filter(is_here).collect());
+        let mut step = Step { complete: indexes.len() <= LIST_MAX, ..Step::default() };
+        for index in indexes {
+            let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+            // Chunks of which the server still has a copy are answered whether they changed or not.
+            let mut new = old.clone();
+            if is_needed(&old, cs, answering.as_deref()) {
+                // What is lost for good by the word of an operator is not waited for.
+                if old.currents().any(|cs| self.servers.get(&cs).is_some_and(|server| !server.dropped)) {
+                    step.needed.extend(old.currents());
+                }
+            } else if old.replica(cs).is_some() {
+                new.bump();
+                new.take_out(cs, false);
+                if answering.is_some() {
+                    new.queued = self.queued_after_failure(&new);
+                }
+                if planted!("replica_forgotten_in_version_change") && new.current() > 1 {
+                    new.replicas.pop();
+                }
+                self.set_chunk(volume, index, Some(&old), Some(&mut new), false);
+                step.changed = true;
+            }
+            if step.entries.len() < LIST_MAX {
+                step.entries.push(self.map_entry(volume, index, &new));
+            }
+        }
+        step
+    }
+
+    /// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
+    /// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
+    /// client has reported it once more.
+    fn queued_after_failure(&self, chunk: &Chunk) -> Option<(u8, u64)> {
+        let (state, work) = self.evaluate(chunk);
+        let wait_ns = if state == ChunkState::Blocked { 0 } else { SILENCE_NOTICED_NS };
+        work.map(|priority| (priority, self.globals.clock_ns + wait_ns))
+    }
+}
+
+/// True when a server has a current copy and no other is known to be there: when it is the last, or none of the others
+/// is on a server that answers.
+fn is_needed(chunk: &Chunk, cs: CsId, answering: Option<&[CsId]>) -> bool {
+    let answers = |other: CsId| answering.is_none_or(|answering| answering.contains(&other));
+    let is_there = |other: CsId| other != cs && (answers(other) || planted!("copies_leave_unheard"));
+    chunk.currents().any(|own| own == cs) && !chunk.currents().any(is_there)
+}

@@ -1,0 +1,223 @@
+//! Leases: one exclusive holder or any number of shared ones per volume, told apart by epochs.
+//!
+//! An exclusive grant always takes a fresh epoch. Shared holders share one, the first of them taking a fresh one, so
+//! that a further reader does not fence the others. A volume that was not released cleanly has tails to reconcile,
+//! which needs writing: whoever comes first gets it exclusively, even when only a shared lease was asked for.
+
+use crate::command::{Answer, Recipient};
+use crate::state::{Meta, decode_record, errno, posix};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Inode, Lease, SessionState};
+use cairn_stdx::planted;
+use cairn_types::{ClientId, CsId, Epoch, InodeId, VolumeId};
+use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push, SessionKind};
+use std::collections::BTreeSet;
+
+impl<K: Kv> Meta<K> {
+    /// The inode behind a volume.
+    pub(crate) fn volume_inode(&self, volume: VolumeId) -> Result<Inode, MdsError> {
+        let inode = self.inode(InodeId(volume.0)).ok().filter(Inode::has_content);
+        let inode = inode.filter(|inode| !self.is_garbage(InodeId(volume.0), inode));
+        inode.ok_or_else(|| MdsError::NotFound(volume.to_string()))
+    }
+
+    /// Takes void holders out of a lease; true when it changed.
+    pub(crate) fn lease_settle(&self, lease: &mut Lease) -> bool {
+        let holds = |client: &ClientId| {
+            let state = self.sessions.get(client).map(|session| session.state);
+            matches!(state, Some(SessionState::Live | SessionState::Ended))
+        };
+        let before = lease.holders().count();
+        lease.remains |= lease.exclusive.take_if(|client| !holds(client)).is_some();
+        lease.shared.retain(holds);
+        lease.holders().count() != before
+    }
+
+    pub(crate) fn lease_acquire(&mut self, client: ClientId, volume: VolumeId, mode: LeaseMode) -> Answer {
+        let mut inode = self.volume_inode(volume)?;
+        if self.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
+            return Err(MdsError::Refused("only client sessions hold leases".into()));
+        }
+        self.lease_settle(&mut inode.lease);
+        let others: Vec<ClientId> = match mode {
+            LeaseMode::Exclusive => inode.lease.holders().filter(|holder| *holder != client).collect(),
+            LeaseMode::Shared => inode.lease.exclusive.filter(|holder| *holder != client).into_iter().collect(),
+        };
+        if let Some(&holder) = others.first() {
+            for other in others {
+                self.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: mode });
+            }
+            return Err(MdsError::Held { volume, holder, alive: self.session_alive(holder) });
+        }
+        let grant = self.lease_grant(client, volume, &mut inode, mode);
+        self.put_inode(InodeId(volume.0), &inode);
+        Ok(MdsReply::Lease(grant))
+    }
+
+    /// Grants what nobody else holds. The caller writes the inode.
+    pub(crate) fn lease_grant(
+        &mut self,
+        client: ClientId,
+        volume: VolumeId,
+        inode: &mut Inode,
+        mode: LeaseMode,
+    ) -> LeaseGrant {
+        let lease = &mut inode.lease;
+        let held = lease.holders().any(|holder| holder == client);
+        // A holder that asks again gave up what it had: its old epoch is fenced like anybody's.
+        let clean = !lease.unclean;
+        let mode = if clean { mode } else { LeaseMode::Exclusive };
+        let joins = mode == LeaseMode::Shared && lease.exclusive.is_none() && !lease.shared.is_empty();
+        if !(joins || (planted!("epoch_not_raised_on_regrant") && lease.epoch > Epoch(0))) {
+            lease.epoch = Epoch(lease.epoch.0 + 1);
+        }
+        lease.remains |= lease.exclusive.take().is_some();
+        lease.shared.retain(|holder| *holder != client);
+        match mode {
+            LeaseMode::Exclusive => {
+                assert!(lease.shared.is_empty(), "I6: {volume} granted exclusively beside shared holders");
+                lease.exclusive = Some(client);
+                lease.unclean = true;
+            }
+            LeaseMode::Shared => lease.shared.push(client),
+        }
+        let epoch = lease.epoch;
+        if !held {
+            self.put(&keys::lease(client, volume), Vec::new());
+            self.count_lease(client, 1);
+        }
+        let servers = self.volume_servers(volume, inode);
+        LeaseGrant {
+            volume,
+            epoch,
+            mode,
+            size: inode.size,
+            chunk_size: inode.policy.chunk_size(),
+            redundancy: inode.policy.redundancy(),
+            clean,
+            remains: inode.lease.remains && inode.kind == InodeKind::File,
+            boots: servers.iter().map(|cs| self.last_boot(*cs)).collect(),
+            servers,
+        }
+    }
+
+    fn count_lease(&mut self, client: ClientId, delta: i64) {
+        if let Some(session) = self.sessions.get_mut(&client) {
+            session.leases = session.leases.checked_add_signed(delta).expect("leases of a session are counted");
+            session.dirty = true;
+        }
+    }
+
+    /// Whether a chunk server has a replica of a volume.
+    fn has_replica(&self, cs: CsId, volume: VolumeId) -> bool {
+        let (from, to) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+        !self.kv.scan(&from, &to, 1).is_empty()
+    }
+
+    /// What a chunk server has to fence so that nothing more is taken from a client whose session has ended: volumes
+    /// with replicas there, ascending, and the epoch that the next holder gets at the lowest; `limit` volumes after
+    /// `after` are looked at. Who only reads is left out: the readers of a volume share an epoch. With them comes the
+    /// last volume looked at, and none when there is nothing left to fence.
+    pub fn fences(
+        &self,
+        client: ClientId,
+        cs: CsId,
+        after: VolumeId,
+        limit: usize,
+    ) -> (Vec<(VolumeId, Epoch)>, Option<VolumeId>) {
+        let from = keys::lease(client, VolumeId(after.0.saturating_add(1)));
+        let leases = self.kv.scan(&from, &keys::after(&keys::one(keys::LEASE, client.0)), limit);
+        let volumes = leases.iter().map(|(key, _)| VolumeId(keys::number(key, 9)));
+        let last = volumes.clone().next_back();
+        let fences: Vec<_> = volumes
+            .filter_map(|volume| {
+                let lease = self.volume_inode(volume).ok()?.lease;
+                let is_held = lease.exclusive == Some(client) && self.has_replica(cs, volume);
+                is_held.then_some((volume, Epoch(lease.epoch.0 + 1)))
+            })
+            .collect();
+        let is_end = leases.len() < limit && fences.is_empty();
+        (fences, last.filter(|_| !is_end))
+    }
+
+    /// Servers with replicas of a volume: from its map when that is short, else by asking for each server.
+    fn volume_servers(&self, volume: VolumeId, inode: &Inode) -> Vec<CsId> {
+        if inode.chunks == 0 {
+            return Vec::new();
+        }
+        if inode.chunks <= 4 * self.servers.len() as u64 {
+            let prefix = keys::one(keys::CHUNK, volume.0);
+            let chunks = self.kv.scan(&prefix, &keys::after(&prefix), usize::MAX);
+            let servers: BTreeSet<CsId> = chunks
+                .iter()
+                .flat_map(|(_, value)| decode_record::<Chunk>(value).replicas)
+                .map(|replica| replica.cs)
+                .collect();
+            return servers.into_iter().collect();
+        }
+        self.servers.keys().copied().filter(|cs| self.has_replica(*cs, volume)).collect()
+    }
+
+    pub(crate) fn lease_release(&mut self, client: ClientId, leases: &[(VolumeId, Epoch)]) -> Answer {
+        for &(volume, epoch) in leases {
+            let Ok(mut inode) = self.volume_inode(volume) else { continue };
+            let lease = &mut inode.lease;
+            if lease.epoch != epoch || !lease.holders().any(|holder| holder == client) {
+                continue;
+            }
+            if lease.exclusive == Some(client) {
+                lease.exclusive = None;
+                lease.unclean = false;
+            }
+            lease.shared.retain(|holder| *holder != client);
+            self.put_inode(InodeId(volume.0), &inode);
+            self.delete(&keys::lease(client, volume));
+            self.count_lease(client, -1);
+            self.free_if_orphan(InodeId(volume.0), inode);
+        }
+        Ok(MdsReply::Done)
+    }
+
+    /// The inode of a volume on which the caller holds a lease of this epoch.
+    ///
+    /// # Errors
+    /// [`MdsError::StaleEpoch`] when it does not.
+    pub(crate) fn held_inode(
+        &self,
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        exclusive: bool,
+    ) -> Result<Inode, MdsError> {
+        let inode = self.volume_inode(volume)?;
+        let lease = &inode.lease;
+        let holds = lease.exclusive == Some(client) || (!exclusive && lease.shared.contains(&client));
+        if !holds || lease.epoch != epoch {
+            return Err(MdsError::StaleEpoch { volume, current: lease.epoch });
+        }
+        Ok(inode)
+    }
+
+    /// Refuses with [`MdsError::Held`] while somebody else than `client` holds any lease, and asks for it back.
+    pub(crate) fn refuse_if_held(
+        &mut self,
+        client: Option<ClientId>,
+        volume: VolumeId,
+        lease: &Lease,
+    ) -> Result<(), MdsError> {
+        let mut lease = lease.clone();
+        self.lease_settle(&mut lease);
+        let others: Vec<ClientId> = lease.holders().filter(|holder| Some(*holder) != client).collect();
+        let Some(&holder) = others.first() else { return Ok(()) };
+        for other in others {
+            self.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: LeaseMode::Exclusive });
+        }
+        Err(MdsError::Held { volume, holder, alive: self.session_alive(holder) })
+    }
+
+    /// Errno for inodes that have no content.
+    pub(crate) fn content_errno(inode: &Inode) -> MdsError {
+        posix(if inode.kind == cairn_wire::mds::InodeKind::Directory { errno::EISDIR } else { errno::EINVAL })
+    }
+}

@@ -1,0 +1,6 @@
+//! Volumes: the catalog, chunk maps and leases.
+
+pub(crate) mod catalog;
+pub(crate) mod chunks;
+pub(crate) mod exclusion;
+pub(crate) mod leases;

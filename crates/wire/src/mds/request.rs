@@ -1,0 +1,616 @@
+//! Requests to the metadata servers. New variants go at the end.
+
+use super::*;
+use cairn_types::{ChunkId, ClientId, CsId, Epoch, HostId, InodeId, Level, MdsId, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+
+/// Everything that can be asked of the metadata servers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MdsRequest {
+    // Sessions.
+    /// Opens a session; answered by [`MdsReply::Session`].
+    SessionOpen {
+        /// Its kind.
+        kind: SessionKind,
+        /// Host identity.
+        host: HostId,
+        /// Host name.
+        host_name: String,
+        /// What it is, for people.
+        purpose: String,
+        /// Drawn by the client, so that a retried open finds the same session.
+        nonce: u64,
+    },
+    /// Renews the session and with it all its leases.
+    SessionRenew,
+    /// Ends the session. Leases it still has are void, and count as lost: only [`MdsRequest::LeaseRelease`] gives one
+    /// back.
+    SessionClose,
+    /// Ends another session by force: `cairn revoke`. Its leases pass on once fenced, and its client is told so
+    /// whenever it comes back ([`MdsError::SessionRevoked`]).
+    SessionRevoke {
+        /// The session.
+        client: ClientId,
+    },
+
+    // Namespace. Names are bytes without `/` and NUL.
+    /// Walks an absolute path from the root without following a final symlink; answered by [`MdsReply::Attr`].
+    Resolve {
+        /// The path, `/` separated.
+        path: Vec<u8>,
+    },
+    /// Attributes of the inode a name leads to.
+    Lookup {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Attributes of an inode.
+    GetAttr {
+        /// The inode.
+        inode: InodeId,
+    },
+    /// Changes attributes; answered by [`MdsReply::Attr`].
+    SetAttr {
+        /// The inode.
+        inode: InodeId,
+        /// The changes.
+        set: SetAttr,
+    },
+    /// Creates a file, directory or node; answered by [`MdsReply::CreatedIn`]. With `lease` a file's exclusive lease
+    /// comes along.
+    Create {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// Kind of inode, any but symlink and volume.
+        kind: InodeKind,
+        /// Permission bits.
+        mode: u32,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+        /// Device number for device nodes.
+        rdev: u32,
+        /// Grant the exclusive lease with it (files only).
+        lease: bool,
+    },
+    /// Creates a symbolic link; answered by [`MdsReply::Attr`].
+    Symlink {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+        /// What it points to.
+        target: Vec<u8>,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+    },
+    /// Target of a symbolic link; answered by [`MdsReply::Bytes`].
+    Readlink {
+        /// The link.
+        inode: InodeId,
+    },
+    /// A further name for an inode; answered by [`MdsReply::Attr`].
+    Link {
+        /// The inode.
+        inode: InodeId,
+        /// Directory of the new name.
+        parent: InodeId,
+        /// The new name.
+        name: Vec<u8>,
+    },
+    /// Removes a name; the inode goes with its last name and last open handle.
+    Unlink {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Removes an empty directory; the answer is what its attributes are without a name.
+    Rmdir {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Renames, atomically.
+    Rename {
+        /// Old directory.
+        parent: InodeId,
+        /// Old name.
+        name: Vec<u8>,
+        /// New directory.
+        new_parent: InodeId,
+        /// New name.
+        new_name: Vec<u8>,
+        /// What to do with an existing target.
+        mode: RenameMode,
+    },
+    /// Entries of a directory after `cookie` (0: from the start, without `.` and `..`); answered by
+    /// [`MdsReply::Entries`].
+    ReadDir {
+        /// The directory.
+        inode: InodeId,
+        /// Cookie of the last entry seen.
+        cookie: u64,
+        /// Most entries wanted.
+        limit: u32,
+        /// Attributes too.
+        attributes: bool,
+    },
+    /// Parent of a directory; answered by [`MdsReply::Attr`].
+    Parent {
+        /// The directory.
+        inode: InodeId,
+    },
+    /// Value of an extended attribute; answered by [`MdsReply::Bytes`].
+    GetXattr {
+        /// The inode.
+        inode: InodeId,
+        /// Name with its namespace, as `user.note`.
+        name: Vec<u8>,
+    },
+    /// Sets an extended attribute.
+    SetXattr {
+        /// The inode.
+        inode: InodeId,
+        /// Name with its namespace.
+        name: Vec<u8>,
+        /// Value.
+        value: Vec<u8>,
+        /// Must (`Some(true)`) or must not (`Some(false)`) exist already.
+        exists: Option<bool>,
+    },
+    /// Names of extended attributes, NUL-terminated; answered by [`MdsReply::Bytes`].
+    ListXattr {
+        /// The inode.
+        inode: InodeId,
+    },
+    /// Removes an extended attribute.
+    RemoveXattr {
+        /// The inode.
+        inode: InodeId,
+        /// Name with its namespace.
+        name: Vec<u8>,
+    },
+    /// Says that this session has the inode open, so that it outlives its last name. Counted per session.
+    OpenHandle {
+        /// The inode.
+        inode: InodeId,
+    },
+    /// Takes back [`MdsRequest::OpenHandle`].
+    CloseHandle {
+        /// The inode.
+        inode: InodeId,
+    },
+    /// Space and inodes of the file system; answered by [`MdsReply::StatFs`].
+    StatFs,
+
+    // Cairn's attributes: replicas, failure-domain, tier, chunk-size.
+    /// Attributes of an inode as `key=value`, inherited ones resolved; answered by [`MdsReply::Pairs`].
+    AttributesGet {
+        /// The inode; a block volume's id as inode works too.
+        inode: InodeId,
+    },
+    /// Sets attributes, all of them or none; new files and directories inherit them.
+    AttributesSet {
+        /// The inode.
+        inode: InodeId,
+        /// Keys and values, checked.
+        pairs: Vec<(String, String)>,
+    },
+
+    // Block volumes.
+    /// Creates a volume; answered by [`MdsReply::Volume`].
+    VolumeCreate {
+        /// Its name.
+        name: String,
+        /// Size in bytes.
+        size: u64,
+        /// Wishes.
+        options: VolumeOptions,
+    },
+    /// Finds a volume by name, or by id written in digits; answered by [`MdsReply::Volume`].
+    VolumeGet {
+        /// Name or id.
+        name: String,
+    },
+    /// Volumes after a name; answered by [`MdsReply::Volumes`].
+    VolumeList {
+        /// Name of the last one seen, empty at first.
+        after: String,
+        /// Most wanted.
+        limit: u32,
+    },
+    /// Changes the size; shrinking asks for `shrink` and drops what lies past the end.
+    VolumeResize {
+        /// The volume.
+        volume: VolumeId,
+        /// New size in bytes.
+        size: u64,
+        /// Allow it to become smaller.
+        shrink: bool,
+    },
+    /// Deletes a volume; refused while somebody holds its lease.
+    VolumeDelete {
+        /// The volume.
+        volume: VolumeId,
+    },
+    /// Renames a volume.
+    VolumeRename {
+        /// The volume.
+        volume: VolumeId,
+        /// New name.
+        name: String,
+    },
+
+    // Leases and chunk maps.
+    /// Asks for a lease; answered by [`MdsReply::Lease`]. When another session holds it, that session is asked to give
+    /// it back and the call answers [`MdsError::Held`]; the caller asks again.
+    LeaseAcquire {
+        /// The volume.
+        volume: VolumeId,
+        /// Wanted mode.
+        mode: LeaseMode,
+    },
+    /// Gives leases back: everything acknowledged was flushed and settled.
+    LeaseRelease {
+        /// Volumes and epochs.
+        leases: Vec<(VolumeId, Epoch)>,
+    },
+    /// Map entries from `index` on; answered by [`MdsReply::Chunks`]. Unallocated indexes are absent.
+    ChunkMap {
+        /// The volume.
+        volume: VolumeId,
+        /// First index wanted.
+        index: u64,
+        /// Most entries wanted.
+        limit: u32,
+    },
+    /// Allocates chunks that do not exist yet; answered by [`MdsReply::Chunks`] with all asked for, new or not.
+    ChunkAllocate {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// Indexes wanted, at most [`ALLOCATE_MAX`].
+        indexes: Vec<u64>,
+    },
+    /// The holder cannot reach a server, or a copy there is bad: takes the server out of the replica sets of these
+    /// chunks (all of the volume's when empty) in one commit. Never takes the last current replica, nor, when it is
+    /// about all chunks, one beside which no other is known to be there. Answered by [`MdsReply::Excluded`].
+    ReplicaFailed {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The server.
+        cs: CsId,
+        /// Chunks concerned; empty for all.
+        chunks: Vec<ChunkId>,
+        /// Servers that refuse earlier holders, and have answered this one since it gave `cs` up. Only of interest when
+        /// it is about all chunks.
+        answering: Vec<CsId>,
+    },
+    /// Whole chunks of zeros: drops them from the map.
+    ChunkDrop {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// First index.
+        index: u64,
+        /// Number of indexes.
+        count: u64,
+    },
+
+    // Chunk servers.
+    /// A chunk server joins or comes back, and says which of all states of its store this one is; answered by
+    /// [`MdsReply::CsRegistered`], or by [`MdsReply::CsTurnedAway`] when it is not the one the cluster last knew. Sent
+    /// again with `previous` equal to `nonce` once the first answer is durable in the store: only then it serves.
+    CsJoin {
+        /// Who it is.
+        server: CsProfile,
+        /// Where its store stands.
+        lineage: Lineage,
+    },
+    /// Sent every second, and at once when an order was done; answered by [`MdsReply::Orders`].
+    CsHeartbeat {
+        /// The server.
+        cs: CsId,
+        /// Drawn at each start: tells a restart.
+        boot: u64,
+        /// Figures.
+        stats: CsStats,
+        /// Orders done since the last one.
+        done: Vec<OrderDone>,
+        /// Blocks found damaged since the last one: chunk and first bad block.
+        damaged: Vec<(ChunkId, u32)>,
+        /// The disk failed, in words.
+        failed: Option<String>,
+    },
+    /// A piece of the list of all copies a server holds, ascending by chunk, sent after registering and hourly. The
+    /// answer [`MdsReply::Orders`] deletes orphans; the last piece has `last` set.
+    CsReport {
+        /// The server.
+        cs: CsId,
+        /// Chunks above this id are covered by this piece.
+        after: ChunkId,
+        /// The copies.
+        chunks: Vec<ChunkReport>,
+        /// No more pieces follow.
+        last: bool,
+    },
+    /// Takes a server out: drains it, or drops it at once with `force`; `cancel` stops a drain.
+    CsRemove {
+        /// The server.
+        cs: CsId,
+        /// Drop an irrecoverably lost server without draining.
+        force: bool,
+        /// Stop an ongoing removal.
+        cancel: bool,
+    },
+
+    // Cluster.
+    /// Addresses of all servers; answered by [`MdsReply::Topology`].
+    Topology,
+    /// The summary; answered by [`MdsReply::Stat`].
+    Stat,
+    /// Events after a number; answered by [`MdsReply::Events`].
+    Events {
+        /// Number of the last one seen.
+        after: u64,
+        /// Most wanted.
+        limit: u32,
+    },
+    /// All configuration parameters; answered by [`MdsReply::Pairs`].
+    ConfigList,
+    /// Sets configuration parameters, as `mds.wd.offline_tout`; all of them or none.
+    ConfigSet {
+        /// Keys and values, checked.
+        pairs: Vec<(String, String)>,
+    },
+    /// Asks for admission of a metadata server; answered by [`MdsReply::MdsAdmitted`].
+    MdsAdd {
+        /// Where it will listen.
+        addr: SocketAddr,
+        /// Repository directory.
+        repository: String,
+        /// Drawn by the joining server: a retry finds the same id.
+        nonce: u64,
+    },
+    /// Removes a metadata server.
+    MdsRemove {
+        /// The server.
+        mds: MdsId,
+    },
+    /// State of this very server, not the cluster's; answered by [`MdsReply::MdsStatus`].
+    MdsStatus,
+
+    // Key-value store for services.
+    /// Value of a key; answered by [`MdsReply::Kv`].
+    KvGet {
+        /// The key.
+        key: Vec<u8>,
+    },
+    /// Sets a key, if its revision is still `expected` (0: must not exist; none: whatever).
+    KvPut {
+        /// The key.
+        key: Vec<u8>,
+        /// The value.
+        value: Vec<u8>,
+        /// Revision expected.
+        expected: Option<u64>,
+    },
+    /// Deletes a key, if its revision is still `expected`.
+    KvDelete {
+        /// The key.
+        key: Vec<u8>,
+        /// Revision expected.
+        expected: Option<u64>,
+    },
+    /// Keys with a prefix, after a key; answered by [`MdsReply::KvList`].
+    KvList {
+        /// The prefix.
+        prefix: Vec<u8>,
+        /// Last key seen.
+        after: Vec<u8>,
+        /// Most wanted.
+        limit: u32,
+    },
+
+    /// A server has no room for what the holder writes to a chunk: another one is to get a copy. Where enough copies
+    /// are left the full server leaves the set at once, else when the new copy is complete. Answered by
+    /// [`MdsReply::Chunks`] with the entry, unchanged while a copy is being made or all that have room are busy, and by
+    /// [`MdsError::NoSpace`] when no server has room.
+    ReplicaFull {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The full server.
+        cs: CsId,
+        /// The chunk.
+        chunk: ChunkId,
+    },
+
+    /// A page of the whole state at one index, for a backup: asked of the leader, pages in order from 0. Answered by
+    /// [`MdsReply::StatePage`]. One backup is under way at a time.
+    StatePage {
+        /// Drawn by the caller: names its backup.
+        token: u64,
+        /// Number of the page; the last one may be asked for again.
+        page: u64,
+    },
+    /// How much of its store's log is durable: a copy with less is an older one. Answered by [`MdsReply::Done`].
+    CsMark {
+        /// The server.
+        cs: CsId,
+        /// Drawn at each start.
+        boot: u64,
+        /// The highest durable log sequence number.
+        durable: u64,
+        /// The server is about to stop, as it was asked to.
+        stopping: bool,
+    },
+    /// What removing a server would mean, a piece of its copies at a time; answered by [`MdsReply::CsExamined`].
+    CsExamine {
+        /// The server.
+        cs: CsId,
+        /// Copies of this volume and later ones.
+        volume: VolumeId,
+        /// Copies of this index in it and later ones.
+        index: u64,
+    },
+    /// Drops a server at once, with the only current copies of chunks on it: what needs them is lost. All else is
+    /// refused as in [`MdsRequest::CsRemove`] with `force`.
+    CsAbandon {
+        /// The server.
+        cs: CsId,
+    },
+    /// A removed server gets a new, empty store and is of the cluster again, with its id; answered by
+    /// [`MdsReply::CsReplaced`].
+    CsReplace {
+        /// The server.
+        cs: CsId,
+        /// Uuid of the new store.
+        store: [u8; 16],
+    },
+    /// A metadata server tells the leader, every second, how it is. Not answered.
+    MdsReport {
+        /// The server.
+        mds: MdsId,
+        /// Little room is left, or none.
+        short: bool,
+        /// Bytes free on the disk of its repository.
+        free: u64,
+        /// It has lost its state, not its log: it wants an image that contains this index. Zero otherwise.
+        state_wanted: u64,
+        /// It is about to stop, as it was asked to.
+        stopping: bool,
+        /// The directory it runs in.
+        repository: String,
+    },
+    /// Release levels of the cluster and of everybody in it, as the leader hears them; answered by
+    /// [`MdsReply::Levels`].
+    Levels,
+    /// Raises the cluster to the next level: there is no way back. Refused while somebody is not at it.
+    LevelRaise {
+        /// The level.
+        level: Level,
+    },
+    /// How busy a chunk server is; answered by [`MdsReply::Done`]. Of [`Level::BUSY`].
+    CsBusy {
+        /// The server.
+        cs: CsId,
+        /// Share of the time with requests of clients under way, in thousandths.
+        busy: u16,
+    },
+    /// Which of these volumes are gone for good; answered by [`MdsReply::VolumesGone`]. Of [`Level::BUSY`].
+    VolumesGone {
+        /// The volumes.
+        volumes: Vec<VolumeId>,
+    },
+    /// A chunk server could not start: its directory is not where it was. Told by its host; answered by
+    /// [`MdsReply::Done`].
+    CsMissing {
+        /// Identity of the host.
+        host: HostId,
+        /// The directory.
+        repository: String,
+    },
+    /// How long the logs of chunk servers were, as a client heard from them: a server that comes back with less has
+    /// lost what clients rely on. Answered by [`MdsReply::Done`], or by [`MdsReply::CsTurnedAway`] when a process named
+    /// in [`HeardLog::now`] is not to be used.
+    CsHeard {
+        /// What was heard.
+        logs: Vec<HeardLog>,
+    },
+    /// What keeps a busy chunk server busy; answered by [`MdsReply::Done`]. Of [`Level::BUSY`].
+    CsHot {
+        /// The server.
+        cs: CsId,
+        /// Its busiest chunks, the busiest first, and the share of its time each takes, in thousandths.
+        chunks: Vec<(ChunkId, u16)>,
+    },
+    /// Has this very server, whether it leads or not, open a link to an address and close it again; answered by
+    /// [`MdsReply::Probed`] within three seconds. Of [`Level::BUSY`].
+    Probe {
+        /// The address.
+        addr: SocketAddr,
+    },
+}
+
+impl MdsRequest {
+    /// The lowest release level that knows the request: it is sent only in clusters at that level.
+    pub fn level(&self) -> Level {
+        match self {
+            Self::CsBusy { .. }
+            | Self::CsHot { .. }
+            | Self::VolumesGone { .. }
+            | Self::CsMissing { .. }
+            | Self::Probe { .. } => Level::BUSY,
+            _ => Level::FIRST,
+        }
+    }
+
+    /// True when the call is right only under the lease or the handle its sender holds: it never goes on in another
+    /// session.
+    pub fn rests_on_session(&self) -> bool {
+        match self {
+            Self::SetAttr { set, .. } => {
+                set.size.is_some() || set.grow_to.is_some() || set.allocated.is_some() || set.remains_zeroed
+            }
+            // Under this lease the rest of the last chunk was trimmed. Somebody may have written there since.
+            Self::VolumeResize { shrink, .. } => *shrink,
+            Self::CloseHandle { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// True when the call may take the last name of a file. Whoever has the file open sees to it first that the session
+    /// keeps it ([`Self::OpenHandle`]), so the call does not go on in another one by itself.
+    pub fn takes_name(&self) -> bool {
+        matches!(self, Self::Unlink { .. } | Self::Rename { mode: RenameMode::Replace, .. })
+    }
+
+    /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.
+    pub fn is_read(&self) -> bool {
+        use MdsRequest::*;
+        matches!(
+            self,
+            Resolve { .. }
+                | Lookup { .. }
+                | GetAttr { .. }
+                | Readlink { .. }
+                | ReadDir { .. }
+                | Parent { .. }
+                | GetXattr { .. }
+                | ListXattr { .. }
+                | StatFs
+                | AttributesGet { .. }
+                | VolumeGet { .. }
+                | VolumeList { .. }
+                | ChunkMap { .. }
+                | CsExamine { .. }
+                | Topology
+                | Stat
+                | Events { .. }
+                | ConfigList
+                | MdsStatus
+                | KvGet { .. }
+                | KvList { .. }
+                | StatePage { .. }
+                | Levels
+                | VolumesGone { .. }
+                | Probe { .. }
+        )
+    }
+}
