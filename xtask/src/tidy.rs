@@ -10,7 +10,7 @@ const COLUMNS_MAX: usize = 120;
 /// Gives a line per breach.
 pub fn check(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
-    for path in crate::tracked(root, ".rs").into_iter().filter(|path| !path.starts_with("crates/vendor")) {
+    for path in crate::tracked(root, ".rs") {
         let Ok(text) = std::fs::read_to_string(root.join(&path)) else { continue };
         let name = path.display();
         let lines = text.lines().count();
@@ -32,7 +32,7 @@ pub fn check(root: &Path) -> Vec<String> {
         }
     }
     let manifests = crate::tracked(root, "Cargo.toml");
-    for path in manifests.iter().filter(|path| path.starts_with("crates") && !path.starts_with("crates/vendor")) {
+    for path in manifests.iter().filter(|path| path.starts_with("crates")) {
         let text = std::fs::read_to_string(root.join(path)).unwrap_or_default();
         if !text.contains("[lints]\nworkspace = true") {
             problems.push(format!("{}: does not take the lints of the workspace", path.display()));

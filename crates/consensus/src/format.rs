@@ -217,9 +217,12 @@ fn read_record(kind: u16, payload: &[u8]) -> Result<Record, &'static str> {
     let number = |at: usize| payload.get(at..at + 8).map(|b| u64::from_le_bytes(b.try_into().expect("eight bytes")));
     let bounded = |at: usize| number(at).filter(|n| *n < NUMBER_MAX).ok_or("number out of range in a record");
     match kind {
-        RECORD_HARD_STATE if payload.len() == 24 => {
-            Ok(Record::HardState(HardState { term: bounded(0)?, vote: bounded(8)?, commit: bounded(16)? }))
-        }
+        RECORD_HARD_STATE if payload.len() == 24 => Ok(Record::HardState(HardState {
+            term: bounded(0)?,
+            vote: bounded(8)?,
+            commit: bounded(16)?,
+            ..HardState::default()
+        })),
         RECORD_BASE | RECORD_INTENT => {
             let (index, term) = (bounded(0)?, bounded(8)?);
             let members = Members::decode(&payload[16..]).ok_or("configuration in a record")?;
@@ -250,7 +253,7 @@ mod tests {
         let identity = Identity { cluster: ClusterId([7; 16]), id: MdsId(2), instance: 0x1234 };
         let members = Members { voters: [(MdsId(2), 0x1234)].into(), ..Members::default() };
         let mut writer = GroupWriter::new(0);
-        writer.hard_state(&HardState { term: 3, vote: 2, commit: 8 });
+        writer.hard_state(&HardState { term: 3, vote: 2, commit: 8, ..HardState::default() });
         writer.base(5, 2, &members);
         writer.intent(None);
         let entry = Entry { term: 3, index: 6, ..entry::command_entry(b"abc".to_vec()) };

@@ -30,8 +30,8 @@ pub mod output;
 mod reads;
 mod recover;
 mod snapshot;
-mod store;
 mod startup_check;
+mod store;
 mod wal;
 pub mod wire;
 

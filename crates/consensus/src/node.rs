@@ -12,8 +12,8 @@ use crate::members::{Change, Members};
 use crate::output::{Committed, CommittedKind, Output, RoleChange, SnapshotMeta, SnapshotWanted};
 use crate::reads::Reads;
 use crate::snapshot::Install;
-use crate::store::{LogStore, UNWRITTEN};
 use crate::startup_check::StartupCheck;
+use crate::store::{LogStore, UNWRITTEN};
 use crate::wal::{Progress, Wal};
 use crate::wire::{self, Identity, Received};
 use cairn_env::{DiskDone, DiskError, DiskRequest};
@@ -285,7 +285,7 @@ impl Node {
         let (tokens, entries): (Vec<u64>, Vec<Entry>) = self.proposals.drain(..).unzip();
         (self.proposal_bytes, self.change_queued) = (0, false);
         let first = self.raw.raft.raft_log.last_index() + 1;
-        let mut message = Message { from: self.identity.id.0, entries, ..Message::default() };
+        let mut message = Message { from: self.identity.id.0, entries: entries.into(), ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         if self.raw.raft.state == StateRole::Leader && self.raw.raft.step(message).is_ok() {
             let term = self.raw.raft.term;

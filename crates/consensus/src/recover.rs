@@ -54,10 +54,15 @@ pub fn format(config: &Config, initial: &Initial) -> Vec<DiskOp> {
         assert!(meta.index > 0 && meta.term > 0, "an image stands at a place in the log");
         let known = meta.members.instance_of(config.id);
         assert_eq!(known, Some(config.instance), "a node starts a group that contains it");
-        writer.hard_state(&HardState { term: meta.term, vote: 0, commit: meta.index });
+        writer.hard_state(&HardState { term: meta.term, vote: 0, commit: meta.index, ..HardState::default() });
         writer.base(meta.index, meta.term, &meta.members);
     } else {
-        writer.hard_state(&HardState { term: u64::from(!entries.is_empty()), vote: 0, commit: entries.len() as u64 });
+        writer.hard_state(&HardState {
+            term: u64::from(!entries.is_empty()),
+            vote: 0,
+            commit: entries.len() as u64,
+            ..HardState::default()
+        });
         writer.base(0, 0, &Members::default());
     }
     if !entries.is_empty() {

@@ -149,7 +149,7 @@ impl Node {
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (meta.index, meta.term);
-        metadata.conf_state = Some(meta.members.conf_state());
+        metadata.set_conf_state(meta.members.conf_state());
         // A leader's log contains everything committed, so the image only moves its state machine on.
         let replaced = !leads && self.raw.raft.restore(snapshot);
         let meta_index = meta.index;

@@ -229,7 +229,7 @@ impl Storage for LogStore {
         let metadata = snapshot.mut_metadata();
         metadata.index = index;
         metadata.term = self.term(index)?;
-        metadata.conf_state = Some(self.members_at(index).conf_state());
+        metadata.set_conf_state(self.members_at(index).conf_state());
         Ok(snapshot)
     }
 }

@@ -1,13 +1,13 @@
 //! Messages between nodes: our own layout, version 1. Table: docs/formats/raft-log.md, second part.
 //!
-//! Decoding never panics, allocates at most four times the input, and lets only those combinations of fields through
+//! Decoding never panics, allocates at most five times the input, and lets only those combinations of fields through
 //! that the consensus library accepts without panicking.
 
 use crate::config::NUMBER_MAX;
 use crate::entry;
 use crate::error::ReceiveError;
 use crate::members::VOTERS_MAX;
-use crate::startup_check::{Position, PeerLogState};
+use crate::startup_check::{PeerLogState, Position};
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{ClusterId, MdsId};
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -99,7 +99,7 @@ pub(crate) fn encode(identity: &Identity, message: &Message) -> Option<Vec<u8>> 
     let kind = KINDS.iter().find(|(_, kind)| *kind == kind_of)?.0;
     let is_read = matches!(kind_of, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
     // Rounds of reads travel in the data of one entry inside the library, in the context on the wire.
-    let (context, entries): (&[u8], &[Entry]) = match (is_read, message.context.as_slice()) {
+    let (context, entries): (&[u8], &[Entry]) = match (is_read, &message.context[..]) {
         (true, _) => (&message.entries.first()?.data, &[]),
         (false, CAMPAIGN_TRANSFER) => (&[], &message.entries),
         (false, context) => (context, &message.entries),
@@ -255,7 +255,7 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
     message.set_msg_type(kind);
     let count = header.entry_count.get() as usize;
     if kind == MessageType::MsgAppend {
-        message.entries = entry::decode_all(rest, count, message.index + 1).map_err(malformed)?;
+        message.entries = entry::decode_all(rest, count, message.index + 1).map_err(malformed)?.into();
         // A position of term zero exists only before the first entry; elsewhere the library would take it for a match.
         if (message.log_term == 0) != (message.index == 0) || message.log_term > message.term {
             return Err(malformed("term of the previous entry"));
@@ -272,9 +272,9 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
             if context.is_empty() {
                 return Err(malformed("a read without its round"));
             }
-            message.entries = vec![Entry { data: context.to_vec(), ..Entry::default() }];
+            message.entries = vec![Entry { data: context.to_vec().into(), ..Entry::default() }].into();
         }
-        _ => message.context = context.to_vec(),
+        _ => message.context = context.to_vec().into(),
     }
     if (message.term == 0) != (kind == MessageType::MsgReadIndex) {
         return Err(malformed("term"));
@@ -283,7 +283,7 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
         if kind != MessageType::MsgRequestVote || !context.is_empty() {
             return Err(malformed("transfer flag"));
         }
-        message.context = CAMPAIGN_TRANSFER.to_vec();
+        message.context = CAMPAIGN_TRANSFER.into();
     }
     Ok((Received::Raft(message), header.instance.get()))
 }

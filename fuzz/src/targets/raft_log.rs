@@ -11,7 +11,7 @@ pub const TARGET: Target = Target {
     covers: "groups and records of the Raft log: patches of a good log, with or without checksums made good",
     entry: "cairn_consensus::Consensus::start",
     shape: Shape::Script,
-    bound: Bound::STRICT,
+    bound: Bound { factor: 5, why: "an empty entry has 24 bytes on disk and 104 in memory", ..Bound::STRICT },
     run,
     seal: unsealed,
     seeds,

@@ -1,7 +1,7 @@
 use super::*;
 use crate::members::Member;
 use crate::output::Role;
-use crate::startup_check::{Position, PeerLogState};
+use crate::startup_check::{PeerLogState, Position};
 use crate::wire::{self, Identity};
 use cairn_env::Buf;
 use cairn_types::{ClusterId, Duration};
@@ -152,7 +152,8 @@ fn random_message(rng: &mut Rng, status: &Status) -> Message {
             }
         }
         MsgReadIndex | MsgReadIndexResp => {
-            message.entries = vec![Entry { data: vec![1; rng.range(1, 32) as usize], ..Entry::default() }];
+            message.entries =
+                vec![Entry { data: vec![1; rng.range(1, 32) as usize].into(), ..Entry::default() }].into();
             message.term = if message.get_msg_type() == MsgReadIndex { 0 } else { term };
         }
         _ => {}

@@ -12,7 +12,7 @@ fn append() -> Message {
     let command = Entry { term: 4, index: 10, ..entry::command_entry(b"command".to_vec()) };
     let noop = Entry { term: 5, index: 11, ..Entry::default() };
     let change = entry::change_entry(Change::AddLearner(Member { id: MdsId(3), instance: 103 }));
-    message.entries = vec![command, noop, Entry { term: 5, index: 12, ..change }];
+    message.entries = vec![command, noop, Entry { term: 5, index: 12, ..change }].into();
     message
 }
 
@@ -88,7 +88,7 @@ fn strangers_are_refused_by_name() {
 
 #[test]
 fn a_gap_disguised_by_term_zero_is_refused() {
-    let message = Message { log_term: 0, entries: Vec::new(), ..append() };
+    let message = Message { log_term: 0, entries: Default::default(), ..append() };
     let bytes = encode(&identity(1), &message).unwrap();
     assert_eq!(decode(&identity(2), MdsId(1), &bytes), Err(ReceiveError::Malformed("term of the previous entry")));
 }
@@ -174,11 +174,11 @@ proptest! {
         match kind {
             MessageType::MsgAppend => message.log_term = u64::from(index > 0),
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-                message.entries = vec![Entry { data: context, ..Entry::default() }];
+                message.entries = vec![Entry { data: context.into(), ..Entry::default() }].into();
                 if kind == MessageType::MsgReadIndex { message.term = 0; }
             }
-            MessageType::MsgRequestVote => message.context = CAMPAIGN_TRANSFER.to_vec(),
-            _ => message.context = context,
+            MessageType::MsgRequestVote => message.context = CAMPAIGN_TRANSFER.into(),
+            _ => message.context = context.into(),
         }
         let bytes = encode(&identity(1), &message).unwrap();
         prop_assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::Raft(message), 101)));
