@@ -10,9 +10,10 @@ mod scenario;
 pub mod stamp;
 pub mod world;
 
-/// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is.
+/// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is,
+/// at the current release level.
 pub fn first_fresh_seed(random: u64) -> u64 {
-    scenario::SEEDS_MIXED_FROM + random % scenario::SEEDS_MIXED_FROM
+    scenario::SEEDS_FRESH_FROM + random % scenario::SEEDS_FRESH_COUNT
 }
 
 /// Seeds that failed once, with the commit that fixed them; the list only grows. Those with work on files, which have

@@ -30,10 +30,10 @@ pub struct Sender<'a> {
 pub struct Sent {
     /// The first invariant that was broken, and how.
     pub found: Option<(Invariant, String)>,
-    /// Calls above the first level are looked for.
-    pub watch_levels: bool,
+    /// Calls above this level are looked for.
+    pub level_max: Option<Level>,
     /// Who sent one, and what.
-    pub above_first: Option<String>,
+    pub above_level_max: Option<String>,
     /// The start of a node of which a flush failed: what that process holds is not to be trusted any more.
     untrusted: BTreeMap<NodeIndex, u32>,
     versions: Versions,
@@ -60,7 +60,7 @@ impl Sent {
         payload: &[Buf],
     ) {
         let Sender { node, incarnation, process } = sender;
-        if self.watch_levels && kind == FrameKind::MdsCall {
+        if self.level_max.is_some() && kind == FrameKind::MdsCall {
             self.look_at_level(node, prefix);
         }
         if !matches!(kind, FrameKind::Data | FrameKind::DataReply | FrameKind::Raft) {
@@ -101,9 +101,9 @@ impl Sent {
 
     fn look_at_level(&mut self, node: NodeIndex, call: &[u8]) {
         if let Ok(Call { request, .. }) = cairn_wire::decode("call", call)
-            && request.level() > Level::FIRST
+            && self.level_max.is_some_and(|max| request.level() > max)
         {
-            self.above_first = Some(format!("{node:?} sent {request:?}"));
+            self.above_level_max = Some(format!("{node:?} sent {request:?}"));
         }
     }
 }

@@ -104,6 +104,10 @@ pub(super) struct Shape {
     pub mounts: bool,
     /// The release every process is first started with.
     pub level: Level,
+    /// The level of the older of the seed's two releases.
+    pub older: Level,
+    /// The level of the newer one.
+    pub newer: Level,
 }
 
 /// All machines.
@@ -440,7 +444,7 @@ impl Cluster {
         let node = self.world.add_node(addr(3, index), NodeId::Client(ClientId(0)), Vec::new());
         self.clients.push(node);
         // Where disks are small clients are not restarted, and are of the newer release from the start.
-        self.client_levels.push(if self.shape.fail_when_full { Level::CURRENT } else { self.shape.level });
+        self.client_levels.push(if self.shape.fail_when_full { self.shape.newer } else { self.shape.level });
         self.start_client(index);
         index
     }
@@ -460,7 +464,7 @@ impl Cluster {
         let index = 100;
         let node = self.world.add_node(addr(3, index), NodeId::Client(ClientId(0)), Vec::new());
         self.operator = Some(node);
-        self.world.nodes[node.0].level = Level::CURRENT;
+        self.world.nodes[node.0].level = self.shape.newer;
         let rng = self.next_rng();
         self.start_client_at(node, index, rng);
     }

@@ -49,9 +49,9 @@ use members::Members;
 pub(crate) use members::{SEEDS_DRAINED, SEEDS_REPLACED_OF};
 use plan::Plan;
 pub(crate) use plan::{
-    SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER,
-    SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_MIXED_FROM, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW,
-    SEEDS_SKEW_OF,
+    SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FRESH_COUNT, SEEDS_FRESH_FROM, SEEDS_FULL, SEEDS_FULL_MDS,
+    SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_NO_WITNESS, SEEDS_OF,
+    SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
 };
 use skew::Skew;
 use std::cell::RefCell;
@@ -157,7 +157,7 @@ impl Scenario {
         cluster.world.verbose = options.verbose;
         cluster.world.frames = options.frames;
         cluster.world.net.slow_one_in = plan.slow_one_in;
-        cluster.world.sent.watch_levels = plan.skew;
+        cluster.world.sent.level_max = plan.skew.then_some(plan.shape.older);
         let loads = (0..plan.shape.clients as u64).map(|i| Load::new(rng.split(100 + i))).collect();
         let allowed_loss = AllowedLoss::new(plan.shape.cs);
         let faults = Faults::new(rng.split(13));

@@ -68,7 +68,16 @@ pub(super) enum FaultKind {
 
 /// Seeds from here on, and so all fresh ones, draw more on top of all that follows ([`Plan::mix`]). Those below stay
 /// what they were when they broke, or showed a planted bug.
-pub(crate) const SEEDS_MIXED_FROM: u64 = 1 << 48;
+const SEEDS_MIXED_FROM: u64 = 1 << 48;
+
+/// The release levels of a seed: the first seed of each range, the older level and the newer one. The levels are
+/// literals, so that a seed keeps its trace when a level is added. A new level gets a new row.
+const LEVELS: [(u64, Level, Level); 2] = [(0, Level(1), Level(2)), (1 << 49, Level(1), Level(2))];
+/// Fresh seeds start here, in the last range of [`LEVELS`].
+pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
+/// How many seeds a fresh one is chosen from.
+pub(crate) const SEEDS_FRESH_COUNT: u64 = 1 << 48;
+const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh seeds must run the current level");
 
 /// Seeds with these remainders have hosts that lose power, islands, flushes that fail before a cut, old copies of
 /// disks, small disks, or changes of membership. No draw decides it, so that the seeds of the regression list that have
@@ -238,6 +247,12 @@ fn cache_bytes(seed: u64) -> u64 {
     }
 }
 
+/// The older and the newer release level of a seed.
+fn levels(seed: u64) -> (Level, Level) {
+    let (_, older, newer) = LEVELS.into_iter().rfind(|(from, ..)| seed >= *from).expect("the first range starts at 0");
+    (older, newer)
+}
+
 /// Virtual time for which files are worked on.
 const FILES_NS: u64 = 300 * SECOND;
 
@@ -269,6 +284,7 @@ impl Plan {
     pub fn draw(seed: u64, rng: &mut Rng, faultless: bool) -> Self {
         let mds = *rng.choose(&[1, 1, 3, 3, 3, 5]).expect("not empty");
         let cs = rng.range(3, 6) as usize;
+        let (older, newer) = levels(seed);
         let mut shape = Shape {
             mds,
             cs,
@@ -280,7 +296,9 @@ impl Plan {
             cs_disk: CS_DISK,
             fail_when_full: false,
             mounts: false,
-            level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { Level::CURRENT } else { Level::OLDEST },
+            level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { newer } else { older },
+            older,
+            newer,
         };
         let volume = |rng: &mut Rng| {
             let replicas = rng.range(1, 4).max(rng.range(1, 4)) as u8;
@@ -391,7 +409,7 @@ impl Plan {
             return;
         }
         if seed % SEEDS_SKEW_OF != SEEDS_SKEW && rng.chance(7, 8) {
-            self.shape.level = Level::CURRENT;
+            self.shape.level = self.shape.newer;
         }
         if self.has(FaultKind::Partition) || self.has(FaultKind::OneWay) {
             self.faults.push(FaultKind::PartialPartition);
@@ -572,5 +590,20 @@ impl Plan {
             shape.level,
             if self.skew { " and up" } else { "" }
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recorded_seeds_keep_their_levels_and_fresh_seeds_run_the_current_one() {
+        for seed in [0, 2973, SEEDS_MIXED_FROM, 310_000_000_005_624] {
+            assert_eq!(levels(seed), (Level(1), Level(2)), "{seed}");
+        }
+        for random in [0, 1 << 47, u64::MAX] {
+            assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST, Level::CURRENT), "{random}");
+        }
     }
 }

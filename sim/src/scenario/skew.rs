@@ -100,12 +100,12 @@ impl Scenario {
         match self.skew.phase {
             Phase::Over => return Ok(()),
             Phase::Rolling if self.skew.ending == Ending::RaisedAmid && self.now() >= self.skew.raise_at => {
-                self.all_to(Level::CURRENT);
+                self.all_to(self.plan.shape.newer);
             }
             Phase::Rolling => {
                 let all = self.restartable();
                 let which = *self.skew.rng.choose(&all).expect("processes");
-                let level = *self.skew.rng.choose(&[Level::OLDEST, Level::CURRENT]).expect("not empty");
+                let level = *self.skew.rng.choose(&[self.plan.shape.older, self.plan.shape.newer]).expect("not empty");
                 if !matches!(which, Which::Client(_)) {
                     self.restart(which, level)?;
                 } else if self.skew.clients_left > 0 && self.level_of(which) != level {
@@ -118,7 +118,7 @@ impl Scenario {
                 let left: Vec<Which> = self.restartable().into_iter().filter(of).collect();
                 match self.skew.rng.choose(&left).copied() {
                     Some(which) => self.restart(which, level)?,
-                    None if level == Level::CURRENT => self.skew.phase = Phase::Asking(Some(self.now())),
+                    None if level == self.plan.shape.newer => self.skew.phase = Phase::Asking(Some(self.now())),
                     None => self.skew.phase = Phase::Over,
                 }
             }
@@ -179,7 +179,7 @@ impl Scenario {
         self.skew.phase = Phase::Asking(None);
         self.cluster.world.note(format_args!("operator: the cluster is to be raised"));
         self.pending.insert(token, Pending { client: usize::MAX, since: self.now(), kind: Kind::Raise });
-        if !self.call(node, token, MdsRequest::LevelRaise { level: Level::CURRENT }) {
+        if !self.call(node, token, MdsRequest::LevelRaise { level: self.plan.shape.newer }) {
             // Frozen: later.
             self.pending.remove(&token);
             self.skew.phase = Phase::Asking(Some(self.now() + AGAIN_AFTER));
@@ -205,8 +205,8 @@ impl Scenario {
         match self.skew.ending {
             _ if self.skew.phase != Phase::Rolling => {}
             Ending::Mixed => self.skew.phase = Phase::Over,
-            Ending::Back => self.all_to(Level::OLDEST),
-            Ending::RaisedAmid | Ending::RaisedAfter => self.all_to(Level::CURRENT),
+            Ending::Back => self.all_to(self.plan.shape.older),
+            Ending::RaisedAmid | Ending::RaisedAfter => self.all_to(self.plan.shape.newer),
         }
         self.wait("the upgrade ends", ENDS_WITHIN, |s| s.skew.phase == Phase::Over)?;
         self.wait("everything runs again", ENDS_WITHIN, |s| s.is_quiet())?;
@@ -222,10 +222,10 @@ impl Scenario {
         let index = *self.skew.rng.choose(&all).expect("metadata servers");
         let node = self.cluster.mds[index].node;
         self.cluster.world.kill(node);
-        self.cluster.mds[index].level = Level::OLDEST;
+        self.cluster.mds[index].level = self.plan.shape.older;
         self.cluster.start_mds(index);
         self.gives_up(node)?;
-        self.cluster.mds[index].level = Level::CURRENT;
+        self.cluster.mds[index].level = self.plan.shape.newer;
         self.cluster.start_mds(index);
         Ok(())
     }
@@ -235,10 +235,10 @@ impl Scenario {
         let index = *self.skew.rng.choose(&all).expect("chunk servers");
         let node = self.cluster.cs[index].node;
         self.cluster.world.kill(node);
-        self.cluster.cs[index].level = Level::OLDEST;
+        self.cluster.cs[index].level = self.plan.shape.older;
         self.cluster.start_cs(index);
         self.gives_up(node)?;
-        self.cluster.cs[index].level = Level::CURRENT;
+        self.cluster.cs[index].level = self.plan.shape.newer;
         self.cluster.start_cs(index);
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Scenario {
         if !self.plan.skew {
             return Ok(());
         }
-        if let Some(what) = self.cluster.world.sent.above_first.take().filter(|_| !self.skew.asked) {
+        if let Some(what) = self.cluster.world.sent.above_level_max.take().filter(|_| !self.skew.asked) {
             return Err(broken(Invariant::I15, format!("before the cluster was raised {what}")));
         }
         for index in 0..self.cluster.mds.len() {
@@ -278,7 +278,7 @@ impl Scenario {
             if state > runs {
                 return Err(broken(Invariant::I15, format!("MDS {index} of {runs} runs on a state of {state}")));
             }
-            if state > Level::FIRST && !self.skew.asked {
+            if state > self.plan.shape.older && !self.skew.asked {
                 return Err(broken(Invariant::I15, format!("MDS {index} is at {state}, and nobody asked for it")));
             }
         }
