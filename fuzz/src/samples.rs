@@ -341,7 +341,7 @@ pub fn requests() -> Named<MdsRequest> {
             },
         ),
         ("levels", Levels),
-        ("level_raise", LevelRaise { level: Level::CURRENT }),
+        ("level_raise", LevelRaise { level: Level::BUSY }),
         ("cs_busy", CsBusy { cs, busy: 300 }),
         ("cs_hot", CsHot { cs, chunks: vec![(ChunkId(9), 300), (ChunkId(1), 20)] }),
         ("volumes_gone", VolumesGone { volumes: vec![volume, VolumeId(1 << 40)] }),

@@ -295,6 +295,7 @@ impl<B: Base> MdsCore<B> {
             if let Some((asked, call)) = self.calls.reads.remove(&token) {
                 let answer = match call.request {
                     MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
+                    request if let Some(why) = self.needs_finalize(&request) => Err(MdsError::Refused(why)),
                     request => {
                         let mut answer = self.meta.query(&request);
                         self.add_volatile(now, &mut answer);

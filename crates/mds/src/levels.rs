@@ -45,11 +45,19 @@ impl<B: Base> MdsCore<B> {
                 self.config.level
             )),
             MdsRequest::LevelRaise { level } if *level > cluster => self.hinder(*level),
-            request if request.level() > cluster => {
-                Some(format!("a request of {} in a cluster at {cluster}", request.level()))
-            }
-            _ => None,
+            request => self.needs_finalize(request),
         }
+    }
+
+    /// The refusal of a request that the cluster's level does not allow yet.
+    pub(crate) fn needs_finalize(&self, request: &MdsRequest) -> Option<String> {
+        let (needed, cluster) = (request.level(), self.meta.level());
+        (needed > cluster).then(|| {
+            format!(
+                "this operation needs {needed}, and the cluster is at {cluster}: run the newer release everywhere, \
+                 then `cairn upgrade --finalize`"
+            )
+        })
     }
 
     /// Who keeps the cluster from a level, if anybody does.

@@ -133,7 +133,15 @@ impl Command {
                 ref request => request.level(),
             },
             Self::MdsMoved { .. } => Level::MDS_MOVES,
-            _ => Level::FIRST,
+            Self::Bootstrap { .. }
+            | Self::SessionExpired { .. }
+            | Self::LeasesFree { .. }
+            | Self::CsSilent { .. }
+            | Self::MdsLeads { .. }
+            | Self::MdsVoter { .. }
+            | Self::MdsLeft { .. }
+            | Self::Tick { .. }
+            | Self::MdsCondition { .. } => Level::FIRST,
         }
     }
 

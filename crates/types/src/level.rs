@@ -17,10 +17,16 @@ impl Level {
     pub const FENCE_ORDERS: Self = Self(2);
     /// Metadata servers may move to other addresses.
     pub const MDS_MOVES: Self = Self(2);
+    /// Everything that was added after release 0.1.0: the services built on volumes.
+    pub const SERVICES: Self = Self(3);
     /// Of this release.
-    pub const CURRENT: Self = Self::BUSY;
-    /// The oldest one this release works with, and whose bytes it reads.
-    pub const OLDEST: Self = Self(Self::CURRENT.0 - 1);
+    pub const CURRENT: Self = Self::SERVICES;
+    /// The oldest level of a process that this release exchanges messages with.
+    pub const OLDEST_PEER: Self = Self(Self::CURRENT.0 - 1);
+    /// The oldest level of stored data that this release opens. It never moves.
+    pub const OLDEST_DATA: Self = Self::FIRST;
+    /// Another name for [`Level::OLDEST_PEER`].
+    pub const OLDEST: Self = Self::OLDEST_PEER;
 
     /// The one after this.
     pub fn next(self) -> Self {
@@ -48,5 +54,11 @@ mod tests {
         assert!(Level::CURRENT.works_with(Level::OLDEST) && Level::OLDEST.works_with(Level::CURRENT));
         assert!(Level::CURRENT.works_with(Level::CURRENT.next()));
         assert!(!Level::CURRENT.next().works_with(Level::OLDEST));
+    }
+
+    #[test]
+    fn peers_are_one_level_back_and_data_goes_back_to_the_first() {
+        assert_eq!(Level::OLDEST_PEER.next(), Level::CURRENT);
+        assert_eq!(Level::OLDEST_DATA, Level(1));
     }
 }

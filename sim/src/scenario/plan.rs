@@ -72,7 +72,7 @@ const SEEDS_MIXED_FROM: u64 = 1 << 48;
 
 /// The release levels of a seed: the first seed of each range, the older level and the newer one. The levels are
 /// literals, so that a seed keeps its trace when a level is added. A new level gets a new row.
-const LEVELS: [(u64, Level, Level); 2] = [(0, Level(1), Level(2)), (1 << 49, Level(1), Level(2))];
+const LEVELS: [(u64, Level, Level); 2] = [(0, Level(1), Level(2)), (1 << 49, Level(2), Level(3))];
 /// Fresh seeds start here, in the last range of [`LEVELS`].
 pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
 /// How many seeds a fresh one is chosen from.
@@ -603,7 +603,7 @@ mod tests {
             assert_eq!(levels(seed), (Level(1), Level(2)), "{seed}");
         }
         for random in [0, 1 << 47, u64::MAX] {
-            assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST, Level::CURRENT), "{random}");
+            assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST_PEER, Level::CURRENT), "{random}");
         }
     }
 }

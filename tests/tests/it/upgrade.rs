@@ -15,7 +15,7 @@ const BLOCK: usize = 4096;
 /// Blocks written in turn, far enough apart to be in several chunks.
 const BLOCKS: u64 = 32;
 const STRIDE: u64 = 1 << 20;
-const OLD: Option<u32> = Some(1);
+const OLD: Option<u32> = Some(2);
 
 /// Writes and reads back for as long as it lives; a connection that ends is made again, what was under way then may
 /// have happened or not.
@@ -142,7 +142,7 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
     let load = Load::start(port);
     load.goes_on();
     let at = |level: u64| vec![Some(level); 5];
-    wait_for_levels(&node, &(1, at(1)));
+    wait_for_levels(&node, &(2, at(2)));
     node.cairn(&["upgrade", "--finalize"]).must_fail("nothing new runs", 1, "nothing to finalize");
 
     // In no good order, and some of them back.
@@ -163,19 +163,19 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
         assert_ne!(outcome.code, 0, "not everybody is there yet: {}", outcome.text());
         Some(outcome.stderr)
     });
-    assert!(["is of level 1", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
+    assert!(["is of level 2", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
     for name in ["mds2", "cs1"] {
         roll(&mut node, name, None, &load);
     }
-    wait_for_levels(&node, &(1, at(2)));
+    wait_for_levels(&node, &(2, at(3)));
     node.cairn(&["upgrade", "--finalize"]).must_fail("the export is old", 1, "nbd");
     restart(&mut node, "nbd", &serve, None);
     load.goes_on();
     // Sessions that just ended are counted for some seconds.
     poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
-    wait_for_levels(&node, &(2, at(2)));
+    wait_for_levels(&node, &(3, at(3)));
     load.goes_on();
-    assert!(node.done(&["get-event"]).contains("the cluster is at level 2 from now on"));
+    assert!(node.done(&["get-event"]).contains("the cluster is at level 3 from now on"));
 
     refuses_the_release_before(&mut node, &load);
     let writes = load.end();
@@ -193,6 +193,6 @@ fn refuses_the_release_before(node: &mut Node, load: &Load) {
         load.goes_on();
     }
     node.level = OLD;
-    node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was raised to level 2");
+    node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was raised to level 3");
     node.level = None;
 }

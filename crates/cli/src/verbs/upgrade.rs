@@ -2,6 +2,7 @@
 
 use crate::context::{Context, unexpected};
 use anyhow::{Result, bail};
+use cairn_env_real::release_level;
 use cairn_types::{Level, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel};
 use clap::Args;
@@ -22,7 +23,7 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
         other => return Err(unexpected(&other)),
     };
     if args.finalize {
-        return finalize(context, cluster, leader);
+        return finalize(context, cluster, leader, &members);
     }
     if context.json() {
         let members: Vec<_> = members.iter().map(member_json).collect();
@@ -40,23 +41,39 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     println!();
     if leader <= cluster {
         println!("Nothing to finalize.");
-    } else if members.iter().all(|member| member.level >= Some(cluster.next())) {
-        println!("Everybody is at {}: `cairn upgrade --finalize` ends the upgrade.", cluster.next());
+    } else if let Some(level) = common_level(leader, &members).filter(|level| *level > cluster) {
+        println!("Everybody is at {level}: `cairn upgrade --finalize` ends the upgrade.");
     } else {
         println!("Under way to {}: the release before can still be started again everywhere.", cluster.next());
     }
     Ok(())
 }
 
-fn finalize(context: &Context, cluster: Level, leader: Level) -> Result<()> {
+/// The highest level that every process has, or none while the leader does not hear one of them.
+fn common_level(leader: Level, members: &[MemberLevel]) -> Option<Level> {
+    members.iter().try_fold(leader, |lowest, member| Some(lowest.min(member.level?)))
+}
+
+/// Raises the cluster, one level at a time, to the highest level that every process has.
+fn finalize(context: &Context, cluster: Level, leader: Level, members: &[MemberLevel]) -> Result<()> {
     if leader <= cluster {
         bail!("nothing to finalize: the cluster is at {cluster}, and so is the leading metadata server");
     }
-    let level = cluster.next();
-    match context.call(MdsRequest::LevelRaise { level })? {
-        MdsReply::Done if context.json() => println!("{}", json!({"level": level.0})),
-        MdsReply::Done => println!("The cluster is at {level} from now on."),
-        other => return Err(unexpected(&other)),
+    // The next level is always requested: the leader's refusal names the processes that are behind.
+    let level = common_level(leader, members).unwrap_or(cluster).min(release_level()).max(cluster.next());
+    for step in cluster.next().0..=level.0 {
+        match context.call(MdsRequest::LevelRaise { level: Level(step) })? {
+            MdsReply::Done => {}
+            other => return Err(unexpected(&other)),
+        }
+    }
+    if context.json() {
+        println!("{}", json!({"level": level.0}));
+    } else {
+        println!("The cluster is at {level} from now on.");
+    }
+    if level < leader {
+        eprintln!("The leading metadata server is at {leader}: finalize again when every process runs that release.");
     }
     Ok(())
 }

@@ -594,7 +594,7 @@ impl Globals {
     /// An empty cluster.
     pub fn new() -> Self {
         Self {
-            version: Level::OLDEST.0,
+            version: Level::OLDEST_DATA.0,
             applied: 0,
             digest: 0,
             identity: None,

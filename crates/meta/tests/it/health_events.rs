@@ -117,7 +117,7 @@ fn a_repository_that_is_missing_at_the_start_is_flagged_until_it_is_back() {
     let missing = |host| MdsRequest::CsMissing { host: HostId([host; 16]), repository: "/c".into() };
     let flags = |world: &World| world.stat().cs[0].stats.flags.to_string();
     let session = world.session();
-    world.call(session, MdsRequest::LevelRaise { level: cairn_types::Level::CURRENT }).unwrap();
+    world.call(session, MdsRequest::LevelRaise { level: cairn_types::Level::BUSY }).unwrap();
     // It is served: somebody ran a second process elsewhere.
     world.call(session, missing(1)).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(flags(&world), "");

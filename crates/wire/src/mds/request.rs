@@ -550,6 +550,9 @@ pub enum MdsRequest {
 
 impl MdsRequest {
     /// The lowest release level that knows the request: it is sent only in clusters at that level.
+    ///
+    /// The match has no wildcard arm, so that a new request cannot pass for one that older servers know.
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> Level {
         match self {
             Self::CsBusy { .. }
@@ -557,7 +560,70 @@ impl MdsRequest {
             | Self::VolumesGone { .. }
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
-            _ => Level::FIRST,
+            Self::SessionOpen { .. }
+            | Self::SessionRenew
+            | Self::SessionClose
+            | Self::SessionRevoke { .. }
+            | Self::Resolve { .. }
+            | Self::Lookup { .. }
+            | Self::GetAttr { .. }
+            | Self::SetAttr { .. }
+            | Self::Create { .. }
+            | Self::Symlink { .. }
+            | Self::Readlink { .. }
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename { .. }
+            | Self::ReadDir { .. }
+            | Self::Parent { .. }
+            | Self::GetXattr { .. }
+            | Self::SetXattr { .. }
+            | Self::ListXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::OpenHandle { .. }
+            | Self::CloseHandle { .. }
+            | Self::StatFs
+            | Self::AttributesGet { .. }
+            | Self::AttributesSet { .. }
+            | Self::VolumeCreate { .. }
+            | Self::VolumeGet { .. }
+            | Self::VolumeList { .. }
+            | Self::VolumeResize { .. }
+            | Self::VolumeDelete { .. }
+            | Self::VolumeRename { .. }
+            | Self::LeaseAcquire { .. }
+            | Self::LeaseRelease { .. }
+            | Self::ChunkMap { .. }
+            | Self::ChunkAllocate { .. }
+            | Self::ReplicaFailed { .. }
+            | Self::ChunkDrop { .. }
+            | Self::CsJoin { .. }
+            | Self::CsHeartbeat { .. }
+            | Self::CsReport { .. }
+            | Self::CsRemove { .. }
+            | Self::Topology
+            | Self::Stat
+            | Self::Events { .. }
+            | Self::ConfigList
+            | Self::ConfigSet { .. }
+            | Self::MdsAdd { .. }
+            | Self::MdsRemove { .. }
+            | Self::MdsStatus
+            | Self::KvGet { .. }
+            | Self::KvPut { .. }
+            | Self::KvDelete { .. }
+            | Self::KvList { .. }
+            | Self::ReplicaFull { .. }
+            | Self::StatePage { .. }
+            | Self::CsMark { .. }
+            | Self::CsExamine { .. }
+            | Self::CsAbandon { .. }
+            | Self::CsReplace { .. }
+            | Self::MdsReport { .. }
+            | Self::Levels
+            | Self::LevelRaise { .. }
+            | Self::CsHeard { .. } => Level::FIRST,
         }
     }
 
