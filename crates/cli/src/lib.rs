@@ -8,18 +8,17 @@
 mod lines;
 
 pub mod bench;
+mod confirm;
 pub mod context;
 mod exit;
 mod password;
 pub mod quickstart;
+pub mod quote;
+pub mod units;
 pub mod verbs;
 
 use clap::{Parser, Subcommand, ValueEnum};
-
-/// Parses a size argument such as `10G`.
-fn size(text: &str) -> Result<u64, String> {
-    cairn_types::parse_size(text).map_err(|error| error.to_string())
-}
+use units::size;
 
 /// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

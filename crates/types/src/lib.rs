@@ -5,6 +5,7 @@
 pub mod ids;
 pub mod level;
 pub mod redundancy;
+pub mod text;
 pub mod units;
 
 pub use ids::*;

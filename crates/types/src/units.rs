@@ -47,6 +47,8 @@ pub struct ParseSizeError {
 
 /// Parses a size in bytes; suffixes are binary (`1K` = 1024), an ending `B` or `iB` is allowed, case does not matter.
 ///
+/// The metadata servers parse logged commands with this function, so what it accepts must not change.
+///
 /// # Errors
 /// [`ParseSizeError`] when the text is no size or exceeds `u64`.
 pub fn parse_size(text: &str) -> Result<u64, ParseSizeError> {

@@ -222,7 +222,7 @@ fn volumes(node: &Node) {
     assert_eq!((&info["size"], &info["chunk_size"]), (&Value::from(1u64 << 30), &Value::from(4 << 20)), "{info}");
     assert_eq!(info["replicas"], "2:1", "{info}");
     node.done(&["volume", "resize", "one", "12G"]);
-    node.cairn(&["volume", "resize", "one", "11G"]).must_fail("shrinking unasked", 1, "shrinking drops");
+    node.cairn(&["volume", "resize", "one", "11G"]).must_fail("shrinking unasked", 1, "add --shrink");
     assert_eq!(node.json(&["volume", "info", "one"])["size"], 12u64 << 30);
     node.done(&["volume", "resize", "one", "11G", "--shrink"]);
     let odd = ["volume", "resize", "one", "5000000001", "--shrink"];

@@ -23,6 +23,7 @@ mod old_copy;
 mod postgres;
 mod quickstart;
 mod replaced;
+mod resize;
 mod revoked;
 mod scrub;
 mod stopped;

@@ -43,7 +43,9 @@ pub struct SetAttrArgs {
 pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
     let pair = |word: &String| match word.split_once('=') {
         // The guide also writes the path and the attribute as one word: `set-attr -p /failure-domain=host`.
-        Some((key, value)) => Ok((key.trim_start_matches('/').to_owned(), value.to_owned())),
+        Some((key, value)) => {
+            Ok(super::placement::normalize((key.trim_start_matches('/').to_owned(), value.to_owned())))
+        }
         None => Err(usage(format!("`{word}` is not key=value, as in replicas=3:2"))),
     };
     words.iter().map(pair).collect()
@@ -118,6 +120,9 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
                     format!("{changed} files and directories were changed, then {inode} was refused")
                 }
             })?;
+            if changed == 0 {
+                super::placement::warn_if_unmet(&client, inode).await;
+            }
             changed += 1;
             if args.recursive {
                 queue.extend(children(&client, inode).await?);

@@ -12,6 +12,7 @@ pub mod kv;
 pub mod mds;
 pub mod mount;
 pub mod nbd;
+pub mod placement;
 mod preflight;
 pub mod recover;
 pub mod removal;
