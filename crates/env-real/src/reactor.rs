@@ -214,7 +214,7 @@ impl<P: Process + 'static> Reactor<P> {
     /// [`Event::Start`].
     ///
     /// # Errors
-    /// When a listener cannot be used or the kernel offers no io_uring (only needed with disks).
+    /// When a listener cannot be used or a disk cannot be added.
     pub fn start(config: ReactorConfig, process: P) -> io::Result<Reactor<P>> {
         sys::tune_allocator();
         sys::raise_file_limit();
@@ -272,7 +272,7 @@ impl<P: Process + 'static> Reactor<P> {
     /// Adds a disk to a running process; the caller tells the process its index.
     ///
     /// # Errors
-    /// When there are too many, or the kernel offers no io_uring.
+    /// When there are too many, or no descriptor or thread is left.
     pub fn add_disk(&self, disk: Disk) -> io::Result<DiskIndex> {
         let mut state = self.0.state.borrow_mut();
         if state.ring.is_none() {

@@ -1,4 +1,4 @@
-//! The disks of a reactor behind one io_uring.
+//! The disks of a reactor behind one io_uring, or behind a thread pool where io_uring is not available ([`engine`]).
 //!
 //! Requests enter by [`Ring::enqueue`], reach the kernel once per turn in [`Ring::submit`], and leave by
 //! [`Ring::drain`] or, when their deadline passes first, by [`Ring::expire`]. Rules:
@@ -9,15 +9,19 @@
 //! - only the thread that made the ring uses it (`SINGLE_ISSUER`).
 #![allow(unsafe_code, reason = "submission entries carry raw pointers; the slot table keeps their targets alive")]
 
+mod engine;
+mod pool;
+mod uring;
+
 use crate::disk::Disk;
 use crate::fill::FILL_PIECE_MAX;
 use cairn_env::{Buf, BufMut, DISK_ALIGNMENT, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use cairn_types::{Duration, Instant};
 use cairn_wire::DiskIndex;
-use io_uring::{IoUring, opcode, squeue, types};
+use engine::{Call, Command, Completion, Engine};
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -25,7 +29,6 @@ use tokio::io::unix::AsyncFd;
 pub const DISKS_MAX: usize = 8;
 /// Most requests of one disk inside the kernel.
 pub const IN_FLIGHT_MAX: usize = 128;
-const RING_ENTRIES: u32 = (DISKS_MAX * IN_FLIGHT_MAX) as u32;
 /// The kernel takes no more pieces in one request (`UIO_MAXIOV`); longer writes go in several.
 const IO_VECTORS_MAX: usize = 1024;
 /// How long a dropped ring waits for the kernel before it leaks what is still in use.
@@ -103,7 +106,9 @@ struct DiskState {
 
 /// All disks of one reactor.
 pub struct Ring {
-    uring: IoUring,
+    engine: Engine,
+    /// Scratch space of [`Ring::drain`].
+    arrived: Vec<Completion>,
     disks: Vec<DiskState>,
     slots: Vec<Slot>,
     free: Vec<u32>,
@@ -127,37 +132,21 @@ pub fn kind_of_errno(errno: i32) -> DiskErrorKind {
     }
 }
 
-fn build_ring() -> io::Result<IoUring> {
-    let build = |cooperative: bool| {
-        let mut builder = IoUring::builder();
-        builder.dontfork().setup_clamp();
-        if cooperative {
-            builder.setup_single_issuer().setup_coop_taskrun().setup_taskrun_flag();
-        }
-        builder.build(RING_ENTRIES)
-    };
-    match build(true) {
-        // A kernel before 6.0 does not know these flags; it works, with more interruptions.
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => build(false),
-        other => other,
-    }
-    .map_err(|error| {
-        let hint =
-            "io_uring is not available; see the kernel.io_uring_disabled sysctl and the container's seccomp rules";
-        io::Error::new(error.kind(), format!("{hint}: {error}"))
-    })
-}
-
 impl Ring {
-    /// A ring without disks.
+    /// A ring without disks. If it falls back to the thread pool, [`Ring::take_log`] returns a warning.
     ///
     /// # Errors
-    /// When the kernel offers no io_uring.
+    /// When no descriptor is left.
     pub fn new() -> io::Result<Ring> {
-        let uring = build_ring()?;
-        uring.submitter().register_files_sparse(DISKS_MAX as u32)?;
-        Ok(Ring {
-            uring,
+        let mut log = Vec::new();
+        let engine = Engine::best(&mut log)?;
+        Ok(Self::with_engine(engine, log))
+    }
+
+    fn with_engine(engine: Engine, log: Vec<String>) -> Ring {
+        Ring {
+            engine,
+            arrived: Vec::new(),
             disks: Vec::new(),
             slots: Vec::new(),
             free: Vec::new(),
@@ -165,8 +154,8 @@ impl Ring {
             check_at: None,
             fill_at: None,
             done: Vec::new(),
-            log: Vec::new(),
-        })
+            log,
+        }
     }
 
     /// Adds a disk; its index is the number of disks before it.
@@ -178,7 +167,7 @@ impl Ring {
         if index == DISKS_MAX {
             return Err(io::Error::other(format!("a process has at most {DISKS_MAX} disks")));
         }
-        self.uring.submitter().register_files_update(index as u32, &[disk.file.as_raw_fd()])?;
+        self.engine.add_disk(index, &disk.file)?;
         self.log.extend(disk.warning.take());
         let (queue, behind_fill) = (VecDeque::new(), Vec::new());
         self.disks.push(DiskState {
@@ -199,8 +188,7 @@ impl Ring {
     /// # Errors
     /// When no descriptor is left.
     pub fn watch(&self) -> io::Result<AsyncFd<OwnedFd>> {
-        // SAFETY: the ring's descriptor is open for as long as the ring; the duplicate has its own life.
-        let watched = unsafe { BorrowedFd::borrow_raw(self.uring.as_raw_fd()) }.try_clone_to_owned()?;
+        let watched = self.engine.as_fd().try_clone_to_owned()?;
         // SAFETY: an `OwnedFd` keeps one open descriptor until the `AsyncFd` drops it.
         Ok(unsafe { AsyncFd::register_with_interest(watched, Interest::READABLE) }?)
     }
@@ -263,49 +251,27 @@ impl Ring {
                 self.launch(op);
             }
         }
-        while !self.uring.submission().is_empty() {
-            match self.uring.submit() {
-                Ok(0) => break,
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The kernel is short of something for the moment; the next turn tries again.
-                Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EBUSY | libc::ENOMEM)) => break,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        self.engine.submit()
     }
 
     /// True when [`Ring::drain`] would find something, or [`Ring::submit`] left something behind.
     pub fn has_work(&mut self) -> bool {
-        !self.done.is_empty() || !self.uring.submission().is_empty() || !self.uring.completion().is_empty()
+        !self.done.is_empty() || self.engine.has_work()
     }
 
     /// True when completions wait; looks at memory only, unless the kernel asks to be entered for them.
     pub fn poll_completions(&mut self) -> bool {
-        if self.uring.submission().taskrun() {
-            let _ = self.uring.submit();
-        }
-        !self.uring.completion().is_empty()
+        self.engine.poll_completions()
     }
 
     /// Collects all completions at hand.
     pub fn drain(&mut self, out: &mut Vec<(DiskIndex, DiskDone)>) {
-        let mut arrived = [(0u64, 0i32); 64];
-        loop {
-            let mut count = 0;
-            // The places come first: `zip` asks the completions only when there is room, and what it takes is gone.
-            for (place, entry) in arrived.iter_mut().zip(self.uring.completion()) {
-                *place = (entry.user_data(), entry.result());
-                count += 1;
-            }
-            for &(ticket, result) in &arrived[..count] {
-                self.complete(ticket, result);
-            }
-            if count < arrived.len() {
-                break;
-            }
+        let mut arrived = std::mem::take(&mut self.arrived);
+        self.engine.reap(&mut arrived);
+        for (ticket, result) in arrived.drain(..) {
+            self.complete(ticket, result);
         }
+        self.arrived = arrived;
         out.append(&mut self.done);
     }
 
@@ -394,13 +360,12 @@ impl Ring {
     /// Gives what is left of a slot's request to the submission queue.
     fn push_entry(&mut self, ticket: u64) {
         let op = self.slots[ticket as u32 as usize].op.as_mut().expect("a launched slot holds its request");
-        let file = types::Fixed(op.disk as u32);
-        let through = if self.disks[op.disk].disk.options.write_through { libc::RWF_DSYNC } else { 0 };
-        let (at, left) = (op.offset + op.done, op.len - op.done);
-        let entry: squeue::Entry = match &mut op.work {
+        let flags = if self.disks[op.disk].disk.options.write_through { libc::RWF_DSYNC } else { 0 };
+        let (offset, left) = (op.offset + op.done, op.len - op.done);
+        let call = match &mut op.work {
             Work::Read(buf) => {
                 let rest = &mut buf[op.done as usize..];
-                opcode::Read::new(file, rest.as_mut_ptr(), rest.len() as u32).offset(at).build()
+                Call::Read { into: rest.as_mut_ptr(), len: rest.len() as u32 }
             }
             Work::Write(bufs) => {
                 op.io_vectors.clear();
@@ -414,28 +379,21 @@ impl Ring {
                     }
                 }
                 match op.io_vectors[..] {
-                    [one] => opcode::Write::new(
-                        file,
-                        one.iov_base as *const u8,
-                        u32::try_from(one.iov_len).unwrap_or(1 << 30),
-                    )
-                    .offset(at)
-                    .rw_flags(through)
-                    .build(),
-                    _ => opcode::Writev::new(file, op.io_vectors.as_ptr(), op.io_vectors.len() as u32)
-                        .offset(at)
-                        .rw_flags(through)
-                        .build(),
+                    [one] => {
+                        let len = u32::try_from(one.iov_len).unwrap_or(1 << 30);
+                        Call::Write { from: one.iov_base as *const u8, len, flags }
+                    }
+                    _ => {
+                        Call::WriteVectored { parts: op.io_vectors.as_ptr(), count: op.io_vectors.len() as u32, flags }
+                    }
                 }
             }
-            Work::Fill => opcode::Write::new(file, self.zeros.as_ptr(), left as u32).offset(at).build(),
-            Work::Flush => opcode::Fsync::new(file).flags(types::FsyncFlags::DATASYNC).build(),
+            Work::Fill => Call::Write { from: self.zeros.as_ptr(), len: left as u32, flags: 0 },
+            Work::Flush => Call::Flush,
         };
-        // SAFETY: the entry points into buffers and io vectors that the slot owns. The slot is emptied only in
-        // `complete`, when the kernel has answered, and leaked by `Drop` when it has not. The file is registered and
-        // its `Disk` lives as long as the ring.
-        unsafe { self.uring.submission().push(&entry.user_data(ticket)) }
-            .expect("the ring has an entry for every request in flight");
+        // SAFETY: the call points into buffers and io vectors that the slot owns. The slot is emptied only in
+        // `complete`, when the engine has answered, and leaked by `Drop` when it has not.
+        unsafe { self.engine.push(Command { ticket, disk: op.disk, offset, call }) };
     }
 
     fn complete(&mut self, ticket: u64, result: i32) {
@@ -515,10 +473,9 @@ impl Drop for Ring {
         let give_up = crate::clock::monotonic() + DROP_WAIT;
         let in_kernel = |ring: &Ring| ring.slots.iter().any(|slot| slot.op.is_some());
         while in_kernel(self) && crate::clock::monotonic() < give_up {
-            let wait = types::Timespec::new().nsec(50_000_000);
-            let _ = self.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&wait));
-            let arrived: Vec<u64> = self.uring.completion().map(|entry| entry.user_data()).collect();
-            for ticket in arrived {
+            self.engine.wait(50);
+            self.engine.reap(&mut self.arrived);
+            for (ticket, _) in self.arrived.drain(..) {
                 if let Some(op) = self.slots[ticket as u32 as usize].op.take() {
                     self.disks[op.disk].in_flight -= 1;
                 }

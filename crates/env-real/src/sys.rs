@@ -108,12 +108,28 @@ pub fn tune_allocator() {
 /// Lets this process have as many files open as the system grants it: the usual limit of 1,024 is for programs that
 /// use `select`, and each client is a descriptor.
 pub fn raise_file_limit() {
+    raise_limit(libc::RLIMIT_NOFILE as libc::c_int);
+}
+
+/// Raises the soft limit of locked memory to the hard limit. Before Linux 5.12 the queues of an io_uring count as such.
+pub fn raise_locked_memory_limit() {
+    raise_limit(libc::RLIMIT_MEMLOCK as libc::c_int);
+}
+
+/// Blocks until `fd` is readable, a signal arrives, or `timeout_ms` has passed.
+pub fn wait_readable(fd: BorrowedFd<'_>, timeout_ms: i32) {
+    let mut watched = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: the pointer and count describe `watched`, which lives through the call.
+    unsafe { libc::poll(&raw mut watched, 1, timeout_ms) };
+}
+
+fn raise_limit(resource: libc::c_int) {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is a valid structure for the kernel to fill, and to read afterwards.
     unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
+        if libc::getrlimit(resource as _, &raw mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
             limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
+            libc::setrlimit(resource as _, &raw const limit);
         }
     }
 }

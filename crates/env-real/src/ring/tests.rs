@@ -23,6 +23,12 @@ fn ring_over(disk: Disk) -> Ring {
     ring
 }
 
+fn pool_over(disk: Disk) -> Ring {
+    let mut ring = Ring::with_engine(Engine::Pool(pool::Pool::new().unwrap()), Vec::new());
+    ring.add_disk(disk).unwrap();
+    ring
+}
+
 fn pipe(path: &Path) -> File {
     let name = std::ffi::CString::new(path.to_str().unwrap()).unwrap();
     // SAFETY: the name ends with NUL and lives through the call.
@@ -33,6 +39,12 @@ fn pipe(path: &Path) -> File {
 impl Ring {
     fn ask(&mut self, io: u64, op: DiskOp) {
         self.enqueue(START, DISK, DiskRequest { io: IoId(io), op });
+    }
+
+    fn wait(&mut self) {
+        while !self.engine.poll_completions() {
+            self.engine.wait(1000);
+        }
     }
 
     fn collect(&mut self) -> Vec<DiskDone> {
@@ -54,7 +66,7 @@ impl Ring {
             }
             // A completion may have let others go on, which the next round submits.
             if self.disks.iter().all(|disk| disk.queue.is_empty()) {
-                self.uring.submit_and_wait(1).unwrap();
+                self.wait();
             }
         }
     }
@@ -91,7 +103,7 @@ fn a_request_without_an_answer_times_out_once_and_its_late_completion_is_dropped
     assert_eq!((done.len(), ring.check_at()), (1, None));
     assert!(!ring.idle(), "the kernel still holds the buffer");
     far_end.write_all(&[9; 4096]).unwrap();
-    ring.uring.submit_and_wait(1).unwrap();
+    ring.wait();
     assert!(ring.collect().is_empty(), "the process has had its answer");
     assert!(ring.idle());
 }
@@ -120,7 +132,7 @@ fn a_short_read_goes_on_where_it_stopped() {
     ring.ask(1, DiskOp::Read { offset: 0, len: 8192 });
     ring.submit(Instant(0)).unwrap();
     far_end.write_all(&[1; 4096]).unwrap();
-    ring.uring.submit_and_wait(1).unwrap();
+    ring.wait();
     assert!(ring.collect().is_empty());
     far_end.write_all(&[2; 4096]).unwrap();
     let done = ring.finish(1).remove(0).result.unwrap();
@@ -129,6 +141,11 @@ fn a_short_read_goes_on_where_it_stopped() {
 
 #[test]
 fn errors_of_the_system_become_kinds() {
+    errors_become_kinds(ring_over);
+    errors_become_kinds(pool_over);
+}
+
+fn errors_become_kinds(ring_over: fn(Disk) -> Ring) {
     let broken = File::open("/proc/self/mem").unwrap();
     let mut ring = ring_over(disk_over(broken, DiskOptions::default()));
     assert_eq!(ring.one(DiskOp::Read { offset: 0, len: 4096 }), Err(DiskErrorKind::Io));
@@ -180,6 +197,11 @@ fn an_unaligned_buffer_stops_the_process() {
 
 #[test]
 fn a_write_of_more_pieces_than_the_kernel_takes_arrives_whole() {
+    many_pieces_arrive_whole(ring_over);
+    many_pieces_arrive_whole(pool_over);
+}
+
+fn many_pieces_arrive_whole(ring_over: fn(Disk) -> Ring) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk");
     let options = DiskOptions { create_size: Some(16 << 20), ..DiskOptions::default() };
@@ -192,7 +214,7 @@ fn a_write_of_more_pieces_than_the_kernel_takes_arrives_whole() {
 }
 
 /// The contract of `cairn_env::disk`: random requests at depth, against a model; then again after reopening.
-fn conformance(options: DiskOptions, path: &Path) {
+fn conformance(ring_over: fn(Disk) -> Ring, options: DiskOptions, path: &Path) {
     const BLOCKS: u64 = 4096;
     let options = DiskOptions { create_size: Some(BLOCKS * 4096), ..options };
     let mut rng = Rng::new(42);
@@ -253,15 +275,35 @@ fn conformance(options: DiskOptions, path: &Path) {
 #[test]
 fn a_store_file_keeps_the_contract() {
     let dir = tempfile::tempdir().unwrap();
-    conformance(DiskOptions::default(), &dir.path().join("direct"));
-    conformance(DiskOptions { write_through: true, ..DiskOptions::default() }, &dir.path().join("through"));
-    conformance(DiskOptions { direct: false, ..DiskOptions::default() }, &dir.path().join("cached"));
+    conformance(ring_over, DiskOptions::default(), &dir.path().join("direct"));
+    conformance(ring_over, DiskOptions { write_through: true, ..DiskOptions::default() }, &dir.path().join("through"));
+    conformance(ring_over, DiskOptions { direct: false, ..DiskOptions::default() }, &dir.path().join("cached"));
+}
+
+#[test]
+fn the_thread_pool_keeps_the_contract() {
+    let dir = tempfile::tempdir().unwrap();
+    conformance(pool_over, DiskOptions::default(), &dir.path().join("direct"));
+    conformance(pool_over, DiskOptions { write_through: true, ..DiskOptions::default() }, &dir.path().join("through"));
+}
+
+#[test]
+fn the_thread_pool_drops_a_completion_that_arrives_after_the_timeout() {
+    let mut ring = pool_over(disk_over(File::open("/dev/zero").unwrap(), DiskOptions::default()));
+    ring.ask(1, DiskOp::Read { offset: 0, len: 4096 });
+    ring.submit(Instant(0)).unwrap();
+    ring.expire(START + Duration::from_secs(30));
+    assert!(!ring.idle(), "the worker may still use the buffer");
+    ring.wait();
+    let kinds: Vec<_> = ring.collect().into_iter().map(|done| done.result.unwrap_err().kind).collect();
+    assert_eq!(kinds, [DiskErrorKind::Timeout]);
+    assert!(ring.idle());
 }
 
 #[test]
 fn a_file_in_memory_keeps_the_contract() {
     if let Ok(dir) = tempfile::tempdir_in("/dev/shm") {
-        conformance(DiskOptions::default(), &dir.path().join("disk"));
+        conformance(ring_over, DiskOptions::default(), &dir.path().join("disk"));
     }
 }
 
@@ -288,7 +330,7 @@ fn filling_goes_ahead_of_the_store_and_never_over_it() {
     loop {
         ring.submit(now).unwrap();
         if ring.disks[0].in_flight > 0 {
-            ring.uring.submit_and_wait(1).unwrap();
+            ring.wait();
             assert!(ring.collect().is_empty());
             now = now + Duration::from_millis(1);
         } else if let Some(at) = ring.fill_at {
