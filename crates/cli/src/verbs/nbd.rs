@@ -5,7 +5,7 @@ use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{LocalClient, LocalVolume, OpenError, PATIENCE_MAX, SizeRule};
 use cairn_env::block::BlockDevice;
-use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, Tls};
+use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, SocketAccess, Tls};
 use cairn_types::{ClientId, Epoch, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, SessionKind, VolumeInfo};
 use clap::Subcommand;
@@ -43,6 +43,12 @@ pub enum NbdVerb {
         /// Unix socket to listen on too.
         #[arg(long)]
         unix: Option<PathBuf>,
+        /// Permission bits of the Unix socket, in octal. Default: 660 with --unix-group, otherwise set by the umask.
+        #[arg(long, value_name = "MODE", requires = "unix", value_parser = socket_mode)]
+        unix_mode: Option<u32>,
+        /// Group of the Unix socket, by name or id. Its members can read and write the volumes.
+        #[arg(long, value_name = "GROUP", requires = "unix", value_parser = group_id)]
+        unix_group: Option<u32>,
         /// Serve read-only.
         #[arg(long)]
         read_only: bool,
@@ -97,7 +103,7 @@ fn refuse_open_port(verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
 }
 
 async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
-    let NbdVerb::Serve { volumes, unix, read_only, .. } = verb;
+    let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, .. } = verb;
     let exports = Exports::new();
     let mut keepers = JoinSet::new();
     for name in volumes {
@@ -120,7 +126,7 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
         tokio::task::spawn_local(async move { server.serve_tcp(listener).await });
     }
     if let Some(path) = unix {
-        let listener = bind_unix(path)?;
+        let listener = bind_unix(path, SocketAccess { mode: *unix_mode, group: *unix_group })?;
         volumes.iter().for_each(|name| eprintln!("serving nbd+unix:///{name}?socket={}", path.display()));
         let server = server.clone();
         tokio::task::spawn_local(async move { server.serve_unix(listener).await });
@@ -282,7 +288,7 @@ fn reopened(lost: Epoch, now: Epoch) -> String {
 }
 
 /// Binds a unix socket; a leftover of a server that died is replaced, a living one is not, and nothing else is either.
-fn bind_unix(path: &Path) -> Result<tokio::net::UnixListener> {
+fn bind_unix(path: &Path, access: SocketAccess) -> Result<tokio::net::UnixListener> {
     if path.symlink_metadata().is_ok() {
         if !is_socket(path) {
             bail!("--unix {}: what is there is no socket, so it is left alone; give another path", path.display());
@@ -292,7 +298,20 @@ fn bind_unix(path: &Path) -> Result<tokio::net::UnixListener> {
         }
         std::fs::remove_file(path).with_context(|| format!("remove the leftover socket {}", path.display()))?;
     }
-    tokio::net::UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))
+    access.listen(path).with_context(|| format!("listen on {}", path.display()))
+}
+
+fn socket_mode(text: &str) -> Result<u32, String> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    mode.ok_or_else(|| "expected permission bits in octal, such as 660".to_owned())
+}
+
+fn group_id(text: &str) -> Result<u32, String> {
+    match nix::unistd::Group::from_name(text) {
+        Ok(Some(group)) => Ok(group.gid.as_raw()),
+        // chown(2) reads the largest id as "do not change".
+        _ => text.parse().ok().filter(|id| *id != u32::MAX).ok_or_else(|| "no such group on this host".to_owned()),
+    }
 }
 
 /// True for a socket; a link to one is none.
@@ -361,6 +380,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let _guard = runtime.enter();
         let scratch = tempfile::tempdir().unwrap();
+        let bind_unix = |path: &Path| bind_unix(path, SocketAccess::default());
         let (file, socket) = (scratch.path().join("thesis"), scratch.path().join("sock"));
         std::fs::write(&file, "mine").unwrap();
         let refused = bind_unix(&file).unwrap_err().to_string();

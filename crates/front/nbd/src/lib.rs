@@ -25,9 +25,11 @@ mod server;
 mod stream;
 mod tls;
 mod transport;
+mod unix;
 
 pub use exports::{Drained, ExportOptions, Exports, InsertError};
 pub use gate::Gate;
 pub use notice::{Ending, Notice};
 pub use server::{NbdServer, ServerConfig};
 pub use tls::{Tls, TlsError};
+pub use unix::SocketAccess;
