@@ -305,7 +305,12 @@ impl<B: Base> MdsCore<B> {
             }
             CommittedKind::Command(_) => {
                 let (level, command) = command.expect("decoded above");
+                let moves = matches!(command, Command::MdsMoved { .. });
                 let applied = self.meta.apply(committed.index, level, command);
+                if moves {
+                    // After a restart, the image and the earlier entries have told the old address.
+                    self.refresh_group();
+                }
                 if let Some(token) = committed.token {
                     self.calls.answer(token, &applied.reply, effects);
                 }
