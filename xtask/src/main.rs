@@ -3,7 +3,9 @@
 
 mod ci;
 mod fuzz;
+mod package;
 mod requirements;
+mod schema;
 mod tidy;
 mod traces;
 
@@ -35,6 +37,8 @@ fn main() -> ExitCode {
         Some("requirements") => requirements::check(&root),
         Some("traces") => traces::check(&root),
         Some("fuzz") => return fuzz::run(&root, &std::env::args().skip(2).collect::<Vec<_>>()),
+        Some("package") => return package::run(&root, &std::env::args().skip(2).collect::<Vec<_>>()),
+        Some("schema") => return schema::update(&root),
         Some("ci") => return ci::run(&root),
         _ => {
             eprintln!("usage: cargo xtask tidy | requirements | traces | fuzz [--coverage] [OPTIONS] | ci");

@@ -112,6 +112,10 @@ pub enum Verb {
     /// Reads and explains what is on a disk, without a daemon.
     #[command(subcommand)]
     Doctor(verbs::doctor::DoctorVerb),
+    /// Prints a completion script for a shell.
+    Completions(verbs::manual::CompletionsArgs),
+    /// Writes a man page for each command to a directory.
+    ManPages(verbs::manual::ManPagesArgs),
 }
 
 /// The whole program; gives the exit code.
@@ -165,6 +169,8 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,
         Verb::Nbd(verb) => verbs::nbd::run(&context, verb)?,
         Verb::Bench(args) => bench::run(&context, args)?,
+        Verb::Completions(args) => verbs::manual::completions(args),
+        Verb::ManPages(args) => verbs::manual::man_pages(args)?,
         Verb::Sim(args) => return verbs::sim::run(args),
         Verb::Doctor(verb) => return verbs::doctor::run(&context, verb),
     }

@@ -9,6 +9,7 @@ pub mod doctor;
 #[cfg(test)]
 mod fixtures;
 pub mod kv;
+pub mod manual;
 pub mod mds;
 pub mod mount;
 pub mod nbd;

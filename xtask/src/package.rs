@@ -1,0 +1,160 @@
+//! `cargo xtask package`: builds a Debian package for the architecture and C library of this machine.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+const USAGE: &str = "usage: cargo xtask package [--binary FILE] [--out DIR]
+  --binary FILE  package this executable instead of building the release profile
+  --out DIR      where the .deb goes; TARGET/debian by default";
+
+/// Each shell, and where Debian looks for its completion script.
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "usr/share/bash-completion/completions/cairn"),
+    ("zsh", "usr/share/zsh/vendor-completions/_cairn"),
+    ("fish", "usr/share/fish/vendor_completions.d/cairn.fish"),
+];
+
+type Result<T> = std::result::Result<T, String>;
+
+/// Builds the package and prints its path.
+pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
+    let (mut binary, mut out) = (None, target_dir().join("debian"));
+    for option in arguments.chunks(2) {
+        match option {
+            [flag, path] if flag == "--binary" => binary = Some(PathBuf::from(path)),
+            [flag, path] if flag == "--out" => out = PathBuf::from(path),
+            _ => {
+                eprintln!("{USAGE}");
+                return ExitCode::from(2);
+            }
+        }
+    }
+    match binary.map_or_else(|| build_release(root), Ok).and_then(|binary| package(root, &binary, &out)) {
+        Ok(deb) => {
+            println!("{}", deb.display());
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("{why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn target_dir() -> PathBuf {
+    let xtask = std::env::current_exe().expect("xtask knows its executable");
+    xtask.ancestors().nth(2).expect("xtask is in TARGET/PROFILE").to_owned()
+}
+
+fn build_release(root: &Path) -> Result<PathBuf> {
+    output(Command::new("cargo").args(["build", "--release", "--locked", "--package", "cairn"]).current_dir(root))?;
+    Ok(target_dir().join("release/cairn"))
+}
+
+fn package(root: &Path, binary: &Path, out: &Path) -> Result<PathBuf> {
+    let out = std::path::absolute(out).map_err(failed("resolve", out))?;
+    let work = out.join(format!(".cairn-package-{}", std::process::id()));
+    let built = build_in(root, binary, &work, &out);
+    let _ = fs::remove_dir_all(&work);
+    built
+}
+
+fn build_in(root: &Path, binary: &Path, work: &Path, out: &Path) -> Result<PathBuf> {
+    let tree = work.join("debian/cairn");
+    let cairn = tree.join("usr/bin/cairn");
+    install(binary, &cairn, 0o755)?;
+    output(Command::new("strip").arg(&cairn))?;
+    let reported = output(Command::new(&cairn).arg("--version"))?;
+    let version = reported.strip_prefix("cairn ").ok_or_else(|| format!("{} is not cairn", binary.display()))?;
+    // Debian sorts a pre-release before its release only with a tilde.
+    let version = version.replace('-', "~");
+    install_files(root, &tree)?;
+    install_help(&cairn, &tree)?;
+    let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
+    let fields = format!("Version: {version}\nArchitecture: {architecture}\nDepends: {}\n", libraries(work, &cairn)?);
+    install_control(root, &tree, &fields)?;
+    // The builder's umask must not show in the package.
+    output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&tree))?;
+    let deb = out.join(format!("cairn_{version}_{architecture}.deb"));
+    output(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).arg(&tree).arg(&deb))?;
+    Ok(deb)
+}
+
+/// The units, the mount helper, the guide and the directories that the units expect.
+fn install_files(root: &Path, tree: &Path) -> Result<()> {
+    for dir in ["etc/cairn", "var/lib/cairn", "usr/sbin", "usr/lib/systemd", "usr/share/doc/cairn"] {
+        create_dir(&tree.join(dir))?;
+    }
+    for (from, to) in [("packaging/systemd", "usr/lib/systemd/system"), ("docs/guide", "usr/share/doc/cairn/guide")] {
+        output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
+    }
+    install(&root.join("LICENSE"), &tree.join("usr/share/doc/cairn/copyright"), 0o644)?;
+    let helper = tree.join("usr/sbin/mount.fuse.cairn");
+    symlink("../bin/cairn", &helper).map_err(failed("create", &helper))
+}
+
+/// Man pages and completion scripts, as the packaged executable generates them.
+fn install_help(cairn: &Path, tree: &Path) -> Result<()> {
+    let pages = tree.join("usr/share/man/man1");
+    output(Command::new(cairn).arg("man-pages").arg(&pages))?;
+    output(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&pages))?;
+    for (shell, path) in COMPLETIONS {
+        write(&tree.join(path), &(output(Command::new(cairn).args(["completions", shell]))? + "\n"))?;
+    }
+    Ok(())
+}
+
+/// The packages of the shared libraries that the executable needs.
+fn libraries(work: &Path, cairn: &Path) -> Result<String> {
+    // dpkg-shlibdeps runs only in something that looks like a source package.
+    write(&work.join("debian/control"), "")?;
+    create_dir(&work.join("debian/cairn/DEBIAN"))?;
+    let line = output(Command::new("dpkg-shlibdeps").arg("-O").arg(cairn).current_dir(work))?;
+    line.strip_prefix("shlibs:Depends=").map(str::to_owned).ok_or_else(|| format!("dpkg-shlibdeps said {line:?}"))
+}
+
+fn install_control(root: &Path, tree: &Path, fields: &str) -> Result<()> {
+    let mut md5sum = Command::new("find");
+    let sums = output(md5sum.args(["usr", "-type", "f", "-exec", "md5sum", "{}", "+"]).current_dir(tree))?;
+    write(&tree.join("DEBIAN/md5sums"), &(sums + "\n"))?;
+    let usage = output(Command::new("du").args(["-sk", "--apparent-size", "usr"]).current_dir(tree))?;
+    let size_kib = usage.split('\t').next().unwrap_or_default();
+    let template = root.join("packaging/debian/control");
+    let control = fs::read_to_string(&template).map_err(failed("read", &template))?;
+    write(&tree.join("DEBIAN/control"), &format!("{control}{fields}Installed-Size: {size_kib}\n"))?;
+    for script in ["DEBIAN/postinst", "DEBIAN/postrm"] {
+        install(&root.join("packaging/debian/reload-units"), &tree.join(script), 0o755)?;
+    }
+    Ok(())
+}
+
+/// Runs a command, which must succeed, and returns its standard output without the final newline.
+fn output(command: &mut Command) -> Result<String> {
+    let done = command.stderr(Stdio::inherit()).output();
+    let done = done.map_err(|error| format!("cannot run {}: {error}", command.get_program().display()))?;
+    if !done.status.success() {
+        return Err(format!("{command:?} ended with {}", done.status));
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).trim_end().to_owned())
+}
+
+fn failed<'a>(action: &'a str, path: &'a Path) -> impl Fn(std::io::Error) -> String + 'a {
+    move |error| format!("{action} {}: {error}", path.display())
+}
+
+fn create_dir(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).map_err(failed("create", dir))
+}
+
+fn write(path: &Path, text: &str) -> Result<()> {
+    create_dir(path.parent().expect("a file is in a directory"))?;
+    fs::write(path, text).map_err(failed("write", path))
+}
+
+fn install(from: &Path, to: &Path, mode: u32) -> Result<()> {
+    create_dir(to.parent().expect("a file is in a directory"))?;
+    fs::copy(from, to).map_err(failed("copy", from))?;
+    fs::set_permissions(to, Permissions::from_mode(mode)).map_err(failed("change the mode of", to))
+}
