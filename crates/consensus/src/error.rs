@@ -14,7 +14,7 @@ pub enum OpenError {
     #[error("the region holds no consensus log; format it, under a new node id if this node was a member before")]
     NotFormatted,
     /// Written by a newer release.
-    #[error("the log at offset {offset} has format version {found}, this release reads {supported}")]
+    #[error("the log at offset {offset} has format version {found}, this release reads up to {supported}")]
     Version {
         /// Where the group lies.
         offset: u64,

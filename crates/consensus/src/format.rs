@@ -11,11 +11,14 @@ use crate::wire::Identity;
 use cairn_env::{Buf, BufMut, DISK_ALIGNMENT};
 use cairn_stdx::checksum::crc32c;
 use raft::eraftpb::{Entry, HardState};
+use std::ops::RangeInclusive;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Version of the layout.
 pub const LOG_VERSION: u16 = 1;
+/// Versions that are read. The lower bound never moves.
+pub(crate) const LOG_VERSIONS_READ: RangeInclusive<u16> = 1..=LOG_VERSION;
 /// Marks a group's header; its position in the header lets a scan skip other pages cheaply.
 pub const MAGIC: [u8; 8] = *b"CairnRft";
 const PAGE: usize = DISK_ALIGNMENT as usize;

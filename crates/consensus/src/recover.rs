@@ -8,7 +8,8 @@ use crate::config::{Config, Initial, NUMBER_MAX};
 use crate::entry;
 use crate::error::OpenError;
 use crate::format::{
-    GROUP_HEADER_SIZE, GroupHeader, GroupWriter, LOG_VERSION, Place, Record, read_header, read_records,
+    GROUP_HEADER_SIZE, GroupHeader, GroupWriter, LOG_VERSION, LOG_VERSIONS_READ, Place, Record, read_header,
+    read_records,
 };
 use crate::members::{Change, Members};
 use crate::output::SnapshotMeta;
@@ -131,7 +132,7 @@ struct Scan {
 /// Whose group this is, and of which release.
 fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
     let (offset, found) = (header.offset.get(), header.version.get());
-    if found != LOG_VERSION {
+    if !LOG_VERSIONS_READ.contains(&found) {
         return Err(OpenError::Version { offset, found, supported: LOG_VERSION });
     }
     if header.cluster_id != config.cluster.0 {

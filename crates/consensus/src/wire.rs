@@ -11,11 +11,14 @@ use crate::startup_check::{PeerLogState, Position};
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{ClusterId, MdsId};
 use raft::eraftpb::{Entry, Message, MessageType};
+use std::ops::RangeInclusive;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Version of the layout.
 pub const WIRE_VERSION: u16 = 1;
+/// Versions accepted from a peer. The range must include the version of the previous release.
+const WIRE_VERSIONS_READ: RangeInclusive<u16> = 1..=WIRE_VERSION;
 /// Bytes of context a message may carry: the id of a round of reads.
 pub const CONTEXT_SIZE_MAX: usize = 32;
 /// Bytes of context of a question at a start, and those of its answer, which names the voters.
@@ -205,7 +208,7 @@ pub(crate) enum Received {
 pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Received, u64), ReceiveError> {
     let malformed = ReceiveError::Malformed;
     let (header, body) = MessageHeader::read_from_prefix(bytes).map_err(|_| malformed("header is cut"))?;
-    if header.version.get() != WIRE_VERSION {
+    if !WIRE_VERSIONS_READ.contains(&header.version.get()) {
         return Err(ReceiveError::Version(header.version.get()));
     }
     if crc32c(&bytes[4..]) != header.crc32c.get() {

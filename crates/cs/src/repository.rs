@@ -16,11 +16,14 @@ use cairn_types::{BLOCK_SIZE_U64, ClusterId, CsId, HostId, format_size};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// First line of `cs.conf`; a later layout gets another number.
-const FORMAT_LINE: (&str, &str) = ("format", "1");
+/// The `format` line of `cs.conf`; a later layout gets another number.
+const FORMAT: u32 = 1;
+/// Versions that are read. The lower bound never moves.
+const FORMATS_READ: RangeInclusive<u32> = 1..=FORMAT;
 /// Share of the free space a store takes unless told otherwise.
 pub const FREE_SHARE_PERCENT: u64 = 90;
 /// Name of the file with the addresses of the metadata servers, and how many are read.
@@ -197,7 +200,7 @@ impl CsIdentity {
         let hex: String = self.store.iter().map(|byte| format!("{byte:02x}")).collect();
         let mut text = String::from("# Identity of a Cairn chunk server. Written by cairn; do not edit.\n");
         let mut line = |key: &str, value: &str| text.push_str(&format!("{key} = {value}\n"));
-        line(FORMAT_LINE.0, FORMAT_LINE.1);
+        line("format", &FORMAT.to_string());
         line("cluster", &self.cluster.to_string());
         line("cluster_name", &self.cluster_name);
         line("store", &hex);
@@ -222,7 +225,7 @@ impl CsIdentity {
             let (key, value) = (key.trim(), value.trim());
             let bad = |what: &dyn std::fmt::Display| wrong(at + 1, format!("{key}: {what}"));
             match key {
-                "format" if value == FORMAT_LINE.1 => format = Some(()),
+                "format" if value.parse().is_ok_and(|found| FORMATS_READ.contains(&found)) => format = Some(()),
                 "format" => return Err(bad(&format_args!("format {value} was written by a newer version"))),
                 "cluster" => cluster = Some(value.parse::<ClusterId>().map_err(|error| bad(&error))?),
                 "cluster_name" => name = Some(value.to_owned()),

@@ -18,9 +18,12 @@
 use crate::blocks::widen_runs;
 use cairn_types::{ChunkVersion, CsId};
 use cairn_wire::mds::{Replica, ReplicaRole};
+use std::ops::RangeInclusive;
 
 /// Version of the layout.
 const TAG_VERSION: u8 = 1;
+/// Versions that are read. The lower bound never moves.
+const TAG_VERSIONS_READ: RangeInclusive<u8> = 1..=TAG_VERSION;
 /// Fixed bytes before the lists.
 const FIXED: usize = 28;
 /// Bytes of one replica.
@@ -124,7 +127,7 @@ impl ChunkTag {
         }
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let half = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        if bytes.len() < FIXED || bytes[0] != TAG_VERSION {
+        if bytes.len() < FIXED || !TAG_VERSIONS_READ.contains(&bytes[0]) {
             return Err(TagError("unknown layout version"));
         }
         let (replica_count, suspect_count) = (usize::from(bytes[2]), usize::from(bytes[3]));

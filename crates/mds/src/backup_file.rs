@@ -7,9 +7,12 @@ use crate::base::Pairs;
 use cairn_stdx::checksum::crc64;
 use cairn_types::ClusterId;
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 
 /// Version of the file.
 const VERSION: u32 = 1;
+/// Versions that are read. The lower bound never moves.
+const VERSIONS_READ: RangeInclusive<u32> = 1..=VERSION;
 const MAGIC: [u8; 8] = *b"CAIRNMDB";
 const HEADER: usize = 64;
 const BLOCK_HEADER: usize = 16;
@@ -176,7 +179,7 @@ pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError
     if head[..8] != MAGIC {
         return Err(BackupFileError::Content("this is no backup of metadata"));
     }
-    if half(&head, 8) != VERSION {
+    if !VERSIONS_READ.contains(&half(&head, 8)) {
         return Err(BackupFileError::Version(half(&head, 8)));
     }
     let size = half(&head, 12) as usize;

@@ -11,6 +11,8 @@
 //! does what one that was given up had collected: redb reads all of a table to delete it, and the log, or the next
 //! installation, would wait for that.
 
+mod file_format;
+
 use crate::base::{Base, BaseError, Changes, ImageDamaged, ImageMark, ImageReader, Pairs, Records, Room, give_up};
 use crate::image_file::{Backend, Blocks, ImageFile, RealBlocks};
 use cairn_meta::BaseKv;
@@ -21,6 +23,7 @@ use redb::{
     TableHandle, WriteTransaction,
 };
 use std::cell::Cell;
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::rc::Rc;
@@ -37,7 +40,9 @@ const REPLACED: &str = "replaced";
 const MARK: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("mark");
 const CACHE_BYTES: usize = 32 << 20;
 /// The values of this format end with their checksum; those of the one before, which had no number, do not.
-const FORMAT: &[u8] = &[2];
+const FORMAT: u8 = 2;
+/// Versions that are read. The lower bound never moves.
+const FORMATS_READ: RangeInclusive<u8> = 2..=FORMAT;
 /// Bytes of a checksum.
 const SUM: usize = 4;
 /// Records that are deleted so with one transaction: more than an installation writes with one.
@@ -176,7 +181,7 @@ impl RedbBase {
     /// Opens the image at `path`, or creates an empty one. Without room it fails, until [`RedbBase::wait_for_room`].
     ///
     /// # Errors
-    /// [`BaseError`] when the file cannot be read, is no image, or another process has it open.
+    /// [`BaseError`] when the file cannot be read, is no image, has another format, or another process has it open.
     pub fn open(path: &Path) -> Result<Self, BaseError> {
         Self::open_on(path, Box::new(RealBlocks))
     }
@@ -188,6 +193,7 @@ impl RedbBase {
     pub fn open_on(path: &Path, blocks: Box<dyn Blocks>) -> Result<Self, BaseError> {
         let named = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", path.display()));
         let file = ImageFile::open(path, blocks).map_err(|error| named(&error))?;
+        file_format::check(path).map_err(|error| named(&error))?;
         let database = guarded(|| Self::open_database(&file)).map_err(|error| {
             let no_room = file.was_refused();
             BaseError { no_room, damaged: error.damaged && !no_room, ..named(&error.what) }
@@ -230,9 +236,12 @@ impl RedbBase {
             Err(error) => return Err(failed(error)),
         };
         drop(shown);
-        match format {
-            Some(format) if format == FORMAT => {}
-            Some(format) => return Err(wrong(format!("its format is {format:?}, this release knows {FORMAT:?}"))),
+        match format.as_deref() {
+            Some([found]) if FORMATS_READ.contains(found) => {}
+            Some(found) => {
+                let text = format!("its records have format {found:?}, and this release reads up to {FORMAT}");
+                return Err(wrong(format!("{text}: start the release that wrote it")));
+            }
             None => begin_format(&database)?,
         }
         Ok(database)
@@ -283,7 +292,7 @@ fn begin_format(database: &Database) -> Result<(), BaseError> {
     if let Some(mark) = mark {
         marks.insert("mark", mark.as_slice()).map_err(failed)?;
     }
-    marks.insert("format", FORMAT).map_err(failed)?;
+    marks.insert("format", [FORMAT].as_slice()).map_err(failed)?;
     drop(marks);
     txn.commit().map_err(failed)
 }

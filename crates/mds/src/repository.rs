@@ -14,6 +14,7 @@ use cairn_wire::mds::MdsInfo;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -24,6 +25,10 @@ pub const FREE_ADVISED: u64 = 10 << 30;
 
 /// Damaged images kept: the first ones, which hold most, and the last.
 const IMAGES_ASIDE_MAX: u32 = 4;
+/// The newest version of `mds.json`.
+const IDENTITY_VERSION: u32 = 1;
+/// Versions that are read. The lower bound never moves.
+const IDENTITY_VERSIONS_READ: RangeInclusive<u32> = 1..=IDENTITY_VERSION;
 
 /// What `mds.json` says.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,6 +80,15 @@ pub enum RepositoryError {
         path: PathBuf,
         /// Why.
         reason: String,
+    },
+    /// `mds.json` was written by a newer release.
+    #[error("{path} has format version {found}, and this release reads up to {IDENTITY_VERSION}: start the newer \
+             release; nothing was changed", path = path.display())]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its version.
+        found: u64,
     },
     /// There is no such server.
     #[error("there is no metadata server {id}; there are {}", known.join(", "))]
@@ -310,9 +324,14 @@ impl Repository {
             Err(source) => return Err(RepositoryError::Io { action: "read", path, source }),
         };
         let damaged = |reason: String| RepositoryError::Damaged { path: path.clone(), reason };
+        // The version is read first: a newer file may have fields that this release would take for damage.
+        let version = serde_json::from_str::<serde_json::Value>(&text).ok().and_then(|json| json["version"].as_u64());
+        if let Some(found) = version.filter(|found| *found > u64::from(IDENTITY_VERSION)) {
+            return Err(RepositoryError::Newer { path, found });
+        }
         let identity: Identity = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
         let is_named = identity.id != 0 && identity.instance != 0;
-        if identity.version != 1 || identity.cluster_id().is_none() || !is_named {
+        if !IDENTITY_VERSIONS_READ.contains(&identity.version) || identity.cluster_id().is_none() || !is_named {
             return Err(damaged("its version, cluster, id or instance makes no sense".to_owned()));
         }
         Ok(identity)
@@ -369,6 +388,14 @@ mod tests {
     }
 
     /// The repository of the first of so many servers.
+    #[test]
+    fn an_identity_of_a_newer_version_is_not_called_damaged() {
+        let scratch = tempfile::tempdir().unwrap();
+        std::fs::write(scratch.path().join("mds.json"), r#"{"version": 2, "new_field": true}"#).unwrap();
+        let error = Repository::read_identity(scratch.path()).unwrap_err().to_string();
+        assert!(error.contains("has format version 2") && !error.contains("damaged"), "{error}");
+    }
+
     fn one_of(dir: &Path, count: u16) -> Repository {
         let servers: Vec<_> = (1..=count).map(|id| (u64::from(id), SocketAddr::from(([127, 0, 0, 1], id)))).collect();
         let identity = Identity {

@@ -10,6 +10,7 @@ pub(crate) mod superblock;
 
 use cairn_types::BLOCK_SIZE;
 use std::ops::Range;
+use std::ops::RangeInclusive;
 
 /// Bytes a slot.
 pub(crate) const SLOT: usize = BLOCK_SIZE;
@@ -17,6 +18,8 @@ pub(crate) const SLOT: usize = BLOCK_SIZE;
 pub(crate) const SLOT_U64: u64 = SLOT as u64;
 /// Version of the format this code writes.
 pub const FORMAT_VERSION: u16 = 1;
+/// Versions that are read. The lower bound never moves.
+pub(crate) const FORMAT_VERSIONS_READ: RangeInclusive<u16> = 1..=FORMAT_VERSION;
 /// Slots of the superblock copies: generation `g` lives in both slots of `SUPERBLOCK_SLOTS[g % 2]`. The copies of a
 /// pair lie 1 MiB apart, so that one bad spot of the medium does not take both.
 pub(crate) const SUPERBLOCK_SLOTS: [[u64; 2]; 2] = [[0, 256], [1, 257]];

@@ -12,10 +12,13 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 /// Version of the handshake itself; a peer with another one is refused by name. What is spoken after it follows from
 /// the release levels of both sides. 2: the levels are told. 3: the initiator proves itself first.
 pub const PROTOCOL_VERSION: u32 = 3;
+/// Versions accepted from a peer. The range must include the version of the previous release.
+const PROTOCOL_VERSIONS_READ: RangeInclusive<u32> = 3..=PROTOCOL_VERSION;
 /// Shortest password accepted.
 pub const PASSWORD_MIN: usize = 8;
 /// Longest cluster name.
@@ -314,7 +317,8 @@ impl Responder {
     ) -> (Vec<u8>, Result<Self, AuthError>) {
         let refuse = |error: AuthError| (crate::encode(&Challenge::Refuse(error.clone())), Err(error));
         // The version comes first: of another one nothing else is read.
-        if let Some(ours) = postcard::take_from_bytes(bytes).ok().map(|(it, _)| it).filter(|it| *it != PROTOCOL_VERSION)
+        if let Some(ours) =
+            postcard::take_from_bytes(bytes).ok().map(|(it, _)| it).filter(|it| !PROTOCOL_VERSIONS_READ.contains(it))
         {
             return refuse(AuthError::Protocol { theirs: PROTOCOL_VERSION, ours });
         }

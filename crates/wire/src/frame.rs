@@ -5,6 +5,7 @@
 
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc32c;
+use std::ops::RangeInclusive;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -12,6 +13,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub const FRAME_MAGIC: u16 = 0xCA17;
 /// Version of the frame layout.
 pub const FRAME_VERSION: u8 = 1;
+/// Versions accepted from a peer. The range must include the version of the previous release.
+const FRAME_VERSIONS_READ: RangeInclusive<u8> = 1..=FRAME_VERSION;
 /// Size of [`FrameHeader`] in bytes.
 pub const FRAME_HEADER_SIZE: usize = 32;
 /// Largest prefix: control messages and data headers.
@@ -162,7 +165,7 @@ impl FrameHeader {
             first.copy_from_slice(&bytes[..8]);
             return Err(FrameError::Magic(first));
         }
-        if header.version != FRAME_VERSION {
+        if !FRAME_VERSIONS_READ.contains(&header.version) {
             return Err(FrameError::Version { theirs: header.version });
         }
         let computed = crc32c(&bytes[4..]);

@@ -156,7 +156,13 @@ fn abandon(base: RedbBase) {
 
 /// Opens an image as a server does when it starts; none when it is known to be damaged.
 fn open(path: &Path, size: usize) -> Option<(RedbBase, State)> {
-    let base = measured(size, || RedbBase::open(path)).inspect_err(expect_damage).ok()?;
+    // Patches can write another version into both of redb's slots. Such a file is refused for its format.
+    let expect_refusal = |error: &BaseError| {
+        if !error.what.contains("redb file format") {
+            expect_damage(error);
+        }
+    };
+    let base = measured(size, || RedbBase::open(path)).inspect_err(expect_refusal).ok()?;
     match measured(size, || read(&base)) {
         Ok(state) => Some((base, state)),
         Err(error) => {

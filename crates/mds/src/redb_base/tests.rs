@@ -189,6 +189,66 @@ fn an_image_of_before_gets_its_checksums_when_it_is_opened() {
     }
 }
 
+/// Opens a small image whose header was edited, and returns the error. A refusal must leave the file as it was.
+fn open_edited(edit: impl FnOnce(&mut [u8])) -> BaseError {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("image.redb");
+    small_image(&path);
+    let mut bytes = std::fs::read(&path).unwrap();
+    // If this fails after an update of redb, images of earlier releases need a migration.
+    assert_eq!(file_format::SLOT_OFFSETS.map(|offset| bytes[offset]), [file_format::VERSION; 2]);
+    edit(&mut bytes);
+    std::fs::write(&path, &bytes).unwrap();
+    let error = RedbBase::open(&path).err().expect("the image is not opened");
+    assert!(error.damaged || std::fs::read(&path).unwrap() == bytes, "the file was changed: {error}");
+    error
+}
+
+#[test]
+fn a_redb_file_of_another_format_is_refused_by_name_and_is_not_damaged() {
+    use file_format::{CHECKSUM_OFFSET, SLOT_OFFSETS, SLOT_SIZE};
+    let checksum = |slot: &[u8]| xxhash_rust::xxh3::xxh3_128(&slot[..CHECKSUM_OFFSET]).to_le_bytes();
+    for (version, age) in [(1, "older"), (2, "older"), (4, "newer")] {
+        let in_both_slots = open_edited(|bytes| SLOT_OFFSETS.into_iter().for_each(|offset| bytes[offset] = version));
+        let in_one_sealed_slot = open_edited(|bytes| {
+            let slot = &mut bytes[SLOT_OFFSETS[1]..][..SLOT_SIZE];
+            assert_eq!(checksum(slot), slot[CHECKSUM_OFFSET..], "this is the checksum that redb writes");
+            slot[0] = version;
+            let sum = checksum(slot);
+            slot[CHECKSUM_OFFSET..].copy_from_slice(&sum);
+        });
+        for error in [in_both_slots, in_one_sealed_slot] {
+            let named = error.what.contains(&format!("redb file format {version}, which is {age}"));
+            assert!(named && !error.damaged, "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_the_redb_version_is_damage() {
+    for bit in 0..3 {
+        let flip_in_the_slot_that_counts = |bytes: &mut [u8]| {
+            bytes[file_format::SLOT_OFFSETS[usize::from(bytes[9] & 1)]] ^= 1 << bit;
+        };
+        let error = open_edited(flip_in_the_slot_that_counts);
+        assert!(error.damaged, "{error}");
+    }
+}
+
+#[test]
+fn records_of_a_newer_format_are_refused_by_name_and_are_not_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("image.redb");
+    small_image(&path);
+    let database = Database::create(&path).unwrap();
+    let txn = database.begin_write().unwrap();
+    txn.open_table(MARK).unwrap().insert("format", [FORMAT + 1].as_slice()).unwrap();
+    txn.commit().unwrap();
+    drop(database);
+    let error = RedbBase::open(&path).err().expect("the image is not opened");
+    assert!(error.what.contains("its records have format [3]") && !error.damaged, "{error}");
+}
+
 /// Compares every pair of an image in one step, then ends.
 struct ReadsAll(RedbBase, u32);
 

@@ -2,7 +2,9 @@
 
 use super::bytes::{Put, Take};
 use super::superblock::{COUNT_MAX, ChainPosition, LABEL_BYTES};
-use super::{CHUNK_BLOCKS_MAX, FORMAT_VERSION, Run, SLOT, TAG_BYTES_MAX, VERSION_MAX, is_superblock};
+use super::{
+    CHUNK_BLOCKS_MAX, FORMAT_VERSION, FORMAT_VERSIONS_READ, Run, SLOT, TAG_BYTES_MAX, VERSION_MAX, is_superblock,
+};
 use cairn_env::BufMut;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
@@ -275,7 +277,7 @@ impl GroupHeader {
         let next = Run { start: take.u64()?, end: take.u64()? };
         let after = Run { start: take.u64()?, end: take.u64()? };
         let (record_bytes, _records, run_count, version) = (take.u16()?, take.u16()?, take.u16()?, take.u16()?);
-        if version != FORMAT_VERSION {
+        if !FORMAT_VERSIONS_READ.contains(&version) {
             return Some(Err("version"));
         }
         if group > COUNT_MAX || session > COUNT_MAX {

@@ -1,7 +1,7 @@
 //! The superblock: who the store is, and the root of one checkpoint.
 
 use super::bytes::{Put, Take};
-use super::{FORMAT_VERSION, Pointer, Run, SLOT, SLOTS_MAX, SLOTS_MIN};
+use super::{FORMAT_VERSION, FORMAT_VERSIONS_READ, Pointer, Run, SLOT, SLOTS_MAX, SLOTS_MIN};
 use cairn_stdx::checksum::crc64;
 use cairn_types::ClusterId;
 
@@ -127,7 +127,7 @@ impl Superblock {
             return Err(SuperblockError::Checksum);
         }
         let version = take.u16().ok_or(short.clone())?;
-        if version != FORMAT_VERSION {
+        if !FORMAT_VERSIONS_READ.contains(&version) {
             return Err(SuperblockError::Version { found: version });
         }
         Self::decode_body(&mut take).ok_or(short)?

@@ -10,10 +10,15 @@ use cairn_meta::recover::Listing;
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
-/// First bytes of a file of listings: kind and version.
-const MAGIC: [u8; 8] = *b"CAIRNSC\x01";
+/// First bytes of a file of listings. One byte with the version follows.
+const MAGIC: [u8; 7] = *b"CAIRNSC";
+/// The version that is written.
+const VERSION: u8 = 1;
+/// Versions that are read. The lower bound never moves.
+const VERSIONS_READ: RangeInclusive<u8> = 1..=VERSION;
 /// Memory for the index of a store.
 const CACHE_BYTES: u64 = 64 << 20;
 
@@ -34,9 +39,12 @@ pub fn read_source(source: &Path, cluster_name: &str) -> Result<Vec<Listing>> {
 /// # Errors
 /// What is wrong with them.
 pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
-    let Some((magic, rest)) = bytes.split_first_chunk::<8>() else { bail!("it is too short") };
+    let Some(([magic @ .., version], rest)) = bytes.split_first_chunk::<8>() else { bail!("it is too short") };
     if *magic != MAGIC {
         bail!("it is neither the directory of a chunk server nor a file of `cairn cs scan`");
+    }
+    if !VERSIONS_READ.contains(version) {
+        bail!("it has format version {version}, and this release reads up to {VERSION}; use the release that wrote it");
     }
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; make it again") };
@@ -50,7 +58,7 @@ pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
 /// The bytes of a file of listings.
 pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
     let body = cairn_wire::encode(&(cluster_name, listings));
-    [&MAGIC[..], &crc64(&body).to_le_bytes(), &body].concat()
+    [&MAGIC[..], &[VERSION], &crc64(&body).to_le_bytes(), &body].concat()
 }
 
 /// The metadata servers that a chunk server knew last; nobody for a file of listings. Of a directory that cannot be
