@@ -38,5 +38,5 @@ pub use nodes::servers::REPORT_MAX;
 pub use redundancy::placement;
 pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
-pub use storage::record;
+pub use storage::{record, schema};
 pub use userkv::KV_KEY_MAX;

@@ -8,6 +8,7 @@ use crate::redundancy::queue::QueueHeads;
 use crate::storage::keys;
 use crate::storage::kv::{BaseKv, Kv, Memtable, Overlay, Pairs};
 use crate::storage::record::{Globals, Inode, Server, Session};
+use crate::storage::schema::Record;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
@@ -458,7 +459,7 @@ impl<K: Kv> Meta<K> {
         self.kv.put(key, value);
     }
 
-    pub(crate) fn put_record<T: Serialize>(&mut self, key: &[u8], record: &T) {
+    pub(crate) fn put_record<T: Record>(&mut self, key: &[u8], record: &T) {
         let value = self.encode_record(record);
         self.put(key, value);
     }
@@ -483,7 +484,7 @@ impl<K: Kv> Meta<K> {
         self.kv.view(key, |bytes| bytes.map(decode_record))
     }
 
-    pub(crate) fn encode_record<T: Serialize>(&mut self, record: &T) -> Vec<u8> {
+    pub(crate) fn encode_record<T: Record>(&mut self, record: &T) -> Vec<u8> {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
         let scratch = postcard::to_extend(record, scratch).expect("every record can be encoded");

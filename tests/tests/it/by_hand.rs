@@ -21,15 +21,20 @@ pub struct Node {
     pub level: Option<u32>,
     /// Where it runs that; none for this machine itself.
     pub host: Option<Host>,
+    /// The executable that it runs.
+    pub program: PathBuf,
+    /// The name of its cluster.
+    pub cluster: &'static str,
 }
 
 impl Node {
     pub fn new(root: &Path, name: &str) -> Self {
-        Self { etc: root.join(name), root: root.to_path_buf(), running: Vec::new(), level: None, host: None }
+        let (etc, program) = (root.join(name), process::binary());
+        Self { etc, root: root.to_path_buf(), running: Vec::new(), level: None, host: None, program, cluster: "hand" }
     }
 
     fn command(&self, words: &[&str]) -> Command {
-        let program = process::binary();
+        let program = &self.program;
         let mut command = match &self.host {
             Some(host) => host.command(program),
             None => Command::new(program),
@@ -38,7 +43,7 @@ impl Node {
             .args(words)
             .args(little_space(words))
             .env("CAIRN_CONFIG_DIR", &self.etc)
-            .env("CAIRN_CLUSTER", "hand")
+            .env("CAIRN_CLUSTER", self.cluster)
             .current_dir(&self.root);
         if let Some(level) = self.level {
             command.env("CAIRN_RELEASE_LEVEL", level.to_string());

@@ -7,6 +7,7 @@
 
 mod by_hand;
 mod chaos;
+mod compat;
 mod crash;
 mod disaster;
 mod ending;

@@ -1,12 +1,14 @@
 //! A rolling upgrade of real processes, by hand, while a volume is written and read; the end of it, and what is refused
-//! afterwards. A process of the release before is the same executable told to behave as one.
+//! afterwards. In the gate, the older release is the same executable told to behave as one. The soak uses the real
+//! binary of 0.1.0.
 
 use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs, voters};
 use cairn_tests::cluster::scratch;
 use cairn_tests::nbd::NbdClient;
-use cairn_tests::process::{HANGS, pause, poll};
+use cairn_tests::process::{self, HANGS, pause, poll};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -15,7 +17,24 @@ const BLOCK: usize = 4096;
 /// Blocks written in turn, far enough apart to be in several chunks.
 const BLOCKS: u64 = 32;
 const STRIDE: u64 = 1 << 20;
-const OLD: Option<u32> = Some(2);
+
+/// An executable, and the level that it is told to run at.
+#[derive(Clone)]
+struct Release {
+    program: PathBuf,
+    level: Option<u32>,
+}
+
+impl Release {
+    fn current() -> Self {
+        Self { program: process::binary(), level: None }
+    }
+
+    /// Makes `node` start this release from now on.
+    fn install(&self, node: &mut Node) {
+        (node.program, node.level) = (self.program.clone(), self.level);
+    }
+}
 
 /// Writes and reads back for as long as it lives; a connection that ends is made again, what was under way then may
 /// have happened or not.
@@ -87,17 +106,17 @@ impl Load {
     }
 }
 
-fn restart(node: &mut Node, name: &str, words: &[&str], level: Option<u32>) {
+fn restart(node: &mut Node, name: &str, words: &[&str], release: &Release) {
     node.stop(name);
-    node.level = level;
+    release.install(node);
     node.start(name, words);
-    node.level = None;
+    Release::current().install(node);
 }
 
 /// Restarts a server with a release and waits until everybody is there.
-fn roll(node: &mut Node, name: &str, level: Option<u32>, load: &Load) {
+fn roll(node: &mut Node, name: &str, release: &Release, load: &Load) {
     let role = name.trim_end_matches(char::is_numeric).to_owned();
-    restart(node, name, &[&role, "run", "-r", name], level);
+    restart(node, name, &[&role, "run", "-r", name], release);
     node.wait_for(&format!("{name} is back"), |stat| {
         let silent = stat["mds"].as_array().is_some_and(|all| all.iter().any(|mds| mds["state"] == "silent"));
         voters(stat) == 3 && active(stat) == 3 && !silent
@@ -119,10 +138,22 @@ fn wait_for_levels(node: &Node, expected: &(u64, Vec<Option<u64>>)) {
 
 #[test]
 fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finalized() {
+    upgrade_from(&Release { level: Some(2), ..Release::current() });
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_1_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
+    upgrade_from(&Release { program: crate::compat::release::binary(), level: None });
+}
+
+/// Makes a cluster with `old`, which is of level 2, and upgrades it.
+fn upgrade_from(old: &Release) {
+    let new = &Release::current();
     let scratch = scratch();
     let addrs = free_addrs(7);
     let mut node = Node::new(scratch.path(), "etc");
-    node.level = OLD;
+    old.install(&mut node);
     first_mds(&mut node, &addrs[0]);
     for number in 2..=3 {
         let repository = format!("mds{number}");
@@ -137,7 +168,7 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
     node.done(&["volume", "create", "vol", "1G", "--replicas", "3:2", "--chunk-size", "4M"]);
     let serve = ["nbd", "serve", "vol", "--listen", &addrs[6]];
     node.start("nbd", &serve);
-    node.level = None;
+    new.install(&mut node);
     let port = addrs[6].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     let load = Load::start(port);
     load.goes_on();
@@ -146,17 +177,17 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
     node.cairn(&["upgrade", "--finalize"]).must_fail("nothing new runs", 1, "nothing to finalize");
 
     // In no good order, and some of them back.
-    for (name, level) in [
-        ("cs1", None),
-        ("mds2", None),
-        ("mds1", None),
-        ("cs2", None),
-        ("mds2", OLD),
-        ("cs1", OLD),
-        ("mds3", None),
-        ("cs3", None),
+    for (name, release) in [
+        ("cs1", new),
+        ("mds2", new),
+        ("mds1", new),
+        ("cs2", new),
+        ("mds2", old),
+        ("cs1", old),
+        ("mds3", new),
+        ("cs3", new),
     ] {
-        roll(&mut node, name, level, &load);
+        roll(&mut node, name, release, &load);
     }
     let text = poll("a leader refuses", HANGS, || {
         let outcome = node.cairn(&["upgrade", "--finalize"]);
@@ -165,11 +196,11 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
     });
     assert!(["is of level 2", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
     for name in ["mds2", "cs1"] {
-        roll(&mut node, name, None, &load);
+        roll(&mut node, name, new, &load);
     }
     wait_for_levels(&node, &(2, at(3)));
     node.cairn(&["upgrade", "--finalize"]).must_fail("the export is old", 1, "nbd");
-    restart(&mut node, "nbd", &serve, None);
+    restart(&mut node, "nbd", &serve, new);
     load.goes_on();
     // Sessions that just ended are counted for some seconds.
     poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
@@ -177,22 +208,22 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
     load.goes_on();
     assert!(node.done(&["get-event"]).contains("the cluster is at level 3 from now on"));
 
-    refuses_the_release_before(&mut node, &load);
+    refuses_the_release_before(&mut node, old, &load);
     let writes = load.end();
     eprintln!("{writes} writes were acknowledged meanwhile, and every block held what was written last");
 }
 
-fn refuses_the_release_before(node: &mut Node, load: &Load) {
+fn refuses_the_release_before(node: &mut Node, old: &Release, load: &Load) {
     for (name, part) in [("mds3", "there is no way back"), ("cs2", "start it with the newer release")] {
         let role = name.trim_end_matches(char::is_numeric);
-        restart(node, name, &[role, "run", "-r", name], OLD);
+        restart(node, name, &[role, "run", "-r", name], old);
         let said = node.gives_up(name);
         assert!(said.contains(part), "{name}: {said}");
         node.run(role, name);
         node.wait_for("it goes on with the newer release", |stat: &Value| voters(stat) == 3 && active(stat) == 3);
         load.goes_on();
     }
-    node.level = OLD;
+    old.install(node);
     node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was raised to level 3");
-    node.level = None;
+    Release::current().install(node);
 }

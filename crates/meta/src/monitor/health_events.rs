@@ -32,7 +32,7 @@ const NAMED_MAX: usize = 64;
 
 /// What was last told of the cluster's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Told {
+pub(crate) struct Told {
     health: ClusterHealth,
     active: u32,
     inactive: u32,
@@ -43,7 +43,7 @@ struct Told {
 
 /// The first of the chunks that are offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct OutOfReach {
+pub(crate) struct OutOfReach {
     volume: VolumeId,
     /// A server that has a current copy.
     cs: CsId,
@@ -54,7 +54,7 @@ struct OutOfReach {
 
 /// How often a server was silent and back lately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct FlapCounter {
+pub(crate) struct FlapCounter {
     since_ns: u64,
     changes: u32,
 }

@@ -65,7 +65,7 @@ struct Lost {
 
 /// How much of a server has been looked at for that.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Survey {
+pub(crate) struct Survey {
     lost: Lost,
     /// The next copy; none when all were looked at.
     next: Option<(VolumeId, u64)>,

@@ -26,7 +26,7 @@ const USAGE_PAUSE_NS: u64 = 600_000_000_000;
 
 /// What was last told of the space that the cluster uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Usage {
+pub(crate) struct Usage {
     /// Thousandths of the capacity.
     used: u16,
     /// On the clock of ticks.

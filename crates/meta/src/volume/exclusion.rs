@@ -35,7 +35,7 @@ const SILENCE_NOTICED_NS: u64 = 2_000_000_000;
 
 /// How far a server has been taken out of the sets of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Exclusion {
+pub(crate) struct Exclusion {
     /// Of the holder that asked.
     epoch: Epoch,
     /// The servers that answered it.

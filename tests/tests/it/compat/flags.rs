@@ -1,0 +1,109 @@
+//! Every command, flag, argument and default of release 0.1.0 is still there. Both sides are read from `-h`.
+
+use super::{assert_none, snapshot};
+use cairn_tests::process::{self, HANGS};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+/// Separates a command from something that a caller must give it. Such facts may go away, but not be added.
+const REQUIRES: &str = ": requires ";
+
+/// The entries under all headings for which `wanted` is true: what is typed, and the description on one line.
+fn entries(help: &str, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
+    let (mut entries, mut inside) = (Vec::<(String, String)>::new(), false);
+    for line in help.lines().filter(|line| !line.is_empty()) {
+        let text = line.trim();
+        match line.len() - line.trim_start().len() {
+            0 => inside = text.strip_suffix(':').is_some_and(&wanted),
+            _ if !inside => {}
+            2 | 6 => {
+                let (typed, description) = text.split_once("  ").unwrap_or((text, ""));
+                entries.push((typed.to_owned(), description.trim().to_owned()));
+            }
+            _ => entries.last_mut().into_iter().for_each(|(_, description)| *description += &format!(" {text}")),
+        }
+    }
+    entries
+}
+
+/// The items of a note such as `[possible values: text, json]`.
+fn note<'a>(description: &'a str, label: &str) -> Vec<&'a str> {
+    let text = description.split_once(&format!("[{label}: ")).and_then(|(_, rest)| rest.split_once(']'));
+    text.map_or_else(Vec::new, |(items, _)| items.split(", ").collect())
+}
+
+fn aliases(description: &str) -> Vec<&str> {
+    [note(description, "alias"), note(description, "aliases")].concat()
+}
+
+/// One fact for a flag or an argument, and one for its default and for each of its possible values.
+fn value_facts(subject: String, description: &str) -> Vec<String> {
+    let defaults = note(description, "default").into_iter().map(|value| format!("{subject} defaults to {value}"));
+    let values = note(description, "possible values").into_iter().map(|value| format!("{subject} accepts {value}"));
+    defaults.chain(values).chain([subject.clone()]).collect()
+}
+
+/// The facts that the help of one command states.
+fn facts_of(command: &str, help: &str) -> Vec<String> {
+    let mut facts = vec![format!("{command}: exists")];
+    let usage = help.lines().find(|line| line.starts_with("Usage: ")).expect("a usage line");
+    let required = usage.split(' ').filter(|word| word.starts_with('-') || word.starts_with("<-"));
+    facts.extend(required.map(|flag| format!("{command}{REQUIRES}{flag}")));
+    if usage.ends_with("<COMMAND>") {
+        facts.push(format!("{command}{REQUIRES}a subcommand"));
+    }
+    for (index, (typed, description)) in entries(help, |heading| heading == "Arguments").iter().enumerate() {
+        let argument = format!("argument {}", index + 1);
+        facts.extend(value_facts(format!("{command}: {argument}"), description));
+        facts.extend(typed.starts_with('<').then(|| format!("{command}{REQUIRES}{argument}")));
+        facts.extend(typed.ends_with("...").then(|| format!("{command}: {argument} repeats")));
+    }
+    for (typed, description) in entries(help, |heading| !["Arguments", "Commands"].contains(&heading)) {
+        let value = if typed.contains('<') { " VALUE" } else { "" };
+        let names = typed.split([' ', ',']).filter(|word| word.starts_with('-')).chain(aliases(&description));
+        facts.extend(names.flat_map(|name| value_facts(format!("{command}: {name}{value}"), &description)));
+    }
+    facts
+}
+
+fn collect(command: &str, facts: &mut BTreeSet<String>) {
+    let mut cairn = Command::new(process::binary());
+    cairn.args(command.split(' ').skip(1)).arg("-h").env("COLUMNS", "100").env("NO_COLOR", "1");
+    let help = process::run(&mut cairn, HANGS).must_succeed(command);
+    facts.extend(facts_of(command, &help));
+    for (name, description) in entries(&help, |heading| heading == "Commands") {
+        for name in aliases(&description).into_iter().chain([name.as_str()]).filter(|name| *name != "help") {
+            collect(&format!("{command} {name}"), facts);
+        }
+    }
+}
+
+/// What would make a command line fail, or mean something else, that worked with `old`.
+fn breaks(old: &BTreeSet<String>, new: &BTreeSet<String>) -> Vec<String> {
+    let lost = old.difference(new).filter(|fact| !fact.contains(REQUIRES));
+    let was_there = |(command, _): (&str, &str)| old.contains(&format!("{command}: exists"));
+    let required = new.difference(old).filter(|fact| fact.split_once(REQUIRES).is_some_and(was_there));
+    lost.map(|fact| format!("lost: {fact}")).chain(required.map(|fact| format!("new:  {fact}"))).collect()
+}
+
+#[test]
+fn every_command_and_flag_of_0_1_0_is_still_there() {
+    let mut found = BTreeSet::new();
+    collect("cairn", &mut found);
+    assert_none("command lines of release 0.1.0 no longer work", breaks(&snapshot("flags.txt", &found), &found));
+}
+
+#[test]
+fn an_optional_flag_may_be_added_and_nothing_may_change() {
+    let help = "Usage: cairn x [OPTIONS] <A>\n\nArguments:\n  <A>  a\n\nOptions:\n  -n, --count <N>  n [default: 1]\n";
+    let breaks_after = |from: &str, to: &str| {
+        let facts = |help: &str| facts_of("cairn x", help).into_iter().collect();
+        breaks(&facts(help), &facts(&help.replace(from, to)))
+    };
+    assert!(breaks_after("Options:\n", "Options:\n      --new  new\n").is_empty());
+    assert!(breaks_after("<A>", "[RENAMED]").is_empty());
+    assert_eq!(breaks_after("[OPTIONS]", "[OPTIONS] --count <N>"), ["new:  cairn x: requires --count"]);
+    for (from, to) in [("-n, ", "    "), ("--count", "--number"), (" <N>", ""), ("default: 1", "default: 2")] {
+        assert!(!breaks_after(from, to).is_empty(), "{from} to {to} went unnoticed");
+    }
+}

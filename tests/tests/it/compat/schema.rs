@@ -1,0 +1,216 @@
+//! The schema lock: the shape of every type that is stored or sent with postcard.
+//!
+//! postcard identifies fields and variants by position. A lock has one line for each struct and one for each enum
+//! variant, with its index. So a new type or a variant at the end only adds lines, and any other change loses one.
+
+use super::{assert_none, read_lines, released, workspace, write_lines};
+use cairn_meta::schema::{RecordVisitor, visit_records};
+use cairn_meta::{record, recover};
+use cairn_wire::{auth, cs, mds};
+use serde::de::DeserializeOwned;
+use serde_reflection::{ContainerFormat, Format, Named, Tracer, TracerConfig, VariantFormat};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it.
+const NOT_POSTCARD: &[&str] = &["Instant", "Problem", "RecoveredVolume", "Report"];
+
+/// Traces messages and enums. Structs within them are found by themselves; each enum must be named.
+fn trace_all(schema: &mut Schema) {
+    macro_rules! trace {
+        ($($type:ty,)*) => { $(schema.trace::<$type>();)* };
+    }
+    trace! {
+        std::net::SocketAddr,
+        cairn_types::FailureDomain,
+        cairn_types::NodeId,
+
+        auth::AuthError,
+        auth::Challenge,
+        auth::Hello,
+        auth::Proof,
+        auth::Verdict,
+        Result<[u8; 32], auth::AuthError>,
+
+        cs::CsError,
+        cs::CsReply,
+        cs::CsRequest,
+
+        mds::Call,
+        mds::ClusterHealth,
+        mds::CsOrder,
+        mds::CsState,
+        mds::ImagePiece,
+        mds::InodeKind,
+        mds::LeaseMode,
+        mds::MdsError,
+        mds::MdsLag,
+        mds::MdsReply,
+        mds::MdsRequest,
+        mds::OrderKind,
+        mds::Push,
+        mds::RenameMode,
+        mds::ReplicaRole,
+        mds::SessionKind,
+        mds::Severity,
+
+        cairn_meta::Command,
+        record::ChunkState,
+        record::OrderKindRecord,
+        record::Presence,
+        record::SessionState,
+        recover::Listing,
+    }
+    visit_records(schema);
+}
+
+struct Schema {
+    tracer: Tracer,
+    records: BTreeSet<String>,
+}
+
+impl RecordVisitor for Schema {
+    fn visit<T: DeserializeOwned>(&mut self) {
+        let format = self.trace::<T>();
+        self.records.insert(format!("record {}", show(&format)));
+    }
+}
+
+impl Schema {
+    fn of(trace: impl FnOnce(&mut Self)) -> BTreeSet<String> {
+        let mut schema = Self { tracer: Tracer::new(TracerConfig::default()), records: BTreeSet::new() };
+        trace(&mut schema);
+        let registry = schema.tracer.registry();
+        let registry = registry.unwrap_or_else(|error| panic!("add these enums to `trace!` in {}: {error}", file!()));
+        let types = registry.iter().flat_map(|(name, container)| lines_of(name, container));
+        types.chain(schema.records).collect()
+    }
+
+    fn trace<T: DeserializeOwned>(&mut self) -> Format {
+        let hint = "if two types have the same name, give the new one #[serde(rename = \"...\")]";
+        let traced = self.tracer.trace_simple_type::<T>();
+        traced.unwrap_or_else(|error| panic!("trace {}: {error}; {hint}", std::any::type_name::<T>())).0
+    }
+}
+
+fn lines_of(name: &str, container: &ContainerFormat) -> Vec<String> {
+    let body = match container {
+        ContainerFormat::UnitStruct => String::new(),
+        ContainerFormat::NewTypeStruct(inner) => format!(" ({})", show(inner)),
+        ContainerFormat::TupleStruct(items) => format!(" {}", show_tuple(items)),
+        ContainerFormat::Struct(fields) => format!(" {}", show_fields(fields)),
+        ContainerFormat::Enum(variants) => {
+            let line = |(index, variant): (_, &Named<VariantFormat>)| {
+                format!("enum {name} {index:03} {}{}", variant.name, show_variant(&variant.value))
+            };
+            return variants.iter().map(line).collect();
+        }
+    };
+    vec![format!("struct {name}{body}")]
+}
+
+fn show_variant(variant: &VariantFormat) -> String {
+    match variant {
+        VariantFormat::Unit => String::new(),
+        VariantFormat::NewType(inner) => format!(" ({})", show(inner)),
+        VariantFormat::Tuple(items) => format!(" {}", show_tuple(items)),
+        VariantFormat::Struct(fields) => format!(" {}", show_fields(fields)),
+        VariantFormat::Variable(_) => unreachable!("a complete registry has no variables"),
+    }
+}
+
+fn show_fields(fields: &[Named<Format>]) -> String {
+    let fields: Vec<String> = fields.iter().map(|field| format!("{}: {}", field.name, show(&field.value))).collect();
+    format!("{{ {} }}", fields.join(", "))
+}
+
+fn show_tuple(items: &[Format]) -> String {
+    format!("({})", items.iter().map(show).collect::<Vec<_>>().join(", "))
+}
+
+fn show(format: &Format) -> String {
+    match format {
+        Format::TypeName(name) => name.clone(),
+        Format::Option(inner) => format!("Option<{}>", show(inner)),
+        Format::Seq(inner) => format!("Vec<{}>", show(inner)),
+        Format::Map { key, value } => format!("Map<{}, {}>", show(key), show(value)),
+        Format::Tuple(items) => show_tuple(items),
+        Format::TupleArray { content, size } => format!("[{}; {size}]", show(content)),
+        primitive => format!("{primitive:?}").to_lowercase(),
+    }
+}
+
+#[test]
+fn stored_and_sent_types_match_the_schema_lock() {
+    let additions = workspace().join("tests/fixtures/schema.lock");
+    let (old, added) = (read_lines(&released("schema.lock")), read_lines(&additions));
+    let (found, locked) = (Schema::of(trace_all), &old | &added);
+    let new = found.difference(&locked).map(|line| format!("new:  {line}"));
+    if !locked.is_subset(&found) {
+        let lost = locked.difference(&found).map(|line| format!("lost: {line}"));
+        assert_none("a format changed; only new types and variants at the end are allowed", lost.chain(new));
+    } else if std::env::var_os("CAIRN_UPDATE_SCHEMA").is_some() {
+        write_lines(&additions, "Added since release 0.1.0. `cargo xtask schema` adds lines.", found.difference(&old));
+    } else {
+        assert_none("these additions are allowed; lock them with `cargo xtask schema`", new);
+    }
+}
+
+/// All files below `dir`, except those of tests and examples.
+fn source_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).expect("list a directory").map(|entry| entry.expect("an entry").path());
+    let entries = entries.filter(|path| !["tests", "tests.rs", "examples"].iter().any(|name| path.ends_with(name)));
+    entries.flat_map(|path| if path.is_dir() { source_files(&path) } else { vec![path] }).collect()
+}
+
+/// The names by which serde knows the types of a source file that derive `Serialize`.
+fn serialized_types(source: &str) -> Vec<String> {
+    let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let derives = source.split("#[derive(").skip(1).filter_map(|rest| rest.split_once(")]"));
+    let name = |item: &str| {
+        let code = item.lines().map(str::trim).filter(|line| !line.starts_with("//"));
+        let mut words = code.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"_$".contains(c)));
+        words.find(|word| ["struct", "enum", "rename"].contains(word))?;
+        words.find(|word| !word.is_empty()).filter(|name| !name.starts_with('$')).map(str::to_owned)
+    };
+    derives.filter(|(traits, _)| traits.contains("Serialize")).filter_map(|(_, item)| name(item)).collect()
+}
+
+#[test]
+fn the_schema_lock_covers_every_serialized_type() {
+    let traced = Schema::of(trace_all);
+    let traced: BTreeSet<&str> = traced.iter().filter_map(|line| line.split(' ').nth(1)).collect();
+    let read = |path: &PathBuf| std::fs::read_to_string(path).expect("read a source file");
+    let files = source_files(&workspace().join("crates"));
+    let manifests = files.iter().filter(|path| path.ends_with("Cargo.toml"));
+    let manifests = manifests.filter(|path| read(path).contains("\npostcard") || path.ends_with("types/Cargo.toml"));
+    let sources = manifests.flat_map(|path| source_files(&path.with_file_name("src")));
+    let sources = sources.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    let names: Vec<String> = sources.flat_map(|path| serialized_types(&read(&path))).collect();
+    assert!(names.len() > 80, "the search found only {names:?}");
+    let missing = names.iter().filter(|name| !traced.contains(name.as_str()) && !NOT_POSTCARD.contains(&name.as_str()));
+    assert_none(&format!("add these types to `trace!` or `NOT_POSTCARD` in {}", file!()), missing);
+}
+
+#[test]
+#[expect(dead_code, reason = "the types are only traced")]
+fn only_a_variant_at_the_end_keeps_every_line_of_the_lock() {
+    macro_rules! schema {
+        ($($variant:tt)*) => {{
+            #[derive(serde::Deserialize)]
+            enum Message { $($variant)* }
+            Schema::of(|schema| drop(schema.trace::<Message>()))
+        }};
+    }
+    let lock = schema!(A, B { x: u32, y: u32 });
+    assert!(lock.is_subset(&schema!(A, B { x: u32, y: u32 }, C)));
+    for (change, changed) in [
+        ("a variant in the middle", schema!(A, C, B { x: u32, y: u32 })),
+        ("a removed variant", schema!(A)),
+        ("swapped fields", schema!(A, B { y: u32, x: u32 })),
+        ("a new field", schema!(A, B { x: u32, y: u32, z: Option<u8> })),
+        ("another type", schema!(A, B { x: u32, y: i32 })),
+    ] {
+        assert!(!lock.is_subset(&changed), "{change} went unnoticed");
+    }
+}
