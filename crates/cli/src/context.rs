@@ -1,5 +1,6 @@
 //! What every verb needs: which cluster, its key, its metadata servers, a client session.
 
+pub use crate::address::address;
 use crate::exit::usage;
 use crate::{Cli, Output};
 use anyhow::{Context as _, Result, anyhow};
@@ -16,8 +17,11 @@ use std::path::{Path, PathBuf};
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The global arguments, resolved lazily.
+#[derive(Clone)]
 pub struct Context {
     cluster: Option<String>,
+    /// False when no cluster was named, and `cluster` is the only one that this host knows.
+    named: bool,
     mds_addr: Vec<String>,
     /// Addresses given to be remembered; kept in bs.list once the cluster has answered there.
     bootstrap: Vec<SocketAddr>,
@@ -31,23 +35,24 @@ pub struct Context {
 impl Context {
     /// From the command line.
     pub fn new(cli: &Cli) -> Self {
-        let cluster = cli.cluster.clone().or_else(|| std::env::var("CAIRN_CLUSTER").ok());
+        let given = cli.cluster.clone().or_else(|| std::env::var("CAIRN_CLUSTER").ok().filter(|name| !name.is_empty()));
         let (mds_addr, root) = (cli.mds_addr.clone(), cluster::config_dir());
-        Self { cluster, mds_addr, bootstrap: Vec::new(), output: cli.output, patience: PATIENCE, root }
+        let only = || <[String; 1]>::try_from(cluster::known_clusters(&root)).ok().map(|[name]| name);
+        let (named, cluster) = (given.is_some(), given.or_else(only));
+        Self { cluster, named, mds_addr, bootstrap: Vec::new(), output: cli.output, patience: PATIENCE, root }
     }
 
     /// A context for a named cluster, whose servers may be starting at this moment.
     pub fn of(cluster: &str, root: &Path) -> Self {
         let (cluster, root) = (Some(cluster.to_owned()), root.to_owned());
         let (mds_addr, bootstrap, output) = (Vec::new(), Vec::new(), Output::Text);
-        Self { cluster, mds_addr, bootstrap, output, patience: PATIENCE_MAX, root }
+        Self { cluster, named: true, mds_addr, bootstrap, output, patience: PATIENCE_MAX, root }
     }
 
     /// The same with further metadata servers to ask (`-b`).
     pub fn with_bootstrap(&self, bootstrap: &[String]) -> Result<Self> {
-        let addrs = bootstrap.iter().map(|text| address(text, MDS_PORT_DEFAULT)).collect::<Result<_>>()?;
-        let (cluster, mds_addr, root) = (self.cluster.clone(), self.mds_addr.clone(), self.root.clone());
-        Ok(Self { cluster, mds_addr, bootstrap: addrs, output: self.output, patience: self.patience, root })
+        let addrs = crate::address::list(bootstrap, MDS_PORT_DEFAULT)?;
+        Ok(Self { bootstrap: addrs, ..self.clone() })
     }
 
     /// Remembers the addresses of [`Context::with_bootstrap`]: the cluster has answered.
@@ -70,10 +75,17 @@ impl Context {
         self.output == Output::Json
     }
 
-    /// Name of the cluster.
+    /// True when the user named the cluster, with `-c` or `CAIRN_CLUSTER`.
+    pub fn is_named(&self) -> bool {
+        self.named
+    }
+
+    /// Name of the cluster: the one that was named, or else the only one that this host knows.
     pub fn name(&self) -> Result<&str> {
         let Some(name) = self.cluster.as_deref() else {
-            return Err(usage("name the cluster with -c NAME or CAIRN_CLUSTER"));
+            let known = cluster::known_clusters(&self.root);
+            let known = if known.is_empty() { "none yet".to_owned() } else { known.join(", ") };
+            return Err(usage(format!("name the cluster with -c NAME or CAIRN_CLUSTER; this host knows {known}")));
         };
         if !is_cluster_name(name) {
             return Err(usage(format!("`{name}` is not a cluster name: use 1 to 63 of a-z A-Z 0-9 - _")));
@@ -89,7 +101,7 @@ impl Context {
     /// Addresses of the metadata servers: given with `--mds-addr`, else from bs.list and from what the cluster told.
     pub fn mds(&self) -> Result<Vec<SocketAddr>> {
         if !self.mds_addr.is_empty() {
-            return self.mds_addr.iter().map(|text| address(text, MDS_PORT_DEFAULT)).collect();
+            return crate::address::list(&self.mds_addr, MDS_PORT_DEFAULT);
         }
         let files = self.files()?;
         if self.bootstrap.is_empty() || files.bs_list_path().exists() {
@@ -212,12 +224,6 @@ pub fn block_on_config<T>(config: ClientConfig, work: impl AsyncFnOnce(LocalClie
         closed?;
         Ok(value)
     })
-}
-
-/// The address of `HOST[:PORT]`, the first one of a host name.
-pub fn address(text: &str, port: u16) -> Result<SocketAddr> {
-    let found = cluster::addresses(text, port).map_err(usage)?;
-    found.into_iter().next().ok_or_else(|| usage(format!("`{text}` has no address")))
 }
 
 /// The summary of the cluster.

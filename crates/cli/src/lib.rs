@@ -7,6 +7,7 @@
 #[macro_use]
 mod lines;
 
+pub mod address;
 pub mod bench;
 mod confirm;
 pub mod context;

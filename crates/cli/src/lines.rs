@@ -2,21 +2,23 @@
 //! line cannot be written, so a full log disk would take daemons down; these stand in their place in this crate.
 
 use crate::exit;
+use crate::quote::escape;
 use std::fmt::Arguments;
 use std::io::{ErrorKind, Write};
 
-/// A line for whoever asked, on stdout. What cannot be told ends the process: [`out`].
+/// A line for whoever asked, on stdout. What cannot be told ends the process: [`out`]. It may print
+/// several lines, as JSON does, so the caller escapes users' text ([`escape`]).
 macro_rules! println {
     () => { $crate::lines::out(format_args!("")) };
     ($($arg:tt)*) => { $crate::lines::out(format_args!($($arg)*)) };
 }
 
-/// A line for people, on stderr, lost when it cannot be written.
+/// One line for people, on stderr, with control characters escaped. It is lost when it cannot be written.
 macro_rules! eprintln {
     ($($arg:tt)*) => { $crate::lines::err(format_args!($($arg)*)) };
 }
 
-/// A line on stdout from a process that has better things to do than to end when it cannot be written.
+/// As `eprintln!`, but on stdout: for a process that must keep running when the line cannot be written.
 macro_rules! tell {
     ($($arg:tt)*) => { $crate::lines::tell(format_args!($($arg)*)) };
 }
@@ -35,10 +37,10 @@ pub fn out(line: Arguments<'_>) {
 
 /// See `eprintln!` above.
 pub fn err(line: Arguments<'_>) {
-    let _ = writeln!(std::io::stderr().lock(), "{line}");
+    let _ = writeln!(std::io::stderr().lock(), "{}", escape(&line.to_string()));
 }
 
 /// See `tell!` above.
 pub fn tell(line: Arguments<'_>) {
-    let _ = writeln!(std::io::stdout().lock(), "{line}");
+    let _ = writeln!(std::io::stdout().lock(), "{}", escape(&line.to_string()));
 }

@@ -14,7 +14,7 @@
 use cairn_types::HostId;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -85,6 +85,23 @@ pub fn config_dir() -> PathBuf {
         .map_or_else(|| "/etc/cairn".into(), PathBuf::from)
 }
 
+/// Reads a file that users may edit, with or without a byte order mark.
+fn read_text(path: &Path) -> io::Result<String> {
+    cairn_types::text::decode(&std::fs::read(path)?)
+}
+
+/// The names of the clusters for which `root` holds a key or a list of metadata servers, sorted.
+pub fn known_clusters(root: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(root.join("clusters")).into_iter().flatten().flatten();
+    let clusters = entries.filter_map(|entry| ClusterFiles::under(root, entry.file_name().to_str()?).ok());
+    // A directory that this user may not read still counts: otherwise another cluster would look like the only one.
+    let has = |path: PathBuf| path.try_exists().unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    let known = clusters.filter(|files| has(files.key_path()) || has(files.bs_list_path()));
+    let mut names: Vec<String> = known.map(|files| files.name).collect();
+    names.sort();
+    names
+}
+
 /// The files of one cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterFiles {
@@ -128,7 +145,7 @@ impl ClusterFiles {
     }
 
     fn read(&self, path: &Path) -> Result<String, ClusterFileError> {
-        std::fs::read_to_string(path).map_err(|source| match source.kind() {
+        read_text(path).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => ClusterFileError::Unknown { name: self.name.clone(), path: path.to_owned() },
             _ => io_error("read", path)(source),
         })
@@ -193,7 +210,7 @@ impl ClusterFiles {
 
     /// What [`ClusterFiles::keep_servers`] kept; a file that is missing or damaged names nobody.
     fn kept_servers(&self) -> Vec<SocketAddr> {
-        let text = std::fs::read_to_string(self.kept_path()).unwrap_or_default();
+        let text = read_text(&self.kept_path()).unwrap_or_default();
         text.lines().filter_map(|line| line.trim().parse().ok()).take(BS_LIST_MAX).collect()
     }
 
@@ -240,7 +257,7 @@ impl ClusterFiles {
     /// The metadata servers of [`ClusterFiles::keep_lists_of_before`]; a line that names nobody any more counts for
     /// nothing.
     pub fn servers_of_before(&self) -> Vec<SocketAddr> {
-        servers_named(&std::fs::read_to_string(self.before_recovery_path()).unwrap_or_default())
+        servers_named(&read_text(&self.before_recovery_path()).unwrap_or_default())
     }
 
     /// Forgets what the cluster told: it was made anew elsewhere.
@@ -286,9 +303,13 @@ impl ClusterFiles {
 
 /// All that a list names; a line that names nobody counts for nothing.
 fn servers_named(text: &str) -> Vec<SocketAddr> {
-    let entries = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-    let named = entries.filter(|entry| !entry.is_empty());
-    named.filter_map(|entry| addresses(entry, MDS_PORT_DEFAULT).ok()).flatten().collect()
+    text.lines().flat_map(entries).filter_map(|entry| addresses(entry, MDS_PORT_DEFAULT).ok()).flatten().collect()
+}
+
+/// The entries of one line of a list, separated by commas. Joined files may have a byte order mark on any line.
+fn entries(line: &str) -> impl Iterator<Item = &str> {
+    let listed = line.trim_start_matches('\u{feff}').split('#').next().unwrap_or_default();
+    listed.split(',').map(str::trim).filter(|entry| !entry.is_empty())
 }
 
 /// Parses the content of a `bs.list`. A host name stands for all its addresses; a missing port is [`MDS_PORT_DEFAULT`].
@@ -312,6 +333,7 @@ pub fn addresses(text: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
 }
 
 fn addresses_with(text: &str, port: u16, resolve: &mut Resolve<'_>) -> Result<Vec<SocketAddr>, String> {
+    let text = text.trim();
     if let Ok(addr) = text.parse::<SocketAddr>() {
         return Ok(vec![addr]);
     }
@@ -321,7 +343,19 @@ fn addresses_with(text: &str, port: u16, resolve: &mut Resolve<'_>) -> Result<Ve
         }
         _ => (text.trim_matches(['[', ']']), port),
     };
+    if text.parse::<u16>().is_ok() {
+        return Err(format!("`{text}` is only a port; write HOST:PORT, as in 127.0.0.1:{text}"));
+    }
+    // The resolver follows inet_aton(3), which reads `10.1.2` as 10.1.0.2 and `010.0.0.1` as 8.0.0.1.
+    let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()) || is_hexadecimal(part);
+    if !host.is_empty() && host.split('.').all(is_number) && host.parse::<Ipv4Addr>().is_err() {
+        return Err(format!("`{host}` is not an IPv4 address; write four numbers from 0 to 255 without leading zeros"));
+    }
     resolve(host, port).map_err(|error| format!("`{text}` is neither an address nor a known host name: {error}"))
+}
+
+fn is_hexadecimal(text: &str) -> bool {
+    text.strip_prefix("0x").is_some_and(|digits| u32::from_str_radix(digits, 16).is_ok())
 }
 
 /// Finds the addresses of a host.
@@ -337,12 +371,9 @@ pub fn parse_servers_with(
     resolve: &mut Resolve<'_>,
 ) -> Result<Vec<SocketAddr>, ClusterFileError> {
     let mut servers = Vec::new();
-    for (number, line) in text.lines().enumerate() {
+    let numbered = text.lines().enumerate().flat_map(|(number, line)| entries(line).map(move |entry| (number, entry)));
+    for (number, entry) in numbered {
         let line_error = |reason: String| ClusterFileError::Line { path: path.to_owned(), line: number + 1, reason };
-        let entry = line.split('#').next().unwrap_or_default().trim();
-        if entry.is_empty() {
-            continue;
-        }
         if servers.len() >= BS_LIST_MAX {
             return Err(line_error(format!("more than {BS_LIST_MAX} metadata servers")));
         }
@@ -374,7 +405,7 @@ pub fn host_id() -> Result<HostId, ClusterFileError> {
 /// [`ClusterFileError`].
 pub fn host_id_under(root: &Path) -> Result<HostId, ClusterFileError> {
     let path = root.join("host_id");
-    match std::fs::read_to_string(&path) {
+    match read_text(&path) {
         Ok(text) => {
             text.parse().map_err(|_| ClusterFileError::Content { path, what: "a host id (32 hexadecimal digits)" })
         }
@@ -426,6 +457,34 @@ mod tests {
         assert!(matches!(parse("\n#\n"), Err(ClusterFileError::Empty { .. })));
         let error = parse("127.0.0.1:1\n127.0.0.1:port\n").unwrap_err().to_string();
         assert_eq!(error, "bs.list line 2: `port` is not a port number");
+    }
+
+    #[test]
+    fn numbers_that_are_no_address_never_reach_the_resolver() {
+        for text in ["10900", "70000", "10.1.2", "10.1.2:7", "010.0.0.1", "0x7f.1", "256.0.0.1"] {
+            let refused = addresses_with(text, 1, &mut |host, _| panic!("{host} was looked up")).unwrap_err();
+            assert!(refused.contains("only a port") || refused.contains("not an IPv4 address"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn files_saved_on_windows_are_read() {
+        let root = tempfile::tempdir().unwrap();
+        let files = ClusterFiles::under(root.path(), "stor1").unwrap();
+        assert!(known_clusters(root.path()).is_empty());
+        files.write_servers(&[]).unwrap();
+        std::fs::create_dir(root.path().join("clusters/empty")).unwrap();
+        assert_eq!(known_clusters(root.path()), ["stor1"]);
+        let utf8: fn(&str) -> Vec<u8> = |text| format!("\u{feff}{text}\r\n").into_bytes();
+        let utf16 = |text: &str| format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for saved in [utf8, utf16] {
+            std::fs::write(files.bs_list_path(), saved("127.0.0.1:9, 127.0.0.1:10")).unwrap();
+            assert_eq!(files.all_servers().unwrap(), [9, 10].map(|port| SocketAddr::from(([127, 0, 0, 1], port))));
+            std::fs::write(files.key_path(), saved(&"ab".repeat(32))).unwrap();
+            assert_eq!(files.key().unwrap().to_hex(), "ab".repeat(32));
+            std::fs::write(root.path().join("host_id"), saved(&"07".repeat(16))).unwrap();
+            assert_eq!(host_id_under(root.path()).unwrap(), HostId([7; 16]));
+        }
     }
 
     #[test]

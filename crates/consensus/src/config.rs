@@ -82,9 +82,10 @@ impl Config {
         self.log_size_bytes / 6
     }
 
-    /// Largest command in bytes. Also the soft limit of one append message.
+    /// Largest command in bytes: a value of 1 MiB with its key and envelope fits. Also the soft limit of one append
+    /// message. Only the proposer checks it, so followers of an older release accept what this one proposes.
     pub fn command_size_max(&self) -> u64 {
-        (self.log_size_bytes / 32).min(1 << 20)
+        (self.log_size_bytes / 32).min((1 << 20) + (64 << 10))
     }
 }
 

@@ -768,6 +768,7 @@ impl Process for CsCore {
 
 /// What the operator reads when the store cannot be opened, and what to do.
 fn why_not_opened(dir: &str, error: &OpenError) -> String {
+    let dir = cairn_types::text::shell_quote(dir);
     match error {
         // The store may well be whole: removing the server would throw good copies away.
         OpenError::WrongCluster { .. } | OpenError::WrongStore { .. } => format!(

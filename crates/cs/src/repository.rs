@@ -329,7 +329,7 @@ impl Repository {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(String::new()),
             read => read.map_err(system("read", &path))?,
         };
-        Ok(String::from_utf8_lossy(&text).into_owned())
+        Ok(cairn_types::text::decode(&text).unwrap_or_else(|_| String::from_utf8_lossy(&text).into_owned()))
     }
 
     /// Numbers of the disks of chunk servers that had theirs replaced, as [`Repository::set_disks`] left them.
@@ -391,7 +391,8 @@ pub fn read_identity(dir: &Path) -> Result<CsIdentity, RepositoryError> {
         let what = format!("{} bytes are too many for an identity", metadata.len());
         return Err(RepositoryError::Conf { path, line: 0, what });
     }
-    let text = std::fs::read_to_string(&path).map_err(system("read", &path))?;
+    let text = std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes));
+    let text = text.map_err(system("read", &path))?;
     CsIdentity::from_text(&path, &text)
 }
 

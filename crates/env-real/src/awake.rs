@@ -10,7 +10,7 @@
 
 use cairn_types::{Duration, Instant};
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, ErrorKind, Write};
 
 /// Turns are counted over this time.
 const WINDOW: Duration = Duration::from_millis(50);
@@ -26,9 +26,6 @@ const DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 
 /// What is allowed to the cores, in microseconds until they are back; `None` where asking has no effect.
 fn latency_us() -> Option<i32> {
-    if std::env::var_os(VARIABLE).is_some_and(|value| value == "0") {
-        return None;
-    }
     match std::fs::read_to_string(DRIVER).ok()?.trim() {
         "none" => None,
         // A guest: it can only poll or halt, and says that halting takes one microsecond.
@@ -36,6 +33,21 @@ fn latency_us() -> Option<i32> {
         // The first sleeping state (C1): saves power, lets a sibling thread run, is left within a microsecond or two.
         _ => Some(2),
     }
+}
+
+/// Keeps all cores of the host out of deep idle states while the returned file is open.
+///
+/// # Errors
+/// When it is switched off or not permitted; [`ErrorKind::Unsupported`] where it would have no effect.
+pub fn keep_cores_awake() -> io::Result<File> {
+    if std::env::var_os(VARIABLE).is_some_and(|value| value == "0") {
+        return Err(io::Error::other(format!("{VARIABLE}=0")));
+    }
+    let latency = latency_us().ok_or_else(|| io::Error::new(ErrorKind::Unsupported, "no cpuidle driver"))?;
+    let opened = File::options().write(true).open(DEVICE);
+    let mut device = opened.map_err(|error| io::Error::new(error.kind(), format!("open {DEVICE}: {error}")))?;
+    device.write_all(&latency.to_ne_bytes())?;
+    Ok(device)
 }
 
 /// Whether the cores are kept awake by this reactor.
@@ -68,11 +80,7 @@ impl Awake {
         if self.held.is_some() {
             return false;
         }
-        self.held = latency_us().and_then(|latency| {
-            let mut device = File::options().write(true).open(DEVICE).ok()?;
-            device.write_all(&latency.to_ne_bytes()).ok()?;
-            Some(device)
-        });
+        self.held = keep_cores_awake().ok();
         self.hopeless = self.held.is_none();
         self.held.is_some()
     }

@@ -28,6 +28,7 @@ mod ring;
 mod socket;
 mod sys;
 
+pub use awake::keep_cores_awake;
 /// The path of [`coroutine`] in release 0.1.0.
 pub use coroutine as patient;
 pub use coroutine::{CoroutineProcess, Patient, wait_for};

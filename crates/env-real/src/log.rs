@@ -40,7 +40,7 @@ impl Lines {
         let write = move || {
             for part in waiting {
                 match part {
-                    Part::Line(line) => drop(out.write_all(line.as_bytes())),
+                    Part::Line(line) => drop(out.write_all(one_line(&line).as_bytes())),
                     Part::Mark(done) => drop(done.try_send(())),
                 }
             }
@@ -49,7 +49,7 @@ impl Lines {
         Ok(Self { parts, left_out: AtomicU64::new(0) })
     }
 
-    /// Adds some text with its line ends.
+    /// Adds one line with its line end. Control characters within it are escaped.
     pub fn push(&self, text: String) {
         let left_out = self.left_out.load(Ordering::Relaxed);
         if left_out > 0 {
@@ -78,14 +78,19 @@ impl Lines {
     }
 }
 
+/// Names and paths in a message must not start a line of their own or control the terminal of whoever reads the log.
+fn one_line(text: &str) -> String {
+    format!("{}\n", cairn_types::text::escape(text.strip_suffix('\n').unwrap_or(text)))
+}
+
 static STDERR: OnceLock<Option<Lines>> = OnceLock::new();
 
-/// Writes text with its line ends to standard error.
+/// Writes one line with its line end to standard error. Control characters within it are escaped.
 pub fn say(text: String) {
     match STDERR.get_or_init(|| Lines::to(io::stderr()).ok()) {
         Some(lines) => lines.push(text),
         // A daemon whose standard error is gone goes on without a log.
-        None => drop(io::stderr().write_all(text.as_bytes())),
+        None => drop(io::stderr().write_all(one_line(&text).as_bytes())),
     }
 }
 
@@ -203,6 +208,14 @@ mod tests {
         lines.drain();
         let gave_up = u128::from(clock::wall_ns().abs_diff(begun)) >= DRAIN_PATIENCE.as_nanos();
         assert!(gave_up || read.try_recv().as_deref() == Ok("last words\n"));
+    }
+
+    #[test]
+    fn a_name_cannot_forge_a_line() {
+        let (written, read) = mpsc::sync_channel(1);
+        let lines = Lines::to(Held(mpsc::channel().1, written)).expect("a thread");
+        lines.push("open a\n<0>forged\x1b[2J\n".to_owned());
+        assert_eq!(read.recv().as_deref(), Ok("open a\\n<0>forged\\x1b[2J\n"));
     }
 
     #[test]

@@ -67,7 +67,11 @@ pub enum RepositoryError {
         found: String,
     },
     /// Not made by `make-mds`.
-    #[error("{path} is no repository of a metadata server (no mds.json); make one with `cairn -c NAME make-mds -r {path}`", path = path.display())]
+    #[error(
+        "{} is not the directory of a metadata server (no mds.json); create one with `cairn -c NAME make-mds -r {}`",
+        path.display(),
+        cairn_types::text::shell_quote(path)
+    )]
     NotARepository {
         /// The directory.
         path: PathBuf,
@@ -316,7 +320,7 @@ impl Repository {
 
     fn read_identity(dir: &Path) -> Result<Identity, RepositoryError> {
         let path = dir.join("mds.json");
-        let text = match std::fs::read_to_string(&path) {
+        let text = match std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes)) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(RepositoryError::NotARepository { path: dir.to_owned() });

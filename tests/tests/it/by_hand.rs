@@ -397,7 +397,11 @@ fn mistakes_are_refused_with_their_reason() {
     node.cairn(&["mds", "run", "-r", "bad"]).must_fail("a damaged identity", 1, "cairn rm-mds");
     std::fs::write(scratch.path().join("bad/cs.conf"), "format = 1\n?\n").expect("write a file");
     node.cairn(&["cs", "run", "-r", "bad"]).must_fail("a damaged identity", 1, "is damaged, line 2");
-    node.cairn(&["mds", "run", "-r", "full"]).must_fail("no repository", 1, "no repository of a metadata server");
+    node.cairn(&["mds", "run", "-r", "full"]).must_fail(
+        "no repository",
+        1,
+        "is not the directory of a metadata server",
+    );
     node.cairn(&["cs", "run", "-r", "full"]).must_fail("no repository", 1, "is not the directory of a chunk server");
     node.cairn(&["mds", "run", "-r", "mds1"]).must_fail("a second process", 1, "is in use by another process");
 

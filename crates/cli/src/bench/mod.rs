@@ -5,6 +5,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
+mod awake;
 pub mod baseline;
 pub mod cpu;
 mod growth;
@@ -58,7 +59,7 @@ pub struct BenchArgs {
     size: Option<u64>,
     /// Seconds to run, 5 unless given; with `--suite core` how long data grow at its end while memory is watched, 600
     /// unless given; with `--suite recovery` how long a chunk server is away, 60 unless given.
-    #[arg(long)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
     runtime: Option<u64>,
     /// A flush after every so many writes.
     #[arg(long, default_value_t = 0)]
@@ -82,6 +83,8 @@ struct Outcome {
     /// Mean latency divided by that of the raw disk and the loopback together (depth 1) or raw IOPS divided by ours.
     latency_ratio: f64,
     iops_ratio: f64,
+    /// Whether the benchmark kept idle cores out of deep sleep, for Cairn and the baselines alike.
+    keep_awake: bool,
 }
 
 impl BenchArgs {
@@ -130,6 +133,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
     }
     let shape = args.shape()?;
     let size = args.size.unwrap_or(SIZE_DEFAULT);
+    let keep_awake = awake::hold();
     let loopback = baseline::loopback_round_trip(Duration::from_secs(1))?;
     let raw = RawFile::create(&raw_dir(args), size.clamp(64 << 20, 1 << 30))?.run(&shape)?;
     let cairn = cluster.block_on(async |client| {
@@ -150,6 +154,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         cairn,
         raw,
         loopback,
+        keep_awake,
     };
     if cluster.json() {
         println!("{}", serde_json::to_string_pretty(&outcome)?);
@@ -195,8 +200,11 @@ async fn measure(volume: &cairn_client::LocalVolume, shape: &Shape, span: u64) -
 
 fn print_lines(cluster: &Cluster, lines: &[report::Line]) -> Result<()> {
     if cluster.json() {
-        println!("{}", serde_json::to_string_pretty(lines)?);
+        let mut all = serde_json::to_value(lines)?;
+        all.as_array_mut().into_iter().flatten().for_each(|line| line["keep_awake"] = awake::hold().into());
+        println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
+        println!("keep cores awake: {}", if awake::hold() { "on" } else { "off" });
         print_table(lines);
     }
     Ok(())

@@ -68,6 +68,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         let words = ["bench", "--suite", "recovery", "--size", &held, "--runtime", &away];
         return super::suite::run_in_quickstart(cluster, args, &["--no-mount", "--cs-size", &cs_size], &words);
     };
+    super::awake::hold();
     let raw = RawFile::create(&raw_dir(args), 1 << 30)?;
     let shape = |direction| Shape { duration: Duration::from_secs(2), ..Shape::sequential(direction, 1 << 20, 8) };
     let disk = (raw.run(&shape(Direction::Read))?, raw.run(&shape(Direction::Write))?);

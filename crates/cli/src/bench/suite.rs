@@ -38,7 +38,7 @@ pub async fn delete_volume(client: &LocalClient, name: &str) -> Result<()> {
 /// Runs the suite, in a quickstart cluster of its own when no cluster is named.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
     let growth_seconds = args.runtime.unwrap_or(GROWTH_SECONDS);
-    if cluster.name().is_err() {
+    if !cluster.is_named() {
         let seconds = growth_seconds.to_string();
         return run_in_quickstart(cluster, args, &[], &["bench", "--suite", "core", "--runtime", &seconds]);
     }
@@ -46,6 +46,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
     cold_start_line(cluster, &mut lines)?;
     wait_until_settled();
     idle_line(&mut lines);
+    super::awake::hold();
     block_lines(cluster, &raw_dir(args), &mut lines)?;
     let mount = std::env::var_os("CAIRN_MOUNT").map(PathBuf::from);
     let files = match &mount {
@@ -136,7 +137,10 @@ fn block_lines(cluster: &Cluster, dir: &Path, lines: &mut Vec<Line>) -> Result<(
         for (name, shape) in shapes() {
             let (rtt, raw_figures) = baselines_at_rest(&raw, &shape).await?;
             let figures = measure(&volume, &shape, SPAN).await.with_context(|| name.to_owned())?;
-            eprintln!("{name}\n  cairn {figures}\n  raw   {raw_figures}\n  rtt   {:.1} us", rtt.mean_us);
+            eprintln!("{name}");
+            eprintln!("  cairn {figures}");
+            eprintln!("  raw   {raw_figures}");
+            eprintln!("  rtt   {:.1} us", rtt.mean_us);
             out.push((name, figures, raw_figures, rtt));
         }
         load::release(volume).await;
@@ -152,8 +156,8 @@ fn block_lines(cluster: &Cluster, dir: &Path, lines: &mut Vec<Line>) -> Result<(
     Ok(())
 }
 
-/// The loopback and the raw disk while the cluster rests. Off the client's thread, which could not rest otherwise:
-/// while it works it keeps the cores from sleeping deeply, and so does whoever works for it.
+/// The loopback and the raw disk while the cluster rests. They run on another thread, so that the client keeps its
+/// session.
 async fn baselines_at_rest(raw: &Arc<RawFile>, shape: &Shape) -> Result<(Figures, Figures)> {
     const REST: Duration = Duration::from_millis(500);
     tokio::time::sleep(REST).await;

@@ -1,8 +1,10 @@
 //! The process tree of a quickstart cluster: started, watched, stopped in order.
 
 use super::layout::Layout;
+use crate::quote;
 use anyhow::{Context as _, Result, bail};
 use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -12,6 +14,9 @@ use std::time::{Duration, Instant};
 const STOP_DEADLINE: Duration = Duration::from_secs(60);
 /// A front end must serve within this time. After a power cut it waits for the leases of the one before.
 const FRONT_END_DEADLINE: Duration = Duration::from_secs(120);
+
+/// How much of the end of a log is searched for the reason why a daemon ended.
+const LOG_TAIL_SIZE: u64 = 64 << 10;
 
 /// A running daemon.
 pub struct Running {
@@ -23,16 +28,16 @@ pub struct Running {
     pub place: String,
     child: Child,
     reported: bool,
+    /// Size of its log when it started: what lies before is from earlier runs.
+    log_start: u64,
 }
 
 /// A daemon that ended by itself.
 pub struct Ended {
     /// As in [`Running`].
     pub label: String,
-    /// How it ended.
-    pub status: ExitStatus,
-    /// The last line of its log.
-    pub last_words: String,
+    /// Why it ended, from its log.
+    pub reason: String,
 }
 
 /// All daemons of the cluster.
@@ -88,6 +93,31 @@ fn now() -> Instant {
     Instant::now()
 }
 
+impl Running {
+    /// Why it ended with `status`.
+    fn reason(&self, layout: &Layout, status: ExitStatus) -> String {
+        let mut log = Vec::new();
+        // Without its log, the status is all there is to say.
+        let _ = File::open(layout.log_file(&self.label)).and_then(|mut file| {
+            let end = file.metadata()?.len();
+            file.seek(SeekFrom::Start(self.log_start.max(end.saturating_sub(LOG_TAIL_SIZE))))?;
+            file.read_to_end(&mut log)
+        });
+        let log = String::from_utf8_lossy(&log);
+        reason_in(&log, status.code().is_some_and(|code| code != 0)).unwrap_or_else(|| status.to_string())
+    }
+}
+
+/// The error or the panic in a daemon's log. Its last line counts only if it `failed` by itself and was not killed.
+fn reason_in(log: &str, failed: bool) -> Option<String> {
+    let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
+    if let Some(at) = lines.iter().position(|line| line.starts_with("thread '") && line.contains(" panicked at ")) {
+        return Some(lines[at..].iter().take(2).copied().collect::<Vec<_>>().join(" "));
+    }
+    let error = lines.iter().rev().find_map(|line| line.strip_prefix("cairn: "));
+    error.or(lines.last().copied()).filter(|_| failed).map(str::to_owned)
+}
+
 impl<'a> Children<'a> {
     /// No daemons yet.
     pub fn new(layout: &'a Layout) -> Result<Self> {
@@ -116,13 +146,14 @@ impl<'a> Children<'a> {
         use std::os::unix::process::CommandExt;
         let log_path = self.layout.log_file(label);
         let log = File::options().create(true).append(true).open(&log_path)?;
+        let log_start = log.metadata()?.len();
         let mut command = Command::new(&self.exe);
         command.args(words).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
         self.layout.environment(&mut command)?;
         die_with_parent(&mut command);
         let child = command.spawn().with_context(|| format!("start {label}"))?;
         let (label, place) = (label.to_owned(), place.to_owned());
-        self.running.push(Running { label, pid: child.id(), place, child, reported: false });
+        self.running.push(Running { label, pid: child.id(), place, child, reported: false, log_start });
         Ok(())
     }
 
@@ -140,25 +171,22 @@ impl<'a> Children<'a> {
                 at += 1;
                 continue;
             };
-            let label = self.running.remove(at).label;
-            let last_words = self.last_words(&label);
-            self.ended.push(Ended { label, status, last_words });
+            let running = self.running.remove(at);
+            let reason = running.reason(self.layout, status);
+            self.ended.push(Ended { label: running.label, reason });
         }
         Ok(&self.ended[known..])
     }
 
-    /// Fails when the daemon started last, a front end, has ended.
+    /// Fails when the daemon started last, a front end, has ended, and takes it from the list.
     fn fail_if_front_end_ended(&mut self) -> Result<()> {
-        let Some(running) = self.running.last_mut() else { return Ok(()) };
-        let Some(status) = running.child.try_wait()? else { return Ok(()) };
-        let label = running.label.clone();
-        bail!("{label} ended with {status}: {}", self.last_words(&label))
-    }
-
-    /// The last line of a daemon's log.
-    fn last_words(&self, label: &str) -> String {
-        let log = std::fs::read_to_string(self.layout.log_file(label)).unwrap_or_default();
-        log.lines().last().unwrap_or("it said nothing").to_owned()
+        let Some(mut running) = self.running.pop() else { return Ok(()) };
+        self.report_ended(|line| eprintln!("{line}"));
+        match running.child.try_wait() {
+            Ok(Some(status)) => bail!("{} failed to start: {}", running.label, running.reason(self.layout, status)),
+            _ => self.running.push(running),
+        }
+        Ok(())
     }
 
     /// Waits until the NBD server accepts connections.
@@ -194,24 +222,28 @@ impl<'a> Children<'a> {
         Ok(())
     }
 
-    /// Waits until somebody asks to stop; says so when a daemon ends meanwhile and how to start it again.
+    /// Waits until somebody asks to stop, and reports the daemons that end meanwhile.
     pub fn wait_for_stop(&mut self, stop: &StopFlag) {
         while !stop.is_set() {
-            for running in self.running.iter_mut().filter(|running| !running.reported) {
-                if let Ok(Some(status)) = running.child.try_wait() {
-                    running.reported = true;
-                    let role = running.label.trim_end_matches(|c: char| c.is_ascii_digit());
-                    tell!(
-                        "{} (pid {}) ended with {status}; the cluster goes on without it",
-                        running.label,
-                        running.pid
-                    );
-                    if matches!(role, "mds" | "cs") {
-                        tell!("  start it again: cairn {role} run -r {}", running.place);
-                    }
-                }
-            }
+            self.report_ended(|line| tell!("{line}"));
             pause(Duration::from_millis(100));
+        }
+    }
+
+    /// Reports each daemon that has ended, once: why it ended and how to start it again.
+    pub fn report_ended(&mut self, print: impl Fn(String)) {
+        for running in self.running.iter_mut().filter(|running| !running.reported) {
+            let Ok(Some(status)) = running.child.try_wait() else { continue };
+            running.reported = true;
+            print(format!("{} (pid {}) exited: {}", running.label, running.pid, running.reason(self.layout, status)));
+            print(format!(
+                "  the cluster continues without it; log: {}",
+                self.layout.log_file(&running.label).display()
+            ));
+            let role = running.label.trim_end_matches(|c: char| c.is_ascii_digit());
+            if matches!(role, "mds" | "cs") {
+                print(format!("  start it again: cairn {role} run -r {}", quote::shell(&running.place)));
+            }
         }
     }
 
@@ -269,7 +301,7 @@ fn is_mount_point(dir: &Path) -> bool {
 pub fn take_away_dead_mount(dir: &Path) -> Result<()> {
     let is_dead = || std::fs::metadata(dir).is_err_and(|error| error.raw_os_error() == Some(libc::ENOTCONN));
     while is_dead() {
-        let left = || format!("a mount that died is still on {}; take it away with `umount -l`", dir.display());
+        let left = || format!("a stale mount is in the way; remove it with `umount -l {}`", quote::shell(dir));
         cairn_fuse::mount::unmount(dir, true).with_context(left)?;
     }
     Ok(())
@@ -290,5 +322,18 @@ fn die_with_parent(command: &mut Command) {
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM);
             Ok(())
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::reason_in;
+
+    #[test]
+    fn the_reason_is_the_error_or_the_panic_and_not_any_last_line() {
+        assert_eq!(reason_in("listening\ncairn: no disk\nlate line\n", true).as_deref(), Some("no disk"));
+        assert_eq!(reason_in("listening\n", false), None, "it was killed");
+        let panic = "up\n\nthread 'main' panicked at a.rs:1:1:\nI1 broken\nnote: run with RUST_BACKTRACE=1\n";
+        assert_eq!(reason_in(panic, false).as_deref(), Some("thread 'main' panicked at a.rs:1:1: I1 broken"));
     }
 }

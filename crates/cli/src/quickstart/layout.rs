@@ -10,6 +10,7 @@
 //! ```
 
 use crate::context::Context;
+use crate::quote;
 use crate::verbs;
 use crate::verbs::cs::{CsOptions, Place};
 use anyhow::{Context as _, Result, bail};
@@ -53,7 +54,7 @@ pub struct State {
 
 impl State {
     fn from_text(text: &[u8]) -> Result<Self> {
-        let state: Self = serde_json::from_slice(text)?;
+        let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
         let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
         if (mds, cs) != (MDS_COUNT, CS_COUNT) {
             bail!("it names {mds} + {cs} servers, not {MDS_COUNT} + {CS_COUNT}");
@@ -194,7 +195,7 @@ impl Layout {
                 "{wrong}, and cannot be made anew from the directories of the servers. They are left as they are, and \
                  their data are not lost: each server that is whole can be run by hand (`. {}`, then \
                  `cairn mds run -r DIR` and `cairn cs run -r DIR`). What has to be mended first",
-                dir.join("env").display()
+                quote::shell(dir.join("env"))
             )
         })?;
         let layout = Self { dir, state };
@@ -286,8 +287,7 @@ impl Layout {
             "# To use this cluster in a shell: . {path}\nexport CAIRN_CLUSTER={name} CAIRN_CONFIG_DIR={etc}\n\
              export CAIRN_QUICKSTART_DIR={dir} CAIRN_NBD='{nbd_uri}'\n\
              case \":$PATH:\" in *:{bin}:*) ;; *) export PATH={bin}:\"$PATH\" ;; esac\n",
-            // A comment ends with its line, whatever the quotes say.
-            path = quoted(&path).replace('\n', r"\n"),
+            path = quote::shell(&path),
             name = self.state.cluster,
             etc = quoted(&self.config_dir()),
             dir = quoted(&self.dir),
@@ -305,13 +305,6 @@ impl Layout {
         let addrs: Vec<SocketAddr> = (1..=MDS_COUNT).map(|n| self.mds_addr(n)).collect();
         verbs::mds::make_first(context, key, addrs[0], &self.mds_dir(1))?;
         context.add_to_bs_list(&addrs)
-    }
-
-    /// Adds metadata server `n`.
-    pub fn join_mds(&self, context: &Context, n: usize) -> Result<()> {
-        cairn_mds::repository::prepare(&self.mds_dir(n))?;
-        verbs::mds::join(context, &context.key()?, self.mds_addr(n), &self.mds_dir(n))?;
-        Ok(())
     }
 
     /// Identity of the cluster, from the first metadata server.
@@ -349,7 +342,7 @@ impl Layout {
             .env("CAIRN_CLUSTER", &self.state.cluster)
             .env("CAIRN_CONFIG_DIR", self.config_dir())
             .env("CAIRN_QUICKSTART_DIR", &self.dir)
-            .env("PATH", std::env::join_paths(path)?);
+            .env("PATH", std::env::join_paths(path).context("the path of --dir must not contain a colon")?);
         Ok(())
     }
 }

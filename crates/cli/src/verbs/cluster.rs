@@ -1,10 +1,13 @@
 //! Verbs about the cluster as a whole: services, health, configuration, events, fencing.
 
+use super::alerts::{self, Details};
+use super::placement;
 use crate::context::{Context, topology, unexpected};
 use crate::exit::usage;
+use crate::quote::escape;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
-use cairn_types::{ClientId, Duration, HostId, format_size};
+use cairn_types::{ClientId, Duration, HostId, InodeId, format_size};
 use cairn_wire::mds::{
     ClusterEvent, ClusterHealth, ClusterStat, CsFlags, CsInfo, CsState, MdsCondition, MdsError, MdsInfo, MdsLag,
     MdsReply, MdsRequest, Severity,
@@ -56,6 +59,7 @@ const REVOKE_LOOKS_MAX: u32 = 160;
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
     /// Id of the client, as `stat` shows it.
+    #[arg(value_parser = |text: &str| super::id::<u64>(text, "CL#", "client"))]
     client: u64,
 }
 
@@ -80,7 +84,7 @@ fn place_word(cs: &CsInfo) -> String {
     let place = &cs.location;
     let named = [("site", &place.site), ("room", &place.room), ("row", &place.row), ("rack", &place.rack)];
     let given = named.iter().filter(|(_, name)| !name.is_empty());
-    given.map(|(level, name)| format!("{level} {name}")).collect::<Vec<_>>().join(", ")
+    given.map(|(level, name)| format!("{level} {}", escape(name))).collect::<Vec<_>>().join(", ")
 }
 
 fn mds_condition(stat: &ClusterStat, server: &MdsInfo) -> MdsCondition {
@@ -100,13 +104,23 @@ fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     }
 }
 
+/// As [`mds_word`], for people. JSON keeps the value `silent`.
+fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
+    match mds_word(stat, server) {
+        "silent" => "unreachable",
+        word => word,
+    }
+}
+
 /// A word more when its disk has no room.
 fn room_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     if mds_condition(stat, server).no_room { ", no room on its disk" } else { "" }
 }
 
-fn health_word(health: ClusterHealth) -> &'static str {
-    match health {
+/// Word for the health of the cluster. One without chunk servers cannot store data, so it is not healthy.
+pub fn health_word(stat: &ClusterStat) -> &'static str {
+    match stat.health {
+        ClusterHealth::Healthy if !alerts::has_chunk_servers(stat) => "degraded",
         ClusterHealth::Healthy => "healthy",
         ClusterHealth::Degraded => "degraded",
         ClusterHealth::Failed => "failed",
@@ -150,29 +164,33 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&json!({"mds": mds, "cs": cs}))?);
         return Ok(());
     }
-    println!("{:<5} {:>6}  {:<22} {:<10} {:<5} REPOSITORY", "TYPE", "ID", "ADDRESS", "STATE", "FLAGS");
+    println!("{:<5} {:>6}  {:<22} {:<11} {:<5} REPOSITORY", "TYPE", "ID", "ADDRESS", "STATE", "FLAGS");
     for server in mds {
-        let state = mds_word(&stat, server);
-        println!("{:<5} {:>6}  {:<22} {state:<10} {:<5} {}", "MDS", server.mds.0, server.addr, "", server.repository);
+        let (state, repository) = (mds_label(&stat, server), escape(&server.repository));
+        println!("{:<5} {:>6}  {:<22} {state:<11} {:<5} {repository}", "MDS", server.mds.0, server.addr, "");
     }
     for server in cs {
         let state = state_word(server.state);
-        let flags = server.stats.flags;
-        println!("{:<5} {:>6}  {:<22} {state:<10} {flags:<5} {}", "CS", server.cs.0, server.addr, server.repository);
+        let (flags, repository) = (server.stats.flags, escape(&server.repository));
+        println!("{:<5} {:>6}  {:<22} {state:<11} {flags:<5} {repository}", "CS", server.cs.0, server.addr);
     }
     Ok(())
 }
 
 /// Runs `stat`.
 pub fn stat(context: &Context) -> Result<()> {
-    let stat = stat_of(context)?;
+    let (details, stat) = context.block_on(async |client| {
+        let stat = crate::context::stat(&client).await?;
+        Ok((Details::fetch(&client, &stat).await, stat))
+    })?;
     if context.json() {
-        return stat_json(&stat);
+        return stat_json(&stat, &details);
     }
-    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(stat.health));
+    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(&stat));
     if let Some(reason) = &stat.brake {
-        println!("Copying to other servers waits for an operator: {reason}");
+        println!("Automatic repair is suspended: {}", escape(reason));
     }
+    details.alerts(&stat).iter().for_each(|line| println!("{}", escape(line)));
     let free = stat.capacity.saturating_sub(stat.used);
     let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
@@ -180,13 +198,13 @@ pub fn stat(context: &Context) -> Result<()> {
         println!("{line}");
     }
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
-    print_chunks(&stat);
+    println!("{}", chunks_line(&stat));
     println!("\n{:<6} {:<22} STATE", "MDS", "ADDRESS");
     for server in &stat.mds {
-        let state = mds_word(&stat, server);
+        let state = mds_label(&stat, server);
         println!("{:<6} {:<22} {state}{}", server.mds.0, server.addr, room_word(&stat, server));
     }
-    let place_title = if stat.cs.iter().all(|cs| place_word(cs).is_empty()) { "" } else { "  PLACE" };
+    let place_title = if stat.cs.iter().all(|cs| place_word(cs).is_empty()) { "" } else { "  LOCATION" };
     println!(
         "\n{:<6} {:<22} {:<16} {:<9} {:>4} {:>10} {:>10} {:>7} {:>6} {:<5}{place_title}",
         "CS", "ADDRESS", "HOST", "STATE", "TIER", "SPACE", "USED", "CHUNKS", "QUEUE", "FLAGS"
@@ -197,7 +215,7 @@ pub fn stat(context: &Context) -> Result<()> {
             "{:<6} {:<22} {:<16} {:<9} {:>4} {space:>10} {used:>10} {:>7} {:>6} {:<5}  {}",
             cs.cs.0,
             cs.addr,
-            cs.location.host_name,
+            escape(&cs.location.host_name),
             state_word(cs.state),
             cs.tier,
             cs.stats.chunks,
@@ -214,7 +232,8 @@ pub fn stat(context: &Context) -> Result<()> {
     }
     println!("\n{:<8} {:<16} {:>7}  PURPOSE", "CLIENT", "HOST", "LEASES");
     for client in &stat.clients {
-        println!("{:<8} {:<16} {:>7}  {}", client.client.0, client.host_name, client.leases, client.purpose);
+        let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));
+        println!("{:<8} {host:<16} {:>7}  {purpose}", client.client.0, client.leases);
     }
     Ok(())
 }
@@ -243,7 +262,7 @@ fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
     let c = &stat.chunks;
     let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
     [
-        ("healthy", c.healthy, "OK"),
+        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
         ("standby", c.standby, verdict(c.standby, "WARN")),
         ("degraded", c.degraded, verdict(c.degraded, "WARN")),
         ("urgent", c.urgent, verdict(c.urgent, "WARN")),
@@ -258,22 +277,20 @@ fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
     ]
 }
 
-fn print_chunks(stat: &ClusterStat) {
-    let c = &stat.chunks;
-    let shown: Vec<String> = chunk_states(stat)
-        .iter()
-        .filter(|(name, count, _)| *count > 0 || *name == "healthy")
-        .map(|(name, count, verdict)| {
-            let percent = if c.total == 0 { 100.0 } else { 100.0 * *count as f64 / c.total as f64 };
-            // Of these, copies are counted, and a chunk has several.
-            let share = if *name == "damaged" { "copies".to_owned() } else { format!("({percent:.0} %)") };
-            format!("{name} {count} {share} [{verdict}]")
-        })
-        .collect();
-    println!("Chunks: {} in all; {}", c.total, shown.join(", "));
+fn chunks_line(stat: &ClusterStat) -> String {
+    let total = stat.chunks.total;
+    let shown = |(name, count, verdict): (&str, u64, &str)| match (name, per_cent(count, total)) {
+        _ if count == 0 && (name != "healthy" || total == 0) => None,
+        // These two count replicas, and a chunk has several.
+        ("damaged" | "deleting", _) => Some(format!("{name} {count} replicas [{verdict}]")),
+        (_, 0) if count > 0 => Some(format!("{name} {count} (<1 %) [{verdict}]")),
+        (_, percent) => Some(format!("{name} {count} ({percent} %) [{verdict}]")),
+    };
+    let states: Vec<String> = chunk_states(stat).into_iter().filter_map(shown).collect();
+    format!("Chunks: {total} total{}{}", if states.is_empty() { "" } else { "; " }, states.join(", "))
 }
 
-fn stat_json(stat: &ClusterStat) -> Result<()> {
+fn stat_json(stat: &ClusterStat, details: &Details) -> Result<()> {
     let c = &stat.chunks;
     let states = chunk_states(stat);
     let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
@@ -290,12 +307,18 @@ fn stat_json(stat: &ClusterStat) -> Result<()> {
         .iter()
         .map(|s| json!({"id": s.client.0, "host": s.host_name, "purpose": s.purpose, "leases": s.leases}))
         .collect();
+    let with_times = |cs: &CsInfo| {
+        let mut value = cs_json(cs);
+        value["down_since_ns"] = json!(details.down_since_ns(cs));
+        value["rebuild_at_ns"] = json!(details.rebuild_at_ns(cs));
+        value
+    };
     let value = json!({
-        "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat.health),
-        "copying_waits": stat.brake,
+        "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
+        "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
         "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
         "chunks": counts, "chunk_verdicts": verdicts,
-        "mds": mds, "cs": stat.cs.iter().map(cs_json).collect::<Vec<_>>(), "clients": clients,
+        "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
     });
     println!("{}", serde_json::to_string_pretty(&value)?);
     Ok(())
@@ -323,11 +346,26 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
         .iter()
         .map(|pair| {
             let (key, value) = pair.split_once('=').ok_or_else(|| usage(format!("`{pair}` is not key=value")))?;
-            Ok((key.to_owned(), value.to_owned()))
+            Ok((key.trim().to_owned(), parameter_value(key.trim(), value.trim())))
         })
         .collect::<Result<_>>()?;
-    context.call(MdsRequest::ConfigSet { pairs })?;
-    Ok(())
+    let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
+    context.block_on(async |client| {
+        client.call(MdsRequest::ConfigSet { pairs }).await?;
+        if affects_placement {
+            placement::warn_if_unmet(&client, InodeId::ROOT).await;
+        }
+        Ok(())
+    })
+}
+
+/// The plain number for a value with a unit. What cannot be read is passed on, and the metadata servers refuse it.
+fn parameter_value(key: &str, value: &str) -> String {
+    match key {
+        "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
+        "mds.alloc.fill_margin" | "mds.rebalance.gap" => value.trim_end_matches('%').trim_end().to_owned(),
+        _ => value.to_owned(),
+    }
 }
 
 /// Runs `get-event`.
@@ -347,7 +385,7 @@ pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
             let line = json!({"number": event.number, "wall_ns": event.wall_ns, "sys": sys, "severity": severity, "code": event.code, "text": event.text});
             println!("{line}");
         } else {
-            println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, event.text);
+            println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
         }
     }
     Ok(())
@@ -371,7 +409,7 @@ async fn newest_events(client: &LocalClient, args: &GetEventArgs) -> Result<VecD
 }
 
 /// `YYYY-MM-DD hh:mm:ss` in UTC.
-fn utc(wall_ns: u64) -> String {
+pub(super) fn utc(wall_ns: u64) -> String {
     let text = cairn_env_real::log::utc(wall_ns);
     format!("{} {}", &text[..10], &text[11..19])
 }
@@ -453,6 +491,18 @@ mod tests {
         assert_eq!(shown(true, false), (vec![1], vec![]));
         assert_eq!(shown(false, true), (vec![], vec![1025, 1026]));
         assert_eq!(shown(true, true), (vec![1], vec![1025, 1026]));
+    }
+
+    #[test]
+    fn a_cluster_is_not_called_healthy_without_servers_or_healthy_chunks() {
+        let mut stat = cluster(vec![mds(1, HERE)], Vec::new());
+        assert_eq!((health_word(&stat), chunks_line(&stat).as_str()), ("degraded", "Chunks: 0 total"));
+        stat.cs.push(cs(1025, HERE, HostId([1; 16])));
+        assert_eq!(health_word(&stat), "healthy");
+        (stat.chunks.total, stat.chunks.blocked) = (2, 2);
+        assert_eq!(chunks_line(&stat), "Chunks: 2 total; healthy 0 (0 %) [WARN], blocked 2 (100 %) [ERR]");
+        (stat.chunks.total, stat.chunks.healthy) = (1000, 998);
+        assert_eq!(chunks_line(&stat), "Chunks: 1000 total; healthy 998 (99 %) [WARN], blocked 2 (<1 %) [ERR]");
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Verbs of chunk servers: `make-cs`, `rm-cs`, `replace-cs`, `cs run`.
 
-use crate::context::{Context, address, key_of, topology, unexpected};
+use crate::address::advertised;
+use crate::context::{Context, key_of, topology, unexpected};
 use crate::exit::{self, usage};
+use crate::quote;
 use crate::verbs::{cluster, preflight, removal, waits};
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::repository::OPTIONS_FILE;
@@ -101,9 +103,8 @@ pub struct PlaceArgs {
 /// Longest name of a rack, row, room or site.
 const PLACE_NAME_MAX: usize = 64;
 
-fn server_id(text: &str) -> Result<u32, String> {
-    let digits = text.strip_prefix("CS#").unwrap_or(text);
-    digits.parse().map_err(|_| "give the id of the chunk server, a number that `cairn list-services` shows".to_owned())
+pub(super) fn server_id(text: &str) -> Result<u32, String> {
+    super::id(text, "CS#", "chunk server")
 }
 
 fn place_name(text: &str) -> Result<String, String> {
@@ -205,7 +206,7 @@ pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
     make_store(context, &args.store, role)?;
     let dir = args.store.repository.display();
     eprintln!("chunk server of cluster {} is made in {dir}", context.name()?);
-    eprintln!("run it with: cairn cs run -r {dir}");
+    eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
     Ok(())
 }
 
@@ -213,7 +214,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
     let name = context.name()?;
     let cluster = context.block_on(async |client| client.cluster().context("the cluster says who it is"))?;
     let addr = match &args.addr {
-        Some(text) => address(text, 0)?,
+        Some(text) => advertised(text, 0)?,
         None => SocketAddr::new(context.own_ip()?, 0),
     };
     // One that takes the place of another may listen where that one does until it is drained.
@@ -339,7 +340,7 @@ fn kept_host(old: &CsInfo, servers: &[CsInfo], machine: HostId) -> Option<HostId
 
 fn replaced(cs: CsId, dir: &Path) -> Result<()> {
     eprintln!("{cs} has a new store in {}; chunks that lack copies are copied to it", dir.display());
-    eprintln!("run it with: cairn cs run -r {}", dir.display());
+    eprintln!("run it with: cairn cs run -r {}", quote::shell(dir));
     Ok(())
 }
 
@@ -392,7 +393,8 @@ impl CsOptions {
             Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} is missing; {WRITE_ANEW}", path.display()),
             read => read.with_context(|| format!("read {}", path.display()))?,
         };
-        serde_json::from_slice(&text).with_context(|| format!("{} is damaged; {WRITE_ANEW}", path.display()))
+        let parse = || anyhow::Ok(serde_json::from_str(&cairn_types::text::decode(&text)?)?);
+        parse().with_context(|| format!("{} is damaged; {WRITE_ANEW}", path.display()))
     }
 
     fn to_text(&self) -> Result<String> {
@@ -493,8 +495,7 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
 fn tell_missing(repository: &Path) {
     let path = path_of_missing(repository);
     let root = cairn_client::cluster::config_dir();
-    let clusters = std::fs::read_dir(root.join("clusters")).into_iter().flatten().flatten();
-    for name in clusters.filter_map(|entry| entry.file_name().into_string().ok()) {
+    for name in cairn_client::cluster::known_clusters(&root) {
         let context = Context::of(&name, &root);
         let told = context.host().and_then(|host| {
             context.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).map(|_| ())

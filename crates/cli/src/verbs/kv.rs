@@ -1,6 +1,7 @@
 //! `cairn kv …`: the small key-value store of the cluster, for scripts and services.
 
 use crate::context::{Context, unexpected};
+use crate::quote::escape;
 use anyhow::{Context as _, Result, bail};
 use cairn_wire::mds::{KV_VALUE_MAX, MdsReply, MdsRequest};
 use clap::Subcommand;
@@ -122,6 +123,6 @@ fn list(context: &Context, prefix: &str) -> Result<()> {
         return Ok(());
     }
     println!("{:>8} {:>8}  KEY", "REVISION", "BYTES");
-    pairs.for_each(|(key, size, revision)| println!("{revision:>8} {size:>8}  {key}"));
+    pairs.for_each(|(key, size, revision)| println!("{revision:>8} {size:>8}  {}", escape(&key)));
     Ok(())
 }

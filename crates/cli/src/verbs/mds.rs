@@ -1,8 +1,10 @@
 //! Verbs of metadata servers: `make-mds`, `rm-mds`, `mds run`.
 
-use crate::context::{Context, address, block_on_config, key_of, topology, unexpected};
+use crate::address::advertised;
+use crate::context::{Context, block_on_config, key_of, topology, unexpected};
 use crate::exit::usage;
-use crate::password;
+use crate::password::Password;
+use crate::quote;
 use crate::verbs::preflight;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::MDS_PORT_DEFAULT;
@@ -51,6 +53,7 @@ const REMOVAL_LOOKS_MAX: u32 = 300;
 #[derive(Args, Debug)]
 pub struct RmMdsArgs {
     /// Id of the server, as `list-services` shows it.
+    #[arg(value_parser = |text: &str| super::id::<u64>(text, "MDS#", "metadata server"))]
     id: u64,
 }
 
@@ -78,6 +81,9 @@ pub enum MdsVerb {
 
 /// Runs `make-mds`.
 pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
+    if args.init && !context.is_named() {
+        return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
+    }
     let name = context.name()?;
     let addr = own_address(&args.addr)?;
     if args.init {
@@ -85,7 +91,8 @@ pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
     }
     let context = &context.with_bootstrap(&args.bootstrap)?;
     let key = match args.init || args.password || args.password_file.is_some() {
-        true => ClusterKey::derive(name, &password::ask(args.password_file.as_deref(), args.init)?)?,
+        true if args.init => Password::ask(args.password_file.as_deref(), true)?.key(name)?,
+        true => Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "make-mds")?,
         false => context.key()?,
     };
     let mut fresh = FreshDir::prepare(&args.repository)?;
@@ -96,7 +103,7 @@ pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
     context.keep_bootstrap()?;
     context.add_to_bs_list(&[addr])?;
     eprintln!("metadata server {} of cluster {name} is made in {}", id.0, dir.display());
-    eprintln!("run it with: cairn mds run -r {}", dir.display());
+    eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
     Ok(())
 }
 
@@ -117,7 +124,7 @@ fn refuse_known_name(context: &Context) -> Result<()> {
 /// The address `-a` gives a metadata server: one that others reach, and on which this machine can listen. That it may
 /// change brings a warning.
 pub(super) fn own_address(text: &str) -> Result<SocketAddr> {
-    let addr = address(text, MDS_PORT_DEFAULT)?;
+    let addr = advertised(text, MDS_PORT_DEFAULT)?;
     if addr.ip().is_unspecified() {
         return Err(usage(format!("-a {addr}: give the address other nodes reach this server at, not a wildcard")));
     }
@@ -274,7 +281,7 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
             word.split_once('@').and_then(|(id, addr)| Some((id.parse::<u64>().ok()?, addr))).ok_or_else(|| {
                 usage(format!("-n {word}: give the id of the server and its new address, as 1@10.0.0.11"))
             })?;
-        Ok((id, if id == own { own_address(addr)? } else { address(addr, MDS_PORT_DEFAULT)? }))
+        Ok((id, if id == own { own_address(addr)? } else { advertised(addr, MDS_PORT_DEFAULT)? }))
     });
     let moved = moved.collect::<Result<Vec<(u64, SocketAddr)>>>()?;
     let before: Vec<SocketAddr> = repository.identity.servers().iter().map(|info| info.addr).collect();

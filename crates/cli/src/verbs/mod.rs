@@ -1,5 +1,6 @@
 //! One file per group of verbs.
 
+mod alerts;
 pub mod attr;
 pub mod auth;
 pub mod backup;
@@ -21,3 +22,10 @@ pub mod sim;
 pub mod upgrade;
 pub mod volume;
 mod waits;
+
+/// Parses an id as a number, or in the form that messages print it, such as `CS#1025`.
+fn id<T: std::str::FromStr>(text: &str, prefix: &str, of: &str) -> Result<T, String> {
+    let text = text.trim().to_ascii_uppercase();
+    let digits = text.strip_prefix(prefix).unwrap_or(&text);
+    digits.parse().map_err(|_| format!("expected the id of a {of}, a number that `cairn stat` shows"))
+}

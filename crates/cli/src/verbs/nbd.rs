@@ -2,6 +2,7 @@
 
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
+use crate::quote;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{LocalClient, LocalVolume, OpenError, PATIENCE_MAX, SizeRule};
 use cairn_env::block::BlockDevice;
@@ -79,7 +80,7 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     }
     // Before anything is opened.
     let wanted = listen.iter().filter(|_| !*no_tcp);
-    let addrs = wanted.map(|text| crate::context::address(text, 10809)).collect::<Result<Vec<_>>>()?;
+    let addrs = wanted.map(|text| crate::address::listen(text, 10809)).collect::<Result<Vec<_>>>()?;
     refuse_open_port(verb, &addrs)?;
     let purpose = format!("nbd {}", volumes.join(" "));
     let mut config = context.client_config(SessionKind::Client, &purpose)?;
@@ -121,13 +122,14 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
             .await
             .with_context(|| format!("listen on {addr}; is another server using that port?"))?;
         let addr = listener.local_addr()?;
-        volumes.iter().for_each(|name| eprintln!("serving nbd://{addr}/{name}"));
+        volumes.iter().for_each(|name| eprintln!("serving nbd://{addr}/{}", quote::uri(name)));
         let server = server.clone();
         tokio::task::spawn_local(async move { server.serve_tcp(listener).await });
     }
     if let Some(path) = unix {
         let listener = bind_unix(path, SocketAccess { mode: *unix_mode, group: *unix_group })?;
-        volumes.iter().for_each(|name| eprintln!("serving nbd+unix:///{name}?socket={}", path.display()));
+        let socket = quote::uri(path);
+        volumes.iter().for_each(|name| eprintln!("serving nbd+unix:///{}?socket={socket}", quote::uri(name)));
         let server = server.clone();
         tokio::task::spawn_local(async move { server.serve_unix(listener).await });
     }

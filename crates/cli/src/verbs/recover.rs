@@ -6,7 +6,8 @@ pub mod scan;
 
 use crate::context::Context;
 use crate::exit::{self, usage};
-use crate::password;
+use crate::password::Password;
+use crate::quote;
 use crate::verbs::mds::{FreshDir, fresh_instance, own_address};
 use anyhow::{Context as _, Result, bail};
 use cairn_mds::repository::Identity;
@@ -55,13 +56,13 @@ pub struct RecoverArgs {
     #[arg(long)]
     accept_gone: bool,
     /// Chunk servers that `rm-cs` removed for good, by id: they are not missing.
-    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = super::cs::server_id)]
     removed: Vec<u32>,
     /// Copies and minimum of volumes of which nothing else is known; by default as many copies as were found.
     #[arg(long, value_name = "N[:M]")]
     replicas: Option<Redundancy>,
     /// Volumes of unknown kind that are block volumes, by number, or `all`; the others become files under /recovered.
-    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = |text: &str| anyhow::Ok(text.trim().to_owned()))]
     block_volumes: Vec<String>,
     /// Asks for the cluster password; needed when this node lacks the key.
     #[arg(short = 'p')]
@@ -101,7 +102,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     let name = context.name()?;
     let ask = args.password || args.password_file.is_some();
     let key = match ask {
-        true => ClusterKey::derive(name, &password::ask(args.password_file.as_deref(), false)?)?,
+        true => Password::ask(args.password_file.as_deref(), false)?.offline_key(context)?,
         false => context.key()?,
     };
     refuse_if_alive(context, &args.sources)?;
@@ -148,9 +149,11 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     fresh.keep();
     keep_on_this_node(context, &key, addr)?;
     eprintln!("metadata server {} of cluster {name} is made in {}", report.mds.0, dir.display());
-    eprintln!("run it with `cairn mds run -r {}`, then the chunk servers; add further metadata", dir.display());
-    eprintln!("servers with make-mds; look at the data; then `cairn set-config mds.recovery.hold=0`.");
-    eprintln!("No metadata server of before may ever run again.");
+    eprintln!("start it with `cairn mds run -r {}`, then start the chunk servers.", quote::shell(&dir));
+    eprintln!(
+        "Add more metadata servers with make-mds, check the data, then run `cairn set-config mds.recovery.hold=0`."
+    );
+    eprintln!("Never start any of the old metadata servers again.");
     Ok(exit::DONE)
 }
 

@@ -2,6 +2,7 @@
 
 use crate::context::{Context, unexpected};
 use crate::exit;
+use crate::quote::escape;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
 use cairn_meta::recover::HOLD;
@@ -221,12 +222,12 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
         }
     }
     if force {
-        removal.lost.iter().for_each(|lost| println!("lost: {}", describe(lost)));
+        removal.lost.iter().for_each(|lost| println!("lost: {}", escape(&describe(lost))));
     } else {
-        awaiting(&removal, cs).for_each(|line| println!("{line}"));
+        awaiting(&removal, cs).for_each(|line| println!("{}", escape(&line)));
     }
     match against {
-        Some(why) => println!("it would be refused: {why}"),
+        Some(why) => println!("it would be refused: {}", escape(&why)),
         None => println!("it would not be refused; nothing was changed"),
     }
     Ok(code)

@@ -36,7 +36,7 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     for member in &members {
         let (kind, id) = name(member.node);
         let level = member.level.map_or_else(|| "?".to_owned(), |level| level.0.to_string());
-        println!("{kind:<7} {id:>6}  {level:<6} {}", member.what);
+        println!("{kind:<7} {id:>6}  {level:<6} {}", crate::quote::escape(&member.what));
     }
     println!();
     if leader <= cluster {

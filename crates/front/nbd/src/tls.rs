@@ -55,8 +55,8 @@ impl Tls {
         required: bool,
     ) -> Result<Self, TlsError> {
         let chain = certificates(certificate)?;
-        let private =
-            PrivateKeyDer::from_pem_file(key).map_err(|source| TlsError::Read { path: key.into(), source })?;
+        let private = PrivateKeyDer::from_pem_slice(&read_pem(key)?)
+            .map_err(|source| TlsError::Read { path: key.into(), source })?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
@@ -70,9 +70,15 @@ impl Tls {
     }
 }
 
+/// The content of a PEM file without a byte order mark, which would hide its first `BEGIN` line.
+fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let bytes = std::fs::read(path).map_err(|io| TlsError::Read { path: path.into(), source: pem::Error::Io(io) })?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = |source| TlsError::Read { path: path.into(), source };
-    let chain: Vec<_> = CertificateDer::pem_file_iter(path).map_err(read)?.collect::<Result<_, _>>().map_err(read)?;
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<_, _>>().map_err(read)?;
     if chain.is_empty() { Err(TlsError::Empty { path: path.into() }) } else { Ok(chain) }
 }
 

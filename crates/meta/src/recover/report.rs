@@ -1,5 +1,6 @@
 //! What goes into a recovery and what it says of itself.
 
+use cairn_types::text::escape;
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, HostId, Level, MdsId, Redundancy, VolumeId,
     format_size,
@@ -420,7 +421,7 @@ impl fmt::Display for Report {
         let source = if self.from_backup { "a backup and" } else { "no backup, only" };
         writeln!(f, "Metadata of cluster {} from {source} {} chunk servers:", self.cluster, self.servers.len())?;
         for (cs, repository, copies) in &self.servers {
-            writeln!(f, "  {cs:<9} {copies:>9} copies  {repository}")?;
+            writeln!(f, "  {cs:<9} {copies:>9} copies  {}", escape(repository))?;
         }
         writeln!(
             f,
@@ -437,20 +438,22 @@ impl fmt::Display for Report {
             writeln!(
                 f,
                 "  {id:<9} {kind} {} ({size}, {} chunks, replicas={})",
-                volume.name, volume.chunks, volume.redundancy
+                escape(&volume.name),
+                volume.chunks,
+                volume.redundancy
             )?;
         }
         if !self.gone.is_empty() {
             writeln!(f, "Removed, cut or trimmed since the backup, or LOST with a chunk server that was not given:")?;
         }
         for (volume, name, chunks) in &self.gone {
-            writeln!(f, "  {volume:<9} {name}: {chunks} chunks are on no server and read as zeros")?;
+            writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?;
         }
         if !self.problems.is_empty() {
             writeln!(f, "To look at:")?;
         }
         for problem in &self.problems {
-            writeln!(f, "  {problem}")?;
+            writeln!(f, "  {}", escape(&problem.to_string()))?;
         }
         write!(f, "Cannot come back: {}.", if self.from_backup { SINCE } else { NEVER })
     }

@@ -1,0 +1,282 @@
+//! The lines of `stat` that need attention: servers that are down, writes that wait, placements that cannot be met.
+//!
+//! Times come from the event log, which survives a change of leader.
+
+use super::placement::{self, Layout, Placement};
+use crate::context::unexpected;
+use crate::units::format_seconds;
+use anyhow::Result;
+use cairn_client::LocalClient;
+use cairn_types::{InodeId, MdsId};
+use cairn_wire::mds::{ClusterEvent, ClusterStat, CsInfo, CsState, LIST_MAX, MdsLag, MdsReply, MdsRequest, Severity};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// Event MDS-3001 repeats once a minute while allocations fail, so an older one is over.
+const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
+/// Events that are read at least: while a server is down, and otherwise.
+const EVENTS_WHILE_DOWN: u64 = 10_000;
+const EVENTS_OTHERWISE: u64 = 256;
+/// Volumes whose placement is checked, and how many of them are named.
+const VOLUMES_CHECKED_MAX: u32 = 1000;
+const VOLUMES_NAMED_MAX: usize = 3;
+
+/// What `stat` needs besides the summary.
+#[derive(Default)]
+pub struct Details {
+    now_ns: u64,
+    /// The newest events, oldest first.
+    events: Vec<ClusterEvent>,
+    /// `mds.wd.offline_tout`; `None` when the cluster did not answer.
+    offline_after_ns: Option<u64>,
+    /// One line for each placement that cannot be met.
+    shortfalls: Vec<String>,
+}
+
+impl Details {
+    /// Asks the cluster. If it stops answering, the summary is still shown, without the details.
+    pub async fn fetch(client: &LocalClient, stat: &ClusterStat) -> Self {
+        Self::try_fetch(client, stat).await.unwrap_or_else(|error| {
+            eprintln!("warning: could not read events and placements: {error:#}");
+            Self::default()
+        })
+    }
+
+    async fn try_fetch(client: &LocalClient, stat: &ClusterStat) -> Result<Self> {
+        let config = placement::pairs(client, MdsRequest::ConfigList).await?;
+        let any_down = stat.cs.iter().any(is_down) || down_mds(stat).next().is_some();
+        Ok(Self {
+            events: newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
+            offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
+            shortfalls: if has_chunk_servers(stat) { shortfalls(client).await? } else { Vec::new() },
+            now_ns: cairn_env_real::clock::wall_ns(),
+        })
+    }
+
+    /// When a chunk server went down. `None` if it is up, or if the events do not say: those of a flapping server are
+    /// rate-limited.
+    pub fn down_since_ns(&self, cs: &CsInfo) -> Option<u64> {
+        let states = self.events_about(cs.cs, &["MDS-4010", "MON-4013"]).filter(|_| is_down(cs));
+        states.fold(None, |since, event| match event.severity {
+            Severity::Info => None,
+            // The second form is that of release 0.1.0.
+            _ if event.text.contains("it is flapping") || event.text.contains("it comes and goes") => None,
+            _ if event.text.contains(" is offline;") => {
+                since.or(self.offline_after_ns.map(|after| event.wall_ns.saturating_sub(after)))
+            }
+            _ => Some(event.wall_ns),
+        })
+    }
+
+    /// When an inactive chunk server is declared offline and its replicas are rebuilt. A new leader restarts the timer.
+    pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<u64> {
+        let since = self.down_since_ns(cs).filter(|_| cs.state == CsState::Inactive)?;
+        let elected = self.events.iter().rfind(|event| event.code == "JRN-1036").map_or(0, |event| event.wall_ns);
+        Some(since.max(elected).saturating_add(self.offline_after_ns?))
+    }
+
+    /// True when writes wait for replicas, or have found no place for a new chunk within the last minute.
+    pub fn writes_wait(&self, stat: &ClusterStat) -> bool {
+        stat.chunks.blocked + stat.chunks.offline > 0 || self.allocation_failure().is_some()
+    }
+
+    /// The lines, most urgent first. They may contain users' text.
+    pub fn alerts(&self, stat: &ClusterStat) -> Vec<String> {
+        let mut lines = Vec::new();
+        if !has_chunk_servers(stat) {
+            lines.push("No chunk servers: the cluster cannot store data. Add some with `cairn make-cs`".to_owned());
+        }
+        let (offline, blocked) = (stat.chunks.offline, stat.chunks.blocked);
+        if offline > 0 {
+            lines.push(format!("Reads and writes are waiting on {}: no current replica is reachable", chunks(offline)));
+        }
+        if blocked > 0 {
+            lines.push(format!("Writes are waiting on {}: fewer replicas than the minimum", chunks(blocked)));
+        }
+        if let Some(event) = self.allocation_failure() {
+            let ago = self.ago(event.wall_ns);
+            lines.push(format!("Writes that need space are waiting or failing (last seen {ago} ago): {}", event.text));
+        }
+        if let Some(why) = stat.stuck.as_ref().filter(|_| stat.brake.is_none()) {
+            lines.push(format!("Repair cannot proceed: {why}"));
+        }
+        lines.extend(stat.cs.iter().filter(|cs| is_down(cs)).map(|cs| self.cs_line(stat, cs)));
+        lines.extend(down_mds(stat).map(|mds| self.mds_line(mds)));
+        lines.extend(self.shortfalls.iter().cloned());
+        lines
+    }
+
+    fn cs_line(&self, stat: &ClusterStat, cs: &CsInfo) -> String {
+        let rebuild = match (cs.state, self.rebuild_at_ns(cs), self.offline_after_ns) {
+            _ if stat.brake.is_some() => "automatic repair is suspended".to_owned(),
+            (CsState::Inactive, Some(at), _) => {
+                let left = format_seconds(at.saturating_sub(self.now_ns) / SECOND_NS);
+                format!("unless it returns, the rebuild of its replicas starts in about {left}")
+            }
+            (CsState::Inactive, None, Some(after)) => {
+                format!("the rebuild of its replicas starts once it is down for {}", format_seconds(after / SECOND_NS))
+            }
+            (CsState::Inactive, None, None) => "the rebuild of its replicas has not started".to_owned(),
+            _ if stat.chunks.degraded + stat.chunks.urgent + stat.chunks.blocked + stat.chunks.offline == 0 => {
+                "no chunk needs it any more".to_owned()
+            }
+            _ => "its replicas are rebuilt on other servers where possible".to_owned(),
+        };
+        format!("{} on {} is down{}; {rebuild}", cs.cs, cs.location.host_name, self.since(self.down_since_ns(cs)))
+    }
+
+    fn mds_line(&self, mds: MdsId) -> String {
+        let last = self.events_about(mds, &["JRN-1033", "JRN-1035", "MON-1039"]).last();
+        let since = last.filter(|event| event.severity != Severity::Info).map(|event| event.wall_ns);
+        format!("{mds} is down{}", self.since(since))
+    }
+
+    fn events_about(
+        &self,
+        server: impl std::fmt::Display,
+        codes: &'static [&str],
+    ) -> impl Iterator<Item = &ClusterEvent> {
+        let subject = format!("{server} ");
+        self.events.iter().filter(move |event| codes.contains(&event.code.as_str()) && event.text.starts_with(&subject))
+    }
+
+    fn allocation_failure(&self) -> Option<&ClusterEvent> {
+        let last = self.events.iter().rfind(|event| event.code == "MDS-3001");
+        last.filter(|event| self.now_ns.saturating_sub(event.wall_ns) < ALLOCATION_FAILURE_NS)
+    }
+
+    fn since(&self, wall_ns: Option<u64>) -> String {
+        wall_ns.map_or_else(String::new, |at| format!(" since {} UTC ({})", super::cluster::utc(at), self.ago(at)))
+    }
+
+    fn ago(&self, wall_ns: u64) -> String {
+        format_seconds(self.now_ns.saturating_sub(wall_ns) / SECOND_NS)
+    }
+}
+
+/// False for a cluster that has nowhere to store data.
+pub fn has_chunk_servers(stat: &ClusterStat) -> bool {
+    stat.cs.iter().any(|cs| cs.state != CsState::Dropped)
+}
+
+fn is_down(cs: &CsInfo) -> bool {
+    matches!(cs.state, CsState::Inactive | CsState::Offline | CsState::Failed)
+}
+
+fn down_mds(stat: &ClusterStat) -> impl Iterator<Item = MdsId> {
+    let is_stopped = |mds: &MdsId| stat.mds_ill.iter().any(|(ill, how)| ill == mds && how.lag == MdsLag::Stopped);
+    let others = stat.mds.iter().map(|info| info.mds).filter(|mds| stat.leader != Some(*mds));
+    others.filter(move |mds| stat.mds_silent.contains(mds) || is_stopped(mds))
+}
+
+fn chunks(count: u64) -> String {
+    format!("{count} chunk{}", if count == 1 { "" } else { "s" })
+}
+
+/// Checks the root directory, whose attributes new files and volumes inherit, and the block volumes.
+async fn shortfalls(client: &LocalClient) -> Result<Vec<String>> {
+    let layout = Layout::fetch(client).await?;
+    let root = layout.shortfall(Placement::of_inode(client, InodeId::ROOT).await?);
+    let request = MdsRequest::VolumeList { after: String::new(), limit: VOLUMES_CHECKED_MAX };
+    let volumes = match client.call(request).await? {
+        MdsReply::Volumes { volumes, .. } => volumes,
+        other => return Err(unexpected(&other)),
+    };
+    let mut unmet = volumes.iter().filter_map(|info| Some((&info.name, layout.shortfall(Placement::of_volume(info))?)));
+    let mut lines: Vec<String> = root.iter().map(|why| format!("Placement of /: {why}")).collect();
+    lines
+        .extend(unmet.by_ref().take(VOLUMES_NAMED_MAX).map(|(name, why)| format!("Placement of volume {name}: {why}")));
+    if let more @ 1.. = unmet.count() {
+        lines.push(format!("Placement cannot be met for {more} more volumes"));
+    }
+    Ok(lines)
+}
+
+/// At least the newest `count` events, and at most twice as many, without reading a long log from its start.
+async fn newest_events(client: &LocalClient, count: u64) -> Result<Vec<ClusterEvent>> {
+    let page = async |after: u64, limit: u32| match client.call(MdsRequest::Events { after, limit }).await? {
+        MdsReply::Events(page) => Ok(page),
+        other => Err(unexpected(&other)),
+    };
+    // An exponential search for a number within `count` of the last event.
+    let (mut reached, mut step, mut growing) = (0, count, true);
+    while step >= count {
+        match page(reached + step, 1).await?.first() {
+            Some(event) => reached = event.number,
+            None => growing = false,
+        }
+        step = if growing { step * 2 } else { step / 2 };
+    }
+    let (mut after, mut events) = (reached.saturating_sub(count), Vec::new());
+    loop {
+        let more = page(after, LIST_MAX as u32).await?;
+        let is_last = more.len() < LIST_MAX;
+        after = more.last().map_or(after, |event| event.number);
+        events.extend(more);
+        if is_last {
+            return Ok(events);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verbs::fixtures::{cluster, cs};
+    use Severity::{Info, Warning};
+    use cairn_types::HostId;
+
+    /// The details at second 1000, with these events at their seconds.
+    fn details(events: &[(u64, Severity, &str, &str)]) -> Details {
+        let event = |(second, severity, code, text): &(u64, Severity, &str, &str)| ClusterEvent {
+            number: *second,
+            wall_ns: second * SECOND_NS,
+            severity: *severity,
+            code: code.to_string(),
+            text: text.to_string(),
+        };
+        let (events, offline_after_ns) = (events.iter().map(event).collect(), Some(300 * SECOND_NS));
+        Details { now_ns: 1000 * SECOND_NS, events, offline_after_ns, shortfalls: Vec::new() }
+    }
+
+    fn server(state: CsState) -> CsInfo {
+        CsInfo { state, ..cs(1025, "127.0.0.1", HostId([1; 16])) }
+    }
+
+    #[test]
+    fn a_server_that_is_down_comes_with_its_times() {
+        let mut events = vec![
+            (100, Warning, "MDS-4010", "CS#1025 on a is unreachable and inactive"),
+            (110, Info, "MDS-4010", "CS#1025 on a is active"),
+            (900, Warning, "MON-4013", "CS#1025 on a was stopped"),
+            (950, Warning, "MDS-4010", "CS#10250 on b is unreachable and inactive"),
+        ];
+        let stat = cluster(Vec::new(), vec![server(CsState::Inactive)]);
+        let line = |events: &[_]| details(events).alerts(&stat).remove(0);
+        assert!(line(&events).contains("is down since 1970-01-01 00:15:00 UTC (1 min 40 s)"), "{}", line(&events));
+        assert!(line(&events).ends_with("starts in about 3 min 20 s"), "{}", line(&events));
+        events.push((990, Info, "JRN-1036", "MDS#2 at 127.0.0.1:2510 is the leader"));
+        assert!(line(&events).ends_with("starts in about 4 min 50 s"), "{}", line(&events));
+        events.push((995, Warning, "MDS-4010", "CS#1025 on a is unreachable and inactive; it is flapping"));
+        assert!(line(&events).ends_with("is down; the rebuild of its replicas starts once it is down for 5 min"));
+    }
+
+    #[test]
+    fn going_offline_does_not_move_the_start_of_an_outage() {
+        let inactive = (500, Warning, "MDS-4010", "CS#1025 on a is unreachable and inactive");
+        let offline = (900, Warning, "MDS-4010", "CS#1025 on a has been unreachable for 300 s and is offline; its");
+        let since = |events: &[_], state| details(events).down_since_ns(&server(state)).map(|ns| ns / SECOND_NS);
+        assert_eq!(since(&[inactive, offline], CsState::Offline), Some(500));
+        assert_eq!(since(&[offline], CsState::Offline), Some(600));
+        assert_eq!(since(&[inactive], CsState::Active), None);
+    }
+
+    #[test]
+    fn waiting_writes_are_reported_while_they_last() {
+        let mut stat = cluster(Vec::new(), vec![server(CsState::Active)]);
+        let failed_at = |second| details(&[(second, Warning, "MDS-3001", "failed to allocate")]);
+        assert!(failed_at(990).writes_wait(&stat) && failed_at(990).alerts(&stat)[0].contains("last seen 10 s ago"));
+        assert!(!failed_at(900).writes_wait(&stat) && failed_at(900).alerts(&stat).is_empty());
+        stat.chunks.blocked = 1;
+        assert_eq!(details(&[]).alerts(&stat), ["Writes are waiting on 1 chunk: fewer replicas than the minimum"]);
+    }
+}
