@@ -203,8 +203,8 @@ fn told_once(error: ConnectError) -> ConnectError {
     match error {
         ConnectError::Unreachable { cluster, refused: refused @ Some(AuthError::Password), .. } => {
             let reason = format!(
-                "authentication failed: the cluster password of one side is wrong; run `cairn -c {cluster} auth-node` \
-                 with the right one"
+                "authentication failed: the key stored on this host is not that of the cluster; run `cairn -c \
+                 {cluster} auth-node` with the right password"
             );
             ConnectError::Unreachable { cluster, reason, refused }
         }
@@ -257,7 +257,7 @@ pub fn volume_of(reply: MdsReply) -> Result<VolumeInfo> {
 
 /// The answer was not of the kind the request promises: a version mix-up.
 pub fn unexpected(reply: &MdsReply) -> anyhow::Error {
-    anyhow::anyhow!("unexpected answer {reply:?}; are all nodes of one version?")
+    anyhow::anyhow!("unexpected reply {reply:?}; do all nodes run the same release?")
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ fn advice(error: &io::Error) -> Option<&'static str> {
             Some("the file system is read-only: it may have failed; check the disk and mount it again")
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            Some("the file system is full: make room or choose a smaller size")
+            Some("the file system is full: free some space or choose a smaller size")
         }
         ErrorKind::PermissionDenied => Some("run as root, or as the owner"),
         _ => None,
@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn what_to_do_about_a_full_or_read_only_disk_is_said() {
-        for (code, advice) in [(libc::ENOSPC, "make room"), (libc::EROFS, "check the disk"), (libc::EACCES, "as root")]
+        for (code, advice) in
+            [(libc::ENOSPC, "free some space"), (libc::EROFS, "check the disk"), (libc::EACCES, "as root")]
         {
             let error = anyhow::Error::from(io::Error::from_raw_os_error(code)).context("write log");
             assert!(in_words(&error).contains(advice), "{}", in_words(&error));

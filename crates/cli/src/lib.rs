@@ -24,93 +24,93 @@ use units::size;
 /// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// JSON, for scripts.
     Json,
 }
 
-/// Cairn: the disks of ordinary servers as one pool of volumes and files.
+/// Cairn pools the disks of ordinary servers into replicated block volumes and a shared file system.
 #[derive(Parser, Debug)]
 #[command(name = "cairn", version, about, propagate_version = true, arg_required_else_help = true)]
 pub struct Cli {
-    /// Cluster to work on; CAIRN_CLUSTER when absent.
+    /// Cluster to use. Default: CAIRN_CLUSTER, or the only cluster that this host knows.
     #[arg(short = 'c', long, global = true, value_name = "NAME")]
     pub cluster: Option<String>,
-    /// Metadata servers to ask, instead of those in bs.list.
+    /// Metadata servers to use instead of those in bs.list, separated by commas.
     #[arg(long, global = true, value_name = "ADDR", value_delimiter = ',')]
     pub mds_addr: Vec<String>,
     /// Output format.
     #[arg(short = 'o', long, global = true, value_enum, default_value = "text")]
     pub output: Output,
-    /// What to do.
+    /// The command.
     #[command(subcommand)]
     pub verb: Verb,
 }
 
-/// Verbs. Those of the ledger keep their spelling; noun-verb forms stand beside them.
+/// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Verb {
-    /// Starts a whole cluster on this machine: 3 metadata servers, 4 chunk servers, a mount and an NBD export.
+    /// Starts a test cluster on this machine: 3 metadata servers, 4 chunk servers, a mount and an NBD export.
     Quickstart(quickstart::QuickstartArgs),
     /// Creates a cluster with its first metadata server (-I), or adds one to a cluster.
     MakeMds(verbs::mds::MakeMdsArgs),
-    /// Gives metadata servers other addresses, while they are stopped.
+    /// Changes the addresses of stopped metadata servers.
     ConfigureMds(verbs::mds::ConfigureMdsArgs),
     /// Removes a metadata server.
     RmMds(verbs::mds::RmMdsArgs),
     /// Runs a metadata server.
     #[command(subcommand)]
     Mds(verbs::mds::MdsVerb),
-    /// Stores the cluster key on this node after checking the password with the cluster.
+    /// Checks the password with the cluster and stores the cluster key on this host.
     AuthNode(verbs::auth::AuthNodeArgs),
-    /// Makes a directory a chunk server of the cluster.
+    /// Creates a chunk server in a directory.
     MakeCs(verbs::cs::MakeCsArgs),
-    /// Removes a chunk server: drains it first.
+    /// Drains a chunk server and removes it.
     RmCs(verbs::cs::RmCsArgs),
-    /// Gives a chunk server a new, empty disk; it keeps its id and its place.
+    /// Replaces the disk of a chunk server. The server keeps its id and its location.
     ReplaceCs(verbs::cs::ReplaceCsArgs),
-    /// Runs a chunk server, or says where it stands.
+    /// Runs a chunk server, sets its location, or lists its replicas for a recovery.
     #[command(subcommand)]
     Cs(verbs::cs::CsVerb),
-    /// Mounts the cluster's namespace.
+    /// Mounts the cluster's file system.
     Mount(verbs::mount::MountArgs),
-    /// Lists the servers of the cluster, or with -M / -C the repositories on this machine.
+    /// Lists the servers of the cluster, or with -M or -C those on this host.
     ListServices(verbs::cluster::ListServicesArgs),
     /// Shows health, space and servers.
     Stat,
-    /// Shows the release levels of the cluster and of everybody in it; --finalize ends an upgrade.
+    /// Shows the release level of the cluster and of each node; --finalize completes an upgrade.
     Upgrade(verbs::upgrade::UpgradeArgs),
     /// Shows the attributes of a file or directory on a mount.
     GetAttr(verbs::attr::GetAttrArgs),
-    /// Sets attributes, as `replicas=3:2` or `failure-domain=host`.
+    /// Sets attributes of a file or directory, such as `replicas=3:2` or `failure-domain=host`.
     SetAttr(verbs::attr::SetAttrArgs),
     /// Shows the configuration parameters.
     GetConfig,
-    /// Sets configuration parameters, as `mds.wd.offline_tout=300`.
+    /// Sets configuration parameters, such as `mds.wd.offline_tout=5m`.
     SetConfig(verbs::cluster::SetConfigArgs),
     /// Shows the event log.
     GetEvent(verbs::cluster::GetEventArgs),
     /// Writes the metadata of the running cluster to a file.
     BackupMetadata(verbs::backup::BackupArgs),
-    /// Makes the metadata anew from the chunk servers after every metadata server was lost.
+    /// Recovers the metadata from the chunk servers after all metadata servers were lost.
     RecoverMetadata(verbs::recover::RecoverArgs),
-    /// Ends a client's session by force and fences it.
+    /// Ends a client's session by force and fences the client.
     Revoke(verbs::cluster::RevokeArgs),
-    /// Block volumes.
+    /// Manages block volumes.
     #[command(subcommand)]
     Volume(verbs::volume::VolumeVerb),
-    /// Small values that scripts and services share.
+    /// Reads and writes the cluster's key-value store.
     #[command(subcommand)]
     Kv(verbs::kv::KvVerb),
     /// Serves volumes over NBD.
     #[command(subcommand)]
     Nbd(verbs::nbd::NbdVerb),
-    /// Measures a volume beside the raw disk and the loopback.
+    /// Benchmarks a volume and compares it with the raw disk and the loopback network.
     Bench(bench::BenchArgs),
     /// Runs the simulator.
     Sim(verbs::sim::SimArgs),
-    /// Reads and explains what is on a disk, without a daemon.
+    /// Checks the store of a stopped chunk server.
     #[command(subcommand)]
     Doctor(verbs::doctor::DoctorVerb),
     /// Prints a completion script for a shell.

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::{MdsRequest, SessionKind};
 use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::io::{BufRead, BufReader, IsTerminal};
 use std::path::Path;
 
 /// Longest password, in bytes.

@@ -13,7 +13,7 @@ pub fn size(text: &str) -> Result<u64, String> {
     let trimmed = text.trim();
     let number = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = &trimmed[number.len()..];
-    let unit = if unit.len() == 2 { unit.trim_end_matches(['i', 'I']) } else { unit };
+    let unit = unit.strip_suffix(['i', 'I']).filter(|letter| letter.len() == 1).unwrap_or(unit);
     parse_size(&format!("{}{unit}", number.trim_end()))
         .map_err(|_| format!("`{text}` is not a size; write bytes or a number with K, M, G, T or P, as in 10G"))
 }

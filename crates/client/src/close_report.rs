@@ -37,17 +37,15 @@ pub struct Left {
 pub enum CloseError {
     /// Acknowledged writes were not flushed in time.
     #[error(
-        "acknowledged writes to {volumes} volumes could not be flushed before the end; they are there unless all servers \
-         that took them lost power or were given up"
+        "acknowledged writes to {volumes} volumes could not be flushed before exit; they are safe unless all servers \
+         that received them lost power or were declared lost"
     )]
     Unflushed {
         /// How many volumes.
         volumes: usize,
     },
     /// Nobody can say what was flushed.
-    #[error(
-        "the client broke off before its end; what it had not flushed is there unless all servers that took it lost power"
-    )]
+    #[error("the client was aborted; its unflushed writes are safe unless all servers that received them lost power")]
     BrokeOff,
     /// An operator revoked the client before.
     #[error("{0}")]
@@ -73,26 +71,26 @@ impl Left {
         for LeftVolume { volume, unflushed, unflushed_bytes, unanswered } in named.clone().take(NAMED_MAX) {
             lines.push(format!(
                 "{volume} is left with {unflushed} acknowledged writes ({}) that could not be flushed, and with \
-                 {unanswered} requests that were never answered and may take effect or not",
+                 {unanswered} unanswered requests that may or may not take effect",
                 format_size(*unflushed_bytes)
             ));
         }
         let more = named.count().saturating_sub(NAMED_MAX);
         if more > 0 {
-            lines.push(format!("{more} more volumes are left so"));
+            lines.push(format!("{more} more volumes are affected"));
         }
         if !self.volumes.is_empty() {
             lines.push(format!(
-                "the leases of {} volumes could not be given back in time: metadata servers, or chunk servers that have \
-                 their chunks, do not answer; they run out by themselves, and whoever opens a volume next finds what its \
-                 servers have",
+                "the leases of {} volumes could not be released in time: the metadata servers, or chunk servers that \
+                 hold their chunks, are unreachable; the leases will expire, and the next client to open a volume \
+                 sees the data that its servers have",
                 self.volumes.len()
             ));
         }
         if !self.lost.is_empty() {
             lines.push(format!(
-                "{} volumes lost their lease, or a chunk that was given up, with writes that were not flushed, and no flush \
-                 has said so since",
+                "{} volumes with unflushed writes lost their lease or had a chunk declared lost, and no flush has \
+                 reported that yet",
                 self.lost.len()
             ));
         }

@@ -48,7 +48,7 @@ pub enum ClusterFileError {
         reason: String,
     },
     /// No server in the list.
-    #[error("{path} names no metadata server")]
+    #[error("{path} lists no metadata server")]
     Empty {
         /// The file.
         path: PathBuf,

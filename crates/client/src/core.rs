@@ -643,7 +643,7 @@ impl ClientCore {
             }
             Waiter::Released(keys) => {
                 if let Err(error) = result {
-                    out.log.push(format!("leases were not given back: {error}"));
+                    out.log.push(format!("leases were not released: {error}"));
                 }
                 keys.into_iter().for_each(|key| self.remove_volume(now, out, key));
             }
@@ -686,13 +686,13 @@ impl ClientCore {
         let held: Vec<u64> = self.volumes.keys().into_iter().filter(|key| self.is_held(*key)).collect();
         out.log.push(match self.session.revoked() {
             Some(_) => format!(
-                "session {client} was revoked by an operator, and the leases of {} open volumes went with it; this \
-                 process gets nothing more from the cluster until it is started anew",
+                "session {client} was revoked by an operator, and the leases of {} open volumes with it; this \
+                 process has no access to the cluster until it is restarted",
                 held.len()
             ),
             None => format!(
-                "session {client} ended, because this process was stopped, or was cut off from the metadata servers \
-                 for longer than a session lasts; the leases of {} open volumes ran out with it",
+                "session {client} expired, because this process was suspended or could not reach the metadata \
+                 servers for too long; the leases of {} open volumes expired with it",
                 held.len()
             ),
         });

@@ -414,7 +414,7 @@ impl Servers {
         };
         if server.is_other(greeted) {
             self.wants_topology = true;
-            self.cut(io, number, "the metadata servers know another process of it");
+            self.cut(io, number, "the metadata servers know a different process for it");
         }
     }
 
@@ -594,7 +594,7 @@ impl Servers {
                 if now.saturating_since(since) > CONNECT_WITHIN =>
             {
                 io.close(link);
-                self.lost(io, number, "no answer to the connection");
+                self.lost(io, number, "the connection attempt timed out");
             }
             State::Waiting { .. } if !wanted => {
                 server.state = State::Idle;
@@ -749,7 +749,7 @@ impl Servers {
                 server.boot_meant = boot;
                 self.greeted(number, link, boot);
             }
-            other => self.cut(io, number, &format!("it may not be used: {other:?}")),
+            other => self.cut(io, number, &format!("it must not be used: {other:?}")),
         }
     }
 

@@ -80,13 +80,13 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Link(#[from] LinkError),
     /// It knows no leader.
-    #[error("{0} answers, and waits for a majority")]
+    #[error("{0} responds, but has no quorum")]
     Leaderless(NodeId),
     /// Another one leads, it says.
-    #[error("{0} answers, and says that {1} leads")]
+    #[error("{0} responds and names {1} as the leader")]
     Follows(NodeId, SocketAddr),
     /// It opens no session now.
-    #[error("{0} answers: {1}")]
+    #[error("{0} responds: {1}")]
     Unable(NodeId, MdsError),
 }
 
@@ -442,7 +442,7 @@ impl Session {
         match self.link {
             Link::Connecting { link, since } if io.now.saturating_since(since) > CONNECT_MAX => {
                 io.close(link);
-                self.unlinked(io, "no answer to the connection".into());
+                self.unlinked(io, "the connection attempt timed out".into());
             }
             Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
             Link::Up { link, heard, .. } => {

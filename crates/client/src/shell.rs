@@ -24,13 +24,13 @@ const CONNECT_LOOK_EVERY: Duration = Duration::from_millis(500);
 const CLOSE_DEADLINE: Duration = Duration::from_secs(12);
 
 /// What to do where too few of the metadata servers answer for one to lead.
-const MAJORITY_HINT: &str = "; most of them have to run: start those that do not answer, or, if they are lost for good, \
-                             see disaster.md in the guide";
+const MAJORITY_HINT: &str = "; a majority of them must be running: start those that are unreachable, or, if they \
+     are permanently lost, see disaster.md in the guide";
 
 /// And where none of those that this node knows may be left.
 fn replaced_hint(cluster: &str) -> String {
     format!(
-        "; if all metadata servers were replaced while this node was off, name one of the present ones: cairn -c {cluster} \
+        "; if all metadata servers were replaced while this host was down, name a current one: cairn -c {cluster} \
          auth-node -b ADDRESS"
     )
 }
@@ -239,7 +239,7 @@ impl LocalClient {
         *kept = self.0.reactor.peek(|core| core.mds_servers().to_vec());
         // Where it fails the list people wrote still counts.
         let log = |error: &dyn std::fmt::Display| {
-            cairn_env_real::log::write_line(&format!("the addresses of the metadata servers are not kept: {error}"));
+            cairn_env_real::log::write_line(&format!("could not save the addresses of the metadata servers: {error}"));
         };
         let (files, servers) = (keep.files.clone(), kept.clone());
         let write = move || files.keep_servers(&servers).unwrap_or_else(|error| log(&error));

@@ -87,10 +87,10 @@ pub(crate) fn decode_all(mut bytes: &[u8], count: usize, first_index: u64) -> Re
     }
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
     for i in 0..count {
-        let (header, rest) = EntryHeader::read_from_prefix(bytes).map_err(|_| "entry header is cut")?;
+        let (header, rest) = EntryHeader::read_from_prefix(bytes).map_err(|_| "entry header is truncated")?;
         let size = header.size_bytes.get() as usize;
         if size > rest.len() {
-            return Err("entry payload is cut");
+            return Err("entry payload is truncated");
         }
         let (payload, rest) = rest.split_at(size);
         let (term, index) = (header.term.get(), header.index.get());

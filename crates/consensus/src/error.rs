@@ -40,7 +40,7 @@ pub enum OpenError {
         expected: MdsId,
     },
     /// The log was formatted another time than this node was made.
-    #[error("the log and the identity of {node} were made at different times: one of the two was copied here")]
+    #[error("the log and the identity of {node} were created at different times: one of the two was copied here")]
     OtherInstance {
         /// The node.
         node: MdsId,
@@ -205,16 +205,16 @@ pub enum SnapshotError {
     #[error("this node is not a member in the image's configuration")]
     NotMember,
     /// This node leads.
-    #[error("this node leads: its log has all that its state lacks")]
+    #[error("this node is the leader: its log has everything that its state lacks")]
     Leads,
     /// The installation of an image that is as new is under way.
-    #[error("the installation of an image that is as new is under way")]
+    #[error("an image that is at least as new is being installed")]
     Busy,
     /// `install_snapshot` without `snapshot_prepared`, or for another image.
     #[error("this installation was not prepared")]
     NotPrepared,
     /// Numbers out of range, or no members.
-    #[error("the image does not say where in the log it stands")]
+    #[error("the image has no log position")]
     Invalid,
     /// The log is not open or its disk failed.
     #[error("the log is not open")]

@@ -203,7 +203,7 @@ pub fn read_header(page: &[u8], offset: u64) -> Option<GroupHeader> {
 pub(crate) fn read_records(mut body: &[u8]) -> Result<Vec<Record>, &'static str> {
     let mut records = Vec::new();
     while !body.is_empty() {
-        let (head, rest) = body.split_first_chunk::<RECORD_HEADER_SIZE>().ok_or("record header is cut")?;
+        let (head, rest) = body.split_first_chunk::<RECORD_HEADER_SIZE>().ok_or("record header is truncated")?;
         let kind = u16::from_le_bytes([head[0], head[1]]);
         let size = u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize;
         if head[2..4] != [0; 2] || size > rest.len() {

@@ -207,7 +207,7 @@ pub(crate) enum Received {
 /// Reads a message that arrived on the connection of `expected`. Returns it with the sender's instance.
 pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Received, u64), ReceiveError> {
     let malformed = ReceiveError::Malformed;
-    let (header, body) = MessageHeader::read_from_prefix(bytes).map_err(|_| malformed("header is cut"))?;
+    let (header, body) = MessageHeader::read_from_prefix(bytes).map_err(|_| malformed("header is truncated"))?;
     if !WIRE_VERSIONS_READ.contains(&header.version.get()) {
         return Err(ReceiveError::Version(header.version.get()));
     }

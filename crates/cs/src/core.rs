@@ -397,7 +397,7 @@ impl CsCore {
             chunks += 1;
             let tag = ChunkTag::decode(&info.tag).unwrap_or_else(|error| {
                 // Whatever the copy was, it is not trusted: it serves nothing until the metadata servers rebuild it.
-                out.log.push(format!("{chunk}: {error}; the copy waits to be rebuilt"));
+                out.log.push(format!("{chunk}: {error}; the replica is waiting to be rebuilt"));
                 let state = CopyState::Rebuilding { base: None, joined: cairn_types::ChunkVersion(0) };
                 ChunkTag { state, ..ChunkTag::whole() }
             });
@@ -424,7 +424,8 @@ impl CsCore {
         let rebuilding = self.copies.len() as u64;
         let (groups_replayed, torn_tail) = (report.groups_replayed, report.torn_tail);
         out.log.push(format!(
-            "the chunk store is open: {chunks} copies, {rebuilding} of them being rebuilt; {groups_replayed} groups replayed{}",
+            "the chunk store is open: {chunks} replicas, {rebuilding} of them being rebuilt; {groups_replayed} \
+             groups replayed{}",
             if torn_tail { ", an unfinished one dropped" } else { "" }
         ));
         self.opened = Some(StartReport { boot: self.boot, chunks, rebuilding, groups_replayed, torn_tail });
@@ -499,8 +500,8 @@ impl CsCore {
             return;
         }
         let then = match self.stall {
-            Some(_) => "this server ends by itself when the disk answers again, to be started anew",
-            None => "it serves nothing until it is looked after",
+            Some(_) => "this server will exit when the disk responds again, so that it can be restarted",
+            None => "it serves nothing until it is repaired and restarted",
         };
         out.log.push(format!("the disk of this chunk server failed: {what}; {then}"));
         self.failed = Some(what);
@@ -653,7 +654,7 @@ impl CsCore {
                 Ok(request) => self.cs_call(now, caller, request, out),
                 Err(error) => self.close(link, &error.to_string(), out),
             },
-            kind => self.close(link, &format!("a frame of kind {kind:?} has no business here"), out),
+            kind => self.close(link, &format!("unexpected frame of kind {kind:?}"), out),
         }
     }
 
@@ -772,21 +773,21 @@ fn why_not_opened(dir: &str, error: &OpenError) -> String {
     match error {
         // The store may well be whole: removing the server would throw good copies away.
         OpenError::WrongCluster { .. } | OpenError::WrongStore { .. } => format!(
-            "`cs.conf` in {dir} is not of the store beside it: {error}; was another disk mounted, or one of the two copied \
-             there? `cairn doctor cs {dir}` says which store it is. Put the right one of the two back; remove this server \
-             with `cairn rm-cs -f` only if its store is lost"
+            "`cs.conf` in {dir} does not belong to the store beside it: {error}; was another disk mounted, or was \
+             one of the two copied there? `cairn doctor cs {dir}` identifies the store. Restore the right file; \
+             remove this server with `cairn rm-cs -f` only if its store is lost"
         ),
         OpenError::Io(_) | OpenError::Failed { .. } | OpenError::Truncated { .. } => {
             let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
             format!(
-                "the chunk store in {dir} cannot be opened: {error}{cause}. It may be whole, so do not remove this server \
-                 yet: look at the disk, its cable and the name under which it is found, then start this server again"
+                "the chunk store in {dir} cannot be opened: {error}{cause}. It may be intact, so do not remove this \
+                 server yet: check the disk, its cable and its device name, then start this server again"
             )
         }
         error => format!(
-            "the chunk store cannot be opened: {error}; `cairn doctor cs {dir}` says what is left of it. If it stays so, \
-             remove this server with `cairn rm-cs -f` and make a new one: chunks that have another copy are copied from \
-             there, and what would be lost is listed first"
+            "the chunk store cannot be opened: {error}; `cairn doctor cs {dir}` shows the damage. If it persists, \
+             remove this server with `cairn rm-cs -f` and create a new one: chunks that have another replica are \
+             rebuilt from it, and data that would be lost is listed first"
         ),
     }
 }

@@ -102,15 +102,15 @@ pub enum RepositoryError {
     },
     /// Made already.
     #[error("{} is the directory of a chunk server already; choose another. If its cluster lost all metadata servers, \
-             its data are still in there: `cairn recover-metadata` brings them back. Otherwise remove that server with \
-             `cairn rm-cs`, if the cluster still lists it, and then delete this directory",
+         its data is still there: `cairn recover-metadata` recovers it. Otherwise remove that server with `cairn \
+         rm-cs`, if the cluster still lists it, and then delete this directory",
             .dir.display())]
     Exists {
         /// The directory.
         dir: PathBuf,
     },
     /// It holds something else.
-    #[error("{} is not empty ({found}); a chunk server wants a directory of its own", .dir.display())]
+    #[error("{} is not empty ({found}); a chunk server needs a directory of its own", .dir.display())]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
@@ -134,8 +134,9 @@ pub enum RepositoryError {
         dir: PathBuf,
     },
     /// `cs.conf` cannot be understood.
-    #[error("{} is damaged{}: {what}; put the file back from a backup (`cairn doctor cs` says which cluster and store it \
-             is of), or remove this server with `cairn rm-cs -f` and make a new one: its chunks are copied from the others",
+    #[error("{} is damaged{}: {what}; restore the file from a backup (`cairn doctor cs` shows the cluster and the \
+         store), or remove this server with `cairn rm-cs -f` and create a new one: its replicas are rebuilt from the \
+         others",
              .path.display(), if *.line == 0 { String::new() } else { format!(", line {line}") })]
     Conf {
         /// The file.
@@ -146,7 +147,7 @@ pub enum RepositoryError {
         what: String,
     },
     /// Too little space.
-    #[error("{} has {} free, of which a store may take {FREE_SHARE_PERCENT} %: too little", .dir.display(), format_size(*.free))]
+    #[error("{} has {} free, of which a store may use {FREE_SHARE_PERCENT} %: too little", .dir.display(), format_size(*.free))]
     TooSmall {
         /// The directory.
         dir: PathBuf,
@@ -157,13 +158,14 @@ pub enum RepositoryError {
         source: FormatError,
     },
     /// A smaller store was asked for than there is.
-    #[error("a store of {} is too small; give {} or more", format_size(*.size), format_size(STORE_BYTES_MIN))]
+    #[error("a store of {} is too small; use {} or more", format_size(*.size), format_size(STORE_BYTES_MIN))]
     SizeTooSmall {
         /// The size asked for.
         size: u64,
     },
     /// The device holds something.
-    #[error("{} holds {what}; check its name. If nothing on it is needed, `--force` takes it and destroys what it holds",
+    #[error("{} holds {what}; check the device name. If nothing on it is needed, `--force` uses it and destroys its \
+         contents",
             .device.display())]
     DeviceHolds {
         /// The device.
@@ -236,7 +238,7 @@ impl CsIdentity {
                 }
                 "tier" => {
                     let number = value.parse::<u8>().ok().filter(|tier| *tier <= TIER_MAX);
-                    tier = Some(number.ok_or_else(|| bad(&format_args!("{value} is no tier; write one from 0 to 3")))?);
+                    tier = Some(number.ok_or_else(|| bad(&format_args!("{value} is not a tier; use 0 to 3")))?);
                 }
                 "cs" => cs = Some(CsId(value.parse::<u32>().map_err(|error| bad(&error))?)),
                 _ => return Err(wrong(at + 1, format!("unknown key `{key}`"))),
@@ -388,7 +390,7 @@ pub fn read_identity(dir: &Path) -> Result<CsIdentity, RepositoryError> {
         _ => system("read", &path)(error),
     })?;
     if metadata.len() > CONF_BYTES_MAX {
-        let what = format!("{} bytes are too many for an identity", metadata.len());
+        let what = format!("{} bytes is too large for an identity file", metadata.len());
         return Err(RepositoryError::Conf { path, line: 0, what });
     }
     let text = std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes));

@@ -19,7 +19,7 @@ pub enum ScanError {
     #[error("the store cannot be read")]
     Read(#[source] StoreError),
     /// It waits for something that no disk request brings.
-    #[error("the store gives no answer")]
+    #[error("the store does not respond")]
     Silent,
 }
 

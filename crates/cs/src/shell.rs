@@ -79,7 +79,7 @@ pub enum CsRunError {
     #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} auth-node` first")]
     NoMds(String),
     /// The address cannot be listened on.
-    #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: give another port with -a)" } else { "" })]
+    #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else { "" })]
     Listen {
         /// The address.
         addr: SocketAddr,
@@ -165,11 +165,11 @@ fn follow_machine(repository: &mut Repository, machine: HostId) {
     let kept = repository.set_machine(machine);
     if repository.identity().host != before {
         cairn_env_real::log::write_line(&format!(
-            "this directory was last run on host {before}; it counts as on this machine now, host {machine}"
+            "this directory last ran on host {before}; it now belongs to this host, {machine}"
         ));
     }
     if let Err(error) = kept {
-        cairn_env_real::log::write_line(&format!("writing down the host: {error}"));
+        cairn_env_real::log::write_line(&format!("save the host id: {error}"));
     }
 }
 
@@ -205,7 +205,7 @@ fn keep_what_is_told(reactor: &Reactor<CsCore>, repository: Repository) {
     let mut keep = move |what: &'static str, keep: Keep| {
         let repository = Arc::clone(&repository);
         let log = move |error: &dyn std::fmt::Display| {
-            cairn_env_real::log::write_line(&format!("writing down {what}: {error}"));
+            cairn_env_real::log::write_line(&format!("save {what}: {error}"));
         };
         let write = move || {
             let mut repository = repository.lock().unwrap_or_else(PoisonError::into_inner);

@@ -77,7 +77,7 @@ pub struct ChunkTag {
 
 /// A tag that this version cannot read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the tag of the copy is not readable ({0})")]
+#[error("the tag of the replica is not readable ({0})")]
 pub struct TagError(&'static str);
 
 impl ChunkTag {

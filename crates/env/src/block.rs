@@ -113,11 +113,11 @@ pub enum BlockError {
     NoSpace,
     /// The lease is lost: another client took it over, an operator revoked it, or it ran out while this client was
     /// stopped or cut off.
-    #[error("the lease of this volume was lost; the log says why")]
+    #[error("the lease of this volume was lost; see the log for the reason")]
     Fenced,
     /// Told once, to a flush: what was written and not flushed when an earlier lease was lost, or the last server of a
     /// chunk given up, may be gone.
-    #[error("writes that were not flushed may be gone: no server is known to have kept them")]
+    #[error("unflushed writes may be lost: no server is known to have kept them")]
     LostWrites,
     /// [`BlockOp::CompareAndWrite`] found other bytes; `offset` is the first that differs, from the start of the range.
     #[error("compare-and-write found other data at byte {offset} of the range")]
@@ -126,7 +126,7 @@ pub enum BlockError {
         offset: u64,
     },
     /// Every copy of a block is damaged or lost.
-    #[error("no good copy of the data at {offset}: {detail}")]
+    #[error("no intact replica of the data at {offset}: {detail}")]
     Damaged {
         /// Byte offset of the damage.
         offset: u64,

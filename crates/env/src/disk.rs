@@ -77,7 +77,7 @@ pub enum DiskErrorKind {
     #[error("input/output error")]
     Io,
     /// No answer within the deadline (R: a broken disk is never a hang).
-    #[error("no answer from the device within the deadline")]
+    #[error("the device did not respond in time")]
     Timeout,
     /// The file system under a store file is full.
     #[error("no space left on the device")]

@@ -51,14 +51,14 @@ impl<B: Base> MdsCore<B> {
         match &mut self.backups.0 {
             Some(backup) if backup.token == token => backup.heard = now.mono,
             Some(_) => {
-                return Err(MdsError::Refused("another backup is under way; try again in some seconds".to_owned()));
+                return Err(MdsError::Refused("another backup is in progress; try again in a few seconds".to_owned()));
             }
             None if page == 0 => {
                 let wanted = self.applied;
                 self.backups.0 = Some(Backup { token, wanted, heard: now.mono, reader: None, last: None });
             }
             None => {
-                return Err(MdsError::Refused("the metadata servers have a new leader; begin the backup again".into()));
+                return Err(MdsError::Refused("the metadata servers have a new leader; start the backup again".into()));
             }
         }
         let base = self.meta.kv().base();

@@ -40,7 +40,7 @@ pub struct BackupHeader {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupFileError {
     /// The system refused, or the file ends too early.
-    #[error("{}", if .0.kind() == io::ErrorKind::UnexpectedEof { "the file was cut".to_owned() } else { .0.to_string() })]
+    #[error("{}", if .0.kind() == io::ErrorKind::UnexpectedEof { "the file is truncated".to_owned() } else { .0.to_string() })]
     Io(#[from] io::Error),
     /// Not what a backup looks like.
     #[error("{0}")]
@@ -141,10 +141,10 @@ pub fn read(mut from: impl Read) -> Result<(BackupHeader, Pairs), BackupFileErro
         let (size, count, crc) = (half(&head, 0) as usize, half(&head, 4), word(&head, 8));
         if size == 0 && count == 0 {
             if crc != pairs.len() as u64 {
-                return Err(BackupFileError::Content("the file lacks some of its pairs"));
+                return Err(BackupFileError::Content("the file is missing some of its records"));
             }
             if from.read(&mut [0])? != 0 {
-                return Err(BackupFileError::Content("something follows its end"));
+                return Err(BackupFileError::Content("there is data after the end of the backup"));
             }
             return Ok((header, pairs));
         }
@@ -177,7 +177,7 @@ pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError
     let mut head = [0; HEADER];
     from.read_exact(&mut head)?;
     if head[..8] != MAGIC {
-        return Err(BackupFileError::Content("this is no backup of metadata"));
+        return Err(BackupFileError::Content("this is not a metadata backup"));
     }
     if !VERSIONS_READ.contains(&half(&head, 8)) {
         return Err(BackupFileError::Version(half(&head, 8)));
@@ -199,17 +199,17 @@ pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError
 
 fn read_pairs(mut body: &[u8], count: u32, pairs: &mut Pairs) -> Result<(), BackupFileError> {
     for _ in 0..count {
-        let (head, rest) = body.split_at_checked(8).ok_or(BackupFileError::Content("a pair is cut"))?;
+        let (head, rest) = body.split_at_checked(8).ok_or(BackupFileError::Content("a record is truncated"))?;
         let (key, value) = (half(head, 0) as usize, half(head, 4) as usize);
-        let (key, rest) = rest.split_at_checked(key).ok_or(BackupFileError::Content("a key is cut"))?;
-        let (value, rest) = rest.split_at_checked(value).ok_or(BackupFileError::Content("a value is cut"))?;
+        let (key, rest) = rest.split_at_checked(key).ok_or(BackupFileError::Content("a key is truncated"))?;
+        let (value, rest) = rest.split_at_checked(value).ok_or(BackupFileError::Content("a value is truncated"))?;
         if pairs.last().is_some_and(|(last, _)| last.as_slice() >= key) {
             return Err(BackupFileError::Content("keys are out of order"));
         }
         pairs.push((key.to_vec(), value.to_vec()));
         body = rest;
     }
-    if body.is_empty() { Ok(()) } else { Err(BackupFileError::Content("a block has bytes too many")) }
+    if body.is_empty() { Ok(()) } else { Err(BackupFileError::Content("a block has trailing bytes")) }
 }
 
 #[cfg(test)]
@@ -249,6 +249,6 @@ mod tests {
             bytes[at] ^= 1 << rng.below(8);
             assert!(read(&bytes[..]).is_err(), "byte {at} changed");
         }
-        assert!(read(&[&bytes[..], &[0]].concat()[..]).is_err(), "bytes too many");
+        assert!(read(&[&bytes[..], &[0]].concat()[..]).is_err(), "trailing bytes");
     }
 }

@@ -157,7 +157,7 @@ impl<B: Base> MdsCore<B> {
             return self.room_reported(link, mds, report, effects);
         }
         if self.calls.writes.len() + self.calls.reads.len() >= CALLS_MAX {
-            let error = MdsError::Unavailable("too many calls are under way".to_owned());
+            let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
         if let Some(refused) = self.refuse_level(link, &call.request) {
@@ -174,7 +174,8 @@ impl<B: Base> MdsCore<B> {
             MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
             request if request.is_read() && self.state_lost => {
-                let error = MdsError::Unavailable("this metadata server waits for its state".to_owned());
+                let error =
+                    MdsError::Unavailable("this metadata server is waiting for a copy of the metadata".to_owned());
                 send_answer(asked, &Err(error), effects);
             }
             // A leader that was frozen may have a successor, and that one may have given the leases to others: a

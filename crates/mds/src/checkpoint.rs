@@ -69,7 +69,7 @@ impl<B: Base> MdsCore<B> {
                 Some(Ok(())) => self.checkpoint_ended(),
                 Some(Err(error)) if error.damaged => crate::base::give_up(error),
                 Some(Err(error)) => {
-                    effects.fatal = Some(format!("{error}; this server cannot keep its state and stops"));
+                    effects.fatal = Some(format!("{error}; this server cannot save its state and is stopping"));
                     return;
                 }
             }

@@ -161,8 +161,8 @@ impl<B: Base> MdsCore<B> {
         }
         if let Some(next) = out.hangs.take() {
             effects.log.push(format!(
-                "the disk of the metadata log has not answered for two seconds: leading passes to {next}, which has all \
-                 that is in the log; look at the disk of {}",
+                "the disk of the metadata log has not responded for two seconds: transferring leadership to {next}, \
+                 which has the whole log; check the disk of {}",
                 self.config.repository
             ));
         }
@@ -171,8 +171,8 @@ impl<B: Base> MdsCore<B> {
         }
         if let Some(error) = out.failed.take() {
             effects.fatal = Some(format!(
-                "the disk of the metadata log failed ({error}); the other servers go on. Replace the disk, then remove \
-                 this server with `cairn rm-mds {}` and make a new one",
+                "the disk of the metadata log failed ({error}); the other servers continue. Replace the disk, then \
+                 remove this server with `cairn rm-mds {}` and create a new one",
                 self.config.id.0
             ));
         }
@@ -195,7 +195,8 @@ impl<B: Base> MdsCore<B> {
             self.calls.read_ready(token, index);
         }
         for token in out.read_dropped.drain(..) {
-            let error = MdsError::Unavailable("no majority of the metadata servers answers".to_owned());
+            let error =
+                MdsError::Unavailable("no quorum: a majority of the metadata servers is unreachable".to_owned());
             self.calls.drop_read(token, &error, effects);
         }
         for wanted in out.snapshot_wanted.drain(..) {
@@ -232,10 +233,10 @@ impl<B: Base> MdsCore<B> {
     fn log_went_back(&mut self, back: &WentBack, effects: &mut Effects) {
         let WentBack { term, last, promised_term, promised, known_by } = back;
         effects.log.push(format!(
-            "THE DISK OF THIS METADATA SERVER LOST WHAT IT HAD WRITTEN: its log ends at entry {last} of term {term}, and \
-             {known_by} knows of entry {promised} of term {promised_term}. The other servers give it what it lacks, and \
-             until then it elects nobody who lacks it. Do not trust the disk of {}: replace it, then remove this server \
-             with `cairn rm-mds {}` and make a new one",
+            "THE DISK OF THIS METADATA SERVER LOST WHAT IT HAD WRITTEN: its log ends at entry {last} of term {term}, \
+             but {known_by} knows of entry {promised} of term {promised_term}. The other servers will send the \
+             missing entries, and until then it votes only for servers that have them. Do not trust the disk of {}: \
+             replace it, then remove this server with `cairn rm-mds {}` and create a new one",
             self.config.repository, self.config.id.0
         ));
     }
@@ -244,7 +245,7 @@ impl<B: Base> MdsCore<B> {
         match opened {
             Ok(report) => {
                 self.open = true;
-                let cut = if report.cut_bytes > 0 { " after cutting a torn last group" } else { "" };
+                let cut = if report.cut_bytes > 0 { " after truncating a torn last group" } else { "" };
                 effects.log.push(format!(
                     "log opened{cut}: term {}, entries {} to {}, state at {}",
                     report.term, report.base, report.last, self.applied
@@ -254,13 +255,13 @@ impl<B: Base> MdsCore<B> {
             // The image is older than what the log still has: another server gives a newer one, if there is another.
             // The log knows, while the image may be from before the others came.
             Err(error @ OpenError::StateBehindLog { others_vote: true, .. }) => {
-                let what = format!("it went back: {error}");
+                let what = format!("it was rolled back: {error}");
                 crate::base::give_up(BaseError { what, no_room: false, damaged: true });
             }
             Err(error) => {
                 effects.fatal = Some(format!(
-                    "metadata log in {}: {error}. The other metadata servers have everything: remove this one with \
-                     `cairn rm-mds {}` and make a new one; if there is no other, see `cairn recover-metadata`",
+                    "metadata log in {}: {error}. The other metadata servers have all the metadata: remove this one \
+                     with `cairn rm-mds {}` and create a new one; if there is no other, see `cairn recover-metadata`",
                     self.config.repository, self.config.id.0
                 ));
             }
@@ -276,14 +277,15 @@ impl<B: Base> MdsCore<B> {
         }
         if status.members.voters.keys().all(|mds| *mds == self.config.id) {
             effects.fatal = Some(format!(
-                "the metadata image in {} is lost or damaged, and no other metadata server has the state: restore it with \
-                 `cairn recover-metadata`, from the newest backup if there is one (guide: disaster.md); keep the directory",
+                "the metadata image in {} is lost or damaged, and no other metadata server has the state: restore \
+                 it with `cairn recover-metadata`, from the newest backup if there is one (guide: disaster.md); \
+                 keep the directory",
                 self.config.repository
             ));
             return;
         }
-        let text =
-            "the state of this server is lost, its log and its votes are whole: the leader is asked for the state";
+        let text = "the metadata image of this server is lost, but its log and votes are intact: requesting the \
+             image from the leader";
         effects.log.push(text.to_owned());
     }
 
@@ -334,7 +336,8 @@ impl<B: Base> MdsCore<B> {
         effects.fatal = Some(match error {
             CommandError::Level { found, .. } => self.too_new(&what, *found),
             CommandError::Malformed(error) => format!(
-                "{what} in {} cannot be read: {error}. This server stops before it differs from the others; they go on",
+                "{what} in {} cannot be read: {error}. This server is stopping before it diverges from the others; \
+                 they continue",
                 self.config.repository
             ),
         });
@@ -359,12 +362,14 @@ impl<B: Base> MdsCore<B> {
         }
         self.leading = leading;
         if leading {
-            effects.log.push(format!("leads the metadata servers from term {}", self.consensus.status().term));
+            effects
+                .log
+                .push(format!("elected leader of the metadata servers in term {}", self.consensus.status().term));
             self.begin_duty(now);
             self.rooms.begin_to_lead();
             self.stop_receiving(effects);
         } else {
-            effects.log.push("no longer leads the metadata servers".to_owned());
+            effects.log.push("no longer the leader of the metadata servers".to_owned());
             self.calls.lost_leadership(effects);
         }
     }
@@ -386,7 +391,7 @@ impl<B: Base> MdsCore<B> {
                 FrameKind::MdsReply => self.peer_replied(link, &frame.prefix, effects),
                 FrameKind::Image => self.image_frame(link, frame.id, &frame.prefix, effects),
                 other => {
-                    effects.log.push(format!("link {link:?} sent a frame of kind {other:?}, which is not for us"));
+                    effects.log.push(format!("link {link:?} sent an unexpected frame of kind {other:?}"));
                     self.close(link, effects);
                 }
             },

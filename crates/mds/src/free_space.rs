@@ -103,12 +103,16 @@ impl<B: Base> MdsCore<B> {
         let before = std::mem::replace(&mut self.rooms.own, room);
         let (free, dir) = (format_size(room.free), &self.config.repository);
         match (before.short, room.short) {
-            (false, true) => effects.log.push(format!("no room on the disk of {dir}: {free} free; goes on as it can")),
-            (true, false) => effects.log.push(format!("there is room on the disk of {dir} again: {free} free")),
+            (false, true) => effects
+                .log
+                .push(format!("low on free space on the disk of {dir}: {free} free; continuing as long as possible")),
+            (true, false) => effects.log.push(format!("the disk of {dir} has free space again: {free} free")),
             _ => {}
         }
         if room.waits && !before.waits {
-            effects.log.push(format!("the image in {dir} waits for room; the log keeps what is new"));
+            effects.log.push(format!(
+                "the image in {dir} cannot be updated until there is free space; the log keeps the new changes"
+            ));
         }
         if self.leading {
             self.judge_members(now, effects);
@@ -143,7 +147,7 @@ impl<B: Base> MdsCore<B> {
     /// A server told how it is, which is never answered.
     pub(crate) fn room_reported(&mut self, link: LinkId, mds: MdsId, report: Report, effects: &mut Effects) {
         if self.calls.peer(link) != Some(NodeId::Mds(mds)) {
-            return effects.log.push(format!("link {link:?} sent a report on {mds} and is not that server"));
+            return effects.log.push(format!("link {link:?} sent a report for {mds} but is not that server"));
         }
         let Report { stopping, state_wanted, .. } = report;
         self.rooms.reports.insert(mds, report);
@@ -223,7 +227,7 @@ impl<B: Base> MdsCore<B> {
             return;
         };
         self.rooms.handed_over = Some(now.mono);
-        effects.log.push(format!("leaves leading to {next}, which has room on its disk"));
+        effects.log.push(format!("transferring leadership to {next}, which has free space on its disk"));
         let _ = self.consensus.transfer_leader(next);
     }
 }

@@ -170,10 +170,10 @@ impl<B: Base> MdsCore<B> {
 
     /// Another metadata server has something to say besides Raft: that this one was removed while it was away.
     pub(crate) fn peer_replied(&mut self, link: LinkId, bytes: &[u8], effects: &mut Effects) {
-        match cairn_wire::decode::<Result<MdsReply, MdsError>>("word of a metadata server", bytes) {
+        match cairn_wire::decode::<Result<MdsReply, MdsError>>("metadata server notice", bytes) {
             Ok(Ok(MdsReply::MdsRemoved { mds })) if mds == self.config.id => self.was_removed(effects),
             Ok(answer) => {
-                effects.log.push(format!("link {link:?} sent {answer:?}, which is not for us"));
+                effects.log.push(format!("link {link:?} sent an unexpected {answer:?}"));
                 self.close(link, effects);
             }
             Err(error) => {
@@ -186,7 +186,7 @@ impl<B: Base> MdsCore<B> {
     /// A Raft message arrived over a link; only metadata servers may send one.
     pub(crate) fn raft_frame(&mut self, link: LinkId, bytes: &[u8], effects: &mut Effects) {
         let Some(NodeId::Mds(from)) = self.calls.peer(link) else {
-            effects.log.push(format!("link {link:?} sent a Raft message and is no metadata server"));
+            effects.log.push(format!("link {link:?} sent a Raft message but is not a metadata server"));
             return self.close(link, effects);
         };
         if self.leading && self.meta.identity().is_some() && !self.is_admitted(from) {

@@ -115,7 +115,7 @@ impl<B: Base> MdsCore<B> {
         let Some(link) = link.filter(|_| mark.index >= wanted.index_min) else {
             return self.consensus.snapshot_sent(wanted.to, None);
         };
-        effects.log.push(format!("streams the state at {} to {}", mark.index, wanted.to));
+        effects.log.push(format!("sending the metadata image at index {} to {}", mark.index, wanted.to));
         self.images.sending.insert(wanted.to, Sending::new(link, reader));
         self.send_pieces(wanted.to, effects);
     }
@@ -130,7 +130,7 @@ impl<B: Base> MdsCore<B> {
                 Ok(None) => return,
                 Err(error) if error.damaged => crate::base::give_up(error),
                 Err(error) => {
-                    effects.log.push(format!("streaming the state to {to} failed: {error}"));
+                    effects.log.push(format!("sending the metadata image to {to} failed: {error}"));
                     self.images.broken.push(to);
                     return;
                 }
@@ -141,7 +141,7 @@ impl<B: Base> MdsCore<B> {
     /// A piece for us, or the acknowledgement of one of ours.
     pub(crate) fn image_frame(&mut self, link: LinkId, id: u64, bytes: &[u8], effects: &mut Effects) {
         if !matches!(self.calls.peer(link), Some(NodeId::Mds(_))) {
-            effects.log.push(format!("link {link:?} sent a piece of a state image and is no metadata server"));
+            effects.log.push(format!("link {link:?} sent part of a metadata image but is not a metadata server"));
             return self.close(link, effects);
         }
         if bytes.is_empty() {
@@ -186,7 +186,7 @@ impl<B: Base> MdsCore<B> {
 
     fn image_offered(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
         let Some(meta) = place_of(piece) else {
-            effects.log.push("an offered state image carries no members; ignored".to_owned());
+            effects.log.push("an offered metadata image lists no members; ignored".to_owned());
             return;
         };
         // What is being written to the base cannot be taken back, and without room it takes as long as that lasts: the
@@ -205,7 +205,7 @@ impl<B: Base> MdsCore<B> {
         }
         match self.consensus.prepare_snapshot(meta.clone()) {
             Ok(()) => {
-                effects.log.push(format!("receives the state at {}", meta.index));
+                effects.log.push(format!("receiving the metadata image at index {}", meta.index));
                 self.images.receiving = Some(Receiving {
                     link,
                     meta,
@@ -217,7 +217,7 @@ impl<B: Base> MdsCore<B> {
                     cut: false,
                 });
             }
-            Err(error) => effects.log.push(format!("an offered state image is of no use: {error}")),
+            Err(error) => effects.log.push(format!("an offered metadata image is unusable: {error}")),
         }
     }
 
@@ -232,7 +232,7 @@ impl<B: Base> MdsCore<B> {
         match announced {
             Ok(meta) => (receiving.meta, receiving.prepared) = (meta, false),
             Err(error) => {
-                effects.log.push(format!("the state that was received is of no use: {error}"));
+                effects.log.push(format!("the received metadata image is unusable: {error}"));
                 receiving.cut = true;
             }
         }
@@ -252,7 +252,7 @@ impl<B: Base> MdsCore<B> {
         receiving.prepared = true;
         if !std::mem::replace(&mut receiving.begun, true) {
             self.meta.kv_mut().base_mut().begin_install();
-            effects.log.push(format!("installs the state at {}", meta.index));
+            effects.log.push(format!("installing the metadata image at index {}", meta.index));
         }
         self.write_piece();
     }
@@ -291,12 +291,14 @@ impl<B: Base> MdsCore<B> {
             && !cairn_stdx::planted!("mds_declined_image_never_asked_again")
             && let Some(link) = self.images.declined.take()
         {
-            effects.log.push("can take a state image now: asks for the offer again".to_owned());
+            effects.log.push("ready for a metadata image: requesting it again".to_owned());
             self.close(link, effects);
         }
         if !self.base_is_busy() && self.images.receiving.take_if(|receiving| receiving.cut).is_some() {
             // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
-            effects.log.push("the new state does not come to its end: goes on with the one of before".to_owned());
+            effects
+                .log
+                .push("the transfer of the metadata image stalled: continuing with the previous image".to_owned());
             self.consensus.abandon_snapshot(&mut self.out);
         }
         loop {
@@ -308,7 +310,8 @@ impl<B: Base> MdsCore<B> {
                 None => return,
                 Some(Err(error)) if error.damaged => crate::base::give_up(error),
                 Some(Err(error)) => {
-                    effects.fatal = Some(format!("{error}; this server cannot install the state and stops"));
+                    effects.fatal =
+                        Some(format!("{error}; this server cannot install the metadata image and is stopping"));
                     return;
                 }
                 Some(Ok(())) => receiving.writing = None,
@@ -326,15 +329,15 @@ impl<B: Base> MdsCore<B> {
             Ok(()) => {
                 self.meta.reload();
                 if let Some(level) = self.meta.too_new() {
-                    effects.fatal = Some(self.too_new("the state that was received", level));
+                    effects.fatal = Some(self.too_new("the received metadata image", level));
                     return self.cannot_go_on();
                 }
                 self.applied = receiving.meta.index;
                 self.state_lost = false;
-                effects.log.push(format!("the state at {} is installed", receiving.meta.index));
+                effects.log.push(format!("the metadata image at index {} is installed", receiving.meta.index));
                 self.refresh_group();
             }
-            Err(error) => effects.fatal = Some(format!("installing the state failed: {error}")),
+            Err(error) => effects.fatal = Some(format!("installing the metadata image failed: {error}")),
         }
     }
 }

@@ -23,15 +23,15 @@ impl<B: Base> MdsCore<B> {
         if request.level() > self.config.level {
             // Only what is of a later release, or took another one for it, asks that.
             let text =
-                format!("a request of {}, and this metadata server is of {}", request.level(), self.config.level);
+                format!("the request needs {}, but this metadata server is at {}", request.level(), self.config.level);
             return Some(MdsError::Invalid(text));
         }
         let peer = self.calls.level(link)?;
         let cluster = self.meta.level();
         (peer < cluster).then(|| {
             MdsError::Refused(format!(
-                "this process is of release {peer}, and the cluster was raised to {cluster}: start it with the newer release; \
-                 nothing it keeps is lost"
+                "this process is at release {peer}, but the cluster was upgraded to {cluster}: start it with the \
+                 newer release; none of its data is lost"
             ))
         })
     }
@@ -41,7 +41,7 @@ impl<B: Base> MdsCore<B> {
         let cluster = self.meta.level();
         match request {
             MdsRequest::LevelRaise { level } if *level > self.config.level => Some(format!(
-                "the leading metadata server is itself of release {}: start the newer release everywhere first",
+                "the metadata leader is still at release {}: start the newer release everywhere first",
                 self.config.level
             )),
             MdsRequest::LevelRaise { level } if *level > cluster => self.hinder(*level),
@@ -67,7 +67,7 @@ impl<B: Base> MdsCore<B> {
             .iter()
             .filter(|member| member.level.is_none_or(|theirs| theirs < level))
             .map(|member| {
-                let at = member.level.map_or_else(|| "is not heard".to_owned(), |level| format!("is of {level}"));
+                let at = member.level.map_or_else(|| "is unreachable".to_owned(), |level| format!("is at {level}"));
                 format!("{} ({}) {at}", name(member.node), member.what)
             })
             .collect();
@@ -76,8 +76,9 @@ impl<B: Base> MdsCore<B> {
         let named = late.iter().take(NAMES_MAX).cloned().collect::<Vec<_>>().join("; ");
         (!late.is_empty()).then(|| {
             format!(
-                "not everybody is of {level} yet: {named}{more}. Start the newer release there, or remove what is gone for \
-                 good (`cairn rm-mds`, `rm-cs`, `revoke`); a client that is not heard ends by itself within seconds"
+                "not all nodes are at {level} yet: {named}{more}. Start the newer release there, or remove nodes \
+                 that are permanently gone (`cairn rm-mds`, `rm-cs`, `revoke`); the session of an unreachable client \
+                 expires within seconds"
             )
         })
     }
@@ -118,8 +119,8 @@ impl<B: Base> MdsCore<B> {
     /// What the operator reads when the state or the log is above this release.
     pub(crate) fn too_new(&self, what: &str, level: Level) -> String {
         format!(
-            "{what} in {} is of release {level}, and this metadata server is of {}: the cluster was raised to {level}, and there \
-             is no way back. Start the newer release; nothing is lost",
+            "{what} in {} is at release {level}, but this metadata server is at {}: the cluster was upgraded to \
+             {level}, which cannot be undone. Start the newer release; nothing is lost",
             self.config.repository, self.config.level
         )
     }

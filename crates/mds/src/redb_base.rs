@@ -133,9 +133,7 @@ fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
 fn unseal<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], BaseError> {
     let whole = stored.split_last_chunk::<SUM>();
     let value = whole.filter(|(value, found)| **found == sum(key, value) || planted!("mds_image_rot_unseen"));
-    value
-        .map(|(value, _)| value)
-        .ok_or_else(|| damaged(format!("the record of key {key:02x?} is not what was written")))
+    value.map(|(value, _)| value).ok_or_else(|| damaged(format!("the record of key {key:02x?} is corrupt")))
 }
 
 /// The next pairs of a range, at most `limit` or about `bytes_max` bytes.
@@ -150,7 +148,7 @@ fn pairs_of(
         let (key, stored) = pair.map_err(failed)?;
         let (key, value) = (key.value().to_vec(), unseal(key.value(), stored.value())?.to_vec());
         if out.last().is_some_and(|(before, _)| *before >= key) {
-            return Err(damaged(format!("the key {key:02x?} is not where it belongs")));
+            return Err(damaged(format!("the key {key:02x?} is out of place")));
         }
         bytes += key.len() + value.len();
         out.push((key, value));

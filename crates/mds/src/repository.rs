@@ -59,7 +59,7 @@ pub struct Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
     /// The directory holds something already.
-    #[error("{path} is not empty ({found}); give a new directory, or remove it if it holds nothing of value")]
+    #[error("{path} is not empty ({found}); choose a new directory, or remove this one if it holds nothing of value")]
     NotEmpty {
         /// The directory.
         path: PathBuf,
@@ -77,8 +77,8 @@ pub enum RepositoryError {
         path: PathBuf,
     },
     /// `mds.json` cannot be understood.
-    #[error("{path} is damaged: {reason}; put it back from a backup, or remove this server from the cluster with \
-             `cairn rm-mds` and make a new one: the others have everything", path = path.display())]
+    #[error("{path} is damaged: {reason}; restore it from a backup, or remove this server from the cluster with `cairn \
+         rm-mds` and create a new one: the others have all the metadata", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -288,8 +288,8 @@ impl Repository {
         let mut done = format!("it is kept as {}", aside.display());
         if free < 2 * len + 4 * crate::image_file::FREE_MIN {
             // This process may still have it open, and then its blocks stay taken until it ends.
-            done += " (there is little room beside it: if this server finds none, move that file to another disk and \
-                     start the server again)";
+            done += " (the disk is low on free space: if this server runs out, move that file to another disk and \
+                 start the server again)";
         }
         Ok(done)
     }
@@ -336,7 +336,7 @@ impl Repository {
         let identity: Identity = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
         let is_named = identity.id != 0 && identity.instance != 0;
         if !IDENTITY_VERSIONS_READ.contains(&identity.version) || identity.cluster_id().is_none() || !is_named {
-            return Err(damaged("its version, cluster, id or instance makes no sense".to_owned()));
+            return Err(damaged("its version, cluster, id or instance is invalid".to_owned()));
         }
         Ok(identity)
     }
@@ -424,7 +424,7 @@ mod tests {
         // Longer than any disk has room, and without blocks.
         File::create(scratch.path().join("image.redb")).unwrap().set_len(8 << 40).unwrap();
         let said = repository.put_image_aside().unwrap();
-        assert!(said.contains("it is kept as") && said.contains("little room"), "{said}");
+        assert!(said.contains("it is kept as") && said.contains("low on free space"), "{said}");
         assert_eq!(std::fs::metadata(scratch.path().join("image.damaged")).unwrap().len(), 8 << 40);
     }
 

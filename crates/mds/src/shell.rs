@@ -40,22 +40,22 @@ pub enum RunError {
     Image(BaseError),
     /// The image is damaged again and again.
     #[error(
-        "{0}; image after image is damaged on the disk of {dir}: replace the disk, remove this server with `cairn rm-mds`, \
-         and make a new one",
+        "{0}; the image is damaged repeatedly on the disk of {dir}: replace the disk, remove this server with `cairn \
+         rm-mds`, and create a new one",
         dir = .1.display()
     )]
     Damaged(BaseError, PathBuf),
     /// The disk of the image is full.
-    #[error("{0}; nothing is lost: make room on the disk of {dir} and start this server again", dir = .1.display())]
+    #[error("{0}; nothing is lost: free some space on the disk of {dir} and restart this server", dir = .1.display())]
     NoRoom(BaseError, PathBuf),
     /// The log file.
     #[error("open the metadata log: {0}")]
     Log(#[from] OpenDiskError),
     /// There is no log.
     #[error(
-        "the metadata log {path} is missing. The other metadata servers have everything: remove this one with \
-         `cairn rm-mds {id}` and make a new one in an empty directory; if there is no other, see \
-         `cairn recover-metadata --without-log`",
+        "the metadata log {path} is missing. The other metadata servers have all the metadata: remove this one with \
+         `cairn rm-mds {id}` and create a new one in an empty directory; if there is no other, see `cairn \
+         recover-metadata --without-log`",
         path = path.display()
     )]
     NoLog {
@@ -122,7 +122,7 @@ pub fn run(config: RunConfig) -> Result<(), RunError> {
         }
         let aside = repository.borrow().put_image_aside()?;
         cairn_env_real::log::write_line(&format!(
-            "the metadata image is damaged ({why}); {aside}, and another metadata server is asked for the state"
+            "the metadata image is damaged ({why}); {aside}, and a new one is requested from another metadata server"
         ));
     }
 }

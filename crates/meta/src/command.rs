@@ -110,7 +110,7 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// Of another level.
-    #[error("a command of {found}, and this server is of {reads}")]
+    #[error("the command needs {found}, but this server is at {reads}")]
     Level {
         /// The level that knows it.
         found: Level,

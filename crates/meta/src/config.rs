@@ -30,88 +30,88 @@ pub const PARAMETERS: &[Parameter] = &[
         default: 5,
         min: 0,
         max: 50,
-        doc: "Per cent of each chunk server kept free of new data, for repair.",
+        doc: "Percentage of each chunk server that is reserved for repair and takes no new data.",
     },
     Parameter {
         key: "mds.alloc.strict_failure_domain",
         default: 1,
         min: 0,
         max: 1,
-        doc: "1: never two copies of a chunk in one failure domain; 0: rather there than nowhere.",
+        doc: "1: two replicas of a chunk never share a failure domain; 0: they may if there is no other place.",
     },
     Parameter {
         key: "mds.alloc.strict_tier",
         default: 0,
         min: 0,
         max: 1,
-        doc: "1: data never leave their tier; 0: a full tier spills to lower, then to higher ones.",
+        doc: "1: data never leaves its tier; 0: a full tier spills to lower tiers, then to higher ones.",
     },
     Parameter {
         key: "mds.events.kept",
         default: 10_000,
         min: 100,
         max: 1_000_000,
-        doc: "Events kept in the log of events.",
+        doc: "Number of events kept in the event log.",
     },
     Parameter {
         key: crate::recover::HOLD,
         default: 0,
         min: 0,
         max: 1,
-        doc: "1: no copy is deleted or overwritten by the cluster itself; set by recover-metadata until an operator has \
-              looked at its report.",
+        doc: "1: the cluster deletes and overwrites no replica by itself; set by recover-metadata until an operator \
+             has checked its report.",
     },
     Parameter {
         key: crate::redundancy::rebalance::GAP,
         default: 10,
         min: 1,
         max: 100,
-        doc: "Difference, in per cent of their capacity, between the fullest and the emptiest chunk server of a tier at \
-              which copies begin to move; they do until it is half of it; 100: never.",
+        doc: "Difference in utilization, in percentage points, between the fullest and the emptiest chunk server of a \
+             tier at which rebalancing starts; it stops at half of that; 100: never.",
     },
     Parameter {
         key: crate::redundancy::rebalance::MOVES,
         default: 2,
         min: 1,
         max: 256,
-        doc: "Copies moved to one chunk server at a time to balance space.",
+        doc: "Replicas that rebalancing moves to one chunk server at a time.",
     },
     Parameter {
         key: "mds.wd.max_offline_cs",
         default: 2,
         min: 0,
         max: 10_000,
-        doc: "Offline chunk servers, of hosts that are not offline as a whole, beyond which copying waits for an operator; \
-              2 % of all if that is more; 0: no limit.",
+        doc: "Number of offline chunk servers, not counting those of offline hosts, above which automatic repair is \
+             suspended; 2 % of all if that is more; 0: no limit.",
     },
     Parameter {
         key: "mds.wd.max_offline_cs_hosts",
         default: 2,
         min: 0,
         max: 10_000,
-        doc: "Hosts offline as a whole beyond which copying waits for an operator, a lost rack, row or room counting once; \
-              5 % of all if that is more; 0: no limit.",
+        doc: "Number of offline hosts above which automatic repair is suspended, where a lost rack, row or room \
+             counts once; 5 % of all if that is more; 0: no limit.",
     },
     Parameter {
         key: "mds.wd.offline_tout",
         default: 300,
         min: 10,
         max: 86_400,
-        doc: "Seconds of silence after which a chunk server is offline and its chunks are copied elsewhere.",
+        doc: "Seconds after which an unreachable chunk server is offline and its replicas are rebuilt elsewhere.",
     },
     Parameter {
         key: "mds.wd.rebuilds_per_cs",
         default: 32,
         min: 1,
         max: 256,
-        doc: "Copies made on one chunk server at a time; eight more of chunks whose writes wait.",
+        doc: "Replicas rebuilt on one chunk server at a time; eight more for chunks whose writes are blocked.",
     },
     Parameter {
         key: "mds.wd.verify_chunks",
         default: 2,
         min: 0,
         max: 10_000,
-        doc: "Chunks verified per minute and chunk server.",
+        doc: "Chunks scrubbed per minute on each chunk server.",
     },
 ];
 
@@ -145,8 +145,11 @@ fn unknown(key: &str) -> MdsError {
         .map(|parameter| parameter.key)
         .filter(|known| distance(&last(&short), &last(known)) <= 3 || (short.len() > 2 && known.contains(&short)))
         .collect();
-    let hint =
-        if near.is_empty() { "see the list of all".to_owned() } else { format!("did you mean {}?", near.join(" or ")) };
+    let hint = if near.is_empty() {
+        "`cairn get-config` lists them".to_owned()
+    } else {
+        format!("did you mean {}?", near.join(" or "))
+    };
     MdsError::Invalid(format!("there is no parameter `{short}`; {hint}"))
 }
 

@@ -60,14 +60,14 @@ impl<K: Kv> Meta<K> {
         }
         if level != self.level().next() {
             return Err(MdsError::Refused(format!(
-                "the cluster is at {}: it is raised by one at a time",
+                "the cluster is at {}: it can be upgraded only one level at a time",
                 self.level()
             )));
         }
         self.globals.version = level.0;
         self.changed();
         self.digest(&level.0.to_le_bytes());
-        let text = format!("the cluster is at {level} from now on: releases below it are no longer let in");
+        let text = format!("the cluster is now at {level}: older releases can no longer join");
         self.event(Severity::Info, "MDS-1040", text);
         Ok(MdsReply::Done)
     }

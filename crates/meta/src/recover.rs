@@ -703,7 +703,7 @@ impl Recovery<'_> {
         globals.topology_revision += 1;
         (self.report.inodes, self.report.block_volumes) = (globals.inodes, globals.volumes);
         let text = format!(
-            "the metadata were recovered from {} chunk servers; nothing is deleted before {HOLD} is set to 0",
+            "the metadata was recovered from {} chunk servers; nothing is deleted until {HOLD} is set to 0",
             self.report.servers.len()
         );
         self.meta.event(Severity::Warning, "MDS-1002", text);

@@ -212,7 +212,7 @@ impl<K: Kv> Meta<K> {
             Command::CsSilent { cs, state, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
                 if !matches!(state, CsState::Inactive | CsState::Offline) {
-                    return Err(MdsError::Invalid("a silent server is inactive or offline".into()));
+                    return Err(MdsError::Invalid("an unreachable server is inactive or offline".into()));
                 }
                 self.cs_silent(cs, state == CsState::Offline);
             }

@@ -23,7 +23,7 @@ impl<K: Kv> Meta<K> {
         let Some(expected) = expected else { return Ok(()) };
         let revision = self.record::<Value>(&keys::bytes(keys::USER, key)).map_or(0, |(revision, _)| revision);
         if revision != expected {
-            return Err(MdsError::Refused(format!("the key is at revision {revision}, expected was {expected}")));
+            return Err(MdsError::Refused(format!("the key is at revision {revision}, expected revision {expected}")));
         }
         Ok(())
     }

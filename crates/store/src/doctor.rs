@@ -126,7 +126,8 @@ impl fmt::Display for Report {
             Some(Severity::Damage) => write!(f, "damaged: the store opens; let other replicas repair what is listed"),
             Some(Severity::Fatal) if self.findings.iter().any(|finding| finding.structure == "device") => write!(
                 f,
-                "cannot be opened: the device is too small; look at it first, and remove this server only if its store is lost"
+                "cannot be opened: the device is too small; check it first, and remove this server only if its store \
+                 is lost"
             ),
             Some(Severity::Fatal) => write!(f, "cannot be opened: remove this server and let its data be rebuilt"),
         }
@@ -295,7 +296,7 @@ impl Doctor<'_, '_> {
         for (i, entry) in parse_leaf(page).iter().enumerate() {
             let block = number * LEAF_BLOCKS + i as u32;
             if entry.is_damaged() {
-                let how = if entry.is_given_up() { "no copy had it" } else { "it was lost with its leaf" };
+                let how = if entry.is_given_up() { "no replica had it" } else { "it was lost with its leaf" };
                 self.report.add(Severity::Damage, "block", 0, format!("{id} block {block} is lost: {how}"));
             }
             let Some(slot) = entry.slot() else { continue };

@@ -266,19 +266,19 @@ impl State {
         version: ChunkVersion,
         checksum: u64,
     ) -> Result<bool, &'static str> {
-        let owner = self.chunks.get(chunk).ok_or("a block given up of a chunk that does not exist")?;
+        let owner = self.chunks.get(chunk).ok_or("a block declared lost in a chunk that does not exist")?;
         if block >= owner.info.block_count {
-            return Err("a block given up beyond the end of its chunk");
+            return Err("a block declared lost beyond the end of its chunk");
         }
         let leaf =
-            self.dirty_leaf(chunk, block / LEAF_BLOCKS).ok_or("a block given up in a leaf that is not loaded")?;
+            self.dirty_leaf(chunk, block / LEAF_BLOCKS).ok_or("a block declared lost in a leaf that is not loaded")?;
         let is_it = |old: Entry| old.slot().is_some() && old.checksum == checksum;
         let new = |old: Entry| if is_it(old) { old.with_version(version) } else { Entry::given_up(version, checksum) };
         let old = self.cache.edit(leaf, 1).update((block % LEAF_BLOCKS) as usize, new);
         match old.slot() {
             Some(_) if is_it(old) => return Ok(true),
             Some(slot) if self.live.clear(slot) => self.space.release(slot),
-            Some(_) => return Err("a slot given up was not in use"),
+            Some(_) => return Err("a slot declared lost was not in use"),
             None if old.is_damaged() => {}
             // It held something elsewhere.
             None => self.count_mapped(chunk, 1),

@@ -270,7 +270,7 @@ impl Volumes {
         for _ in 0..CELLS_PER_PAGE {
             let words: Option<Vec<u64>> = (0..5).map(|_| take.u64()).collect();
             let [used, id, fence, epoch, sequence] = words.unwrap_or_else(|| vec![0; 5])[..] else {
-                return Err("volume cell cut short");
+                return Err("volume cell truncated");
             };
             let cell = self.cells.len() as u32;
             if used == 0 {
@@ -296,7 +296,7 @@ pub(crate) fn parse_tail_page(bytes: &[u8]) -> Result<Vec<TailEntry>, &'static s
     for _ in 0..TAILS_PER_PAGE {
         let words = (take.u64(), take.u64(), take.u64(), take.u32(), take.u32());
         let (Some(chunk), Some(epoch), Some(sequence), Some(first_block), Some(word)) = words else {
-            return Err("tail entry cut short");
+            return Err("tail entry truncated");
         };
         let entry = TailEntry::read(&(Epoch(epoch), Sequence(sequence), ChunkId(chunk), first_block), word);
         if entry.block_count == 0 {

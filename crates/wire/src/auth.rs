@@ -175,7 +175,7 @@ pub enum AuthError {
         wanted: String,
     },
     /// Same name, another cluster: the name was used again.
-    #[error("a cluster of the same name but another identity answers ({theirs}, expected {ours}); was it made anew?")]
+    #[error("a cluster with the same name but another id responds ({theirs}, expected {ours}); was it recreated?")]
     ClusterId {
         /// The server's identity.
         theirs: ClusterId,
@@ -183,15 +183,17 @@ pub enum AuthError {
         ours: ClusterId,
     },
     /// The peer does not hold the cluster key.
-    #[error("authentication failed: the cluster password of one side is wrong; run `cairn -c NAME auth-node` again")]
+    #[error(
+        "authentication failed: the two sides have different cluster passwords; run `cairn -c NAME auth-node` again"
+    )]
     Password,
     /// The frames do not follow the handshake.
     #[error("the peer broke the handshake: {0}")]
     Malformed(String),
     /// The releases are too far apart.
     #[error(
-        "the release that connects is of {connects}, the one that answers is of {answers}, and only neighbouring levels \
-         work together: upgrade the older one, a level at a time (guide: upgrades.md)"
+        "the connecting process is at release {connects} and the responding one at {answers}, but only adjacent \
+         levels work together: upgrade the older one, one level at a time (guide: upgrades.md)"
     )]
     Level {
         /// Of the side that connected.
@@ -440,7 +442,7 @@ mod tests {
         for (cs, mds) in [(5, 7), (7, 5)] {
             let refused = shake(cs, mds).unwrap_err();
             assert_eq!(refused, AuthError::Level { connects: Level(cs), answers: Level(mds) });
-            assert!(refused.to_string().contains(&format!("connects is of level {cs}")), "{refused}");
+            assert!(refused.to_string().contains(&format!("connecting process is at release level {cs}")), "{refused}");
         }
     }
 

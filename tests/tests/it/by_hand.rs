@@ -443,9 +443,9 @@ fn a_metadata_server_at_an_address_for_a_limited_time_is_warned_of() {
         made.stderr
     };
     let said = make("10.1.1.1", "lent");
-    assert!(said.contains("warning: this machine has 10.1.1.1 for a limited time only"), "{said}");
+    assert!(said.contains("warning: 10.1.1.1 looks like a DHCP address"), "{said}");
     let said = make(&host.addr, "own");
-    assert!(!said.contains("limited time"), "{said}");
+    assert!(!said.contains("DHCP"), "{said}");
 }
 
 /// A directory on a file system that the kernel has made read-only, as it does when a disk fails.
@@ -520,6 +520,6 @@ fn a_directory_of_another_cluster_is_not_taken() {
     let status = poll("the server gives up", HANGS, || again.child("cs1").try_wait().expect("wait"));
     assert_eq!(status.code(), Some(1));
     let log = std::fs::read_to_string(scratch.path().join("cs1.log")).expect("it has a log");
-    assert!(log.contains("make a chunk server anew in a new directory"), "{log}");
+    assert!(log.contains("create a new chunk server in a new directory"), "{log}");
     assert_eq!(again.stat().map(|stat| active(&stat)), Some(0));
 }

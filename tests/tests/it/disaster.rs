@@ -160,7 +160,7 @@ fn all_metadata_lost_with_a_backup_every_name_and_flushed_byte_is_back() {
     let words = loaded.strike(&[]);
     let report = loaded.recover(&words, &["--from-backup", &backup]);
     assert!(report.contains("/recovered/volume-"), "the late file got a name: {report}");
-    assert!(!report.contains(" 0 old or incomplete copies"), "cs2 has old copies: {report}");
+    assert!(!report.contains(" 0 stale or incomplete replicas"), "cs2 has old copies: {report}");
     loaded.start(&[]);
     tree::compare(&loaded.source, &mount.join("copy"));
     let blocks = loaded.volume.check_all(&mut loaded.cluster.nbd(), true);

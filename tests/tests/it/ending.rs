@@ -58,5 +58,5 @@ fn front_ends_told_to_stop_without_a_cluster_end_and_say_what_was_left() {
     assert!(log.contains("acknowledged writes") && log.contains("could not be flushed"), "{log}");
     writer.join().expect("it was cut off");
     let log = stop(&mut cluster, "left-mount");
-    assert!(log.contains("could not be given back in time"), "{log}");
+    assert!(log.contains("could not be released in time"), "{log}");
 }

@@ -69,7 +69,7 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
     said(&node, "(command line on ");
     assert_eq!(said(&node, "mds.wd.verify_chunks=3, it was 2").split_whitespace().nth(2), Some("JRN"));
     let listed = node.done(&["stat"]);
-    assert!(listed.contains("healthy 0 (100 %) [OK]"), "{listed}");
+    assert!(listed.contains("Chunks: 0 total\n"), "{listed}");
 
     // Scripts share small values, and see when somebody else was there first.
     assert!(node.done(&["kv", "put", "site/owner", "first", "--revision", "0"]).starts_with("revision "));
@@ -88,8 +88,8 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
             events.lines().any(|line| line.contains(part) && line.contains("CS#1026")).then_some(())
         });
     };
-    of_second(" is silent and inactive");
-    of_second(" has been silent for 10 s and is offline");
+    of_second(" is unreachable and inactive");
+    of_second(" has been unreachable for 10 s and is offline");
 
     // A chunk server that is stopped, and whose disk is not mounted when it is to start.
     node.stop("cs1");
@@ -110,10 +110,14 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
         let name = format!("mds{number}");
         stop_and_have_it_told(&mut node, &name, &format!("MDS#{number} at {} was stopped", addrs[number - 1]));
         let words = ["make-mds", "-a", &addrs[4], "-r", "mds4"];
-        node.cairn(&words).must_fail("a fourth beside one that does not run", 1, "none is added while");
+        node.cairn(&words).must_fail(
+            "a fourth beside one that does not run",
+            1,
+            "no metadata server can be added while",
+        );
         // Where something else accepts connections there, the cluster itself refuses it.
         let other = TcpListener::bind(&addrs[number - 1]).expect("bind");
-        node.cairn(&words).must_fail("the same by the cluster", 1, "a majority would be harder to reach");
+        node.cairn(&words).must_fail("the same by the cluster", 1, "make a quorum harder to reach");
         drop(other);
         let state = |node: &Node| {
             let all = node.json(&["list-services"]);
@@ -121,6 +125,6 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
         };
         assert_eq!(state(&node), Some("stopped".into()));
         node.run("mds", &name);
-        said(&node, &format!("MDS#{number} at {} runs again", addrs[number - 1]));
+        said(&node, &format!("MDS#{number} at {} is running again", addrs[number - 1]));
     }
 }

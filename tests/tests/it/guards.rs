@@ -78,7 +78,7 @@ fn remove_one_too_many(cluster: &Cluster) {
     let (label, id, _) = servers(cluster).into_iter().find(|(.., state)| state == "active").expect("a server");
     kill(cluster, &label);
     let removed = cluster.cairn(&["rm-cs", &id.to_string(), "-f", "--lose-data", "--wait"]);
-    removed.must_fail("rm-cs --wait", 1, "3 replicas are needed on different hosts and 2 can be placed");
+    removed.must_fail("rm-cs --wait", 1, "3 replicas are needed on different hosts, but only 2 can be placed");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
             let plan = cluster.cairn(&["rm-cs", &id.to_string(), "-f", "--dry-run", "-o", "json"]);
             assert_eq!(plan.code, 1, "as the real one: {}", plan.text());
             let plan: Value = serde_json::from_str(&plan.stdout).expect("the output is JSON");
-            assert!(plan["refused"].as_str()?.contains("answers"), "{plan}");
+            assert!(plan["refused"].as_str()?.contains("is reachable; remove it without -f"), "{plan}");
             let names: Vec<String> =
                 plan["lost"].as_array()?.iter().filter_map(|lost| lost["name"].as_str()).map(str::to_owned).collect();
             (!names.is_empty()).then_some((label, id, names))
@@ -111,10 +111,10 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     assert!(lost.iter().all(|name| name.starts_with("/one/only")), "{lost:?}");
     let id = id.to_string();
     let refused = cluster.cairn(&["rm-cs", &id, "-f"]);
-    assert!(refused.code != 0 && refused.stderr.contains("answers"), "{}", refused.text());
+    assert!(refused.code != 0 && refused.stderr.contains("is reachable; remove it without -f"), "{}", refused.text());
     assert!(lost.iter().all(|name| refused.stderr.contains(name.as_str())), "{}", refused.text());
     let refused = cluster.cairn(&["rm-cs", &id, "-f", "--lose-data"]);
-    assert!(refused.code != 0 && refused.stderr.contains("answers"), "{}", refused.text());
+    assert!(refused.code != 0 && refused.stderr.contains("is reachable; remove it without -f"), "{}", refused.text());
     kill(&cluster, &label);
     let refused = cluster.cairn(&["rm-cs", &id, "-f"]);
     assert!(refused.code != 0 && refused.stderr.contains("--lose-data"), "{}", refused.text());
@@ -137,7 +137,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
 
     // Of the two that are left one dies: who asks the other hears what it waits for.
     cluster.kill(&format!("mds{}", followers[1]));
-    let waits = format!("MDS#{} answers, and waits for a majority", leader.trim_start_matches("mds"));
+    let waits = format!("MDS#{} responds, but has no quorum", leader.trim_start_matches("mds"));
     cluster.cairn(&["stat"]).must_fail("no majority", 3, &waits);
     cluster.kill_everything();
 }

@@ -13,6 +13,7 @@ mod disaster;
 mod ending;
 mod events;
 mod firewall;
+mod first_hour;
 mod fsx;
 mod full;
 mod full_mds;

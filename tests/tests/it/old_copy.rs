@@ -77,7 +77,7 @@ fn a_restored_directory_is_turned_away_and_the_right_one_is_let_in() {
         std::fs::rename(&dir, &aside).expect("set the right directory aside");
         copy(&old, &dir);
         cluster.restart(label);
-        wait_for_log(cluster, label, skip, "is turned away and serves nothing");
+        wait_for_log(cluster, label, skip, "is rejected and serves nothing");
         assert_filled(cluster, 2);
         std::fs::remove_dir_all(&dir).expect("remove the copy");
         std::fs::rename(&aside, &dir).expect("put the right directory back");

@@ -112,6 +112,7 @@ fn a_benchmark_tells_its_figures_beside_those_of_the_machine() {
     }
     assert!(outcome["cairn"]["cpu_us"].as_f64() > outcome["cairn"]["cpu_client_us"].as_f64(), "{outcome}");
     assert!(outcome["iops_ratio"].as_f64() > Some(0.0), "{outcome}");
+    assert!(outcome["keep_awake"].is_boolean(), "the setting is part of the result: {outcome}");
     let shown = cluster.cairn(&["volume", "list"]).must_succeed("volume list");
     assert!(!shown.contains("bench-"), "nothing is left behind: {shown}");
 }

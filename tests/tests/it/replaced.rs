@@ -99,7 +99,7 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     cluster.restart(lost);
     let log = cluster.dir().join("log").join(format!("{lost}.log"));
     poll("the old directory is refused", HANGS, || {
-        std::fs::read_to_string(&log).ok()?.contains("known with another store").then_some(())
+        std::fs::read_to_string(&log).ok()?.contains("registered with another store").then_some(())
     });
     assert_eq!(server(&cluster, *lost_id).0, first.to_str().expect("UTF-8"));
     let old = cluster.processes()[worn];

@@ -61,7 +61,7 @@ fn a_block_that_rots_unread_is_found_by_the_scrub_and_copied_anew() {
     let event = poll("the scrub finds the block", HANGS, || {
         cluster.cairn(&["get-event"]).stdout.lines().find(|line| line.contains(&said)).map(str::to_owned)
     });
-    assert!(event.contains(" MDS-5001 ") && event.ends_with("the copy is replaced"), "{event}");
+    assert!(event.contains(" MDS-5001 ") && event.ends_with("the replica will be rebuilt"), "{event}");
     poll("the damaged copy is counted", HANGS, || (damaged(&cluster)? == 1).then_some(()));
     cluster.cairn(&["set-config", "mds.recovery.hold=0"]).must_succeed("set-config");
     cluster.wait_until_healthy(HANGS);

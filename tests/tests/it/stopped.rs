@@ -129,7 +129,7 @@ fn an_export_and_a_mount_that_were_stopped_go_on_when_nobody_took_over() {
     wait_for_log(&cluster, "nbd", "no other client had it in between");
     for label in ["nbd", "mount"] {
         let log = log_of(&cluster, label);
-        assert!(log.contains("ended, because this process was stopped") && !log.contains("taken over"), "{log}");
+        assert!(log.contains("expired, because this process was suspended") && !log.contains("taken over"), "{log}");
     }
 }
 

@@ -194,7 +194,7 @@ fn upgrade_from(old: &Release) {
         assert_ne!(outcome.code, 0, "not everybody is there yet: {}", outcome.text());
         Some(outcome.stderr)
     });
-    assert!(["is of level 2", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
+    assert!(["is at level 2", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
     for name in ["mds2", "cs1"] {
         roll(&mut node, name, new, &load);
     }
@@ -206,7 +206,7 @@ fn upgrade_from(old: &Release) {
     poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
     wait_for_levels(&node, &(3, at(3)));
     load.goes_on();
-    assert!(node.done(&["get-event"]).contains("the cluster is at level 3 from now on"));
+    assert!(node.done(&["get-event"]).contains("the cluster is now at level 3"));
 
     refuses_the_release_before(&mut node, old, &load);
     let writes = load.end();
@@ -214,7 +214,9 @@ fn upgrade_from(old: &Release) {
 }
 
 fn refuses_the_release_before(node: &mut Node, old: &Release, load: &Load) {
-    for (name, part) in [("mds3", "there is no way back"), ("cs2", "start it with the newer release")] {
+    for (name, part) in
+        [("mds3", "Start the newer release; nothing is lost"), ("cs2", "start it with the newer release")]
+    {
         let role = name.trim_end_matches(char::is_numeric);
         restart(node, name, &[role, "run", "-r", name], old);
         let said = node.gives_up(name);
@@ -224,6 +226,6 @@ fn refuses_the_release_before(node: &mut Node, old: &Release, load: &Load) {
         load.goes_on();
     }
     old.install(node);
-    node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was raised to level 3");
+    node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was upgraded to level 3");
     Release::current().install(node);
 }

@@ -38,7 +38,7 @@ pub struct Shape {
     pub jobs: u32,
     /// For how long.
     pub duration: Duration,
-    /// A flush after every so many writes; 0 for none.
+    /// Flushes after this many writes; 0 never flushes.
     pub fsync_every: u32,
 }
 

@@ -35,13 +35,13 @@ const SIZE_DEFAULT: u64 = 1 << 30;
 /// Options of `cairn bench`.
 #[derive(Args, Debug)]
 pub struct BenchArgs {
-    /// Volume to drive; its content is overwritten. Without one a volume is made and deleted afterwards.
+    /// Volume to benchmark; its contents are overwritten. Default: a temporary volume.
     #[arg(long)]
     volume: Option<String>,
-    /// What to do: randread, randwrite, randrw, read, write, rw.
+    /// I/O pattern: randread, randwrite, randrw, read, write or rw.
     #[arg(long, default_value = "randwrite")]
     rw: String,
-    /// Share of reads in randrw and rw, in per cent.
+    /// Percentage of reads in randrw and rw.
     #[arg(long, default_value_t = 70)]
     rwmixread: u8,
     /// Bytes per operation.
@@ -50,25 +50,24 @@ pub struct BenchArgs {
     /// Operations in flight per job.
     #[arg(long, default_value_t = 1)]
     iodepth: u32,
-    /// Jobs; each drives its own part of the volume from the same client.
+    /// Number of jobs. Each uses its own part of the volume, through the same client.
     #[arg(long, default_value_t = 1)]
     jobs: u32,
-    /// Part of the volume to use, 1G unless given; with `--suite recovery` what the lost chunk server held, 2G unless
-    /// given.
+    /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
-    /// Seconds to run, 5 unless given; with `--suite core` how long data grow at its end while memory is watched, 600
-    /// unless given; with `--suite recovery` how long a chunk server is away, 60 unless given.
+    /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
+    /// With `--suite recovery`: how long a chunk server is down (default 60 s).
     #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
     runtime: Option<u64>,
-    /// A flush after every so many writes.
+    /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs all lines of a suite instead: `core`, in a quickstart cluster of its own unless CAIRN_CLUSTER is set, or
-    /// `recovery`, always in one of its own.
+    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named) or `recovery` (always in a
+    /// temporary one).
     #[arg(long)]
     suite: Option<String>,
-    /// Where the raw baseline makes its file; should be the disk of the stores.
+    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
 }

@@ -233,7 +233,8 @@ async fn away(
     let others: Vec<CsInfo> = lab.active(client).await?.into_iter().filter(|info| info.cs != victim.cs).collect();
     let (moved, changed) = (read(&others) - before, changed.len() as u64 * 4096);
     let note = format!(
-        "{:.1} MiB moved, {:.1} MiB changed of {:.0} MiB held; whole {:.1} s after its start, known to be back after {:.1} s",
+        "{:.1} MiB moved, {:.1} MiB changed of {:.0} MiB held; healthy {:.1} s after its start, known to be back \
+         after {:.1} s",
         moved as f64 / MIB,
         changed as f64 / MIB,
         victim.stats.used as f64 / MIB,
@@ -278,7 +279,7 @@ async fn restarted(client: &LocalClient, lab: &mut Lab, lines: &mut Vec<Line>) -
             MdsReply::Chunks(chunks) => chunks,
             other => return Err(unexpected(&other)),
         };
-        let cs = chunks.first().and_then(|chunk| chunk.replicas.first()).context("the chunk has a copy")?.cs;
+        let cs = chunks.first().and_then(|chunk| chunk.replicas.first()).context("the chunk has a replica")?.cs;
         let infos = lab.active(client).await?;
         let info = infos.iter().find(|info| info.cs == cs).context("its server is there")?;
         // The sparse data are on all servers but one, if there are four.
@@ -319,7 +320,7 @@ async fn restarted(client: &LocalClient, lab: &mut Lab, lines: &mut Vec<Line>) -
         lines.push(Line::new(&name, took.as_secs_f64(), "s", Goal::AtMost, 3.0, note));
         let begun = now();
         wait_until_whole(client).await?;
-        eprintln!("all copies are current {:.2} s later", begun.elapsed().as_secs_f64());
+        eprintln!("all replicas are current {:.2} s later", begun.elapsed().as_secs_f64());
     }
     load::release(single).await;
     load::release(volume).await;
@@ -374,7 +375,7 @@ async fn wait_until(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) ->
 /// Waits until the metadata servers miss a server.
 async fn wait_until_silent(client: &LocalClient, lab: &Lab, info: &CsInfo) -> Result<()> {
     let is_missed = async || Ok(lab.active(client).await?.iter().all(|other| other.cs != info.cs));
-    wait_until("the lost server is missed", is_missed).await
+    wait_until("the lost server is inactive", is_missed).await
 }
 
 /// Waits until every chunk has all its copies.
@@ -383,7 +384,7 @@ async fn wait_until_whole(client: &LocalClient) -> Result<()> {
         let chunks = stat(client).await?.chunks;
         Ok(chunks.total == chunks.healthy + chunks.overcommitted)
     };
-    wait_until("all chunks are whole", is_whole).await
+    wait_until("all chunks are healthy", is_whole).await
 }
 
 /// The chunk servers of the quickstart cluster and those this suite makes.
@@ -426,7 +427,7 @@ impl Lab {
     fn number(&self, info: &CsInfo) -> Result<usize> {
         let name = Path::new(&info.repository).file_name().and_then(|name| name.to_str());
         let number = name.and_then(|name| name.strip_prefix("cs")?.parse().ok());
-        number.with_context(|| format!("{} is no repository of a quickstart cluster", info.repository))
+        number.with_context(|| format!("{} is not a server directory of a quickstart cluster", info.repository))
     }
 
     fn pid(&self, number: usize) -> u32 {

@@ -52,7 +52,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
     let files = match &mount {
         Some(mount) => mount_lines(&mount.join(format!("bench-{}", std::process::id())), &mut lines)?,
         None => {
-            eprintln!("CAIRN_MOUNT is not set: the lines about the mount are left out");
+            eprintln!("CAIRN_MOUNT is not set: skipping the measurements of the mount");
             0
         }
     };
@@ -91,7 +91,7 @@ fn cold_start_line(cluster: &Cluster, lines: &mut Vec<Line>) -> Result<()> {
         let volume = load::open(&client, VOLUME).await?;
         load::fill(&volume, 1 << 20).await?;
         let seconds = wall_ms().saturating_sub(begun) as f64 / 1000.0;
-        let note = "quickstart from an empty directory, 3 copies, flushed".to_owned();
+        let note = "quickstart from an empty directory, 3 replicas, flushed".to_owned();
         lines.push(Line::new("cold start to the first write", seconds, "s", Goal::AtMost, 5.0, note));
         load::release(volume).await;
         delete_volume(&client, VOLUME).await
@@ -114,7 +114,7 @@ pub fn wait_until_settled() {
             break;
         }
     }
-    eprintln!("the stores are at rest after {:.0} s", begun.elapsed().as_secs_f64());
+    eprintln!("the stores are idle after {:.0} s", begun.elapsed().as_secs_f64());
 }
 
 fn idle_line(lines: &mut Vec<Line>) {

@@ -94,8 +94,8 @@ fn now() -> Instant {
 }
 
 impl Running {
-    /// Why it ended with `status`.
-    fn reason(&self, layout: &Layout, status: ExitStatus) -> String {
+    /// Why it ended with `status`, if its log says so.
+    fn reason(&self, layout: &Layout, status: ExitStatus) -> Option<String> {
         let mut log = Vec::new();
         // Without its log, the status is all there is to say.
         let _ = File::open(layout.log_file(&self.label)).and_then(|mut file| {
@@ -104,7 +104,7 @@ impl Running {
             file.read_to_end(&mut log)
         });
         let log = String::from_utf8_lossy(&log);
-        reason_in(&log, status.code().is_some_and(|code| code != 0)).unwrap_or_else(|| status.to_string())
+        reason_in(&log, status.code().is_some_and(|code| code != 0))
     }
 }
 
@@ -172,7 +172,7 @@ impl<'a> Children<'a> {
                 continue;
             };
             let running = self.running.remove(at);
-            let reason = running.reason(self.layout, status);
+            let reason = running.reason(self.layout, status).unwrap_or_else(|| status.to_string());
             self.ended.push(Ended { label: running.label, reason });
         }
         Ok(&self.ended[known..])
@@ -183,7 +183,10 @@ impl<'a> Children<'a> {
         let Some(mut running) = self.running.pop() else { return Ok(()) };
         self.report_ended(|line| eprintln!("{line}"));
         match running.child.try_wait() {
-            Ok(Some(status)) => bail!("{} failed to start: {}", running.label, running.reason(self.layout, status)),
+            Ok(Some(status)) => {
+                let reason = running.reason(self.layout, status).unwrap_or_else(|| status.to_string());
+                bail!("{} does not start: {reason}", running.label)
+            }
             _ => self.running.push(running),
         }
         Ok(())
@@ -195,7 +198,7 @@ impl<'a> Children<'a> {
         while std::net::TcpStream::connect(addr).is_err() {
             self.fail_if_front_end_ended()?;
             if begun.elapsed() > FRONT_END_DEADLINE {
-                bail!("the NBD server does not answer on {addr}; see {}", self.layout.log_file("nbd").display());
+                bail!("the NBD server does not respond on {addr}; see {}", self.layout.log_file("nbd").display());
             }
             pause(Duration::from_millis(5));
         }
@@ -235,7 +238,8 @@ impl<'a> Children<'a> {
         for running in self.running.iter_mut().filter(|running| !running.reported) {
             let Ok(Some(status)) = running.child.try_wait() else { continue };
             running.reported = true;
-            print(format!("{} (pid {}) exited: {}", running.label, running.pid, running.reason(self.layout, status)));
+            let reason = running.reason(self.layout, status).map(|reason| format!(": {reason}")).unwrap_or_default();
+            print(format!("{} (pid {}) ended with {status}{reason}", running.label, running.pid));
             print(format!(
                 "  the cluster continues without it; log: {}",
                 self.layout.log_file(&running.label).display()
@@ -281,9 +285,7 @@ impl<'a> Children<'a> {
             return Ok(());
         }
         let (names, limit) = (failed.join(", "), STOP_DEADLINE.as_secs());
-        bail!(
-            "{names} did not stop within {limit} s and had to be killed: does somebody still use the mount or the volume?"
-        )
+        bail!("{names} did not stop within {limit} s and had to be killed: is the mount or the volume still in use?")
     }
 }
 

@@ -80,7 +80,9 @@ impl State {
             cs_size = found.len().max(cs_size);
         }
         clusters.dedup();
-        let [(_, cluster)] = &clusters[..] else { bail!("the servers in {} are not of one cluster", dir.display()) };
+        let [(_, cluster)] = &clusters[..] else {
+            bail!("the servers in {} belong to different clusters", dir.display())
+        };
         let is_taken = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port);
         let mut free = free_ports(None)?.into_iter();
         let nbd_port = free.find(|port| !is_taken(port)).context("one port is left")?;
@@ -104,7 +106,7 @@ pub fn keep_others_out(dir: &Path) -> Result<File> {
     match held.try_lock() {
         Ok(()) => Ok(held),
         Err(TryLockError::WouldBlock) => {
-            bail!("another quickstart runs on {}; stop that one first, or give another --dir", dir.display())
+            bail!("another quickstart runs on {}; stop that one first, or choose another --dir", dir.display())
         }
         Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {}", dir.display())),
     }
@@ -124,7 +126,7 @@ impl Layout {
         let marker = dir.join(INCOMPLETE);
         let occupied = std::fs::read_dir(&dir)?.next().is_some();
         if occupied && !marker.exists() {
-            bail!("{} is not empty and holds no quickstart cluster; give another --dir", dir.display());
+            bail!("{} is not empty and holds no quickstart cluster; choose another --dir", dir.display());
         }
         for name in ["etc", "log"].map(str::to_owned).into_iter().chain(part_names()) {
             if dir.join(&name).exists() {
@@ -140,7 +142,8 @@ impl Layout {
         if cs_size < CS_SIZE_MIN {
             let free = cairn_types::format_size(free);
             bail!(
-                "{} has {free} free, and a chunk server would get {}; give --cs-size, at least {} and four times that free",
+                "{} has {free} free, and a chunk server would get {}; it needs at least {} (--cs-size), and four \
+                 times that must be free",
                 dir.display(),
                 cairn_types::format_size(cs_size),
                 cairn_types::format_size(CS_SIZE_MIN)
@@ -149,7 +152,7 @@ impl Layout {
         let needed = (CS_COUNT as u64).saturating_mul(cs_size).saturating_add(METADATA_SIZE);
         if needed > free {
             let (needed, free) = (cairn_types::format_size(needed), cairn_types::format_size(free));
-            bail!("this takes {needed} and {} has {free} free; give a smaller --cs-size", dir.display());
+            bail!("quickstart needs {needed}, but {} has {free} free; choose a smaller --cs-size", dir.display());
         }
         let mut ports = free_ports(first_port)?.into_iter();
         let state = State {
@@ -192,15 +195,15 @@ impl Layout {
     fn restore(dir: PathBuf, wrong: &str) -> Result<Self> {
         let state = State::of_servers(&dir).with_context(|| {
             format!(
-                "{wrong}, and cannot be made anew from the directories of the servers. They are left as they are, and \
-                 their data are not lost: each server that is whole can be run by hand (`. {}`, then \
-                 `cairn mds run -r DIR` and `cairn cs run -r DIR`). What has to be mended first",
+                "{wrong}, and cannot be recreated from the server directories. They are unchanged, and their data is \
+                 not lost: each intact server can be run by hand (`. {}`, then `cairn mds run -r DIR` and `cairn cs \
+                 run -r DIR`). Fix this first",
                 quote::shell(dir.join("env"))
             )
         })?;
         let layout = Self { dir, state };
         layout.seal()?;
-        eprintln!("{wrong}; it is made anew from the directories of the servers");
+        eprintln!("{wrong}; it was recreated from the server directories");
         Ok(layout)
     }
 
@@ -218,7 +221,7 @@ impl Layout {
         for port in ports {
             let addr = SocketAddr::from(([127, 0, 0, 1], *port));
             TcpListener::bind(addr).with_context(|| {
-                format!("port {port} is in use; does something of {} still run?", self.dir.display())
+                format!("port {port} is in use; is a process of {} still running?", self.dir.display())
             })?;
         }
         Ok(())
@@ -366,7 +369,7 @@ fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     let bound = candidates.into_iter().filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
     let held: Vec<TcpListener> = bound.take(COUNT).collect();
     if held.len() < COUNT {
-        bail!("no {COUNT} free ports from {} on; give another --first-port", first.unwrap_or(USUAL.start));
+        bail!("there are not {COUNT} free ports from {} on; choose another --first-port", first.unwrap_or(USUAL.start));
     }
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
@@ -429,7 +432,7 @@ mod tests {
         std::fs::remove_file(dir.join("quickstart.json")).unwrap();
         std::fs::remove_file(layout.mds_dir(2).join("mds.json")).unwrap();
         let refused = Layout::open(dir).err().unwrap().to_string();
-        assert!(refused.contains("quickstart.json is missing") && refused.contains("data are not lost"), "{refused}");
+        assert!(refused.contains("quickstart.json is missing") && refused.contains("data is not lost"), "{refused}");
     }
 
     #[test]

@@ -31,17 +31,17 @@ const DEMO_VOLUME: &str = "demo";
 /// Options of `quickstart`.
 #[derive(Args, Debug)]
 pub struct QuickstartArgs {
-    /// Where everything is kept; started again with the same directory it serves the same data.
+    /// Directory for all data. Starting again with the same directory serves the same data.
     #[arg(long, default_value = "cairn-quickstart")]
     dir: PathBuf,
-    /// Space of each of the four chunk servers, taken from the disk at once, at least 512M; 3G unless given, or a
-    /// sixteenth of what is free if that is less.
+    /// Space preallocated for each of the four chunk servers, at least 512M. Default: 3G, or a sixteenth of the free
+    /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
-    /// The servers listen on the next eight free ports from this one on; on any from 15000 on unless given.
+    /// Uses the first eight free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
-    /// Do not mount the namespace.
+    /// Does not mount the file system.
     #[arg(long)]
     no_mount: bool,
     /// Runs this command against the cluster, then stops the cluster.
@@ -135,7 +135,7 @@ fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -
     let place = dir.display().to_string();
     children.start_front_end("mount", &place, &["mount", "--foreground", &place])?;
     match children.wait_for_mount(&dir) {
-        // The device alone is not enough: mounting needs privileges or `fusermount3`, and containers often have neither.
+        // Mounting also needs privileges or `fusermount3`, and containers often have neither.
         Err(error) if !children.list().any(|child| child.label == "mount") && !may_mount() => {
             eprintln!("note: continuing without the mount: {error:#}; for a mount, install fuse3 or run as root");
             Ok(false)

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 /// Options of `auth-node`.
 #[derive(Args, Debug)]
 pub struct AuthNodeArgs {
-    /// Read the password from a file instead of asking.
+    /// Reads the password from the first line of a file instead of prompting.
     #[arg(long)]
     password_file: Option<PathBuf>,
-    /// Metadata servers of the cluster; kept in bs.list.
+    /// Metadata servers of the cluster, separated by commas; saved in bs.list.
     #[arg(short = 'b', value_delimiter = ',')]
     bootstrap: Vec<String>,
 }
@@ -27,6 +27,6 @@ pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     // Nothing is kept before the cluster has agreed: a mistake leaves nothing behind.
     files.write_key(&key)?;
     context.keep_bootstrap()?;
-    eprintln!("this node may now use cluster {name}; its key is in {}", files.key_path().display());
+    eprintln!("this host can now use cluster {name}; its key is in {}", files.key_path().display());
     Ok(())
 }

@@ -23,7 +23,7 @@ const TRIES: u32 = 3;
 /// Options of `backup-metadata`.
 #[derive(Args, Debug)]
 pub struct BackupArgs {
-    /// File to write; an older one is replaced once the new one is complete.
+    /// File to write. An existing file is replaced once the new backup is complete.
     file: PathBuf,
 }
 
@@ -33,14 +33,14 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
     let file = target(&args.file)?;
     let temporary = file.with_extension(format!("new.{}", std::process::id()));
     let made = context.block_on(async |client| {
-        let cluster = client.cluster().context("the cluster says who it is")?;
+        let cluster = client.cluster().context("the cluster did not send its id")?;
         refuse_other_cluster(&file, cluster)?;
         let mut tries = 0;
         loop {
             tries += 1;
             match write(&client, cluster, &name, &temporary).await {
                 Err(error) if tries < TRIES && error.downcast_ref::<MdsError>().is_some() => {
-                    eprintln!("begins again: {error:#}");
+                    eprintln!("starting again: {error:#}");
                 }
                 outcome => return outcome,
             }
@@ -53,7 +53,7 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
     let (index, count) = outcome.inspect_err(|_| {
         let _ = std::fs::remove_file(&temporary);
     })?;
-    eprintln!("the metadata of {name} at index {index} ({count} records) are in {}", args.file.display());
+    eprintln!("the metadata of {name} at index {index} ({count} records) was written to {}", args.file.display());
     Ok(())
 }
 
@@ -65,8 +65,8 @@ fn target(file: &Path) -> Result<PathBuf> {
             std::fs::canonicalize(file).with_context(|| format!("resolve {}", file.display()))
         }
         Ok(_) => Err(usage(format!(
-            "{} is no regular file: a backup is written beside its file, which it replaces once it is complete; give \
-             the name of a file, and copy that",
+            "{} is not a regular file: a backup is written to a temporary file and then renamed; name a regular \
+             file, and copy that",
             file.display()
         ))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(file.to_owned()),
@@ -79,8 +79,8 @@ fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
     let older = File::open(file).ok().and_then(|mut older| backup_file::read_header(&mut older).ok());
     match older {
         Some(older) if older.cluster != cluster => bail!(
-            "{} is a backup of another cluster that was called {}, too, and may be the last one: move it elsewhere, or \
-             delete it if nothing of that cluster is needed any more",
+            "{} is a backup of another cluster that was also called {}, and may be its last one: move it elsewhere, \
+             or delete it if that cluster is no longer needed",
             file.display(),
             older.name
         ),
@@ -104,7 +104,7 @@ async fn write(client: &LocalClient, cluster: ClusterId, name: &str, path: &Path
         if !ready {
             looks += 1;
             if looks > LOOKS_MAX {
-                bail!("the metadata servers do not get their state written down; see their logs");
+                bail!("the metadata servers did not finish writing their state; see their logs");
             }
             tokio::time::sleep(LOOK_EVERY).await;
             continue;
@@ -140,7 +140,7 @@ mod tests {
         std::fs::write(&file, b"older").unwrap();
         assert_eq!(target(&link).unwrap(), file);
         for other in [dir.as_path(), Path::new("/dev/null")] {
-            assert!(target(other).unwrap_err().to_string().contains("is no regular file"));
+            assert!(target(other).unwrap_err().to_string().contains("is not a regular file"));
         }
     }
 

@@ -20,10 +20,10 @@ use std::net::{SocketAddr, TcpListener};
 /// Options of `list-services`.
 #[derive(Args, Debug)]
 pub struct ListServicesArgs {
-    /// Only metadata servers of this machine, with their repositories.
+    /// Lists only the metadata servers on this host, with their directories.
     #[arg(short = 'M')]
     mds: bool,
-    /// Only chunk servers of this machine, with their repositories.
+    /// Lists only the chunk servers on this host, with their directories.
     #[arg(short = 'C')]
     cs: bool,
 }
@@ -31,7 +31,7 @@ pub struct ListServicesArgs {
 /// Options of `set-config`.
 #[derive(Args, Debug)]
 pub struct SetConfigArgs {
-    /// `key=value`, several allowed.
+    /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
     #[arg(required = true)]
     pairs: Vec<String>,
 }
@@ -39,13 +39,13 @@ pub struct SetConfigArgs {
 /// Options of `get-event`.
 #[derive(Args, Debug)]
 pub struct GetEventArgs {
-    /// Only events after this number.
+    /// Shows only events after this event number.
     #[arg(long, default_value_t = 0)]
     after: u64,
-    /// At most so many, the newest.
+    /// Shows at most this many of the newest events.
     #[arg(short = 'n', long, default_value_t = 100)]
     count: u32,
-    /// Only events with this code: MDS-3005 is the history of the space that is used.
+    /// Shows only events with this code. MDS-3005, for example, is the history of space usage.
     #[arg(long)]
     code: Option<String>,
 }
@@ -114,7 +114,7 @@ fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
 
 /// A word more when its disk has no room.
 fn room_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
-    if mds_condition(stat, server).no_room { ", no room on its disk" } else { "" }
+    if mds_condition(stat, server).no_room { ", low on disk space" } else { "" }
 }
 
 /// Word for the health of the cluster. One without chunk servers cannot store data, so it is not healthy.
@@ -426,16 +426,16 @@ pub fn revoke(context: &Context, args: &RevokeArgs) -> Result<()> {
                 other => other?,
             };
             if look == 0 {
-                eprintln!("{client} is ended; waiting until its leases have passed on: some seconds, 15 at most");
+                eprintln!("{client} is revoked; waiting up to 15 seconds until its leases are released");
             }
             tokio::time::sleep(REVOKE_LOOK_EVERY).await;
         }
-        bail!("{client} is ended, and its leases have not passed on yet; run this again to wait for it")
+        bail!("{client} is revoked, but its leases are not released yet; run this command again to wait for that")
     })?;
     if !silent.is_empty() {
         eprintln!(
-            "warning: {} did not answer and could not be told. What has another copy elsewhere is safe from {client}; \
-             where the only copy is there, it could still write, if it reaches that server",
+            "warning: {} could not be reached and did not fence the client. Chunks with a replica elsewhere are safe \
+             from {client}; it could still write to chunks whose only replica is there, if it reaches that server",
             silent.join(", ")
         );
     }

@@ -24,26 +24,26 @@ pub struct StoreArgs {
     /// Directory on the disk to use; created if missing.
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
-    /// Address to listen on, `IP[:PORT]`; by default the address the metadata servers are reached from and any free
-    /// port.
+    /// Address to listen on, `IP[:PORT]`. Default: the address from which the metadata servers are reached, and any
+    /// free port.
     #[arg(short = 'a', value_name = "ADDR")]
     addr: Option<String>,
-    /// Space to use; by default nine tenths of what is free.
+    /// Space to use. Default: 90 % of the free space.
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Raw block device to use instead of a file in the directory; everything on it is lost.
     #[arg(long, value_name = "DEV")]
     device: Option<PathBuf>,
-    /// Takes the device although it holds a file system, a partition table, another store or the like.
+    /// Uses the device even if it holds a file system, a partition table, another store or similar data.
     #[arg(long, requires = "device")]
     force: bool,
-    /// Writes the whole store now instead of ahead of use.
+    /// Initializes the whole store now instead of in the background.
     #[arg(long)]
     fill: bool,
-    /// Identity of the host, when several failure domains share this machine (tests).
+    /// Host id, to simulate several hosts on one machine in tests.
     #[arg(long)]
     host_id: Option<HostId>,
-    /// Every acknowledged write is durable at once, for clients that never flush.
+    /// Makes every write durable before it is acknowledged, for clients that never flush.
     #[arg(long)]
     durable_always: bool,
 }
@@ -55,7 +55,9 @@ impl StoreArgs {
         let found = std::fs::metadata(device).with_context(|| format!("look at the device {}", device.display()))?;
         if !found.file_type().is_block_device() {
             let device = device.display();
-            return Err(usage(format!("{device} is no block device; a store in a file is made with -r DIR alone")));
+            return Err(usage(format!(
+                "{device} is not a block device; to keep the store in a file, use -r DIR without --device"
+            )));
         }
         Ok(())
     }
@@ -86,13 +88,13 @@ pub struct ReplaceCsArgs {
 /// Where a server stands: copies are kept apart on these levels where `failure-domain` says so.
 #[derive(Args, Debug, Default)]
 pub struct PlaceArgs {
-    /// Rack the server stands in; told apart within its row.
+    /// Rack of the server. The name must be unique within its row.
     #[arg(long, value_name = "NAME", value_parser = place_name)]
     rack: Option<String>,
-    /// Row of racks; told apart within its room.
+    /// Row of the server. The name must be unique within its room.
     #[arg(long, value_name = "NAME", value_parser = place_name)]
     row: Option<String>,
-    /// Room; told apart within its site.
+    /// Room of the server. The name must be unique within its site.
     #[arg(long, value_name = "NAME", value_parser = place_name)]
     room: Option<String>,
     /// Site.
@@ -141,44 +143,45 @@ pub struct RmCsArgs {
     /// Id of the server, as `list-services` shows it.
     #[arg(value_parser = server_id)]
     id: u32,
-    /// Waits until all its data is elsewhere; with -f until no chunk lacks copies any more.
+    /// Waits until the server is drained; with -f, until no chunk lacks replicas.
     #[arg(long, conflicts_with = "cancel")]
     wait: bool,
-    /// Stops an ongoing removal.
+    /// Cancels a removal that is in progress.
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
-    /// Drops an irrecoverably lost server at once.
+    /// Drops a permanently lost server at once, without draining it.
     #[arg(short = 'f')]
     force: bool,
-    /// With -f: even if chunks have no undamaged copy in reach; what needs them is lost.
+    /// With -f: drops the server even if some chunks have no other intact, reachable replica. Their data is declared
+    /// lost.
     #[arg(long, requires = "force")]
     lose_data: bool,
-    /// Changes nothing; shows what would be moved or lost, and what speaks against it.
+    /// Changes nothing; shows what would be moved or lost, and whether the removal would be refused.
     #[arg(long, conflicts_with_all = ["wait", "cancel"])]
     dry_run: bool,
 }
 
-/// Verbs of the daemon.
+/// Commands for a server on this host.
 #[derive(Subcommand, Debug)]
 pub enum CsVerb {
-    /// Runs the chunk server of a repository in the foreground.
+    /// Runs a chunk server in the foreground.
     Run {
-        /// The repository directory.
+        /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
         repository: PathBuf,
     },
-    /// Names the rack, row, room and site the chunk server of a repository stands in, from its next start on.
+    /// Sets the rack, row, room and site of a chunk server. It takes effect at the next start.
     ///
-    /// Names that are not given stay as they are; an empty one takes the name away.
+    /// Levels that are not given keep their name; an empty name clears the level.
     SetLocation {
-        /// The repository directory.
+        /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
         repository: PathBuf,
         /// The names.
         #[command(flatten)]
         place: PlaceArgs,
     },
-    /// Lists what stopped chunk servers of this machine hold, in a file for `recover-metadata` on another one.
+    /// Writes the replicas of stopped chunk servers on this host to a file, for `recover-metadata` on another host.
     Scan(super::recover::ScanArgs),
 }
 
@@ -205,14 +208,14 @@ pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
     args.place.apply(&mut role.place);
     make_store(context, &args.store, role)?;
     let dir = args.store.repository.display();
-    eprintln!("chunk server of cluster {} is made in {dir}", context.name()?);
+    eprintln!("created a chunk server of cluster {} in {dir}", context.name()?);
     eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
     Ok(())
 }
 
 fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
     let name = context.name()?;
-    let cluster = context.block_on(async |client| client.cluster().context("the cluster says who it is"))?;
+    let cluster = context.block_on(async |client| client.cluster().context("the cluster did not send its id"))?;
     let addr = match &args.addr {
         Some(text) => advertised(text, 0)?,
         None => SocketAddr::new(context.own_ip()?, 0),
@@ -233,7 +236,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
     if args.size.is_none() && args.device.is_none() && free != u64::MAX {
         let takes = cairn_types::format_size(free / 100 * cairn_cs::FREE_SHARE_PERCENT);
         let (free, dir) = (cairn_types::format_size(free), args.repository.display());
-        eprintln!("the store takes {takes} of the {free} free in {dir}; --size SIZE chooses another size");
+        eprintln!("the store will use {takes} of the {free} free in {dir}; choose another size with --size SIZE");
     }
     let make = MakeCs {
         dir: args.repository.clone(),
@@ -261,7 +264,7 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     let old = server(context, cs)?;
     let made = match cairn_cs::read_identity(dir) {
         Ok(found) if found.cs != Some(cs) || found.cluster_name != context.name()? => {
-            bail!("{} is of another chunk server; name an empty directory on the new disk", dir.display())
+            bail!("{} belongs to another chunk server; name an empty directory on the new disk", dir.display())
         }
         Ok(found) => Some(found),
         Err(_) => None,
@@ -295,7 +298,7 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         if !old.draining {
             begin_drain(context, cs)?;
         }
-        eprintln!("{cs} answers: its chunks are copied to other servers first");
+        eprintln!("{cs} is reachable: draining it to other servers first");
         waits::until_drained(context, cs, true)?;
     } else if old.state != CsState::Dropped {
         context.call(MdsRequest::CsRemove { cs, force: true, cancel: false })?;
@@ -304,7 +307,7 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         loop {
             match client.call(MdsRequest::CsReplace { cs, store: made.store }).await? {
                 MdsReply::CsReplaced { left: 0 } => return Ok(()),
-                MdsReply::CsReplaced { left } => eprintln!("{left} copies of the old store are being taken out"),
+                MdsReply::CsReplaced { left } => eprintln!("{left} replicas of the old store are being removed"),
                 other => return Err(unexpected(&other)),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -339,7 +342,7 @@ fn kept_host(old: &CsInfo, servers: &[CsInfo], machine: HostId) -> Option<HostId
 }
 
 fn replaced(cs: CsId, dir: &Path) -> Result<()> {
-    eprintln!("{cs} has a new store in {}; chunks that lack copies are copied to it", dir.display());
+    eprintln!("{cs} has a new store in {}; missing replicas will be rebuilt on it", dir.display());
     eprintln!("run it with: cairn cs run -r {}", quote::shell(dir));
     Ok(())
 }
@@ -380,7 +383,7 @@ pub struct Place {
 }
 
 /// What to do without the file.
-const WRITE_ANEW: &str = r#"write it anew as {"listen": "IP:PORT", "durable_always": false}"#;
+const RECREATE: &str = r#"recreate it as {"listen": "IP:PORT", "durable_always": false}"#;
 
 impl CsOptions {
     /// Reads what was written for the server in `repository`.
@@ -390,11 +393,11 @@ impl CsOptions {
     pub fn read(repository: &Path) -> Result<Self> {
         let path = repository.join(OPTIONS_FILE);
         let text = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} is missing; {WRITE_ANEW}", path.display()),
+            Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} is missing; {RECREATE}", path.display()),
             read => read.with_context(|| format!("read {}", path.display()))?,
         };
         let parse = || anyhow::Ok(serde_json::from_str(&cairn_types::text::decode(&text)?)?);
-        parse().with_context(|| format!("{} is damaged; {WRITE_ANEW}", path.display()))
+        parse().with_context(|| format!("{} is damaged; {RECREATE}", path.display()))
     }
 
     fn to_text(&self) -> Result<String> {
@@ -443,10 +446,10 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
         return Ok(exit::DONE);
     }
     if args.cancel {
-        eprintln!("{cs} is no longer being removed; it stays, with what it still has");
+        eprintln!("{cs} is no longer being removed; it keeps its remaining replicas");
     } else if !args.force {
         eprintln!(
-            "{cs} is being emptied: its copies are made on other servers first; `cairn stat` shows how far it is"
+            "{cs} is being drained: its replicas are moved to other servers first; `cairn stat` shows the progress"
         );
     }
     Ok(exit::DONE)
@@ -486,7 +489,7 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
     let mut options = CsOptions::read(repository)?;
     place.apply(&mut options.place);
     options.write(repository)?;
-    eprintln!("it counts from the next start of this chunk server on; copies that exist are not moved for it");
+    eprintln!("the location takes effect at the next start of this chunk server; existing replicas are not moved");
     Ok(())
 }
 
@@ -501,7 +504,7 @@ fn tell_missing(repository: &Path) {
             context.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).map(|_| ())
         });
         if let Err(error) = told {
-            eprintln!("cluster {name} could not be told that {} is missing: {error:#}", path.display());
+            eprintln!("could not notify cluster {name} that {} is missing: {error:#}", path.display());
         }
     }
 }
@@ -536,7 +539,7 @@ fn serve(repository: &Path) -> Result<()> {
 
 /// Identity of this machine. A file that cannot be read is no reason not to serve.
 fn machine() -> Option<HostId> {
-    let found = cairn_client::cluster::host_id().context("this chunk server counts as on the host it had before");
+    let found = cairn_client::cluster::host_id().context("this chunk server keeps its previous host id");
     found.inspect_err(|error| eprintln!("{error:#}")).ok()
 }
 
@@ -588,13 +591,15 @@ mod tests {
             durable_always: false,
         };
         let refused = store.check_device().unwrap_err().to_string();
-        assert!(refused.ends_with("backup.tar.gz is no block device; a store in a file is made with -r DIR alone"));
+        assert!(refused.ends_with(
+            "backup.tar.gz is not a block device; to keep the store in a file, use -r DIR without --device"
+        ));
         for damage in [None, Some(&b"\xff{"[..])] {
             if let Some(bytes) = damage {
                 std::fs::write(scratch.path().join(OPTIONS_FILE), bytes).unwrap();
             }
             let refused = CsOptions::read(scratch.path()).unwrap_err().to_string();
-            assert!(refused.ends_with(WRITE_ANEW), "{refused}");
+            assert!(refused.ends_with(RECREATE), "{refused}");
         }
     }
 }

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 pub enum DoctorVerb {
     /// The store of a stopped chunk server.
     Cs {
-        /// Its repository directory, or the store itself.
+        /// Directory of the chunk server, or the store itself.
         dir: PathBuf,
-        /// Reads every block and compares its checksum.
+        /// Reads every block and verifies its checksum.
         #[arg(long)]
         deep: bool,
     },

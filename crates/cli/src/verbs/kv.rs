@@ -11,10 +11,10 @@ use std::io::{Read, Write};
 /// Pairs asked for at a time.
 const PAGE: u32 = 1000;
 
-/// Verbs of the key-value store.
+/// Commands for the key-value store.
 #[derive(Subcommand, Debug)]
 pub enum KvVerb {
-    /// Writes the value of a key to standard output, as it is.
+    /// Writes the value of a key to standard output, unchanged.
     Get {
         /// The key.
         key: String,
@@ -23,15 +23,15 @@ pub enum KvVerb {
     Put {
         /// The key, up to 1024 bytes.
         key: String,
-        /// The value; read from standard input when absent.
+        /// The value, up to 1 MiB. Default: standard input.
         value: Option<String>,
-        /// Only if the key is still at this revision; 0: only if there is no such key.
+        /// Sets the key only if it is at this revision; with 0, only if it does not exist.
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
     /// Lists keys with their revisions and sizes.
     List {
-        /// What the keys begin with.
+        /// Lists only keys with this prefix.
         #[arg(default_value = "")]
         prefix: String,
     },
@@ -39,7 +39,7 @@ pub enum KvVerb {
     Delete {
         /// The key.
         key: String,
-        /// Only if the key is still at this revision.
+        /// Deletes the key only if it is at this revision.
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
@@ -72,7 +72,7 @@ fn value_of(context: &Context, key: &str) -> Result<Option<(Vec<u8>, u64)>> {
 fn get(context: &Context, key: &str) -> Result<()> {
     let Some((value, revision)) = value_of(context, key)? else { bail!("there is no key `{key}`") };
     if context.json() {
-        let value = String::from_utf8(value).context("the value is no text; ask without `-o json`")?;
+        let value = String::from_utf8(value).context("the value is not UTF-8 text; get it without `-o json`")?;
         println!("{}", json!({ "key": key, "value": value, "revision": revision }));
         return Ok(());
     }

@@ -25,22 +25,22 @@ pub struct MakeMdsArgs {
     /// Creates a new cluster; this is its first metadata server.
     #[arg(short = 'I')]
     init: bool,
-    /// Address to listen on, `IP[:PORT]`; the port is 2510 unless given.
+    /// Address to listen on, `IP[:PORT]`. The default port is 2510.
     #[arg(short = 'a', value_name = "ADDR")]
     addr: String,
     /// Directory for log and state, with at least 10 GB free.
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
-    /// Takes a directory with less than 10 GB free, too: for tests and small clusters.
+    /// Accepts a directory with less than 10 GB free, for tests and small clusters.
     #[arg(long)]
     little_space: bool,
-    /// Asks for the cluster password and keeps its key on this node. A new cluster always needs one.
+    /// Prompts for the cluster password and stores its key on this host. A new cluster always needs one.
     #[arg(short = 'p')]
     password: bool,
-    /// Reads the password from a file instead of asking.
+    /// Reads the password from the first line of a file instead of prompting.
     #[arg(long)]
     password_file: Option<PathBuf>,
-    /// Metadata servers of the cluster to join; kept in bs.list.
+    /// Metadata servers of the cluster to join, separated by commas; saved in bs.list.
     #[arg(short = 'b', value_name = "ADDR", value_delimiter = ',')]
     bootstrap: Vec<String>,
 }
@@ -60,20 +60,20 @@ pub struct RmMdsArgs {
 /// Options of `configure-mds`.
 #[derive(Args, Debug)]
 pub struct ConfigureMdsArgs {
-    /// The repository directory of a metadata server of this machine, which is stopped.
+    /// Directory of a stopped metadata server on this host.
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
-    /// `ID@IP[:PORT]`: where a metadata server is from now on; the port is 2510 unless given. Once for each that moves.
+    /// New address of a metadata server, `ID@IP[:PORT]`. The default port is 2510. Repeat for each server that moves.
     #[arg(short = 'n', value_name = "ID@ADDR", required = true)]
     moved: Vec<String>,
 }
 
-/// Verbs of the daemon.
+/// Commands for a server on this host.
 #[derive(Subcommand, Debug)]
 pub enum MdsVerb {
-    /// Runs the metadata server of a repository in the foreground.
+    /// Runs a metadata server in the foreground.
     Run {
-        /// The repository directory.
+        /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
         repository: PathBuf,
     },
@@ -97,12 +97,12 @@ pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
     };
     let mut fresh = FreshDir::prepare(&args.repository)?;
     check_space(&args.repository, super::cs::free_space(&args.repository), args.little_space)?;
-    let dir = std::fs::canonicalize(&args.repository).context("resolve the repository directory")?;
+    let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     let id = if args.init { make_first(context, &key, addr, &dir)? } else { join(context, &key, addr, &dir)? };
     fresh.keep();
     context.keep_bootstrap()?;
     context.add_to_bs_list(&[addr])?;
-    eprintln!("metadata server {} of cluster {name} is made in {}", id.0, dir.display());
+    eprintln!("created metadata server {} of cluster {name} in {}", id.0, dir.display());
     eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
     Ok(())
 }
@@ -113,9 +113,9 @@ fn refuse_known_name(context: &Context) -> Result<()> {
     if path.exists() {
         let dir = path.parent().unwrap_or(&path).display();
         bail!(
-            "this node belongs to a cluster called {name}: give the new one another name. If all metadata servers of the \
-             old one are lost, its data are still on its chunk servers, and `cairn recover-metadata` brings them back. \
-             Only if nothing of it is needed any more, remove {dir}"
+            "this host belongs to a cluster called {name}: choose another name for the new one. If all metadata \
+             servers of the old one are lost, its data is still on its chunk servers, and `cairn recover-metadata` \
+             recovers it. Only if the old cluster is no longer needed, remove {dir}"
         );
     }
     Ok(())
@@ -142,9 +142,11 @@ pub(super) fn own_address(text: &str) -> Result<SocketAddr> {
 pub(super) fn check_address(addr: SocketAddr) -> Result<()> {
     use std::io::ErrorKind;
     match std::net::TcpListener::bind(addr).map_err(|error| error.kind()) {
-        Err(ErrorKind::AddrInUse) => bail!("-a {addr}: another process listens there; stop it or give another address"),
+        Err(ErrorKind::AddrInUse) => {
+            bail!("-a {addr}: another process listens there; stop it or choose another address")
+        }
         Err(ErrorKind::AddrNotAvailable) => bail!("-a {addr}: this machine does not have that address"),
-        Err(ErrorKind::PermissionDenied) => bail!("-a {addr}: ports below 1024 are for root; give another one"),
+        Err(ErrorKind::PermissionDenied) => bail!("-a {addr}: ports below 1024 require root; choose another port"),
         // Anything else shows, with its words, when the server runs.
         _ => Ok(()),
     }
@@ -192,11 +194,11 @@ fn check_space(dir: &Path, free: Option<u64>, little_will_do: bool) -> Result<()
     let (dir, free) = (dir.display(), cairn_types::format_size(free));
     if !little_will_do {
         bail!(
-            "{dir} has {free} free, and a metadata server wants at least 10 GB: choose a larger disk, or give \
+            "{dir} has {free} free, and a metadata server needs at least 10 GB: choose a larger disk, or use \
              --little-space for a small cluster"
         );
     }
-    eprintln!("warning: {dir} has {free} free; 10 GB are advised for a metadata server");
+    eprintln!("warning: {dir} has {free} free; 10 GB is recommended for a metadata server");
     Ok(())
 }
 
@@ -261,8 +263,8 @@ fn check_voters(known: &[MdsInfo]) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "{}: none is added while a metadata server does not run or cannot be reached. Start it, or open the way; if it is \
-         lost, remove it first with `cairn rm-mds`",
+        "{}: no metadata server can be added while another is down or unreachable. Start it, or check the firewall; \
+         if it is lost, remove it first with `cairn rm-mds`",
         silent.join("; ")
     )
 }
@@ -295,7 +297,7 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
     for info in repository.identity.servers() {
         eprintln!("{} is at {}", info.mds, info.addr);
     }
-    eprintln!("run the same on the machine of each metadata server before any of them starts");
+    eprintln!("run the same command on the host of each metadata server before you start any of them");
     Ok(())
 }
 
@@ -313,12 +315,12 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
             tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
         }
         bail!(
-            "metadata server {} has not left yet, and must go on running: it leaves as soon as a majority of the others \
-             answers; see `cairn stat`",
+            "metadata server {} has not left yet and must keep running: it leaves as soon as a majority of the \
+             others is reachable; see `cairn stat`",
             args.id
         )
     })?;
-    eprintln!("metadata server {} has left the cluster; its process ends by itself", args.id);
+    eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
     Ok(())
 }
 
@@ -350,10 +352,7 @@ mod tests {
         let refused = check_voters(&[first, server(2, closed, true)]).unwrap_err().to_string();
         let who = format!("this machine cannot reach MDS#2 at {closed}");
         assert!(refused.starts_with(&who), "{refused}");
-        assert!(
-            refused.contains("none is added while a metadata server does not run or cannot be reached"),
-            "{refused}"
-        );
+        assert!(refused.contains("no metadata server can be added while another is down or unreachable"), "{refused}");
     }
 
     #[test]

@@ -31,48 +31,53 @@ const PROBE_LIMIT: Duration = Duration::from_secs(2);
 /// Options of `recover-metadata`.
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
-    /// Directory for log and state of the new first metadata server; must be empty or missing.
+    /// Directory of the new first metadata server. It must be empty or missing.
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
-    /// Address it will listen on, `IP[:PORT]`; one that stands in the bs.list of all nodes saves editing those.
+    /// Address to listen on, `IP[:PORT]`. An address that is already in every host's bs.list saves editing those files.
     #[arg(short = 'a', value_name = "ADDR")]
     addr: String,
-    /// Takes names, attributes and sizes from a file of `backup-metadata`.
+    /// Restores names, attributes and sizes from a file written by `backup-metadata`.
     #[arg(long, value_name = "FILE", conflicts_with = "from_mds")]
     from_backup: Option<PathBuf>,
-    /// Takes them from the directory of a metadata server that survived alone; it must be stopped, and never run again.
+    /// Restores them from the directory of the only surviving metadata server. It must be stopped and never run again.
     #[arg(long, value_name = "DIR")]
     from_mds: Option<PathBuf>,
-    /// Takes the state of that server as it was at its last checkpoint: when its log cannot be read.
+    /// Uses the last checkpoint of that server, for when its log is unreadable.
     #[arg(long, requires = "from_mds")]
     without_log: bool,
-    /// Shows what would come back and changes nothing; the exit code is that of the real run.
+    /// Shows what would be recovered and changes nothing. The exit code is that of a real run.
     #[arg(long)]
     dry_run: bool,
-    /// Goes on although chunk servers are missing or chunks have no complete copy.
+    /// Continues even if chunk servers are missing or chunks have no complete replica.
     #[arg(long)]
     incomplete: bool,
-    /// Files of the backup whose data no chunk server has were removed or cut since: they may read as zeros.
+    /// Accepts that files of the backup whose data is on no chunk server were removed or truncated since. They may read
+    /// as zeros.
     #[arg(long)]
     accept_gone: bool,
-    /// Chunk servers that `rm-cs` removed for good, by id: they are not missing.
+    /// Ids of chunk servers that `rm-cs` removed, so that they do not count as missing.
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = super::cs::server_id)]
     removed: Vec<u32>,
-    /// Copies and minimum of volumes of which nothing else is known; by default as many copies as were found.
+    /// Replicas and minimum for volumes whose attributes are unknown. Default: the number of replicas found.
     #[arg(long, value_name = "N[:M]")]
     replicas: Option<Redundancy>,
-    /// Volumes of unknown kind that are block volumes, by number, or `all`; the others become files under /recovered.
-    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = |text: &str| anyhow::Ok(text.trim().to_owned()))]
+    /// Ids of the unnamed volumes that are block volumes, or `all`. The others become files under /recovered.
+    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = trimmed)]
     block_volumes: Vec<String>,
-    /// Asks for the cluster password; needed when this node lacks the key.
+    /// Prompts for the cluster password. Needed when this host has no key.
     #[arg(short = 'p')]
     password: bool,
-    /// Reads the password from a file instead of asking.
+    /// Reads the password from the first line of a file instead of prompting.
     #[arg(long)]
     password_file: Option<PathBuf>,
-    /// Directories of the chunk servers, all of them and all stopped, or files that `cs scan` made on other machines.
+    /// Directories of all chunk servers, which must be stopped, or files written by `cs scan` on other hosts.
     #[arg(required = true, value_name = "CSDIR|FILE")]
     sources: Vec<PathBuf>,
+}
+
+fn trimmed(text: &str) -> Result<String> {
+    Ok(text.trim().to_owned())
 }
 
 /// Options of `cs scan`.
@@ -93,7 +98,7 @@ pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     std::fs::write(&args.file, scan::to_file(name, &listings))
         .with_context(|| format!("write {}", args.file.display()))?;
     let copies: usize = listings.iter().map(|listing| listing.copies.len()).sum();
-    eprintln!("{} chunk servers with {copies} copies are listed in {}", listings.len(), args.file.display());
+    eprintln!("{} chunk servers with {copies} replicas are listed in {}", listings.len(), args.file.display());
     Ok(())
 }
 
@@ -127,15 +132,16 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     show(context, &report)?;
     if !report.is_whole() && !args.incomplete {
         eprintln!(
-            "cairn: something is missing, and nothing was changed: give all chunk servers, name those that were removed \
-             from the cluster with --removed, or --incomplete to go on without"
+            "cairn: something is missing, and nothing was changed: give all chunk servers, name those that were \
+             removed from the cluster with --removed, or use --incomplete to continue without them"
         );
         return Ok(exit::FAILED);
     }
     if !report.gone.is_empty() && !args.accept_gone {
         eprintln!(
-            "cairn: no chunk server has the data of {} files or volumes of the backup, and nothing was changed: give the \
-             servers that may have them, or --accept-gone if all of these were removed, cut or trimmed since",
+            "cairn: no chunk server has the data of {} files or volumes of the backup, and nothing was changed: give \
+             the servers that may have them, or use --accept-gone if all of these were removed, truncated or trimmed \
+             since",
             report.gone.len()
         );
         return Ok(exit::FAILED);
@@ -144,11 +150,11 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         eprintln!("nothing was changed (--dry-run)");
         return Ok(exit::DONE);
     };
-    let dir = std::fs::canonicalize(&args.repository).context("resolve the repository directory")?;
+    let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();
     keep_on_this_node(context, &key, addr)?;
-    eprintln!("metadata server {} of cluster {name} is made in {}", report.mds.0, dir.display());
+    eprintln!("created metadata server {} of cluster {name} in {}", report.mds.0, dir.display());
     eprintln!("start it with `cairn mds run -r {}`, then start the chunk servers.", quote::shell(&dir));
     eprintln!(
         "Add more metadata servers with make-mds, check the data, then run `cairn set-config mds.recovery.hold=0`."
@@ -163,14 +169,14 @@ fn refuse_if_alive(context: &Context, sources: &[PathBuf]) -> Result<()> {
     let lists =
         format!("{}, a list beside it or the mds.list of a chunk server", context.files()?.bs_list_path().display());
     match context.with_bootstrap(&[alive.to_string()])?.call(MdsRequest::Topology) {
-        Ok(_) => bail!("the metadata servers answer: there is nothing to recover"),
+        Ok(_) => bail!("the metadata servers are running: there is nothing to recover"),
         Err(error) if exit::code_of(&error) == exit::REFUSED => {
             Err(error.context(format!("ask {alive}, which {lists} names, whether it serves")))
         }
         Err(_) => bail!(
-            "something listens at {alive}, where a metadata server was. If it is one without a majority, stop it for good \
-             and give its directory with --from-mds; if it is something else, take it out of the list that \
-             names it: {lists}"
+            "something listens at {alive}, where a metadata server was. If it is a metadata server without a quorum, \
+             stop it permanently and give its directory with --from-mds; if it is something else, remove it from the \
+             list that names it: {lists}"
         ),
     }
 }
@@ -184,7 +190,7 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
         known.extend(scan::servers_of(source, context.name()?)?);
     }
     if known.is_empty() {
-        eprintln!("warning: no metadata server of the cluster is known here; make sure that none runs");
+        eprintln!("warning: no metadata server of the cluster is known on this host; make sure that none is running");
     }
     known.sort();
     known.dedup();
@@ -217,7 +223,7 @@ fn read_backup(args: &RecoverArgs, name: &str) -> Result<(u64, Option<MemKv>)> {
         return Ok((TERM_MARGIN, None));
     };
     if of != name {
-        bail!("the backup is of cluster {of}, not {name}");
+        bail!("the backup belongs to cluster {of}, not {name}");
     }
     Ok((term + TERM_MARGIN, Some(pairs.into_iter().collect())))
 }

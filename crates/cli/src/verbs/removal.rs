@@ -63,7 +63,7 @@ async fn examine(client: &LocalClient, cs: CsId) -> Result<Removal> {
     }
     if all.chunks > 0 && is_on_hold(client).await? {
         all.hold = Some(format!(
-            "no copy is deleted from {cs} while {HOLD} is 1; look at the data, then `cairn set-config {HOLD}=0`"
+            "no replica is deleted from {cs} while {HOLD} is 1; check the data, then run `cairn set-config {HOLD}=0`"
         ));
     }
     let is_file = |lost: &&Lost| lost.chunks.name.is_empty();
@@ -122,10 +122,10 @@ fn describe(lost: &Lost) -> String {
     let LostChunks { only, unreachable, .. } = lost.chunks;
     let mut words = Vec::new();
     if only > 0 {
-        words.push(format!("{only} chunks have no other copy"));
+        words.push(format!("{only} chunks have no other replica"));
     }
     if unreachable > 0 {
-        words.push(format!("{unreachable} chunks have no undamaged copy on servers that answer"));
+        words.push(format!("{unreachable} chunks have no intact replica on a reachable server"));
     }
     format!("{}: {}", lost.name, words.join(", "))
 }
@@ -138,7 +138,7 @@ pub fn check(context: &Context, cs: CsId) -> Result<()> {
         let at_stake = match (removal.lost.is_empty(), removal.chunks) {
             (_, 0) => "it holds no data".to_owned(),
             (true, chunks) => {
-                format!("{chunks} chunks would have one copy less until they are copied, and none would be lost")
+                format!("{chunks} chunks would be degraded until they are rebuilt, and none would be lost")
             }
             (false, _) => "the data above would be lost".to_owned(),
         };
@@ -148,9 +148,9 @@ pub fn check(context: &Context, cs: CsId) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "refused: dropping {cs} may lose data of the above. Bring {cs}, or the servers that do not answer, back if there is any \
-         way; if there is none, `cairn rm-cs -f --lose-data {}` gives it up, and what is lost stays unreadable until it is \
-         deleted",
+        "refused: dropping {cs} may lose the data listed above. Bring {cs} or the unreachable servers back if at all \
+         possible; otherwise `cairn rm-cs -f --lose-data {}` declares the data lost, and it stays unreadable until \
+         it is deleted",
         cs.0
     )
 }
@@ -165,7 +165,7 @@ pub async fn against_drain(client: &LocalClient, cs: CsId) -> Result<Option<Stri
 pub fn tell_given_up(context: &Context, cs: CsId) -> Result<()> {
     let removal = context.block_on(async |client| examine(&client, cs).await)?;
     if removal.force.is_none() && !removal.lost.is_empty() {
-        eprintln!("given up with {cs}; what is lost of these is unreadable until it is deleted:");
+        eprintln!("declared lost with {cs}; the lost data of these is unreadable until it is deleted:");
         removal.lost.iter().for_each(|lost| eprintln!("{}", describe(lost)));
     }
     Ok(())
@@ -184,7 +184,7 @@ pub fn check_drain(context: &Context, cs: CsId) -> Result<()> {
 /// What a drain will wait for, line by line. Only a server that does not answer may be dropped by force.
 fn awaiting(removal: &Removal, cs: CsId) -> impl Iterator<Item = String> {
     let lost = removal.lost.iter().filter(|_| removal.force.is_none());
-    let line = move |lost| format!("{cs} does not answer, and is not empty before it is back: {}", describe(lost));
+    let line = move |lost| format!("{cs} is unreachable and cannot be drained until it is back: {}", describe(lost));
     lost.map(line).chain(removal.hold.clone())
 }
 
@@ -215,10 +215,16 @@ pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result
     let lost: u64 = removal.lost.iter().map(|lost| lost.chunks.only + lost.chunks.unreachable).sum();
     match force {
         true => {
-            println!("{cs} would be dropped at once; {} chunks would be copied from the others", removal.chunks - lost)
+            println!(
+                "{cs} would be dropped at once; {} chunks would be rebuilt from other replicas",
+                removal.chunks - lost
+            )
         }
         false => {
-            println!("{} chunks would be copied from {cs} to others; it is dropped when none is left", removal.chunks)
+            println!(
+                "{} chunks would be moved from {cs} to other servers; it is dropped when none is left",
+                removal.chunks
+            )
         }
     }
     if force {

@@ -22,30 +22,30 @@ pub struct SimArgs {
     /// Prints every event of the replay.
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Print every frame delivered as well, but for those of Raft.
+    /// Also prints every delivered frame, except those of Raft.
     #[arg(long)]
     frames: bool,
-    /// Runs so many fresh seeds.
+    /// Runs this many new seeds.
     #[arg(long)]
     seeds: Option<u64>,
-    /// Runs fresh seeds for so many minutes.
+    /// Runs new seeds for this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// First of the seeds, instead of a random one.
+    /// First seed. Default: random.
     #[arg(long)]
     first: Option<u64>,
-    /// Without any fault: the plain path must hold.
+    /// Injects no faults.
     #[arg(long)]
     faultless: bool,
-    /// Clients work on files through the logic of mounts, as fsx does, for five virtual minutes a seed; seeds with an
-    /// even number have faults. Alone: an hour of it.
+    /// Runs an fsx-style file workload through the mount logic, for five simulated minutes per seed. Even seeds inject
+    /// faults. Without other options it simulates one hour.
     #[arg(long)]
     fsx: bool,
-    /// Turns a planted bug on and reports the seed that found it; `all` for each in turn. Needs a build with
+    /// Enables a planted bug and reports the seed that finds it; `all` tries each in turn. Needs a build with
     /// `--features planted`.
     #[arg(long)]
     planted: Option<String>,
-    /// Runs the seeds of the regression list; with --fsx those with work on files.
+    /// Runs the seeds of the regression list; with --fsx, those of the file workload.
     #[arg(long)]
     regressions: bool,
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 /// Options of `upgrade`.
 #[derive(Args, Debug)]
 pub struct UpgradeArgs {
-    /// Uses what the new release brought; the one before cannot be started again afterwards.
+    /// Enables the features of the new release. The previous release cannot be started afterwards.
     #[arg(long)]
     finalize: bool,
 }
@@ -31,7 +31,7 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    println!("Cluster: {cluster}; the leading metadata server: {leader}");
+    println!("Cluster: {cluster}; metadata leader: {leader}");
     println!("\n{:<7} {:>6}  {:<6} WHERE", "TYPE", "ID", "LEVEL");
     for member in &members {
         let (kind, id) = name(member.node);
@@ -42,9 +42,9 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     if leader <= cluster {
         println!("Nothing to finalize.");
     } else if let Some(level) = common_level(leader, &members).filter(|level| *level > cluster) {
-        println!("Everybody is at {level}: `cairn upgrade --finalize` ends the upgrade.");
+        println!("All nodes are at {level}: `cairn upgrade --finalize` completes the upgrade.");
     } else {
-        println!("Under way to {}: the release before can still be started again everywhere.", cluster.next());
+        println!("Upgrade to {} in progress: every node can still go back to the previous release.", cluster.next());
     }
     Ok(())
 }
@@ -57,7 +57,7 @@ fn common_level(leader: Level, members: &[MemberLevel]) -> Option<Level> {
 /// Raises the cluster, one level at a time, to the highest level that every process has.
 fn finalize(context: &Context, cluster: Level, leader: Level, members: &[MemberLevel]) -> Result<()> {
     if leader <= cluster {
-        bail!("nothing to finalize: the cluster is at {cluster}, and so is the leading metadata server");
+        bail!("nothing to finalize: the cluster is at {cluster}, and so is the metadata leader");
     }
     // The next level is always requested: the leader's refusal names the processes that are behind.
     let level = common_level(leader, members).unwrap_or(cluster).min(release_level()).max(cluster.next());
@@ -70,7 +70,7 @@ fn finalize(context: &Context, cluster: Level, leader: Level, members: &[MemberL
     if context.json() {
         println!("{}", json!({"level": level.0}));
     } else {
-        println!("The cluster is at {level} from now on.");
+        println!("The cluster is now at {level}.");
     }
     if level < leader {
         eprintln!("The leading metadata server is at {leader}: finalize again when every process runs that release.");

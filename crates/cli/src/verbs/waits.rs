@@ -41,10 +41,11 @@ pub fn until_noticed(context: &Context, info: CsInfo) -> Result<CsInfo> {
             match watch.look(info.state, accepts, begun.elapsed()) {
                 ReturnNews::Clear => return Ok(info),
                 ReturnNews::Unheard => bail!(
-                    "{cs} runs, but the metadata servers do not hear it: stop it if it is to be given up, and try again"
+                    "{cs} is running, but cannot reach the metadata servers: stop it if you want to declare it lost, \
+                     and try again"
                 ),
                 ReturnNews::Silent => eprintln!(
-                    "{cs} does not answer: it may be starting anew and gets up to {} s for that",
+                    "{cs} is unreachable: waiting up to {} s in case it is restarting",
                     RETURNS_WITHIN.as_secs()
                 ),
                 ReturnNews::Same => {}
@@ -97,10 +98,10 @@ pub fn until_copied(context: &Context, cs: CsId) -> Result<()> {
             match copies.look(&stat(&client).await?) {
                 CopyNews::All => return Ok(()),
                 CopyNews::Never { lacking, why } => bail!(
-                    "{cs} is removed, but {lacking} chunks lack copies and get none: {why}. Remove no other server before \
-                     they have them"
+                    "{cs} is removed, but {lacking} chunks lack replicas and cannot be repaired: {why}. Remove no \
+                     other server until they are repaired"
                 ),
-                CopyNews::Lacking(count) => eprintln!("{cs} is removed; waiting for {count} chunks that lack copies"),
+                CopyNews::Lacking(count) => eprintln!("{cs} is removed; waiting for {count} chunks that lack replicas"),
                 CopyNews::Same => {}
             }
             tokio::time::sleep(BETWEEN_LOOKS).await;
@@ -160,7 +161,7 @@ fn why_stuck(stat: &ClusterStat) -> Option<String> {
     let may_return = stat.cs.iter().any(|info| info.state == CsState::Inactive);
     // What is still being counted may lack copies that can be made.
     let all_offline = !stat.counting && lacking(stat) == stat.chunks.offline && !may_return;
-    stat.stuck.clone().or_else(|| all_offline.then(|| "no server that has them answers".to_owned()))
+    stat.stuck.clone().or_else(|| all_offline.then(|| "no server that has them is reachable".to_owned()))
 }
 
 /// Waits until a server is empty. One that is `replaced` is given up when it goes offline meanwhile: until then it may
@@ -240,7 +241,7 @@ impl DrainWatch {
 async fn give_up(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
     let refused = refusal(client.call(MdsRequest::CsRemove { cs, force: true, cancel: false }).await)?;
     if refused.is_none() {
-        eprintln!("{cs} does not come back: the copies on it are given up");
+        eprintln!("{cs} did not come back: its replicas are declared lost");
     }
     Ok(refused)
 }
@@ -263,8 +264,8 @@ fn tell_drain(info: &CsInfo) {
     }
     let state = state_word(info.state);
     eprintln!(
-        "{cs} is {state}: chunks with other copies are copied from these, the rest wait for it; if it is lost, \
-         `cairn rm-cs -f {}` gives it up",
+        "{cs} is {state}: chunks with other replicas are rebuilt from those, the rest wait for it; if it is lost, \
+         `cairn rm-cs -f {}` drops it",
         cs.0
     );
 }
@@ -292,7 +293,7 @@ enum CopyActivity {
 fn copy_activity(stat: &ClusterStat) -> CopyActivity {
     match &stat.brake {
         _ if stat.chunks.replicating > 0 => CopyActivity::GoesOn,
-        Some(brake) => CopyActivity::IsHeld(format!("copying waits for an operator: {brake}")),
+        Some(brake) => CopyActivity::IsHeld(format!("automatic repair is suspended: {brake}")),
         None => CopyActivity::Rests,
     }
 }
@@ -300,8 +301,8 @@ fn copy_activity(stat: &ClusterStat) -> CopyActivity {
 fn cannot_go_on(info: &CsInfo, why: &str) -> Error {
     let (cs, left) = (info.cs, info.stats.chunks);
     anyhow!(
-        "{cs} is not empty yet, {left} chunks are left: {why}. It goes on by itself after that; `cairn rm-cs {} --cancel` \
-         keeps the server instead",
+        "{cs} is not empty yet, {left} chunks are left: {why}. The drain then continues by itself; `cairn rm-cs {} \
+         --cancel` keeps the server instead",
         cs.0
     )
 }
@@ -411,14 +412,14 @@ mod tests {
         stat.brake = Some("3 servers are offline".to_owned());
         assert_eq!(
             copy_activity(&stat),
-            CopyActivity::IsHeld("copying waits for an operator: 3 servers are offline".to_owned())
+            CopyActivity::IsHeld("automatic repair is suspended: 3 servers are offline".to_owned())
         );
         stat.chunks.replicating = 1;
         assert_eq!(copy_activity(&stat), CopyActivity::GoesOn, "what was begun before the brake");
         let said = cannot_go_on(&server(CsState::Draining, 7), "no other host has room").to_string();
         assert_eq!(
             said,
-            "CS#1025 is not empty yet, 7 chunks are left: no other host has room. It goes on by itself after that; \
+            "CS#1025 is not empty yet, 7 chunks are left: no other host has room. The drain then continues by itself; \
              `cairn rm-cs 1025 --cancel` keeps the server instead"
         );
     }
@@ -454,7 +455,7 @@ mod tests {
         (0..10 * STUCK_LOOKS).for_each(|_| assert_eq!(copies.look(&stat), CopyNews::Same));
         stat.cs[0].state = CsState::Offline;
         (1..STUCK_LOOKS).for_each(|_| assert_eq!(copies.look(&stat), CopyNews::Same));
-        let why = "no server that has them answers".to_owned();
+        let why = "no server that has them is reachable".to_owned();
         assert_eq!(copies.look(&stat), CopyNews::Never { lacking: 5, why });
     }
 }

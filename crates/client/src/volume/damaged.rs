@@ -35,9 +35,9 @@ impl Volume {
         }
         if accidents <= ACCIDENTS_MAX {
             let what = match is_whole {
-                true if again => "they are sent again",
-                true => "as each time before",
-                false => "they changed in the memory of this machine",
+                true if again => "sending it again",
+                true => "as on every earlier attempt",
+                false => "it changed in the memory of this machine",
             };
             let cs = self.server(slot).cs;
             ctx.log(format!("data written to chunk {index} of {} arrived damaged at {cs}: {what}", self.id));

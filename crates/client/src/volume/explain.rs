@@ -33,7 +33,7 @@ impl Volume {
             let server = self.server(slot);
             let known = if server.fence == Fence::Yes { "fenced" } else { "not fenced" };
             let excused = match (server.excused, server.needed.is_empty()) {
-                (true, false) => ", not answering though it has chunks that are nowhere else in reach",
+                (true, false) => ", unreachable, and holds the only reachable replica of some chunks",
                 (true, true) => ", excused",
                 (false, _) => "",
             };

@@ -153,7 +153,7 @@ impl Volume {
         server.failing = true;
         let cs = server.cs;
         if server.needed.is_empty() {
-            ctx.log(format!("{cs} failed for {}: asking to go on without it", self.id));
+            ctx.log(format!("{cs} failed for {}: asking to continue without it", self.id));
         }
         let Some(call) = &mut self.roll_call else { return self.begin_roll_call(ctx, slot) };
         call.failed.push(slot);
@@ -252,7 +252,7 @@ impl Volume {
             return;
         }
         chunk.failing = true;
-        ctx.log(format!("the copy of {name} on {cs} is of no use: asking to go on without it"));
+        ctx.log(format!("the replica of {name} on {cs} is unusable: asking to continue without it"));
         let (chunks, answering) = (vec![name], Vec::new());
         let request = MdsRequest::ReplicaFailed { volume: self.id, epoch: self.epoch, cs, chunks, answering };
         ctx.call(request, self.waiter(VolumeCall::Failed { slot, index: Some(index) }));
@@ -328,7 +328,7 @@ impl Volume {
         if server.needed.is_empty() && !needed.is_empty() {
             let names: Vec<String> = needed.iter().map(CsId::to_string).collect();
             ctx.log(format!(
-                "{} does not answer, and {volume} has chunks of which no other copy does: one of {} is waited for",
+                "{} is unreachable, and {volume} has chunks with no other reachable replica: waiting for one of {}",
                 server.cs,
                 names.join(", ")
             ));

@@ -66,7 +66,7 @@ impl Volume {
             self.abort_reconcile(ctx);
         } else if self.is_plan_void() || is_spoiled {
             // What it left is seen in the tails when all begins anew.
-            self.end_write(ctx, id, BlockError::Other("it has to be planned anew".to_owned()));
+            self.end_write(ctx, id, BlockError::Other("it must be planned again".to_owned()));
         } else if !self.vouching(id).is_empty() {
             // Somebody who lost nothing lacks it, so it was never acknowledged.
             self.undo(ctx, id);
@@ -111,7 +111,7 @@ impl Volume {
         if std::mem::replace(&mut chunk.room_asked, true) {
             return;
         }
-        ctx.log(format!("{cs} has no room for {name}: asking for another place"));
+        ctx.log(format!("{cs} has no free space for {name}: asking for another server"));
         let request = MdsRequest::ReplicaFull { volume: self.id, epoch: self.epoch, cs, chunk: name };
         ctx.call(request, self.waiter(super::VolumeCall::Full { index }));
     }
@@ -132,12 +132,12 @@ impl Volume {
                 }
             }
             Err(MdsError::NoSpace(why)) => {
-                ctx.log(format!("no room for {}: {why}", self.id));
+                ctx.log(format!("no free space for {}: {why}", self.id));
                 self.no_room_until = Some(ctx.io.now + LATER);
                 self.no_room(ctx, index);
             }
             other => {
-                ctx.log(format!("no other place for chunk {index} of {}: {other:?}", self.id));
+                ctx.log(format!("no other server for chunk {index} of {}: {other:?}", self.id));
                 self.retry_refused(ctx, index);
             }
         }
@@ -271,11 +271,14 @@ impl Volume {
         let Body::Write(write) = &mut part.body else { return };
         write.undoing = true;
         let why = match write.is_damaged() {
-            _ if sources.is_empty() => "as far as it can be: who held the rest is gone, and the others are made equal",
-            true => "as its data are damaged",
-            false => "for lack of room",
+            _ if sources.is_empty() => {
+                "as far as possible: the server with the remaining old data is gone, and the other replicas are made \
+                 identical"
+            }
+            true => "because its data is damaged",
+            false => "for lack of free space",
         };
-        ctx.log(format!("{}: taking back write {} {why}", self.id, write.sequence));
+        ctx.log(format!("{}: rolling back write {} {why}", self.id, write.sequence));
         let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: true, sources };
         self.add_op(ctx, kind, Done::Undo(id), true);
     }
@@ -305,7 +308,7 @@ impl Volume {
             None => self.end_refused(ctx, id),
             // Who held the old content may have lost some of it by now. All is judged anew from the tails.
             Some(_) if self.state == State::Fencing => {
-                self.end_write(ctx, id, BlockError::Other("a write could not be taken back".to_owned()));
+                self.end_write(ctx, id, BlockError::Other("a write could not be rolled back".to_owned()));
             }
             Some(_) if !write.given_back => {
                 // Who held the old content is out of reach. As nothing was taken back yet, the write may still succeed.

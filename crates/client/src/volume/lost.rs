@@ -63,7 +63,7 @@ impl Volume {
     /// Ends all that needs a lost chunk.
     fn end_lost(&mut self, ctx: &mut Ctx<'_>, index: u64, entry: &Entry) {
         let servers: Vec<String> = entry.reps.iter().map(|rep| self.server(rep.slot).cs.to_string()).collect();
-        let why = format!("its last copy was given up with {}", servers.join(", "));
+        let why = format!("its last replica was declared lost with {}", servers.join(", "));
         if !std::mem::replace(&mut self.chunk(index).loss_logged, true) {
             ctx.log(format!("chunk {index} of {} is lost: {why}", self.id));
         }

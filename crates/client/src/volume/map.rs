@@ -132,10 +132,10 @@ impl Chunk {
             (self.allocating, "being allocated"),
             (self.create, "to be created"),
             (self.raise, "to be raised"),
-            (self.failing, "a copy being reported as failed"),
+            (self.failing, "a replica being reported as failed"),
             (self.seems_lost_since.is_some(), "lost unless the map says otherwise"),
             (self.calls > 0, "being prepared"),
-            (self.delayed, "looked at again soon"),
+            (self.delayed, "retried soon"),
         ];
         let words: Vec<&str> = flags.iter().filter(|(is, _)| *is).map(|(_, word)| *word).collect();
         let entry = self.entry.as_ref().map_or("a hole".to_owned(), |entry| {
@@ -666,7 +666,7 @@ impl Volume {
                 indexes.into_iter().for_each(|index| self.drive(ctx, index));
             }
             Err(MdsError::NoSpace(why)) => {
-                ctx.log(format!("no chunk for {}: {why}", self.id));
+                ctx.log(format!("cannot allocate a chunk for {}: {why}", self.id));
                 let fail = ctx.config.on_no_space == OnNoSpace::Fail;
                 for index in indexes {
                     if fail {
@@ -720,7 +720,10 @@ impl Volume {
         self.chunk(index).allocating = false;
         match result {
             Ok(_) => {
-                ctx.log(format!("chunk {index} of {} was never created on a lost server: it goes elsewhere", self.id));
+                ctx.log(format!(
+                    "chunk {index} of {} was never created on a lost server: placing it elsewhere",
+                    self.id
+                ));
                 self.forget_chunks(ctx, index, index + 1, true);
             }
             Err(_) => self.delay_chunk(ctx, index, LATER),

@@ -499,8 +499,8 @@ impl Volume {
         self.state = State::Open;
         if ctx.unflushed_writes.judge(self.id, |written| self.is_left(written)) {
             ctx.log(format!(
-                "what was written to {} under an earlier lease and not flushed may be gone: no server is known to have \
-                 kept it; the next flush fails",
+                "unflushed writes to {} under an earlier lease may be lost: no server is known to have kept them; \
+                 the next flush will fail",
                 self.id
             ));
         }

@@ -209,7 +209,7 @@ impl Volume {
             | BlockOp::ZeroRest { offset, len } => (*offset, *len, true),
             BlockOp::CompareAndWrite { offset, compare, data, .. } => {
                 if compare.len() != data.len() || data.len() > COMPARE_MAX {
-                    let why = "compare-and-write wants two buffers of one length, at most 4 MiB";
+                    let why = "compare-and-write needs two buffers of equal length, at most 4 MiB";
                     return Err(Err(BlockError::Other(why.to_owned())));
                 }
                 (*offset, data.len() as u64, true)

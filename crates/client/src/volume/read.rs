@@ -219,7 +219,7 @@ impl Volume {
         let Some(Part { index, first, .. }) = self.parts.get(id) else { return };
         let (index, first) = (*index, *first);
         let Some((write, start)) = self.undone_write(id) else {
-            let error = BlockError::Other("the write to take back is gone".to_owned());
+            let error = BlockError::Other("the write to roll back is gone".to_owned());
             return self.finish_part(ctx, id, Err(error));
         };
         let Some(block) = write.whole_block((first - start) as usize, ctx.zeros) else {
@@ -227,8 +227,8 @@ impl Volume {
             return self.read_from_takers(ctx, id, takers, bad);
         };
         ctx.log(format!(
-            "{}: block {first} of chunk {index} is damaged wherever a write was refused, so it keeps what the others took \
-             of that write",
+            "{}: block {first} of chunk {index} is damaged on every replica that refused a write, so it keeps the \
+             data of that write from the other replicas",
             self.id
         ));
         self.finish_part(ctx, id, Ok(Some(block)));
@@ -242,7 +242,7 @@ impl Volume {
         let is_left = |slot: &u16| !bad.iter().any(|(tried, _)| tried == slot);
         let left: Vec<u16> = takers.iter().copied().filter(is_left).collect();
         if left.is_empty() {
-            let detail = "nobody has what a write put in a damaged block".to_owned();
+            let detail = "no replica has the data that was written to a damaged block".to_owned();
             let offset = (index * self.chunk_blocks + u64::from(first)) * BLOCK_SIZE_U64;
             let error = match takers.first() {
                 Some(slot) => {
@@ -333,7 +333,7 @@ impl Volume {
             DataStatus::Ok if !read.garbled.contains(&slot) => {
                 read.garbled.push(slot);
                 let cs = self.server(slot).cs;
-                ctx.log(format!("data of {} arrived damaged from {cs} and are asked for again", self.id));
+                ctx.log(format!("data of {} arrived damaged from {cs}: reading it again", self.id));
                 self.start_part(ctx, id);
             }
             // By a server that does not notice.

@@ -183,7 +183,7 @@ impl WritePart {
         let targets: Vec<String> =
             self.targets.iter().map(|t| format!("slot {} {:?} at {}", t.slot, t.at, t.version)).collect();
         let parked = if self.parked { ", parked below the minimum" } else { "" };
-        let undoing = if self.undoing { ", being taken back" } else { "" };
+        let undoing = if self.undoing { ", being rolled back" } else { "" };
         format!("write {}: {}{parked}{undoing}", self.sequence, targets.join(", "))
     }
 
@@ -210,7 +210,7 @@ impl WritePart {
             return BlockError::NoSpace;
         }
         let what = match self.is_whole() {
-            true => "arrived damaged wherever they were sent",
+            true => "arrived damaged at every replica",
             false => "changed in the memory of this machine",
         };
         BlockError::Other(format!("the data of a write {what}"))

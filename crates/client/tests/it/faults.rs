@@ -285,7 +285,7 @@ fn after_a_pause_longer_than_the_lease_the_volume_can_be_opened_again() {
         world.close(client, handle, false);
         fill(&mut world, client, again, 90);
         check(&mut world, client, again, 90);
-        assert!(world.log.iter().any(|line| line.contains("ended, because")), "{}", world.log.join("\n"));
+        assert!(world.log.iter().any(|line| line.contains("expired, because")), "{}", world.log.join("\n"));
         assert!(!world.log.iter().any(|line| line.contains("taken over")), "{}", world.log.join("\n"));
     }
 }
@@ -506,7 +506,7 @@ fn copies_with_damage_in_different_blocks_are_read_together() {
         world.disk(node).rot(at.expect("the block is on the disk") * 4096 + 100, 3);
     }
     let error = world.read(client, handle, 0, 4096 * 16).unwrap_err().to_string();
-    assert!(error.contains("no good copy of the data at 28672"), "{error}");
+    assert!(error.contains("no intact replica of the data at 28672"), "{error}");
 }
 
 #[test]

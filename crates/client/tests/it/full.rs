@@ -100,7 +100,7 @@ fn a_write_nobody_has_room_for_fails_and_leaves_what_was_there() {
     for number in 0..end {
         check(&mut world, client, handle, number, &piece(number, 0));
     }
-    assert!(world.log.iter().any(|line| line.contains("taking back write")), "some replicas took it and some did not");
+    assert!(world.log.iter().any(|line| line.contains("rolling back write")), "some replicas took it and some did not");
     // What is mapped can be overwritten. Half old and half new: all or nothing of the old half, never zeros.
     world.run(client, handle, write(end - 1, 8)).unwrap();
     let both = BlockOp::Write { offset: (end - 1) * PIECE, data: Buf::copy_from(&[9; 2 * PIECE as usize]), fua: true };
@@ -183,7 +183,7 @@ pub fn volumes_open_while_servers_are_full() {
         world.kill(client);
         let next = world.add_client();
         let handle = world.open(next, volume);
-        assert!(world.log.iter().any(|line| line.contains("taking back write")));
+        assert!(world.log.iter().any(|line| line.contains("rolling back write")));
         for (number, _) in done {
             check(&mut world, next, handle, number, &piece(number, 0));
         }
@@ -317,7 +317,7 @@ fn a_write_without_room_over_a_damaged_block_fails_and_costs_no_copy() {
 }
 
 fn taken_back(world: &World) -> usize {
-    world.log.iter().filter(|line| line.contains("taking back write")).count()
+    world.log.iter().filter(|line| line.contains("rolling back write")).count()
 }
 
 /// The hole is given back, the eight blocks arrive damaged, and then the only server that still has them dies.

@@ -51,7 +51,7 @@ fn what_waits_for_a_lost_chunk_ends_with_an_error_as_soon_as_it_is_given_up() {
     let extents = world.run(client, handle, BlockOp::Extents { offset: 0, len: 8192 }).unwrap();
     let BlockReply::Extents(extents) = extents else { panic!("{extents:?}") };
     assert_eq!(extents, [Extent { offset: 0, len: 8192, data: true }]);
-    let said = world.log.iter().filter(|line| line.contains("is lost: its last copy was given up")).count();
+    let said = world.log.iter().filter(|line| line.contains("is lost: its last replica was declared lost")).count();
     assert_eq!(said, 1, "however often it is asked for");
     // Part of it trimmed, it stays lost; all of it trimmed, it is a hole, and what is written there goes elsewhere.
     world.run(client, handle, BlockOp::Discard { offset: 100, len: 9000 }).unwrap();

@@ -54,7 +54,7 @@ fn answered(running: &[usize], answer: &MdsError) -> ClientCore {
 fn who_is_not_served_hears_which_metadata_servers_answer_and_which_do_not() {
     let core = unserved(&[2]);
     let (_, words, refused) = core.failures();
-    let expected = "127.0.0.1:8001: connection refused; 127.0.0.1:8002: MDS#2 answers, and waits for a majority; \
+    let expected = "127.0.0.1:8001: connection refused; 127.0.0.1:8002: MDS#2 responds, but has no quorum; \
                     127.0.0.1:8003: connection refused";
     assert_eq!((words.as_str(), refused), (expected, None));
     assert!(core.lacks_majority() && core.answering() == 1);
@@ -66,7 +66,7 @@ fn who_is_not_served_hears_which_metadata_servers_answer_and_which_do_not() {
 fn who_is_told_by_the_leader_that_it_cannot_serve_now_hears_why() {
     let core = answered(&[1, 2, 3], &MdsError::Unavailable("the log is full until it is compacted".into()));
     let (_, words, _) = core.failures();
-    let expected = " answers: the metadata servers cannot answer now: the log is full until it is compacted";
+    let expected = " responds: the metadata servers cannot answer now: the log is full until it is compacted";
     assert!(words.ends_with(expected) && !words.contains("; "), "{words}");
     assert!(!core.lacks_majority() && core.answering() == 1);
 }

@@ -533,8 +533,9 @@ impl CsCore {
             self.mds.strangers += 1;
             if self.mds.strangers >= STRANGER_MAX {
                 let reason = format!(
-                    "this chunk server is of cluster {}, and no metadata server of it was found: {reason} If the old cluster \
-                     is gone, make a chunk server anew in a new directory; otherwise correct the addresses in bs.list",
+                    "this chunk server belongs to cluster {}, and no metadata server of it was found: {reason} If \
+                     the old cluster is gone, create a new chunk server in a new directory; otherwise correct the \
+                     addresses in bs.list",
                     self.config.cluster
                 );
                 self.stop(reason, out);
@@ -559,8 +560,8 @@ impl CsCore {
         if self.mds.missed == MISSED_ROUNDS * self.mds.known(&self.config.mds).len().max(1) as u32 {
             let known: Vec<String> = self.mds.known(&self.config.mds).iter().map(SocketAddr::to_string).collect();
             out.log.push(format!(
-                "none of the metadata servers known here answers ({}); if all were replaced while this server was off, add \
-                 one of the present ones to bs.list (cairn auth-node -b ADDRESS) and start this server anew",
+                "none of the known metadata servers is reachable ({}); if all were replaced while this server was \
+                 down, add a current one to bs.list (cairn auth-node -b ADDRESS) and restart this server",
                 known.join(", ")
             ));
         }
@@ -616,7 +617,7 @@ impl CsCore {
                 }
                 Err(error) => Some(error.to_string()),
             },
-            kind => Some(format!("a frame of kind {kind:?} has no business here")),
+            kind => Some(format!("unexpected frame of kind {kind:?}")),
         };
         if let Some(problem) = problem {
             self.mds_give_up(now, &problem, out);
@@ -630,8 +631,9 @@ impl CsCore {
                 if cluster != self.config.cluster || self.mds.cs.is_some_and(|own| own != cs) {
                     let own = self.config.cluster;
                     let reason = format!(
-                        "the metadata servers answer as cluster {cluster} and call this server {cs}, but its store belongs \
-                         to cluster {own}; check the repository directory and the addresses of the metadata servers"
+                        "the metadata servers identify as cluster {cluster} and call this server {cs}, but its store \
+                         belongs to cluster {own}; check the server directory and the addresses of the metadata \
+                         servers"
                     );
                     return self.stop(reason, out);
                 }
@@ -679,7 +681,7 @@ impl CsCore {
                 volumes.into_iter().for_each(|volume| self.control(now, volume, Control::Forget, out));
             }
             (_, Ok(MdsReply::CsTurnedAway { reason })) => {
-                self.mds_give_up(now, "turned away", out);
+                self.mds_give_up(now, "rejected", out);
                 self.stop(reason, out);
             }
             (_, Err(MdsError::NotLeader { leader })) => self.mds_follow(now, leader, out),
@@ -721,8 +723,8 @@ impl CsCore {
                 CsOrder::Check { chunk } => self.order_check(now, chunk),
                 CsOrder::Level(level) if level > self.config.level => {
                     let reason = format!(
-                        "the cluster was raised to {level}, and this chunk server is of release {}: start the newer release; \
-                         nothing on its disk is lost",
+                        "the cluster was upgraded to {level}, but this chunk server is at release {}: start the \
+                         newer release; nothing on its disk is lost",
                         self.config.level
                     );
                     return self.stop(reason, out);
@@ -738,7 +740,7 @@ impl CsCore {
                     let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
                         && (1..=cairn_store::VERSION_MAX).contains(&version.0);
                     if !sane {
-                        let error = Some(format!("a chunk of {block_count} blocks at {version} cannot be"));
+                        let error = Some(format!("a chunk of {block_count} blocks at {version} is invalid"));
                         self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, error));
                         continue;
                     }

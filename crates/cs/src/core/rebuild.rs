@@ -435,7 +435,7 @@ impl CsCore {
                     self.next_source(now, chunk, None, out);
                 } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing) {
                     self.drop_peer(now, addr, out);
-                    self.source_down(now, addr, "it does not answer", false, out);
+                    self.source_down(now, addr, "it is unreachable", false, out);
                 } else {
                     self.next_source(now, chunk, None, out);
                 }
@@ -645,7 +645,7 @@ impl CsCore {
                 let sane = next.is_none_or(|next| Some(next) > job.list_from)
                     && ranges.iter().all(|range| range.first_block.checked_add(range.block_count).is_some());
                 if !sane {
-                    return self.next_source(now, chunk, Some("its list of blocks makes no sense".into()), out);
+                    return self.next_source(now, chunk, Some("its list of blocks is invalid".into()), out);
                 }
                 job.list_from = next;
                 if job.tails.is_comparing() {

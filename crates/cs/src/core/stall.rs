@@ -71,8 +71,9 @@ impl CsCore {
         {
             self.stop(
                 format!(
-                    "the disk of {} did not answer in time, and does again: this server ends, to be started anew and open \
-                     its store again. Nothing is lost; if it happens more than once, look at the disk or the hypervisor",
+                    "the disk of {} stalled and is responding again: this server is exiting so that it can be \
+                     restarted and reopen its store. Nothing is lost; if this recurs, check the disk or the \
+                     hypervisor",
                     self.config.repository
                 ),
                 out,

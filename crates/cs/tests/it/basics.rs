@@ -404,7 +404,8 @@ fn the_addresses_told_at_the_start_count_when_nobody_is_where_the_group_was() {
     let before = world.nodes[0].heartbeats;
     world.pass(Duration::from_secs(60));
     assert_eq!(world.nodes[0].heartbeats, before);
-    let said = world.nodes[0].log.iter().filter(|line| line.contains("if all were replaced while this server was off"));
+    let said =
+        world.nodes[0].log.iter().filter(|line| line.contains("if all were replaced while this server was down"));
     assert_eq!(said.count(), 1);
     world.kill(0);
     // The operator names one of the new ones.

@@ -73,7 +73,7 @@ fn a_server_whose_disk_stalled_ends_by_itself_once_the_disk_answers_again() {
     world.pass(Duration::from_secs(3));
     assert!(world.nodes[0].told_failed.is_some(), "the cluster has heard of it");
     let reason = world.nodes[0].fatal.take().expect("it ends, to be started anew");
-    assert!(reason.contains("did not answer in time, and does again"), "{reason}");
+    assert!(reason.contains("stalled and is responding again"), "{reason}");
     world.kill(0);
     world.start(0);
     world.pass(Duration::from_secs(2));

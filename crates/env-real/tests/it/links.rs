@@ -92,7 +92,7 @@ fn a_peer_with_another_key_name_or_cluster_is_refused_and_told_why() {
         assert!(reason.contains("does not belong to cluster `stor2`"), "{reason}");
         let wrong_cluster = Identity { cluster: Some(ClusterId([8; 16])), ..identity(CLIENT) };
         let reason = refused(identity(SERVER), wrong_cluster).await;
-        assert!(reason.contains("made anew"), "{reason}");
+        assert!(reason.contains("was it recreated"), "{reason}");
         let homeless = Identity { cluster: None, ..identity(SERVER) };
         let reason = refused(homeless, identity(CLIENT)).await;
         assert!(reason.contains("has not joined"), "{reason}");
@@ -110,7 +110,7 @@ fn the_cluster_is_learnt_from_the_first_proven_peer_and_held_to() {
         server.reactor.set_cluster(ClusterId([9; 16]));
         let second = client.connect(server.addr);
         let reason = client.down(second).await;
-        assert!(reason.contains("made anew"), "{reason}");
+        assert!(reason.contains("was it recreated"), "{reason}");
     });
 }
 

@@ -101,5 +101,5 @@ fn the_only_server_that_lost_its_image_says_what_to_do() {
 fn one_of_three_that_lost_its_image_waits_for_the_state_and_stands_for_no_election() {
     let (fatal, said) = start_without_image(&[1, 2, 3]);
     assert_eq!(fatal, None);
-    assert!(said.iter().any(|line| line.contains("the leader is asked for the state")), "{said:?}");
+    assert!(said.iter().any(|line| line.contains("requesting the image from the leader")), "{said:?}");
 }

@@ -102,7 +102,7 @@ impl<K: Kv> Meta<K> {
         let away = names(&of(&[CsState::Inactive, CsState::Offline, CsState::Failed]));
         let mut text = format!(
             "the cluster is degraded with {active} active, {inactive} inactive and {offline} offline chunk servers; \
-             {lacking} chunks lack copies"
+             {lacking} chunks lack replicas"
         );
         if !away.is_empty() {
             text.push_str(&format!("; not active: {away}"));
@@ -145,8 +145,8 @@ impl<K: Kv> Meta<K> {
         self.put_record(&key, &OutOfReach { told: true, ..first });
         let (what, cs) = (self.what_is(first.volume), first.cs);
         let text = format!(
-            "chunks offline: {count}; no server with a copy answers, and what needs them waits. The first is of {what}; \
-             `cairn rm-cs {} -f --dry-run` lists all that need {cs}, and removes nothing",
+            "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
+             belongs to {what}; `cairn rm-cs {} -f --dry-run` lists all that need {cs}, and removes nothing",
             cs.0
         );
         self.event(Severity::Error, "MDS-5050", text);
@@ -164,10 +164,12 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn may_tell_presence(&mut self, cs: CsId, text: &mut String) -> bool {
         let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, cs));
         if unsaid > 0 {
-            text.push_str(&format!("; it came and went {unsaid} times without a word here"));
+            text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
         }
         if nth == SWAYS_MAX {
-            text.push_str("; it comes and goes: look at its network and its log; it is not told of for ten minutes");
+            text.push_str(
+                "; it is flapping: check its network and its log; its state changes are not logged for ten minutes",
+            );
         }
         nth <= SWAYS_MAX
     }
@@ -177,10 +179,10 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn tell_of_copy(&mut self, severity: Severity, code: &str, cs: CsId, mut text: String) {
         let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
         if unsaid > 0 {
-            text.push_str(&format!("; {unsaid} more failures of copies on {cs} were not told of here"));
+            text.push_str(&format!("; {unsaid} more replica failures on {cs} were not logged"));
         }
         if nth == SWAYS_MAX {
-            text.push_str(&format!("; further ones of {cs} are not told of for ten minutes"));
+            text.push_str(&format!("; further replica failures on {cs} are not logged for ten minutes"));
         }
         if nth <= SWAYS_MAX {
             self.event(severity, code, text);
@@ -249,7 +251,7 @@ impl<K: Kv> Meta<K> {
         *flags = flags.with(CsFlags::MISSING);
         self.changed();
         self.digest(&cairn_wire::encode(&(cs, CsFlags::MISSING)));
-        let text = format!("{cs} cannot start: {repository} is not there (flag R); is the disk attached and mounted?");
+        let text = format!("{cs} cannot start: {repository} is missing (flag R); is the disk attached and mounted?");
         self.event(Severity::Warning, "MON-4006", text);
         Ok(MdsReply::Done)
     }

@@ -20,8 +20,8 @@ const EARLIER_MAX: usize = 4;
 const NO_PROCESS: u64 = 2;
 
 /// What speaks against any store of a server whose line has forked.
-const FORKED: &str = "it was started from an older copy of its directory, or its disk lost what it had confirmed, and \
-                      clients wrote to it before that was found out: no directory of it holds all that was written";
+const FORKED: &str = "it was started from an older copy of its directory, or its disk lost confirmed writes, and \
+     clients wrote to it before that was detected: no directory of it holds all the data that was written";
 
 /// A start that was followed by another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,29 +85,29 @@ impl Known {
             let same = !self.confirmed || told.boot == self.boot;
             let known = Self { confirmed: known.confirmed || self.confirmed, ..known };
             return same.then_some(known).ok_or_else(|| {
-                "another process was let in with the same start of this store, and has served since: two copies of the \
-                 directory were started"
+                "another process was admitted with the same generation of this store and has served since: two \
+                 copies of the directory were started"
                     .to_owned()
             });
         }
         if told.previous != self.nonce || told.previous == told.nonce {
             return Err(match told.generation > self.generation.saturating_add(1) {
                 true => format!(
-                    "the cluster knows start {} of this store as the last, and this would be start {}: the metadata are \
-                     older than the chunk server",
+                    "the last generation of this store that the cluster knows is {}, but this would be generation \
+                     {}: the metadata is older than the chunk server",
                     self.generation, told.generation
                 ),
                 false => format!(
-                    "the cluster has known this store since at start {}, which this directory knows nothing of: it is an \
-                     older or a second copy",
+                    "the cluster has since seen generation {} of this store, which this directory does not know: it \
+                     is an older or a second copy",
                     self.generation
                 ),
             });
         }
         if told.recovered < self.durable && !planted!("old_copy_judged_by_starts_only") {
             return Err(format!(
-                "the store told of {} durable groups of its log and now has {}: it is an older copy of the directory, or \
-                 its disk lost what it had confirmed",
+                "the store reported {} durable log groups and now has {}: it is an older copy of the directory, or \
+                 its disk lost confirmed writes",
                 self.durable, told.recovered
             ));
         }
@@ -194,8 +194,8 @@ impl<K: Kv> Meta<K> {
             false => (why, "Start the directory that ran last; if that one is lost, remove"),
         };
         let reason = format!(
-            "{cs} is turned away and serves nothing: {why}. What it holds may be out of date and is not used. {advice} the \
-             server with `cairn rm-cs -f {}` and make an empty one: its chunks are copied from the others",
+            "{cs} is rejected and serves nothing: {why}. Its data may be stale and is not used. {advice} the server \
+             with `cairn rm-cs -f {}` and create an empty one: its replicas are rebuilt from the others",
             cs.0
         );
         if let Some(known) = self.lineage(cs).filter(|known| !known.reported) {
@@ -226,7 +226,7 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn judge_start(&mut self, cs: CsId, boot: u64) -> Option<MdsReply> {
         let overtaken = !self.is_of_last_start(cs, boot);
         overtaken
-            .then(|| self.turn_away(cs, "another process was let in, with a copy of this store or with a new disk"))
+            .then(|| self.turn_away(cs, "another process was admitted, with a copy of this store or with a new disk"))
     }
 
     /// Notes how much of a store's log is durable, and that its server is about to stop.
@@ -258,8 +258,8 @@ impl<K: Kv> Meta<K> {
             self.put_record(&keys::server(keys::LINEAGE, log.cs), &next);
             if next.boot != known.boot {
                 let why = format!(
-                    "it told clients of {} durable groups of its log and came back with fewer: it was started from an older \
-                     copy of the directory, or its disk lost what it had confirmed",
+                    "it reported {} durable log groups to clients and came back with fewer: it was started from an \
+                     older copy of the directory, or its disk lost confirmed writes",
                     log.durable
                 );
                 self.turn_away(log.cs, &why);
@@ -269,7 +269,7 @@ impl<K: Kv> Meta<K> {
         }
         let refused = logs.iter().find(|log| log.now != 0 && !self.is_of_last_start(log.cs, log.now));
         Ok(refused.map_or(MdsReply::Done, |log| MdsReply::CsTurnedAway {
-            reason: format!("the process that answers as {} is not the one the cluster has let in", log.cs),
+            reason: format!("the process that responds as {} is not the one that the cluster admitted", log.cs),
         }))
     }
 }
@@ -371,6 +371,6 @@ mod tests {
         assert!(copy.next(&told(4, 30, 42, 10, 600)).is_err());
         // The metadata are the older ones.
         let error = known().next(&told(9, 80, 90, 9, 900)).unwrap_err();
-        assert!(error.contains("metadata are older"), "{error}");
+        assert!(error.contains("metadata is older"), "{error}");
     }
 }

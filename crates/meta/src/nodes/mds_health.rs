@@ -70,7 +70,7 @@ impl<K: Kv> Meta<K> {
         }
         let full: Vec<String> = self.ailing.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
         Some(MdsError::NoSpace(format!(
-            "the disks of {} have no room for more metadata; make room on them, or delete files or volumes",
+            "the disks of {} have no free space for more metadata; free some space on them, or delete files or volumes",
             full.join(", ")
         )))
     }
@@ -91,11 +91,11 @@ impl<K: Kv> Meta<K> {
                     Severity::Warning,
                     "MDS-1030",
                     format!(
-                        "{who} has no room on its disk: {free} are free in {dir}; it goes on with a reserve and leaves \
-                         leading to others; make room there"
+                        "{who} is low on disk space: {free} free in {dir}; it continues on its reserve and leaves \
+                         leadership to others; free some space there"
                     ),
                 ),
-                false => (Severity::Info, "MDS-1031", format!("{who} has room on its disk again: {free} are free")),
+                false => (Severity::Info, "MDS-1031", format!("{who} has free disk space again: {free} free")),
             };
             self.event(severity, code, text);
         }
@@ -103,22 +103,25 @@ impl<K: Kv> Meta<K> {
             let (lacks, silent) = (figures.lacks, figures.silent_s);
             let (severity, code, text) = match new.lag {
                 MdsLag::Behind => {
-                    (Severity::Error, "JRN-1032", format!("{who} is stale: it lacks {lacks} entries of the log"))
+                    (Severity::Error, "JRN-1032", format!("{who} is stale: it is {lacks} log entries behind"))
                 }
                 MdsLag::Silent => (
                     Severity::Error,
                     "JRN-1033",
-                    format!("{who} is stale: it has accepted nothing for {silent} s and lacks {lacks} entries"),
+                    format!("{who} is stale: it has accepted nothing for {silent} s and is {lacks} log entries behind"),
                 ),
                 MdsLag::Resync => (
                     Severity::Error,
                     "JRN-1034",
                     format!(
-                        "{who} is outdated: what it lacks is gone from the log, or its image is; it gets the whole state anew"
+                        "{who} is outdated: the entries it needs are no longer in the log, or its image is lost; it \
+                         is receiving a full copy of the metadata"
                     ),
                 ),
                 MdsLag::Stopped => (Severity::Warning, "MON-1039", format!("{who} was stopped")),
-                MdsLag::None if old.lag == MdsLag::Stopped => (Severity::Info, "MON-1039", format!("{who} runs again")),
+                MdsLag::None if old.lag == MdsLag::Stopped => {
+                    (Severity::Info, "MON-1039", format!("{who} is running again"))
+                }
                 MdsLag::None => (Severity::Info, "JRN-1035", format!("{who} has caught up")),
             };
             self.event(severity, code, text);
@@ -148,13 +151,13 @@ impl<K: Kv> Meta<K> {
             return;
         }
         let (all, with_room, needed) = self.voters_with_room();
-        let figures = format!("{with_room} of {all} metadata servers have room on their disks, {needed} must");
+        let figures = format!("{with_room} of {all} metadata servers have free disk space, {needed} are required");
         let (severity, code, text) = match lacked {
             false => {
-                let text = format!("{figures}: what adds to the metadata is refused until there is room");
+                let text = format!("{figures}: operations that add metadata are refused until there is free space");
                 (Severity::Error, "MDS-1037", text)
             }
-            true => (Severity::Info, "MDS-1038", format!("{figures}: what adds to the metadata is accepted again")),
+            true => (Severity::Info, "MDS-1038", format!("{figures}: operations that add metadata are accepted again")),
         };
         self.event(severity, code, text);
     }
@@ -166,7 +169,7 @@ impl<K: Kv> Meta<K> {
         }
         self.put_record(&keys::one(keys::AILING, 0), &(mds, term));
         self.tell_health_again();
-        let text = format!("{mds} at {addr} leads the metadata servers from term {term} on");
+        let text = format!("{mds} at {addr} is the leader of the metadata servers in term {term}");
         self.event(Severity::Info, "JRN-1036", text);
     }
 }

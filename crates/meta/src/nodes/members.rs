@@ -29,12 +29,12 @@ impl<K: Kv> Meta<K> {
             Some(member) => member.info.clone(),
             None => {
                 if nonce == 0 {
-                    return Err(MdsError::Invalid("the nonce is drawn and not zero".into()));
+                    return Err(MdsError::Invalid("the nonce must be random and not zero".into()));
                 }
                 if let Some(member) = self.globals.members.values().find(|member| member.info.addr == addr) {
                     let (mds, hint) = match member.leaving {
                         true => (member.info.mds, "it is leaving the cluster; try again in a moment"),
-                        false => (member.info.mds, "give another address, or remove that server first"),
+                        false => (member.info.mds, "choose another address, or remove that server first"),
                     };
                     return Err(MdsError::Refused(format!("{mds} of this cluster has the address {addr}; {hint}")));
                 }
@@ -42,7 +42,7 @@ impl<K: Kv> Meta<K> {
                 if self.globals.members.len() >= MEMBERS_MAX {
                     return Err(MdsError::Refused(format!(
                         "a cluster has at most {MEMBERS_MAX} metadata servers; to move one, remove it first with \
-                         `cairn rm-mds`: the others keep the majority meanwhile"
+                         `cairn rm-mds`: the others keep the quorum meanwhile"
                     )));
                 }
                 let mds = MdsId(self.globals.next_mds);
@@ -73,8 +73,8 @@ impl<K: Kv> Meta<K> {
         let silent = self.ailing.iter().find(|(mds, condition)| away(condition.lag) && votes(mds));
         silent.map_or(Ok(()), |(mds, _)| {
             Err(MdsError::Refused(format!(
-                "{mds} does not run, and with one more a majority would be harder to reach: start it again, or replace it: \
-                 first `cairn rm-mds {}`, then this again",
+                "{mds} is not running, and one more server would make a quorum harder to reach: start it again, or \
+                 replace it: run `cairn rm-mds {}`, then repeat this command",
                 mds.0
             )))
         })
@@ -90,7 +90,7 @@ impl<K: Kv> Meta<K> {
         let member = self.globals.members.get_mut(&mds).ok_or_else(|| MdsError::NotFound(mds.to_string()))?;
         if staying == 0 {
             return Err(MdsError::Refused(format!(
-                "{mds} is the last metadata server that votes: first add another with `cairn make-mds`"
+                "{mds} is the last voting metadata server: first add another with `cairn make-mds`"
             )));
         }
         member.leaving = true;

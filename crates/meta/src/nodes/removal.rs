@@ -93,8 +93,8 @@ impl<K: Kv> Meta<K> {
             let lost = self.all_lost(cs)?;
             if lost.chunks > 0 {
                 return Err(MdsError::Refused(format!(
-                    "{} have no undamaged copy in reach and may need that on {cs}: {}; bring {cs} or the other servers back; \
-                     `cairn rm-cs -f --dry-run {}` lists them, and with --lose-data they are given up",
+                    "{} have no reachable intact replica and may need the one on {cs}: {}; bring {cs} or the other \
+                     servers back; `cairn rm-cs -f --dry-run {}` lists them, and --lose-data declares them lost",
                     lost.count(),
                     lost.names(),
                     cs.0
@@ -114,8 +114,8 @@ impl<K: Kv> Meta<K> {
         let answer = self.begin_removal(cs, true, false);
         if answer.is_ok() && lost.chunks > 0 {
             let text = format!(
-                "{cs} was removed although {} had no undamaged copy in reach: {}; what is lost of them stays unreadable until \
-                 it is deleted",
+                "{cs} was removed although {} had no reachable intact replica: {}; the lost data stays unreadable \
+                 until it is deleted",
                 lost.count(),
                 lost.names()
             );
@@ -150,14 +150,14 @@ impl<K: Kv> Meta<K> {
                 // The answer was lost.
                 true => Ok(MdsReply::CsReplaced { left: 0 }),
                 false => Err(MdsError::Refused(format!(
-                    "{cs} is of the cluster; remove it first, with `cairn rm-cs --wait {0}`, or `cairn rm-cs -f {0}` when its \
-                     disk is lost",
+                    "{cs} is still a member of the cluster; remove it first, with `cairn rm-cs --wait {0}`, or with \
+                     `cairn rm-cs -f {0}` if its disk is lost",
                     cs.0
                 ))),
             };
         }
         if let Some(other) = self.servers.iter().find_map(|(other, server)| (server.store == store).then_some(other)) {
-            return Err(MdsError::Refused(format!("this store is that of {other}; make a new one")));
+            return Err(MdsError::Refused(format!("this store belongs to {other}; create a new one")));
         }
         let prefix = keys::server(keys::COPY, cs);
         let left = self.kv.scan(&prefix, &keys::after(&prefix), EXAMINE_MAX).len() as u64;
@@ -168,8 +168,8 @@ impl<K: Kv> Meta<K> {
             // What was given up with `--lose-data`: an empty store must not be taken for these copies.
             let lost = self.all_lost(cs)?;
             return Err(MdsError::Refused(format!(
-                "{} had their only copy on {cs}: {}; delete what needs them first, or join the disk as a new server with \
-                 `cairn make-cs`",
+                "{} had their only replica on {cs}: {}; delete the affected files and volumes first, or add the disk \
+                 as a new server with `cairn make-cs`",
                 lost.count(),
                 lost.names()
             )));
@@ -184,7 +184,7 @@ impl<K: Kv> Meta<K> {
         (server.failed, server.presence, server.stats) = (None, Presence::Inactive, CsStats::default());
         self.changed();
         self.digest(&cairn_wire::encode(&(cs, store)));
-        self.event(Severity::Info, "MDS-4012", format!("{cs} gets a new store, empty, in place of the one it had"));
+        self.event(Severity::Info, "MDS-4012", format!("{cs} gets a new, empty store in place of its old one"));
         self.topology_changed();
         self.server_state_changed(cs, was);
         Ok(MdsReply::CsReplaced { left: 0 })
@@ -220,15 +220,16 @@ impl<K: Kv> Meta<K> {
         };
         let no_place = |volume| {
             format!(
-                "no other chunk server may take the copies that {} has on {cs}: it has as many copies as there are places \
-                 for them, or the others are full; add servers first, or lower its replicas or its failure domain",
+                "no other chunk server can take the replicas that {} has on {cs}: it has as many replicas as there \
+                 are failure domains, or the other servers are full; add servers first, or lower its replicas or its \
+                 failure domain",
                 name(volume)
             )
         };
         let not_yet = |volume| {
             format!(
-                "an old copy on {cs} may have blocks of {} that no other copy in reach can give: start {cs}, so that they can \
-                 be copied",
+                "a stale replica on {cs} may have blocks of {} that no reachable replica has: start {cs}, so that \
+                 they can be copied",
                 name(volume)
             )
         };
@@ -252,7 +253,7 @@ impl<K: Kv> Meta<K> {
         let survey = self.go_on(cs, begun.unwrap_or_else(new), call_copies());
         if survey.next.is_some() {
             self.in_steps(|meta| meta.put_record(&key, &survey));
-            return Err(MdsError::Unavailable(format!("the copies on {cs} are being looked at")));
+            return Err(MdsError::Unavailable(format!("the replicas on {cs} are being checked")));
         }
         if is_begun {
             self.in_steps(|meta| meta.delete(&key));
@@ -385,7 +386,7 @@ impl<K: Kv> Meta<K> {
     fn check_drop(&self, cs: CsId) -> Result<(), MdsError> {
         match self.servers[&cs].state() {
             CsState::Active | CsState::Draining => {
-                Err(MdsError::Refused(format!("{cs} answers; remove it without force, which moves its data first")))
+                Err(MdsError::Refused(format!("{cs} is reachable; remove it without -f, which moves its data first")))
             }
             CsState::Inactive | CsState::Offline | CsState::Failed | CsState::Dropped => Ok(()),
         }
@@ -401,7 +402,8 @@ impl<K: Kv> Meta<K> {
         let root = self.inode(cairn_types::InodeId::ROOT)?.policy;
         if leaving.stats.used > 0 && count < u64::from(root.replicas) {
             return Err(MdsError::Refused(format!(
-                "{count} active chunk servers would remain and {} replicas are wanted; add servers first, or lower replicas",
+                "{count} active chunk servers would remain, but {} replicas are configured; add servers first, or \
+                 lower replicas",
                 root.replicas
             )));
         }

@@ -59,14 +59,14 @@ impl<K: Kv> Meta<K> {
         };
         if let Some(cs) = new.cs.filter(|cs| by_store != Some(*cs) && (self.on_hold() || is_unknown(cs))) {
             return Err(MdsError::Refused(format!(
-                "{cs} was not there when the metadata were recovered, and may have the only copy of some data: keep its \
-                 directory, and recover again with it"
+                "{cs} was missing when the metadata was recovered, and may have the only replica of some data: keep \
+                 its directory, and recover again with it"
             )));
         }
         let cs = match (new.cs, by_store) {
             (Some(cs), _) if !self.servers.contains_key(&cs) => {
                 return Err(MdsError::Refused(format!(
-                    "{cs} is not of this cluster; make the store anew to join as a new server"
+                    "{cs} does not belong to this cluster; recreate the store to join as a new server"
                 )));
             }
             (Some(cs), found) if found != Some(cs) => {
@@ -77,7 +77,7 @@ impl<K: Kv> Meta<K> {
         };
         let known = match cs.and_then(|cs| Some((cs, self.servers.get(&cs)?))) {
             Some((cs, server)) if server.dropped => {
-                return Err(MdsError::Refused(format!("{cs} was removed from the cluster; make the store anew")));
+                return Err(MdsError::Refused(format!("{cs} was removed from the cluster; recreate the store")));
             }
             known => known.map(|(cs, server)| (cs, server.clone())),
         };
@@ -127,15 +127,15 @@ impl<K: Kv> Meta<K> {
             // Made by `replace-cs`, which did not come to its end.
             (0, _) => {
                 return format!(
-                    "{cs} is known with another store, and this one never served: run the same `cairn replace-cs {}` again \
-                     to put it in the place of the other",
+                    "{cs} is registered with another store, and this one has never served: run the same `cairn \
+                     replace-cs {}` again to finish the replacement",
                     cs.0
                 );
             }
             (_, 0) => "keep this directory until you know which of the two is current",
             _ => "its disk was replaced, and this directory may be deleted",
         };
-        format!("{cs} is known with another store: {which}; make the store anew to use this one")
+        format!("{cs} is registered with another store: {which}; recreate the store to use this one")
     }
 
     /// Cloned machines share a host id; then copies that should be on different hosts are not placed at all.
@@ -229,7 +229,8 @@ impl<K: Kv> Meta<K> {
         // Another copy that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
         let last = is_current && !others.map(|other| self.standing(other)).any(Standing::answers);
-        let fate = if last { "it is the only current copy in reach and stays" } else { "the copy is replaced" };
+        let fate =
+            if last { "it is the only reachable current replica and is kept" } else { "the replica will be rebuilt" };
         let what = format!("block {block} of {id} ({volume}, index {index}) is damaged; {fate}");
         let text = self.hard_error(cs, &what);
         self.event(if last { Severity::Error } else { Severity::Warning }, "MDS-5001", text);
@@ -285,8 +286,8 @@ impl<K: Kv> Meta<K> {
     fn report_orphan(&mut self, cs: CsId, report: &ChunkReport) {
         if report.chunk.0 >= self.globals.next_chunk {
             let text = format!(
-                "{cs} has {} which this cluster has not allocated yet: the metadata are older than the chunk server; nothing is \
-                 deleted",
+                "{cs} has {}, which this cluster has not allocated yet: the metadata is older than the chunk server; \
+                 nothing is deleted",
                 report.chunk
             );
             self.tell_of_copy(Severity::Error, "MDS-5002", cs, text);
@@ -332,7 +333,7 @@ impl<K: Kv> Meta<K> {
                 new.bump();
                 new.take_out(cs, false);
                 new.stale.retain(|stale| stale.cs != cs);
-                let text = format!("{cs} no longer has its copy of {}; another one is made", old.id);
+                let text = format!("{cs} no longer has its replica of {}; it will be rebuilt", old.id);
                 self.tell_of_copy(Severity::Warning, "MDS-5004", cs, text);
             }
             Some(_) => return,
@@ -364,11 +365,13 @@ impl<K: Kv> Meta<K> {
         let (severity, mut text) = match is {
             CsState::Active => (Severity::Info, format!("{cs} on {host} is active")),
             CsState::Inactive if stopped => (Severity::Warning, format!("{cs} on {host} was stopped")),
-            CsState::Inactive => (Severity::Warning, format!("{cs} on {host} is silent and inactive")),
+            CsState::Inactive => (Severity::Warning, format!("{cs} on {host} is unreachable and inactive")),
             CsState::Offline => {
                 let timeout = self.config("mds.wd.offline_tout");
-                let text =
-                    format!("{cs} on {host} has been silent for {timeout} s and is offline; its chunks are copied");
+                let text = format!(
+                    "{cs} on {host} has been unreachable for {timeout} s and is offline; its replicas will be \
+                         rebuilt"
+                );
                 (Severity::Warning, text)
             }
             CsState::Draining => (Severity::Info, format!("{cs} on {host} is being drained")),

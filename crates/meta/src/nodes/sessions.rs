@@ -21,7 +21,8 @@ pub(crate) fn session_clear_step() -> usize {
 /// Revoked sessions remembered: one that was cut off for long is to hear of it, too. The oldest are forgotten first.
 const REVOKED_MAX: usize = 4096;
 
-/// Bytes of answers remembered for a session, from which on its next calls have to wait.
+/// Bytes of answers remembered for a session, from which on its next calls have to wait. The text of refusals counts
+/// too, so rewording one is a change of format: see [`super::legacy_wording`].
 const REPLIES_BYTES_MAX: usize = 1 << 20;
 
 impl<K: Kv> Meta<K> {
@@ -81,7 +82,7 @@ impl<K: Kv> Meta<K> {
             return cairn_wire::decode("remembered answer", reply).expect("encoded by ourselves");
         }
         if call.sequence == 0 {
-            return Err(MdsError::Invalid("a changing call carries a number".into()));
+            return Err(MdsError::Invalid("a call that changes metadata needs a sequence number".into()));
         }
         if call.sequence <= session.acknowledged {
             return Err(MdsError::Refused(format!("call {} was answered and acknowledged", call.sequence)));
@@ -98,14 +99,14 @@ impl<K: Kv> Meta<K> {
         // The oldest call always has its turn, and what is acknowledged with it makes room for the others.
         let kept: usize = session.replies.values().map(Vec::len).sum();
         if kept > REPLIES_BYTES_MAX && call.sequence > session.acknowledged + 1 {
-            return Err(MdsError::Unavailable("too much that was answered is not acknowledged yet".into()));
+            return Err(MdsError::Unavailable("too many replies are not acknowledged yet".into()));
         }
         let answer = self.execute(client, call.wall_ns, call.request);
         if matches!(answer, Err(MdsError::Unavailable(_))) {
             // Nothing was done, and it may be when the call comes again.
             return answer;
         }
-        let reply = cairn_wire::encode(&answer);
+        let reply = super::legacy_wording::encode_remembered(&answer, self.level());
         self.digest(&reply);
         // A session that revoked itself is still there, only no longer live.
         if let Some(session) = self.sessions.get_mut(&client) {

@@ -95,19 +95,19 @@ pub struct Options {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     /// No chunk server was given.
-    #[error("no chunk server was given: name the directory of each, or the file `cairn cs scan` made of it")]
+    #[error("no chunk server was given: name the directory of each, or the file that `cairn cs scan` wrote for it")]
     NoServers,
     /// The backup is of a later release.
-    #[error("the backup is of release {0}, this is an older one: recover with the release that ran the cluster")]
+    #[error("the backup is from release {0}, and this release is older: recover with the release that ran the cluster")]
     LaterRelease(Level),
     /// The state in the backup is none that a metadata server had.
-    #[error("the backup contradicts itself ({why}): take an earlier one, or recover without")]
+    #[error("the backup is inconsistent ({why}): use an earlier one, or recover without a backup")]
     Contradiction {
         /// Where it does.
         why: String,
     },
     /// Servers of different clusters.
-    #[error("{one} and {other} are of different clusters")]
+    #[error("{one} and {other} belong to different clusters")]
     TwoClusters {
         /// A directory.
         one: String,
@@ -125,7 +125,9 @@ pub enum RecoverError {
         other: String,
     },
     /// Two stores claim one id, and neither is known to be the later one.
-    #[error("{one} and {other} both say that they are {cs}, not which came later; give only the one that served last")]
+    #[error(
+        "{one} and {other} both claim to be {cs}, and it is unknown which is newer; give only the one that served last"
+    )]
     TwoStores {
         /// The id.
         cs: CsId,
@@ -135,7 +137,7 @@ pub enum RecoverError {
         other: String,
     },
     /// The backup is of another cluster.
-    #[error("the backup is of cluster {backup}, the chunk servers are of {servers}")]
+    #[error("the backup belongs to cluster {backup}, the chunk servers to {servers}")]
     OtherBackup {
         /// Cluster of the backup.
         backup: String,
@@ -304,12 +306,14 @@ impl fmt::Display for Problem {
         match self {
             Self::Lost { volume, index, chunk, servers } => write!(
                 f,
-                "LOST: {volume} index {index} ({chunk}): no complete copy; incomplete ones on {} are kept, reads fail",
+                "LOST: {volume} index {index} ({chunk}): no complete replica; incomplete ones on {} are kept, reads \
+                 fail",
                 list(servers)
             ),
             Self::Outdated { volume, index, chunk, servers } => write!(
                 f,
-                "LOST: {volume} index {index} ({chunk}): its latest version; reads give an older one, on {}, of unknown age",
+                "LOST: {volume} index {index} ({chunk}): its latest version; reads return an older one, on {}, of \
+                 unknown age",
                 list(servers)
             ),
             Self::Waits { volume, index, chunk, servers } => {
@@ -317,18 +321,19 @@ impl fmt::Display for Problem {
             }
             Self::BelowMinimum { volume, index, chunk, found, minimum } => write!(
                 f,
-                "few copies: {volume} index {index} ({chunk}) has {found} complete, {minimum} needed; writes wait for copying"
+                "few replicas: {volume} index {index} ({chunk}) has {found} complete, {minimum} needed; writes wait \
+                 for the rebuild"
             ),
             Self::GoneSinceBackup { volume, index, chunk } => {
                 write!(f, "gone: {volume} index {index} ({chunk}) of the backup is on no server; it reads as zeros")
             }
             Self::Superseded { volume, index, chunk, servers } => {
-                write!(f, "older: {volume} index {index}: {chunk} on {} gave way to one in use later", list(servers))
+                write!(f, "older: {volume} index {index}: {chunk} on {} was superseded by a later chunk", list(servers))
             }
             Self::Empty { volume, index, chunk } => write!(
                 f,
-                "empty: {volume} index {index} ({chunk}) reads as zeros: it was never written, or was trimmed, unless it \
-                 moved to servers that were not given"
+                "empty: {volume} index {index} ({chunk}) reads as zeros: it was never written, or was trimmed, \
+                 unless it moved to servers that were not given"
             ),
             Self::Freed { volume, index, chunk, servers } => {
                 let servers = list(servers);
@@ -339,19 +344,21 @@ impl fmt::Display for Problem {
             }
             Self::Odd { volume, chunk, server, whole } => {
                 let copy = if *whole { "complete" } else { "incomplete" };
-                write!(f, "odd: {chunk} on {server}, {copy}, fits nothing in {volume}; kept")
+                write!(f, "unmatched: {chunk} on {server}, {copy}, matches nothing in {volume}; kept")
             }
             Self::NotBelieved { repository, records } => {
-                let why = "have numbers no cluster reaches or name a chunk again";
-                write!(f, "not believed: {records} records in {repository} {why}; left out")
+                let why = "have impossible numbers or repeat a chunk";
+                write!(f, "invalid: {records} records in {repository} {why}; ignored")
             }
             Self::ServerNotGiven { server, repository } if repository.is_empty() => {
                 write!(f, "not given: {server}")
             }
             Self::ServerNotGiven { server, repository } => write!(f, "not given: {server} in {repository}"),
-            Self::ServerRemoved { server } => write!(f, "removed before the backup: {server}; its copies are left out"),
+            Self::ServerRemoved { server } => {
+                write!(f, "removed before the backup: {server}; its replicas are ignored")
+            }
             Self::DiskNotInUse { server, repository } => {
-                write!(f, "left out: {repository} is not the disk that {server} used last")
+                write!(f, "ignored: {repository} is not the disk that {server} used last")
             }
         }
     }
@@ -408,29 +415,29 @@ impl Report {
 }
 
 /// What never comes back without a backup.
-const NEVER: &str = "names, directories, owners, permissions, times, links and extended attributes; sizes below a block \
-                     (files end at a multiple of 4 KiB); which volume was a file and which a block volume; redundancy, \
-                     failure domain and tier of volumes; parameters, the key-value store, events; sessions and locks; \
-                     files without data";
+const NEVER: &str = "names, directories, owners, permissions, times, links and extended attributes; sizes below a \
+     block (files end at a multiple of 4 KiB); which volume was a file and which a block volume; redundancy, \
+     failure domain and tier of volumes; parameters, the key-value store, events; sessions and locks; files without \
+     data";
 /// What does not come back with one.
-const SINCE: &str = "what changed in names, attributes and parameters since the backup: files made since then have no \
-                     name, files removed since then are back (empty where their chunks are gone); sessions and locks";
+const SINCE: &str = "changes to names, attributes and parameters since the backup: files created since then have no \
+     name, files removed since then are back (empty where their chunks are gone); sessions and locks";
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let source = if self.from_backup { "a backup and" } else { "no backup, only" };
         writeln!(f, "Metadata of cluster {} from {source} {} chunk servers:", self.cluster, self.servers.len())?;
         for (cs, repository, copies) in &self.servers {
-            writeln!(f, "  {cs:<9} {copies:>9} copies  {}", escape(repository))?;
+            writeln!(f, "  {cs:<9} {copies:>9} replicas  {}", escape(repository))?;
         }
         writeln!(
             f,
-            "{} files and directories, {} block volumes, {} chunks; {} chunks have fewer copies than they should, {} old or \
-             incomplete copies are kept",
+            "{} files and directories, {} block volumes, {} chunks; {} chunks are degraded, {} stale or incomplete \
+             replicas are kept",
             self.inodes, self.block_volumes, self.chunks, self.degraded, self.stale_copies
         )?;
         if !self.nameless.is_empty() {
-            writeln!(f, "Volumes without a name, and the names they got:")?;
+            writeln!(f, "Volumes without a name, and the names assigned to them:")?;
         }
         for volume in &self.nameless {
             let kind = if volume.block_volume { "block volume" } else { "file" };
@@ -444,17 +451,20 @@ impl fmt::Display for Report {
             )?;
         }
         if !self.gone.is_empty() {
-            writeln!(f, "Removed, cut or trimmed since the backup, or LOST with a chunk server that was not given:")?;
+            writeln!(
+                f,
+                "Removed, truncated or trimmed since the backup, or LOST with a chunk server that was not given:"
+            )?;
         }
         for (volume, name, chunks) in &self.gone {
             writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?;
         }
         if !self.problems.is_empty() {
-            writeln!(f, "To look at:")?;
+            writeln!(f, "To check:")?;
         }
         for problem in &self.problems {
             writeln!(f, "  {}", escape(&problem.to_string()))?;
         }
-        write!(f, "Cannot come back: {}.", if self.from_backup { SINCE } else { NEVER })
+        write!(f, "Not recoverable: {}.", if self.from_backup { SINCE } else { NEVER })
     }
 }

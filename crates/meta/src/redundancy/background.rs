@@ -269,10 +269,10 @@ impl<K: Kv> Meta<K> {
         if brake.is_some() != self.globals.brake.is_some() {
             match &brake {
                 Some(reason) => {
-                    let text = format!("copying to other servers waits for an operator: {reason}");
+                    let text = format!("automatic repair is suspended: {reason}");
                     self.event(Severity::Error, "MDS-5020", text);
                 }
-                None => self.event(Severity::Info, "MDS-5021", "copying to other servers goes on".into()),
+                None => self.event(Severity::Info, "MDS-5021", "automatic repair has resumed".into()),
             }
         }
         self.globals.brake = brake;
@@ -309,13 +309,14 @@ impl<K: Kv> Meta<K> {
                 false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
             };
             return Some(format!(
-                "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, {limit} are repaired by itself"
+                "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, the limit for automatic repair is \
+                 {limit}"
             ));
         }
         let limit = exceeded("mds.wd.max_offline_cs", single, (offline.len() + there.len()) / 50)?;
         Some(format!(
-            "mds.wd.max_offline_cs: {single} chunk servers of otherwise living hosts are offline, {limit} are repaired by \
-             itself"
+            "mds.wd.max_offline_cs: {single} chunk servers on running hosts are offline, the limit for automatic \
+             repair is {limit}"
         ))
     }
 

@@ -127,8 +127,8 @@ impl<K: Kv> Meta<K> {
         }
         new.gathered = if covers { all } else { Vec::new() };
         let text = format!(
-            "no copy of {} in reach can give its block {lost}, and perhaps others: to read them fails until they are \
-             written anew, or a server with a good copy returns",
+            "no reachable replica of {} has block {lost} intact, and other blocks may be affected: reads of them \
+             fail until they are overwritten, or a server with an intact replica returns",
             new.id
         );
         self.tell_of_copy(Severity::Error, "MDS-5011", cs, text);

@@ -58,7 +58,8 @@ impl<K: Kv> Meta<K> {
         let Some(target) = self.other_place(&old, source, &inode.policy, &idle, slack) else { return false };
         self.add_copy(volume, index, &old, target);
         let (from, to) = (busy / 10, self.servers[&target].busy / 10);
-        let text = format!("a copy of {chunk} moves from {source}, busy {from} % of the time, to {target}, {to} %");
+        let text =
+            format!("a replica of {chunk} is moving from {source}, busy {from} % of the time, to {target}, {to} %");
         self.event(Severity::Info, "MDS-5043", text);
         true
     }

@@ -149,8 +149,9 @@ pub fn explain(wish: &PlacementRequest<'_>, needed: usize, found: usize, slots: 
     let in_tier = slots.iter().filter(|slot| wish.weight(slot) > 0 && slot.tier == wish.tier).count();
     let tier = if wish.strict_tier { format!(" of tier {} (mds.alloc.strict_tier)", wish.tier) } else { String::new() };
     format!(
-        "{needed} replicas{tier} are needed on different {domain}s and {found} can be placed; {open} of {all} chunk servers \
-         take new data, {in_tier} of them in tier {}; add servers or space, or set failure-domain or replicas lower",
+        "{needed} replicas{tier} are needed on different {domain}s, but only {found} can be placed; {open} of {all} \
+         chunk servers accept new data, {in_tier} of them in tier {}; add servers or space, or lower failure-domain \
+         or replicas",
         wish.tier,
         domain = wish.domain,
         all = slots.len(),

@@ -119,7 +119,7 @@ impl<K: Kv> Meta<K> {
             return None;
         }
         if let Some(brake) = &self.globals.brake {
-            return Some(format!("copying to other servers waits for an operator: {brake}"));
+            return Some(format!("automatic repair is suspended: {brake}"));
         }
         // One that has just become silent may be the one that is missing.
         let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);

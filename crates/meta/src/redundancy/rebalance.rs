@@ -70,7 +70,7 @@ impl<K: Kv> Meta<K> {
                 Some(spread) if gap > limit => {
                     let ((full, from), (empty, to)) = (spread.fullest, spread.emptiest);
                     let (full, empty) = (full / 100, empty / 100);
-                    let text = format!("copies move to emptier servers: {from} is {full} % full, {to} {empty} %");
+                    let text = format!("rebalancing started: {from} is {full} % full, {to} {empty} %");
                     self.event(Severity::Info, "MDS-5040", text);
                     (0, now)
                 }
@@ -78,7 +78,7 @@ impl<K: Kv> Meta<K> {
             },
         };
         if gap <= limit / 2 {
-            let text = format!("the servers are balanced, {moved} copies were moved");
+            let text = format!("the servers are balanced, {moved} replicas were moved");
             self.event(Severity::Info, "MDS-5041", text);
             return self.note_balance(state, None);
         }
@@ -87,7 +87,7 @@ impl<K: Kv> Meta<K> {
             (moved, last_ns) = (moved + begun, now);
         }
         if now - last_ns > FRUITLESS_NS && counts.replicating == 0 {
-            let text = format!("{moved} copies were moved; what remains has no emptier server in a domain of its own");
+            let text = format!("{moved} replicas were moved; failure domains prevent further moves to emptier servers");
             self.event(Severity::Info, "MDS-5042", text);
             return self.note_balance(state, Some(Balance::Resting { until_ns: now + REST_NS }));
         }

@@ -433,9 +433,8 @@ impl<K: Kv> Meta<K> {
         new.bump();
         if let Some(error) = &done.error {
             let has_source = self.census(&old).online > 0;
-            let next =
-                if has_source { "another server is tried" } else { "none of the servers it could come from answers" };
-            let text = format!("{cs} could not copy {}: {}; {next}", old.id, short(error));
+            let next = if has_source { "another server is tried" } else { "none of the source servers is reachable" };
+            let text = format!("{cs} could not rebuild {}: {}; {next}", old.id, short(error));
             self.tell_of_copy(Severity::Warning, "MDS-5010", cs, text);
             // Without a source it is nobody's fault here: the old copy is good for a start when one returns.
             self.take_out_unfinished(&mut new, cs, has_source);

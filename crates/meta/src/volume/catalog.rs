@@ -115,7 +115,7 @@ impl<K: Kv> Meta<K> {
         }
         if record.policy.chunk_shift != before.chunk_shift {
             if record.chunks > 0 {
-                return Err(MdsError::Refused("the chunk size is fixed once something was written".into()));
+                return Err(MdsError::Refused("the chunk size cannot be changed after data was written".into()));
             }
             // A holder has the old size in its grant.
             self.refuse_if_held(None, VolumeId::of_inode(inode), &record.lease)?;
@@ -223,7 +223,8 @@ impl<K: Kv> Meta<K> {
         if size < inode.size {
             if !shrink {
                 return Err(MdsError::Refused(format!(
-                    "{volume} has {} bytes; shrinking drops what lies past the end and has to be asked for (`cairn volume resize --shrink`)",
+                    "{volume} has {} bytes; shrinking discards the data past the new end and requires `cairn volume \
+                     resize --shrink`",
                     inode.size
                 )));
             }

@@ -106,7 +106,7 @@ pub(crate) fn chunks_end(volume: VolumeId, index: u64) -> Vec<u8> {
 }
 
 fn still_dropping(volume: VolumeId) -> MdsError {
-    MdsError::Unavailable(format!("{volume} was cut a moment ago, and its chunks are still being dropped"))
+    MdsError::Unavailable(format!("{volume} was just truncated, and its chunks are still being deleted"))
 }
 
 impl<K: Kv> Meta<K> {

@@ -109,7 +109,7 @@ impl<K: Kv> Meta<K> {
         }
         if exclusion.next.is_some() {
             self.in_steps(|meta| meta.put_record(&key, &exclusion));
-            return Err(MdsError::Unavailable(format!("{cs} is being taken out of the replica sets of {volume}")));
+            return Err(MdsError::Unavailable(format!("{cs} is being removed from the replica sets of {volume}")));
         }
         if was_begun {
             self.delete(&key);

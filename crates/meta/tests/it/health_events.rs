@@ -70,8 +70,8 @@ fn a_server_that_comes_and_goes_does_not_fill_the_log() {
     let (presence, health) = (said(&world, &["MDS-4010"]), said(&world, &["MDS-1050", "MDS-1051"]));
     assert!(presence.len() <= 6 * 145, "{}", presence.len());
     assert!(health.len() <= 160, "{}", health.len());
-    assert!(presence[5].contains("it comes and goes"), "{}", presence[5]);
-    assert!(presence[6].contains("times without a word here"), "{}", presence[6]);
+    assert!(presence[5].contains("it is flapping"), "{}", presence[5]);
+    assert!(presence[6].contains("earlier state changes were not logged"), "{}", presence[6]);
     // That it is gone for good is always told.
     silent(&mut world, cs[0], CsState::Inactive);
     silent(&mut world, cs[0], CsState::Offline);
@@ -87,7 +87,7 @@ fn a_server_that_was_stopped_is_told_from_a_silent_one() {
     silent(&mut world, first, CsState::Inactive);
     silent(&mut world, second, CsState::Inactive);
     assert_eq!(said(&world, &["MON-4013"]), ["CS#1025 on host1 was stopped"]);
-    assert_eq!(said(&world, &["MDS-4010"]), ["CS#1026 on host2 is silent and inactive"]);
+    assert_eq!(said(&world, &["MDS-4010"]), ["CS#1026 on host2 is unreachable and inactive"]);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn what_a_disk_does_wrong_is_told_once_with_its_flag() {
     beat(&mut world, cs, stats(CsFlags::default()), None);
     beat(&mut world, cs, stats(CsFlags::TIMEOUT), None);
     beat(&mut world, cs, stats(CsFlags::TIMEOUT.with(CsFlags::DAMAGED)), None);
-    let timeout = "CS#1025 has reported hard error on /c: the disk did not answer in time (flag T)";
+    let timeout = "CS#1025 has reported hard error on /c: the disk did not respond in time (flag T)";
     assert_eq!(said(&world, &["MDS-4005"]), [timeout]);
     assert_eq!(world.stat().cs[0].stats.flags.to_string(), "hT");
     let all = stats(CsFlags::TIMEOUT.with(CsFlags::DAMAGED).with(CsFlags::BROKEN));
@@ -127,7 +127,7 @@ fn a_repository_that_is_missing_at_the_start_is_flagged_until_it_is_back() {
     }
     assert_eq!(flags(&world), "R");
     let events = said(&world, &["MON-4006"]);
-    assert_eq!(events, ["CS#1025 cannot start: /c is not there (flag R); is the disk attached and mounted?"]);
+    assert_eq!(events, ["CS#1025 cannot start: /c is missing (flag R); is the disk attached and mounted?"]);
     beat(&mut world, cs, CsStats::default(), None);
     assert_eq!(flags(&world), "");
 }
@@ -154,7 +154,7 @@ fn a_failed_allocation_and_a_new_setting_name_who_asked() {
         second.starts_with("failed to allocate 2 replicas at tier 0 for volume vm1 by request of CL#2049"),
         "{second}"
     );
-    assert!(second.contains("2 of 2 chunk servers take new data"), "{second}");
+    assert!(second.contains("2 of 2 chunk servers accept new data"), "{second}");
 
     let pairs = vec![("mds.wd.offline_tout".to_owned(), "600".to_owned())];
     world.call(session, MdsRequest::ConfigSet { pairs }).unwrap();
@@ -247,11 +247,14 @@ fn no_metadata_server_is_added_beside_one_that_does_not_run() {
     for lag in [MdsLag::Silent, MdsLag::Stopped] {
         is(&mut world, lag);
         let Err(MdsError::Refused(why)) = world.call(ClientId(0), add_mds(4)) else { panic!("it is refused") };
-        assert!(why.contains("MDS#2 does not run") && why.contains("`cairn rm-mds 2`"), "{why}");
+        assert!(why.contains("MDS#2 is not running") && why.contains("`cairn rm-mds 2`"), "{why}");
         world.call(ClientId(0), add_mds(3)).expect("one that was admitted is answered as before");
     }
     is(&mut world, MdsLag::None);
-    assert_eq!(said(&world, &["MON-1039"]), ["MDS#2 at 127.0.0.1:2 was stopped", "MDS#2 at 127.0.0.1:2 runs again"]);
+    assert_eq!(
+        said(&world, &["MON-1039"]),
+        ["MDS#2 at 127.0.0.1:2 was stopped", "MDS#2 at 127.0.0.1:2 is running again"]
+    );
     is(&mut world, MdsLag::Stopped);
     world.command(Command::MdsLeft { mds: MdsId(2), wall_ns: world.wall_ns }).unwrap();
     world.call(ClientId(0), add_mds(4)).unwrap();
@@ -310,7 +313,10 @@ fn chunks_that_are_offline_are_told_of_once_and_so_is_their_return() {
     cluster.run(30);
     let texts = told(&cluster);
     assert_eq!(texts.len(), 1, "{texts:?}");
-    assert!(texts[0].starts_with("chunks offline: 10;") && texts[0].contains("The first is of volume v;"), "{texts:?}");
+    assert!(
+        texts[0].starts_with("chunks offline: 10;") && texts[0].contains("The first belongs to volume v;"),
+        "{texts:?}"
+    );
     cluster.heal();
     cluster.run(2);
     assert_eq!(told(&cluster)[1..], ["no chunk is offline any more"]);
@@ -328,7 +334,7 @@ fn it_is_said_why_chunks_that_lack_copies_get_none() {
     let remove = MdsRequest::CsRemove { cs: gone, force: true, cancel: false };
     cluster.world.call(cluster.session, remove).unwrap();
     let why = stuck(&cluster).expect("two servers are left for three copies");
-    assert!(why.starts_with("volume v: 3 replicas are needed on different hosts and 2 can be placed"), "{why}");
+    assert!(why.starts_with("volume v: 3 replicas are needed on different hosts, but only 2 can be placed"), "{why}");
     let new = cluster.world.server(9, 1 << 40);
     cluster.servers.insert(new, Server { up: true, ..Server::default() });
     cluster.run(60);
@@ -344,13 +350,13 @@ fn offline_servers_of_living_hosts_count_one_by_one() {
     }
     cluster.run(2);
     let brake = |cluster: &Cluster| said(&cluster.world, &["MDS-5020", "MDS-5021"]);
-    let reason = "copying to other servers waits for an operator: mds.wd.max_offline_cs: 3 chunk servers of otherwise \
-                  living hosts are offline, 2 are repaired by itself";
+    let reason = "automatic repair is suspended: mds.wd.max_offline_cs: 3 chunk servers on running \
+                  hosts are offline, the limit for automatic repair is 2";
     assert_eq!(brake(&cluster), [reason]);
     let pairs = vec![("mds.wd.max_offline_cs".to_owned(), "0".to_owned())];
     cluster.world.call(cluster.session, MdsRequest::ConfigSet { pairs }).unwrap();
     cluster.run(2);
-    assert_eq!(brake(&cluster)[1..], ["copying to other servers goes on"], "0 sets no limit");
+    assert_eq!(brake(&cluster)[1..], ["automatic repair has resumed"], "0 sets no limit");
 }
 
 fn lose(world: &mut World, lost: &[CsId]) {
@@ -368,10 +374,10 @@ fn a_lost_rack_counts_once_while_most_servers_are_there() {
     assert_eq!(world.stat().brake, None, "a rack and a host");
     lose(&mut world, &hosts[6..7]);
     let one_more = "mds.wd.max_offline_cs_hosts: 5 hosts are offline (they count as 3: a lost rack, row or room counts \
-                    once), 2 are repaired by itself";
+                    once), the limit for automatic repair is 2";
     assert_eq!(world.stat().brake.as_deref(), Some(one_more));
     lose(&mut world, &hosts[4..6]);
-    let half = "mds.wd.max_offline_cs_hosts: 7 hosts are offline, 2 are repaired by itself";
+    let half = "mds.wd.max_offline_cs_hosts: 7 hosts are offline, the limit for automatic repair is 2";
     assert_eq!(world.stat().brake.as_deref(), Some(half), "most of the cluster is rather cut off than lost");
 }
 
@@ -394,16 +400,16 @@ fn stat_says_what_is_offline_now_and_which_limit_holds_now() {
     let session = world.session();
     let says = |world: &World, words: &str| world.stat().brake.is_some_and(|reason| reason.ends_with(words));
     lose(&mut world, &hosts[..3]);
-    assert!(says(&world, "3 hosts are offline, 2 are repaired by itself"));
+    assert!(says(&world, "3 hosts are offline, the limit for automatic repair is 2"));
     lose(&mut world, &hosts[3..4]);
-    assert!(says(&world, "4 hosts are offline, 2 are repaired by itself"));
+    assert!(says(&world, "4 hosts are offline, the limit for automatic repair is 2"));
     let allow = |world: &mut World, limit: &str| {
         let pairs = vec![("mds.wd.max_offline_cs_hosts".to_owned(), limit.to_owned())];
         world.call(session, MdsRequest::ConfigSet { pairs }).unwrap();
         world.tick(SECOND);
     };
     allow(&mut world, "3");
-    assert!(says(&world, "4 hosts are offline, 3 are repaired by itself"));
+    assert!(says(&world, "4 hosts are offline, the limit for automatic repair is 3"));
     assert_eq!(said(&world, &["MDS-5020", "MDS-5021"]).len(), 1, "that it waits is told once");
     allow(&mut world, "4");
     assert_eq!(world.stat().brake, None);

@@ -385,7 +385,7 @@ fn space_is_counted_by_failure_domain_and_a_full_cluster_refuses_in_words() {
     let epoch = world.acquire(session, volume, LeaseMode::Exclusive).unwrap().epoch;
     let answer = world.call(session, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] });
     let Err(MdsError::NoSpace(text)) = answer else { panic!("{answer:?}") };
-    assert!(text.starts_with("4 replicas are needed on different hosts and 3 can be placed"), "{text}");
+    assert!(text.starts_with("4 replicas are needed on different hosts, but only 3 can be placed"), "{text}");
     assert_eq!(world.chunks(volume), []);
     world.meta.check();
 }

@@ -799,7 +799,10 @@ fn a_server_that_no_backup_knew_is_to_keep_its_directory_also_after_the_operator
         confirm(&mut world);
     }
     let told = refused(&mut World::new());
-    assert!(told.contains("is not of this cluster"), "no data can be missing where nothing was recovered: {told}");
+    assert!(
+        told.contains("does not belong to this cluster"),
+        "no data can be missing where nothing was recovered: {told}"
+    );
 }
 
 #[test]

@@ -888,7 +888,7 @@ fn what_removing_a_server_would_lose_is_listed_and_refused() {
     let MdsReply::CsExamined { chunks, lost, next, drain, force } = cluster.examine(all[0]) else { panic!() };
     assert_eq!((chunks, lost.len(), next), (6, 0, None));
     assert!(drain.is_some_and(|why| why.contains("2 active chunk servers would remain")));
-    assert!(force.is_some_and(|why| why.contains("answers")));
+    assert!(force.is_some_and(|why| why.contains("is reachable")));
     // Two of three lie still: nothing is lost with the third as long as they may come back, and nothing is in reach.
     for cs in &all {
         cluster.silence(*cs, CsState::Offline);

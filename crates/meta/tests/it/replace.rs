@@ -51,7 +51,7 @@ pub fn an_empty_store_takes_an_id_only_when_no_chunk_names_it() {
     assert!(matches!(answer, MdsReply::CsTurnedAway { .. }), "{answer:?}");
     let first = Lineage { generation: 1, previous: 0, nonce: 5, boot: 1, recovered: 0 };
     let old = join(&mut cluster, cs, [40; 16], first);
-    let ends = |reason: &str| reason.contains("known with another store");
+    let ends = |reason: &str| reason.contains("registered with another store");
     assert!(matches!(&old, Ok(MdsReply::CsTurnedAway { reason }) if ends(reason)), "{old:?}");
     assert!(matches!(join(&mut cluster, cs, NEW_STORE, first), Ok(MdsReply::CsRegistered { .. })));
     cluster.servers.insert(cs, Server { up: true, ..Server::default() });

@@ -370,7 +370,7 @@ impl<'a> Iterator for Records<'a> {
             self.left = 0;
             self.take = Take::new(&[]);
         }
-        Some(record.ok_or("record cut short or out of range"))
+        Some(record.ok_or("record truncated or out of range"))
     }
 }
 

@@ -72,7 +72,7 @@ pub enum SuperblockError {
     #[error("no Cairn store begins here")]
     Magic,
     /// The checksum does not match.
-    #[error("checksum mismatch: torn or rotten")]
+    #[error("checksum mismatch: torn write or corruption")]
     Checksum,
     /// Written by a newer program.
     #[error("format version {found}, this program reads up to {FORMAT_VERSION}")]

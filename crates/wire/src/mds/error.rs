@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MdsError {
     /// Ask the leader.
-    #[error("this metadata server does not lead")]
+    #[error("this metadata server is not the leader")]
     NotLeader {
         /// Where the leader is, if known.
         leader: Option<SocketAddr>,
@@ -17,7 +17,7 @@ pub enum MdsError {
     #[error("the metadata servers cannot answer now: {0}")]
     Unavailable(String),
     /// The outcome is unknown (leadership was lost half-way): ask again with the same call number.
-    #[error("leadership changed while the call was under way; its outcome is not known yet")]
+    #[error("leadership changed while the call was in progress; its outcome is not known yet")]
     Unknown,
     /// The session ended: open a new one; leases are lost.
     #[error("session {0} has ended")]
@@ -59,7 +59,7 @@ pub enum MdsError {
     #[error("invalid argument: {0}")]
     Invalid(String),
     /// An operator ended the session (`cairn revoke`): leases are lost, and the client opens no other one by itself.
-    #[error("session {0} was revoked by an operator: this client stays out until it is started anew")]
+    #[error("session {0} was revoked by an operator: this client has no access until it is restarted")]
     SessionRevoked(ClientId),
     /// Said by the client itself: the session ended before the call was sent, so nothing came of it. See
     /// [`MdsRequest::takes_name`].

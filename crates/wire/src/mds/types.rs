@@ -298,9 +298,9 @@ impl CsFlags {
     /// All, with their letters and what they mean.
     pub const ALL: [(Self, char, &str); 4] = [
         (Self::BROKEN, 'H', "the disk reported an error"),
-        (Self::DAMAGED, 'h', "a block did not have its checksum"),
-        (Self::TIMEOUT, 'T', "the disk did not answer in time"),
-        (Self::MISSING, 'R', "the repository was not there at the start"),
+        (Self::DAMAGED, 'h', "a block failed its checksum"),
+        (Self::TIMEOUT, 'T', "the disk did not respond in time"),
+        (Self::MISSING, 'R', "the server directory was missing at startup"),
     ];
 
     /// True when all of `other` are set.

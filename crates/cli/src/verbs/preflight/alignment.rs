@@ -25,14 +25,14 @@ fn misalignments(path: &Path, devices: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(part) = misaligned(&devices.join(numbers(device)), LAYERS_MAX) {
         lines.push(format!(
-            "{} is on {part}, which does not begin at a multiple of 4 KiB: writes will be slow; make the partition \
-             anew, aligned to 1 MiB",
+            "{} is on {part}, which does not start at a multiple of 4 KiB: writes will be slow; recreate the \
+             partition, aligned to 1 MiB",
             path.display()
         ));
     }
     if !is_device && found.blksize() < ALIGNMENT {
         lines.push(format!(
-            "the file system of {} has blocks of {} bytes: writes will be slow; make it anew with blocks of 4 KiB",
+            "the file system of {} has blocks of {} bytes: writes will be slow; recreate it with blocks of 4 KiB",
             path.display(),
             found.blksize()
         ));
@@ -91,7 +91,7 @@ mod tests {
         let store = scratch.path().join("disk/cs");
         let warned = |start: &str| {
             std::fs::write(devices.join("sda1/start"), start).unwrap();
-            let begins = format!("{} is on sda1, which does not begin at a multiple of 4 KiB", store.display());
+            let begins = format!("{} is on sda1, which does not start at a multiple of 4 KiB", store.display());
             misalignments(&store, &devices).iter().any(|line| line.starts_with(&begins))
         };
         assert!(warned("63\n") && !warned("2048\n"));

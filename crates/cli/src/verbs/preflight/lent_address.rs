@@ -15,9 +15,9 @@ pub fn warn_about_lent_address(ip: IpAddr) {
     let Some(listed) = ["ip", "/sbin/ip"].into_iter().find_map(show) else { return };
     if let Some(seconds) = lent_for_s(&listed.stdout, ip) {
         eprintln!(
-            "warning: this machine has {ip} for a limited time only ({seconds} s more), as DHCP gives addresses, and a \
-             metadata server is looked for where it was: pin the address at the DHCP server, unless that is done, or \
-             make it static; if it ever changes, see `cairn configure-mds`"
+            "warning: {ip} looks like a DHCP address (its lease ends in {seconds} s), but a metadata server needs a \
+             fixed one: reserve the address on the DHCP server, or make it static; if it ever changes, see `cairn \
+             configure-mds`"
         );
     }
 }

@@ -45,7 +45,8 @@ pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: Sock
 fn warn_about_unreachable(servers: &[Named]) {
     for line in unreachable(servers) {
         eprintln!(
-            "warning: {line}; open the way in the firewalls of both machines, or copies cannot be made between them"
+            "warning: {line}; allow the connection in the firewalls of both machines, or they cannot replicate to \
+             each other"
         );
     }
 }

@@ -47,10 +47,10 @@ pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
         bail!("it has format version {version}, and this release reads up to {VERSION}; use the release that wrote it");
     }
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
-    let Some((_, body)) = body else { bail!("it is damaged; make it again") };
+    let Some((_, body)) = body else { bail!("it is damaged; create it again") };
     let (name, listings): (String, Vec<Listing>) = cairn_wire::decode("listing", body)?;
     if name != cluster_name {
-        bail!("it is of cluster {name}, not {cluster_name}");
+        bail!("it belongs to cluster {name}, not {cluster_name}");
     }
     Ok(listings)
 }
@@ -80,7 +80,7 @@ pub fn servers_of(source: &Path, cluster_name: &str) -> Result<Vec<SocketAddr>> 
 pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
     let repository = Repository::open(dir, cluster_name).map_err(|error| match error {
         cairn_cs::RepositoryError::InUse { dir } => {
-            anyhow::anyhow!("the chunk server in {} runs; stop it first", dir.display())
+            anyhow::anyhow!("the chunk server in {} is running; stop it first", dir.display())
         }
         other => other.into(),
     })?;

@@ -133,7 +133,7 @@ impl CsCore {
         }
         let (count, named) = (missing.len(), missing.iter().map(|(block, _)| block).take(LOGGED_MAX));
         let blocks: Vec<String> = named.map(u32::to_string).collect();
-        out.log.push(format!("{chunk}: damaged in every copy: blocks {}, {count} in all", blocks.join(", ")));
+        out.log.push(format!("{chunk}: damaged in every replica: blocks {}, {count} in total", blocks.join(", ")));
         job.writes += missing.len() as u32;
         let (volume, attempt) = (job.order.volume, job.attempt);
         for (first_block, bad) in missing {

@@ -252,7 +252,7 @@ fn a_source_that_comes_late_is_asked_for_what_was_given_up() {
         world.pass(Duration::from_secs(5));
         world.nodes[1].hold_disk = true;
         world.pass(Duration::from_secs(10));
-        let is_told = world.nodes[1].log.iter().any(|line| line.contains("damaged in every copy"));
+        let is_told = world.nodes[1].log.iter().any(|line| line.contains("damaged in every replica"));
         assert!(is_told, "{:?}", world.nodes[1].log);
         assert!(!world.core(1).store().is_given_up(CHUNK, 13), "that is on its way to the disk");
         world.nodes[1].orders.clear();

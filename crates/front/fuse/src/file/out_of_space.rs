@@ -46,7 +46,10 @@ impl Core {
             Err(errno) if errno == Errno::ENOSPC && !core.is_closing() => {
                 let mut all = core.no_room.borrow_mut();
                 if all.is_empty() {
-                    core.log.line(format_args!("the cluster is full: writes wait until there is room"));
+                    core.log.line(format_args!(
+                        "writes are waiting: there is no free space, or there are too few failure domains, for their \
+                         replicas; `cairn stat` shows which"
+                    ));
                 }
                 all.push(waiting);
             }

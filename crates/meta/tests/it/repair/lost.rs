@@ -323,7 +323,7 @@ fn an_old_copy_with_the_lost_block_is_given_up_with_its_server_only_on_request()
     let (mut cluster, _, away) = with_the_block_on_an_old_copy(5);
     let MdsReply::CsExamined { chunks, lost, drain, force, .. } = cluster.examine(away) else { panic!() };
     assert_eq!((chunks, lost.len(), lost[0].only, lost[0].unreachable, force), (1, 1, 0, 1, None));
-    assert!(drain.is_some_and(|why| why.contains("an old copy")));
+    assert!(drain.is_some_and(|why| why.contains("a stale replica")));
     let remove = MdsRequest::CsRemove { cs: away, force: true, cancel: false };
     let refused = cluster.world.call(cluster.session, remove).unwrap_err().to_string();
     assert!(refused.contains("1 of volume v") && refused.contains("--lose-data"), "{refused}");
