@@ -226,6 +226,22 @@ async fn with_tls(required: bool, client_certificates: bool) -> (Fixture, tempfi
 }
 
 #[test]
+fn pem_files_may_begin_with_a_byte_order_mark() {
+    if !have("openssl") {
+        return;
+    }
+    on_one_thread(async {
+        let directory = tempfile::tempdir().unwrap();
+        certificates(directory.path()).await;
+        let files = ["server-cert.pem", "server-key.pem", "ca-cert.pem"].map(|name| directory.path().join(name));
+        for file in &files {
+            std::fs::write(file, format!("\u{feff}{}", std::fs::read_to_string(file).unwrap())).unwrap();
+        }
+        Tls::load(&files[0], &files[1], Some(&files[2]), true).unwrap();
+    });
+}
+
+#[test]
 fn libnbd_copies_over_tls_and_is_refused_without() {
     if !have("nbdcopy") || !have("nbdinfo") || !have("openssl") {
         return;
