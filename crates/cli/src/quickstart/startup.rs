@@ -78,18 +78,19 @@ impl Startup<'_, '_> {
             self.check_children()?;
             layout.make_cs(n, cluster)?;
         }
-        // Ids are assigned in the order of registration, so each server registers before the next one starts.
-        for n in 1..=CS_COUNT {
-            self.start_cs(n)?;
-            let has_id = |_: &Self| cairn_cs::read_identity(&layout.cs_dir(n)).ok()?.cs;
-            self.wait_for(&format!("cs{n} to register"), has_id)?;
-        }
         for n in 2..=MDS_COUNT {
             let (addr, dir) = (layout.mds_addr(n), layout.mds_dir(n));
             cairn_mds::repository::prepare(&dir)?;
             let join = move |context: Context| verbs::mds::join(&context, &context.key()?, addr, &dir).map(drop);
             self.finish(&format!("mds{n} to be admitted"), self.in_background(join)?)?;
             self.start_mds(n)?;
+        }
+        // Ids are assigned in the order of registration, so each server registers before the next one starts. They
+        // start once there is a leader: one that finds none waits for seconds before it tries again.
+        for n in 1..=CS_COUNT {
+            self.start_cs(n)?;
+            let has_id = |_: &Self| cairn_cs::read_identity(&layout.cs_dir(n)).ok()?.cs;
+            self.wait_for(&format!("cs{n} to register"), has_id)?;
         }
         layout.seal()
     }

@@ -85,7 +85,7 @@ impl Known {
             let same = !self.confirmed || told.boot == self.boot;
             let known = Self { confirmed: known.confirmed || self.confirmed, ..known };
             return same.then_some(known).ok_or_else(|| {
-                "another process was admitted with the same generation of this store and has served since: two \
+                "another process was admitted with the same start number of this store and has served since: two \
                  copies of the directory were started"
                     .to_owned()
             });
@@ -93,13 +93,13 @@ impl Known {
         if told.previous != self.nonce || told.previous == told.nonce {
             return Err(match told.generation > self.generation.saturating_add(1) {
                 true => format!(
-                    "the last generation of this store that the cluster knows is {}, but this would be generation \
-                     {}: the metadata is older than the chunk server",
+                    "the last start of this store that the cluster knows is number {}, but this would be number {}: \
+                     the metadata is older than the chunk server",
                     self.generation, told.generation
                 ),
                 false => format!(
-                    "the cluster has since seen generation {} of this store, which this directory does not know: it \
-                     is an older or a second copy",
+                    "the cluster has since seen start number {} of this store, which this directory does not know: \
+                     it is an older or a second copy",
                     self.generation
                 ),
             });
