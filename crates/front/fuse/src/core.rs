@@ -7,9 +7,10 @@
 
 use crate::backend::Backend;
 use crate::file::out_of_space::Waiting;
-use crate::file::table::File;
+use crate::file::table::{AttrAge, File};
 use crate::kernel::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
 use crate::kernel::interrupts::Waits;
+use crate::kernel::writeback::KernelInodes;
 use crate::log::Log;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
@@ -45,6 +46,8 @@ pub(crate) struct Notice {
     pub inode: InodeId,
     /// Its cached content too: offset and length, zero for all that follows.
     pub content: Option<(u64, u64)>,
+    /// Instead of forgetting anything, stores a byte at this offset in the page cache.
+    pub store: Option<(u64, u8)>,
     /// Reported back to [`Core::noticed`] when the kernel has done it.
     pub token: u64,
 }
@@ -77,6 +80,8 @@ pub(crate) struct Handle {
     pub used: Cell<bool>,
     /// The process that opened it, where the kernel gathers writes; zero otherwise.
     pub opener: Cell<u32>,
+    /// Generation of the kernel's inode that it belongs to.
+    pub generation: u64,
 }
 
 /// State of one mount.
@@ -87,6 +92,8 @@ pub(crate) struct Core {
     pub log: Log,
     /// The kernel caches writes: it alone knows sizes and times of open files.
     pub writeback: bool,
+    /// The sizes and times that the kernel believes, if it caches writes.
+    pub kernel_inodes: KernelInodes,
     /// The kernel forgets a page only when its write was answered (F5).
     pub writes_before_it_forgets: bool,
     /// Writes fail when the cluster is full, instead of waiting.
@@ -120,6 +127,8 @@ pub(crate) struct Core {
     pub parents: RefCell<FixedMap<InodeId, Attr>>,
     /// Changing calls sent or answered, creations of files not counted.
     pub changes: Cell<u64>,
+    /// Renames answered. Each moves the change time of an inode that the request does not name.
+    pub renames: Cell<u64>,
     /// Threads that walk a path once more, because what they had found was replaced.
     pub retries: Retries,
     /// Open files the metadata servers have yet to be asked to keep since the last session ended.
@@ -183,6 +192,7 @@ impl Core {
             backend,
             log,
             writeback: options.writeback,
+            kernel_inodes: KernelInodes::default(),
             writes_before_it_forgets,
             fail_on_no_space: options.fail_on_no_space,
             no_room: RefCell::default(),
@@ -199,6 +209,7 @@ impl Core {
             open_count: Cell::new(0),
             parents: RefCell::default(),
             changes: Cell::new(0),
+            renames: Cell::new(0),
             retries: Retries::default(),
             to_keep: RefCell::default(),
             keeps: Cell::new(0),
@@ -232,13 +243,31 @@ impl Core {
         if changes {
             self.forget_parents();
         }
-        let then = move |result| {
+        let is_rename = matches!(request, MdsRequest::Rename { .. });
+        let update = match &request {
+            MdsRequest::SetAttr { inode, set } => Some((*inode, set.mtime_ns.is_some())),
+            _ => None,
+        };
+        if let Some((inode, _)) = update {
+            self.kernel_inodes.update_started(inode);
+        }
+        let then = move |result: Result<MdsReply, MdsError>| {
+            core.renames.set(core.renames.get() + u64::from(is_rename));
+            if let Some((inode, sets_mtime)) = update {
+                let attr = if let Ok(MdsReply::Attr(attr)) = &result { Some(attr) } else { None };
+                core.kernel_inodes.update_ended(inode, sets_mtime, attr);
+            }
             if changes {
                 core.forget_parents();
             }
             then(&core, result);
         };
         self.backend.call(request, Box::new(then));
+    }
+
+    /// The age to record for attributes that are requested now.
+    pub fn attr_age(&self) -> AttrAge {
+        AttrAge { tick: self.now_tick.get(), renames: self.renames.get() }
     }
 
     fn forget_parents(&self) {
@@ -273,14 +302,14 @@ impl Core {
     pub fn refused(&self, error: &MdsError) -> Errno {
         let errno = mds_errno(error);
         if errno == Errno::EIO || matches!(error, MdsError::NoSpace(_) | MdsError::Refused(_)) {
-            self.log.line(format_args!("the metadata servers refused a call: {error}"));
+            self.log.line(format_args!("the metadata servers refused a request: {error}"));
         }
         errno
     }
 
     /// Errno for an answer of the wrong kind.
     pub fn unexpected(&self, reply: &MdsReply) -> Errno {
-        self.log.line(format_args!("the metadata servers gave an answer of the wrong kind: {reply:?}"));
+        self.log.line(format_args!("unexpected reply from the metadata servers: {reply:?}"));
         Errno::EIO
     }
 
@@ -289,8 +318,14 @@ impl Core {
         let file = if attr.kind == InodeKind::File { self.files.borrow().get(&attr.inode).cloned() } else { None };
         let mut ttl = TTL_SHARED;
         if let Some(file) = file {
+            file.observe(&attr);
+            let stored_ctime_ns = attr.ctime_ns;
             file.overlay(&mut attr);
-            if file.is_exclusive() && !file.departing.get() {
+            if attr.ctime_ns != stored_ctime_ns && !self.writeback {
+                // The change time is provisional until the write is reported. If the kernel cached it, the file would
+                // appear to change again long after it was closed.
+                ttl = Duration::ZERO;
+            } else if file.is_exclusive() && !file.departing.get() {
                 ttl = TTL_EXCLUSIVE;
             }
         }
@@ -317,7 +352,9 @@ impl Core {
 
     /// An open file by handle.
     pub fn handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
-        self.handles.borrow().get(&number).cloned().ok_or(Errno::EBADF)
+        let handle = self.handles.borrow().get(&number).cloned().ok_or(Errno::EBADF)?;
+        let is_replaced = handle.generation != self.kernel_inodes.generation(handle.file.inode);
+        if is_replaced { Err(Errno::ESTALE) } else { Ok(handle) }
     }
 
     /// Tells the kernel to forget attributes, and content with `content`; `then` runs when it has.
@@ -327,10 +364,25 @@ impl Core {
 
     /// As [`Core::notify`], of the content only this range: offset and length.
     pub fn forget(self: &Rc<Self>, inode: InodeId, content: Option<(u64, u64)>, then: Later) {
+        self.send_notice(inode, content, None, then);
+    }
+
+    /// Stores a byte in the page cache, which raises the kernel's size to include it; `then` runs when that is done.
+    pub fn store_byte(self: &Rc<Self>, inode: InodeId, offset: u64, byte: u8, then: Later) {
+        self.send_notice(inode, None, Some((offset, byte)), then);
+    }
+
+    fn send_notice(
+        self: &Rc<Self>,
+        inode: InodeId,
+        content: Option<(u64, u64)>,
+        store: Option<(u64, u8)>,
+        then: Later,
+    ) {
         let token = self.next_token.get();
         self.next_token.set(token + 1);
         self.noticed.borrow_mut().insert(token, then);
-        if self.notices.send(Notice { inode, content, token }).is_err() {
+        if self.notices.send(Notice { inode, content, store, token }).is_err() {
             // No notifier any more: the kernel's side of the mount is gone, and its caches with it.
             self.noticed(token);
         }
@@ -350,6 +402,7 @@ impl Core {
         self.now_tick.set(now);
         self.parents.borrow_mut().clear();
         self.expire_retries();
+        self.kernel_inodes.send_due_replies(now);
         let recent = std::mem::take(&mut *self.told_new.borrow_mut());
         *self.told_old.borrow_mut() = recent;
         let dirty: Vec<InodeId> = self.dirty.borrow().iter().copied().collect();

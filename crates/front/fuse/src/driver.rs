@@ -7,6 +7,7 @@
 use crate::backend::Backend;
 use crate::core::{Core, Done, Notice};
 use crate::file::concat::join;
+use crate::kernel::credentials::Credentials;
 use crate::kernel::interrupts::Caller;
 use crate::log::Log;
 use crate::ops::attr::ChangedBy;
@@ -122,7 +123,7 @@ impl Files {
     /// Sets the length of a file.
     pub fn truncate(&self, inode: InodeId, size: u64, done: Outcome<Attr>) {
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        let by = ChangedBy { handle: None, privileged: true };
+        let by = ChangedBy { handle: None, credentials: Credentials::ROOT };
         self.core.setattr(inode, set, by, then(done, |stat: crate::core::Stat| stat.attr));
     }
 

@@ -15,12 +15,16 @@ mod file;
 mod kernel;
 mod log;
 pub mod mount;
+mod mount_table;
 mod ops;
 pub mod options;
+mod remount;
 
 pub use client::ClientRunner;
 pub use mount::{EndError, Ender, MountError, Mounted, mount_with};
+pub use mount_table::MountEntry;
 pub use options::{MountArgs, MountArgsError, MountOptions, parse_mount_args};
+pub use remount::{ignored_by_remount, remount};
 
 /// Mounts the cluster that `client` is connected to. The client ends with the mount. It must have been started with
 /// [`cairn_client::OnNoSpace::Fail`]: where writes wait for room, the mount does the waiting.

@@ -4,6 +4,7 @@ use crate::backend::Runner;
 use crate::core::{Core, Notice, install, remove, with_core};
 use crate::kernel::dispatch::Kernel;
 use crate::log::Log;
+use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
 use cairn_wire::mds::{MdsError, MdsRequest};
@@ -77,8 +78,8 @@ pub enum MountError {
 pub enum EndError {
     /// The metadata servers were not told all sizes.
     #[error(
-        "the metadata servers could not be told the sizes and times of {files} files; what was written last past their \
-         ends is not shown"
+        "the size and times of {files} files could not be sent to the metadata servers; the data last appended to them \
+         is not visible"
     )]
     Untold {
         /// How many.
@@ -116,11 +117,15 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
     let log = Log::open(options.log_file.as_deref())
         .map_err(|source| MountError::Log { path: options.log_file.clone().unwrap_or_default(), source })?;
     let mount_error = |source| MountError::Mount { mountpoint: options.mountpoint.clone(), source };
+    if let Some(option) = options.selinux.first().filter(|_| !Path::new("/sys/fs/selinux/enforce").exists()) {
+        let reason = format!("the option {option} needs SELinux, which is not enabled on this host");
+        return Err(mount_error(io::Error::new(io::ErrorKind::Unsupported, reason)));
+    }
     let (notices, notices_received) = mpsc::channel();
     let (core_log, settings) = (log.clone(), options.clone());
     let ordered = writes_before_it_forgets();
     runner.start(Box::new(move |backend| install(id, Core::new(backend, core_log, &settings, notices, ordered))));
-    let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options.writeback);
+    let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
         start_notifier(id, Arc::clone(&runner), session.notifier(), notices_received)?;
         session.spawn()
@@ -162,6 +167,7 @@ fn session_config(options: &MountOptions) -> Config {
         flag(options.sync, MountOption::Sync, MountOption::Async),
         MountOption::NoAtime,
     ];
+    config.mount_options.extend(options.selinux.iter().cloned().map(MountOption::CUSTOM));
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = options.threads > 1;
@@ -176,53 +182,32 @@ fn start_notifier(
     notifier: Notifier,
     notices: mpsc::Receiver<Notice>,
 ) -> io::Result<()> {
-    crate::kernel::invalidations::serve(notices, move |Notice { inode, content, token }| {
-        // An offset below zero: attributes only. Length zero: to the end.
-        // An error means that the kernel does not know the inode, or the mount is gone: nothing is cached then.
-        let (offset, len) = content.map_or((-1, 0), |(offset, len)| (offset as i64, len as i64));
-        let _ = notifier.inval_inode(INodeNo(inode.0), offset, len);
-        runner.run(Box::new(move || with_core(id, |core| core.noticed(token))));
+    crate::kernel::invalidations::serve(notices, move |Notice { inode, content, store, token }| {
+        let is_store_failed = if let Some((offset, byte)) = store {
+            notifier.store(INodeNo(inode.0), offset, &[byte]).is_err()
+        } else {
+            // An offset below zero: attributes only. Length zero: to the end.
+            // An error means that the kernel does not know the inode, or the mount is gone: nothing is cached then.
+            let (offset, len) = content.map_or((-1, 0), |(offset, len)| (offset as i64, len as i64));
+            let _ = notifier.inval_inode(INodeNo(inode.0), offset, len);
+            false
+        };
+        let report = move |core: &Rc<Core>| {
+            if is_store_failed {
+                core.kernel_inodes.invalidate(inode);
+            }
+            core.noticed(token);
+        };
+        runner.run(Box::new(move || with_core(id, report)));
     })
 }
 
 /// The kernel limits read-ahead of a FUSE mount to 128 KiB unless its backing device says otherwise.
 fn raise_read_ahead(mountpoint: &Path) -> io::Result<()> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let device = device_of(&table, mountpoint).ok_or(io::ErrorKind::NotFound)?;
+    // Asking the file system itself for its device would wait for the cluster.
+    let entry = MountEntry::all(Path::new("/proc/self")).into_iter().rfind(|entry| entry.mountpoint == mountpoint);
+    let device = entry.ok_or(io::ErrorKind::NotFound)?.device;
     fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
-}
-
-/// `major:minor` of the topmost mount on `mountpoint`. Asking the file system itself would wait for the cluster.
-fn device_of<'a>(mountinfo: &'a str, mountpoint: &Path) -> Option<&'a str> {
-    mountinfo.lines().rev().find_map(|line| {
-        let mut fields = line.split(' ');
-        let device = fields.nth(2)?;
-        let directory = fields.nth(1)?;
-        (unescape(directory) == mountpoint.as_os_str().as_bytes()).then_some(device)
-    })
-}
-
-/// Undoes the octal escapes of the kernel's mount table.
-fn unescape(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let octal = (first == b'\\')
-            .then(|| after.get(..3))
-            .flatten()
-            .and_then(|digits| std::str::from_utf8(digits).ok().and_then(|digits| u8::from_str_radix(digits, 8).ok()));
-        match octal {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[3..];
-            }
-            None => {
-                bytes.push(first);
-                rest = after;
-            }
-        }
-    }
-    bytes
 }
 
 /// True for root, who may mount without a helper and lets others in by default.
@@ -278,11 +263,8 @@ fn holders(mountpoint: &Path) -> Vec<(u32, String)> {
 
 /// Processes in whose mount namespace something of ours is mounted at `mountpoint`.
 fn seen_by(mountpoint: &Path) -> Vec<(u32, String)> {
-    let ours = |line: &str| {
-        line.contains(" - fuse.cairn ")
-            && line.split(' ').nth(4).map(unescape).as_deref() == Some(mountpoint.as_os_str().as_bytes())
-    };
-    processes(|process| fs::read_to_string(process.join("mountinfo")).is_ok_and(|all| all.lines().any(ours)))
+    let ours = |entry: &MountEntry| entry.is_cairn() && entry.mountpoint == mountpoint;
+    processes(|process| MountEntry::all(process).iter().any(ours))
 }
 
 impl Mounted {
@@ -330,12 +312,12 @@ impl Mounted {
                 let holders = holders_text(&seen_by(&mountpoint));
                 let path = mountpoint.display();
                 log.line(format_args!(
-                    "{path} is unmounted here, but seen in another mount namespace{holders}: waiting"
+                    "{path} is unmounted here, but still used in another mount namespace{holders}; waiting"
                 ));
             }
         };
         if let Err(error) = std::thread::Builder::new().name("cairn-fuse-end".to_owned()).spawn(tell) {
-            self.log.line(format_args!("nobody will tell of copies of the mount: {error}"));
+            self.log.line(format_args!("cannot watch for uses of the mount in other namespaces: {error}"));
         }
         ended
     }
@@ -412,7 +394,7 @@ impl Mounted {
             before = now;
         }
         let (files, untold) = before.unwrap_or_default();
-        self.log.line(format_args!("{files} files could not be closed in time; their leases end with the session"));
+        self.log.line(format_args!("{files} files could not be closed in time; their leases expire with the session"));
         untold
     }
 }
@@ -462,7 +444,7 @@ impl Ender {
     /// # Errors
     /// [`EndError`] when something acknowledged is left behind.
     pub fn end(&self) -> Result<(), EndError> {
-        self.log.line(format_args!("the cluster does not serve this mount: it ends, and requests under way fail"));
+        self.log.line(format_args!("the cluster does not respond to this mount; exiting, requests in flight fail"));
         let untold = ask(&*self.runner, self.id, |core| core.dirty.borrow().len()).unwrap_or(0);
         self.runner.shutdown()?;
         if untold > 0 { Err(EndError::Untold { files: untold }) } else { Ok(()) }
@@ -472,7 +454,7 @@ impl Ender {
 impl Drop for Mounted {
     fn drop(&mut self) {
         if let Err(error) = self.unmount() {
-            self.log.line(format_args!("{error}; leaving it mounted until its last user is gone"));
+            self.log.line(format_args!("{error}; it stays mounted until it is no longer in use"));
             // The session lives on by itself; only this handle to it ends.
             if let Some(session) = self.session.take() {
                 std::mem::forget(session);
@@ -485,15 +467,6 @@ impl Drop for Mounted {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_mount_table_is_read_from_its_top() {
-        let table = "30 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
-                     41 30 0:51 / /mnt/my\\040disk rw - fuse.cairn cairn://a rw\n\
-                     42 41 0:52 / /mnt/my\\040disk rw - fuse.cairn cairn://b rw\n";
-        assert_eq!(device_of(table, Path::new("/mnt/my disk")), Some("0:52"));
-        assert_eq!(device_of(table, Path::new("/mnt")), None);
-    }
 
     #[test]
     fn a_busy_mount_says_who_holds_it() {

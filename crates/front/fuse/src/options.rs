@@ -5,6 +5,8 @@ use std::path::PathBuf;
 /// How a file system is mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
+    /// Name of the cluster.
+    pub cluster: String,
     /// Where.
     pub mountpoint: PathBuf,
     /// No changes.
@@ -19,8 +21,7 @@ pub struct MountOptions {
     pub threads: usize,
     /// What `mount` and `df` show as the source: `cairn://NAME`.
     pub fsname: String,
-    /// The kernel keeps written data and owns sizes and times until it writes back. Fast for small writes; other
-    /// mounts see changes late, so this is for file systems used by one mount at a time.
+    /// The kernel keeps written data and owns sizes and times until it writes back. Fast for small writes.
     pub writeback: bool,
     /// How long an open waits for another client to give its lease back before it fails with `EBUSY`.
     pub lease_wait_seconds: u64,
@@ -32,6 +33,16 @@ pub struct MountOptions {
     pub exec: bool,
     /// Every write is synchronous.
     pub sync: bool,
+    /// How long to wait for the metadata servers before mounting; `u64::MAX` for no limit.
+    pub connect_wait_seconds: Option<u64>,
+    /// SELinux options, such as `context="..."`, as the kernel takes them.
+    pub selinux: Vec<String>,
+    /// Change the flags of an existing mount.
+    pub remount: bool,
+    /// Do not detach from the terminal.
+    pub foreground: bool,
+    /// The names of the options that were applied, in order.
+    pub given: Vec<String>,
 }
 
 /// The arguments of a mount helper.
@@ -41,8 +52,12 @@ pub struct MountArgs {
     pub cluster: String,
     /// How to mount it.
     pub options: MountOptions,
-    /// Stay in the foreground (`-f` of FUSE programs, `-o foreground`).
+    /// Stay in the foreground (`-o foreground`).
     pub foreground: bool,
+    /// `-f`: check the arguments, but do not mount.
+    pub fake: bool,
+    /// Unknown options that `-s` tolerated.
+    pub unknown: Vec<String>,
 }
 
 /// Arguments that make no sense.
@@ -86,17 +101,21 @@ pub enum MountArgsError {
         expected: &'static str,
     },
     /// An option nobody knows.
-    #[error("unknown mount option `{option}`; docs/guide/mount.md lists those there are")]
+    #[error("unknown mount option `{option}`; see docs/guide/mount.md for the supported options")]
     Option {
         /// The option.
         option: String,
     },
+    /// `-N`, which would otherwise mount in the wrong namespace.
+    #[error("mounting in another namespace (-N) is not supported; run mount under `nsenter --mount` instead")]
+    Namespace,
 }
 
 impl MountOptions {
     /// The defaults for cluster `cluster` on `mountpoint`. Others may look inside when root mounts.
     pub fn new(cluster: &str, mountpoint: impl Into<PathBuf>) -> Self {
         Self {
+            cluster: cluster.to_owned(),
             mountpoint: mountpoint.into(),
             read_only: false,
             fail_on_no_space: false,
@@ -110,18 +129,20 @@ impl MountOptions {
             suid: false,
             exec: true,
             sync: false,
+            connect_wait_seconds: None,
+            selinux: Vec::new(),
+            remount: false,
+            foreground: false,
+            given: Vec::new(),
         }
     }
 
-    /// Applies a comma-separated list as given to `-o`. `foreground` and what only concerns fstab are accepted here.
+    /// Applies a comma-separated list as given to `-o`. Options that only concern fstab are accepted and ignored.
     ///
     /// # Errors
     /// [`MountArgsError`] names the first option that is unknown or malformed.
     pub fn apply(&mut self, list: &str) -> Result<(), MountArgsError> {
-        for option in list.split(',').filter(|option| !option.is_empty()) {
-            self.apply_one(option)?;
-        }
-        Ok(())
+        split_options(list).into_iter().try_for_each(|option| self.apply_one(option))
     }
 
     fn apply_one(&mut self, option: &str) -> Result<(), MountArgsError> {
@@ -133,31 +154,39 @@ impl MountOptions {
             Some(value) if !value.is_empty() => Ok(value),
             _ => Err(MountArgsError::ValueMissing { flag: name.to_owned() }),
         };
+        let invalid = |expected| MountArgsError::Value {
+            option: name.to_owned(),
+            value: value.unwrap_or_default().to_owned(),
+            expected,
+        };
         match name {
             "log" => self.log_file = Some(PathBuf::from(needed()?)),
             "fsname" => self.fsname = needed()?.to_owned(),
             "threads" => {
-                let text = needed()?;
-                let count = text.parse().ok().filter(|count| (1..=64).contains(count));
-                self.threads = count.ok_or_else(|| MountArgsError::Value {
-                    option: name.to_owned(),
-                    value: text.to_owned(),
-                    expected: "a number from 1 to 64",
-                })?;
+                let count = needed()?.parse().ok().filter(|count| (1..=64).contains(count));
+                self.threads = count.ok_or_else(|| invalid("a number from 1 to 64"))?;
             }
             "lease-wait" | "lease_wait" => {
+                let seconds = needed()?.parse().ok().filter(|seconds| (1..=3600).contains(seconds));
+                self.lease_wait_seconds = seconds.ok_or_else(|| invalid("a number of seconds from 1 to 3600"))?;
+            }
+            "connect-wait" | "connect_wait" => {
                 let text = needed()?;
-                let seconds = text.parse().ok().filter(|seconds| (1..=3600).contains(seconds));
-                self.lease_wait_seconds = seconds.ok_or_else(|| MountArgsError::Value {
-                    option: name.to_owned(),
-                    value: text.to_owned(),
-                    expected: "a number of seconds from 1 to 3600",
-                })?;
+                let seconds = if text == "forever" { Some(u64::MAX) } else { text.parse().ok() };
+                self.connect_wait_seconds = Some(seconds.ok_or_else(|| invalid("a number of seconds or `forever`"))?);
+            }
+            "context" | "fscontext" | "defcontext" | "rootcontext" => {
+                let label = selinux_label(needed()?).ok_or_else(|| invalid("an SELinux context"))?;
+                self.selinux.push(format!("{name}=\"{label}\""));
             }
             // For mount(8), systemd and libfuse, not for us.
-            "subtype" | "comment" | "context" | "x" => {}
+            "subtype" | "comment" | "x" | "user" | "helper" | "uhelper" => {}
+            // On a remount, mount(8) passes these on from the mount table.
+            "user_id" | "group_id" | "seclabel" => {}
             _ if name.starts_with("x-") || name.starts_with("X-") => {}
             _ if value.is_some() => return Err(MountArgsError::Option { option: name.to_owned() }),
+            "remount" => self.remount = true,
+            "foreground" => self.foreground = true,
             "ro" => self.read_only = true,
             "rw" => self.read_only = false,
             "fail-on-nospace" | "fail_on_nospace" => self.fail_on_no_space = true,
@@ -167,6 +196,9 @@ impl MountOptions {
             "writeback" => self.writeback = true,
             "nowriteback" => self.writeback = false,
             "dev" => self.dev = true,
+            // mount(8) takes `dev` and `suid` for its defaults and does not pass them to a helper.
+            "allow-dev" => return self.apply_one("dev"),
+            "allow-suid" => return self.apply_one("suid"),
             "nodev" => self.dev = false,
             "suid" => self.suid = true,
             "nosuid" => self.suid = false,
@@ -188,12 +220,34 @@ impl MountOptions {
             | "nodiratime"
             | "dirsync"
             | "default_permissions" => {}
-            "defaults" | "auto" | "noauto" | "user" | "nouser" | "users" | "owner" | "group" | "_netdev" | "nofail"
-            | "fail" | "silent" | "loud" | "foreground" => {}
+            "defaults" | "auto" | "noauto" | "nouser" | "users" | "owner" | "group" | "_netdev" | "nofail" | "fail"
+            | "silent" | "loud" => {}
             _ => return Err(MountArgsError::Option { option: name.to_owned() }),
         }
+        self.given.push(name.to_owned());
         Ok(())
     }
+}
+
+/// Splits a list at its commas. A value in double quotes may contain commas, as SELinux contexts do.
+fn split_options(list: &str) -> Vec<&str> {
+    let (mut options, mut rest) = (Vec::new(), list);
+    while !rest.is_empty() {
+        let first = rest.split(',').next().unwrap_or_default();
+        let opening = first.find("=\"").map(|at| at + 2);
+        let from = opening.and_then(|at| Some(at + rest[at..].find('"')?)).unwrap_or(0);
+        let end = rest[from..].find(',').map_or(rest.len(), |at| from + at);
+        options.push(&rest[..end]);
+        rest = rest.get(end + 1..).unwrap_or_default();
+    }
+    options.retain(|option| !option.is_empty());
+    options
+}
+
+/// A context without its enclosing quotes. None if it could not be quoted again.
+fn selinux_label(value: &str) -> Option<&str> {
+    let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
+    (!label.is_empty() && !label.contains(['"', '\0'])).then_some(label)
 }
 
 /// Name of the cluster in `cairn://NAME`, `cairn#NAME` or the older `vstorage://NAME`.
@@ -207,14 +261,14 @@ fn cluster_name(source: &str) -> Result<&str, MountArgsError> {
     Ok(name)
 }
 
-/// Reads what mount(8) gives a helper, after the program's own name: `cairn://NAME DIR [-sfnv] [-N ns] [-o list] [-t
+/// Reads what mount(8) gives a helper, after the program's own name: `cairn://NAME DIR [-sfnv] [-o list] [-t
 /// type]`. It calls `/sbin/mount.fuse.cairn` so for an fstab line `cairn://NAME DIR fuse.cairn rw,nosuid,nodev 0 0`,
 /// and `mount.fuse` calls `cairn` so for a source `cairn#NAME`.
 ///
 /// # Errors
 /// [`MountArgsError`] names what is missing, malformed or unknown.
 pub fn parse_mount_args(arguments: &[String]) -> Result<MountArgs, MountArgsError> {
-    let (mut words, mut lists, mut foreground) = (Vec::new(), Vec::new(), false);
+    let (mut words, mut lists, mut fake, mut sloppy) = (Vec::new(), Vec::new(), false, false);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         let mut value =
@@ -222,16 +276,17 @@ pub fn parse_mount_args(arguments: &[String]) -> Result<MountArgs, MountArgsErro
         match argument.as_str() {
             "-o" => lists.push(value("-o")?),
             "-t" => drop(value("-t")?),
-            "-N" => drop(value("-N")?),
+            "-N" => return Err(MountArgsError::Namespace),
             "--fail-on-nospace" => lists.push("fail-on-nospace".to_owned()),
-            "--foreground" => foreground = true,
+            "--foreground" => lists.push("foreground".to_owned()),
             flags if flags.starts_with("-o") => lists.push(flags[2..].to_owned()),
             flags if flags.len() > 1 && flags.starts_with('-') && !flags.starts_with("--") => {
                 for flag in flags[1..].chars() {
                     match flag {
-                        // Sloppy, no mtab, verbose: nothing of it changes what we do.
-                        's' | 'n' | 'v' => {}
-                        'f' => foreground = true,
+                        // No mtab, verbose: neither changes anything here.
+                        'n' | 'v' => {}
+                        's' => sloppy = true,
+                        'f' => fake = true,
                         'r' => lists.push("ro".to_owned()),
                         'w' => lists.push("rw".to_owned()),
                         _ => return Err(MountArgsError::Argument { argument: argument.clone() }),
@@ -250,11 +305,14 @@ pub fn parse_mount_args(arguments: &[String]) -> Result<MountArgs, MountArgsErro
         return Err(MountArgsError::Argument { argument });
     }
     let mut options = MountOptions::new(&cluster, directory);
-    for list in &lists {
-        options.apply(list)?;
-        foreground |= list.split(',').any(|option| option == "foreground");
+    let mut unknown = Vec::new();
+    for option in lists.iter().flat_map(|list| split_options(list)) {
+        match options.apply_one(option) {
+            Err(MountArgsError::Option { option }) if sloppy => unknown.push(option),
+            other => other?,
+        }
     }
-    Ok(MountArgs { cluster, options, foreground })
+    Ok(MountArgs { cluster, foreground: options.foreground, options, fake, unknown })
 }
 
 #[cfg(test)]
@@ -289,6 +347,27 @@ mod tests {
         assert_eq!(options.threads, 3);
         assert!(!parse("cairn://a /m -o ro,rw").unwrap().options.read_only, "the last one counts");
         assert!(parse("cairn://a /m --fail-on-nospace").unwrap().options.fail_on_no_space);
+    }
+
+    #[test]
+    fn the_flags_of_mount_8_have_their_meaning() {
+        let fake = parse("cairn://a /m -fv -o rw").unwrap();
+        assert!(fake.fake && !fake.foreground);
+        let sloppy = parse("cairn://a /m -s -o frobnicate,ro,color=red").unwrap();
+        assert!(sloppy.options.read_only);
+        assert_eq!(sloppy.unknown, ["frobnicate", "color"]);
+        assert!(parse("cairn://a /m -s -o threads=0").is_err(), "a bad value of a known option is still an error");
+        assert_eq!(parse("cairn://a /m -N /proc/1/ns/mnt"), Err(MountArgsError::Namespace));
+        assert!(parse("cairn://a /m -o ro,noatime,remount,user_id=0,group_id=0,allow_other").unwrap().options.remount);
+        assert_eq!(parse("a /m -o connect-wait=forever").unwrap().options.connect_wait_seconds, Some(u64::MAX));
+    }
+
+    #[test]
+    fn an_selinux_context_keeps_its_commas() {
+        let options = parse(r#"a /m -o context="u:r:t:s0:c1,c2",ro,fscontext=u:r:t:s0"#).unwrap().options;
+        assert_eq!(options.selinux, [r#"context="u:r:t:s0:c1,c2""#, r#"fscontext="u:r:t:s0""#]);
+        assert!(options.read_only);
+        assert!(parse(r#"a /m -o context="u:r:t:s0,ro"#).unwrap_err().to_string().contains("an SELinux context"));
     }
 
     #[test]

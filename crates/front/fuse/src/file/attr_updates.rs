@@ -1,7 +1,7 @@
 //! Sizes and times on their way to the metadata servers, one change per file at a time (F2 in [`crate::file::table`]).
 
 use crate::core::{Core, Done, Later};
-use crate::file::table::File;
+use crate::file::table::{AttrAge, File};
 use crate::kernel::convert::FILE_SIZE_MAX;
 use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
 use fuser::Errno;
@@ -53,9 +53,9 @@ impl Core {
                     core.leave_attr(&reported);
                     return;
                 }
-                let inode = reported.inode;
+                let (inode, age) = (reported.inode, core.attr_age());
                 core.call(MdsRequest::SetAttr { inode, set: set.clone() }, move |core, result| {
-                    done(core.reported(&reported, fences, &set, result));
+                    done(core.reported(&reported, fences, age, &set, result));
                     core.leave_attr(&reported);
                 });
             }),
@@ -86,12 +86,13 @@ impl Core {
         &self,
         file: &File,
         fences: u64,
+        age: AttrAge,
         set: &SetAttr,
         result: Result<MdsReply, MdsError>,
     ) -> Result<(), Errno> {
         match result {
             Ok(MdsReply::Attr(attr)) => {
-                file.learn(&attr, self.now_tick.get());
+                file.learn(&attr, age);
                 Ok(())
             }
             Ok(other) => Err(self.unexpected(&other)),
@@ -139,6 +140,7 @@ impl Core {
             file.size.set(size);
             file.size_dirty.set(true);
         }
+        self.kernel_inodes.extended(file.inode, size);
         file.touch(self.backend.wall_ns());
         self.dirty.borrow_mut().insert(file.inode);
     }

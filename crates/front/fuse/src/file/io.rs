@@ -60,6 +60,7 @@ impl Core {
                 Ok(reply) => {
                     if let Some((offset, len)) = written {
                         file.range_written(offset, len, core.backend.wall_ns());
+                        core.kernel_inodes.extended(file.inode, offset + len);
                         core.dirty.borrow_mut().insert(file.inode);
                     }
                     if changes {

@@ -34,7 +34,7 @@ impl Core {
             let (opens, others): (Vec<Waiter>, Vec<Waiter>) = waiters.into_iter().partition(|waiter| waiter.opens);
             *file.waiters.borrow_mut() = others;
             if !opens.is_empty() {
-                self.log.line(format_args!("{inode}: another client did not give its lease back in time"));
+                self.log.line(format_args!("{inode}: another client did not release its lease in time"));
             }
             for waiter in opens {
                 (waiter.then)(self, Err(Errno::EBUSY));
@@ -44,8 +44,8 @@ impl Core {
 
     /// Takes over the lease of a file just created: it is empty, and the kernel has no page of it.
     pub fn adopt(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>) {
-        file.capabilities.set(Some(false));
         self.hold(file, volume, LeaseMode::Exclusive);
+        file.capabilities.set(Some(false));
     }
 
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
@@ -53,6 +53,7 @@ impl Core {
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
         file.owned.set(false);
+        file.capabilities.set(None);
         file.recalled.set(false);
         file.departing.set(false);
         *file.lease.borrow_mut() = Lease::Held { volume: Rc::clone(&volume), mode };

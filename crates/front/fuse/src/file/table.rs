@@ -76,6 +76,14 @@ pub(crate) enum Lease {
     Leaving { volume: Rc<dyn Volume>, why: Departure, started: bool },
 }
 
+/// When attributes were requested from the metadata servers.
+#[derive(Clone, Copy)]
+pub(crate) struct AttrAge {
+    pub tick: u64,
+    /// Value of [`Core::renames`].
+    pub renames: u64,
+}
+
 /// A regular file in use.
 pub(crate) struct File {
     /// Which.
@@ -93,6 +101,8 @@ pub(crate) struct File {
     pub(crate) keepers: RefCell<Vec<Kept>>,
     /// `Some(false)` once it is known that the file has no `security.capability`.
     pub capabilities: Cell<Option<bool>>,
+    /// Changes of content that wait until `security.capability` is removed.
+    pub(crate) capability_waiters: RefCell<Vec<Kept>>,
     pub(crate) lease: RefCell<Lease>,
     /// The lease is on its way out although still held: the kernel is forgetting pages.
     pub(crate) departing: Cell<bool>,
@@ -134,6 +144,8 @@ pub(crate) struct File {
     /// F6 has yet to be made true under the present lease.
     pub(crate) has_remains: Cell<bool>,
     pub(crate) mtime_ns: Cell<u64>,
+    /// When this mount last changed the content: a lower bound of the change time.
+    modified_ns: Cell<u64>,
     pub(crate) allocated: Cell<u64>,
     pub(crate) size_dirty: Cell<bool>,
     /// The change of attributes that is under way tells the size.
@@ -143,7 +155,7 @@ pub(crate) struct File {
     pub(crate) writes_flushed: Cell<u64>,
     /// Size, time and allocation are this mount's word, not what the metadata servers said last (F2).
     pub(crate) owned: Cell<bool>,
-    pub(crate) attr: RefCell<Option<(Attr, u64)>>,
+    pub(crate) attr: RefCell<Option<(Attr, AttrAge)>>,
     pub(crate) attr_changes: Cell<u64>,
     pub(crate) attr_busy: Cell<bool>,
     pub(crate) attr_queue: RefCell<VecDeque<Later>>,
@@ -170,6 +182,7 @@ impl File {
             keeping: Cell::new(false),
             keepers: RefCell::default(),
             capabilities: Cell::new(None),
+            capability_waiters: RefCell::default(),
             lease: RefCell::new(Lease::None),
             departing: Cell::new(false),
             recalled: Cell::new(false),
@@ -198,6 +211,7 @@ impl File {
             after_truncations: RefCell::default(),
             has_remains: Cell::new(false),
             mtime_ns: Cell::new(0),
+            modified_ns: Cell::new(0),
             allocated: Cell::new(0),
             size_dirty: Cell::new(false),
             size_under_way: Cell::new(false),
@@ -252,12 +266,23 @@ impl File {
     }
 
     /// Takes over what the metadata servers say, except for what this mount knows better.
-    pub fn learn(&self, attr: &Attr, now: u64) {
+    pub fn learn(&self, attr: &Attr, age: AttrAge) {
         if !self.owned.get() {
             self.allocated.set(attr.allocated);
             self.mtime_ns.set(attr.mtime_ns);
         }
-        *self.attr.borrow_mut() = Some((attr.clone(), now));
+        *self.attr.borrow_mut() = Some((attr.clone(), age));
+    }
+
+    /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
+    pub fn observe(&self, attr: &Attr) {
+        let cached_ctime_ns = self.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
+        if cached_ctime_ns != Some(attr.ctime_ns) {
+            self.capabilities.set(None);
+            if cached_ctime_ns.is_some() {
+                self.attr_changing();
+            }
+        }
     }
 
     /// Puts what this mount knows better over `attr` (F2).
@@ -268,19 +293,19 @@ impl File {
         if self.owned.get() {
             attr.allocated = self.allocated.get();
             attr.mtime_ns = self.mtime_ns.get();
-            attr.ctime_ns = attr.ctime_ns.max(if self.mtime_dirty.get() { attr.mtime_ns } else { 0 });
+            attr.ctime_ns = attr.ctime_ns.max(self.modified_ns.get());
         }
     }
 
     /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
-    /// a path that says nothing of this inode, and the count with it.
-    pub fn known_attr(&self, now: u64) -> Option<Attr> {
+    /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of this file.
+    pub fn known_attr(&self, now: AttrAge) -> Option<Attr> {
         if !self.is_exclusive() {
             return None;
         }
         let known = self.attr.borrow();
         let (attr, since) = known.as_ref()?;
-        (now - since <= ATTR_TICKS && attr.nlink == 1).then(|| attr.clone())
+        (now.tick - since.tick <= ATTR_TICKS && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
     }
 
     /// Permission bits, if known.
@@ -346,6 +371,7 @@ impl File {
     pub(crate) fn touch(&self, now_ns: u64) {
         self.owned.set(true);
         self.mtime_ns.set(now_ns);
+        self.modified_ns.set(now_ns);
         self.mtime_dirty.set(true);
     }
 

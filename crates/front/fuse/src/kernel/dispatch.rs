@@ -8,13 +8,18 @@ use crate::file::concat::join;
 use crate::kernel::convert::{
     TTL_EXCLUSIVE, TTL_NEGATIVE, absent_attr, file_attr, file_type, kind_of_mode, time_or_now,
 };
+use crate::kernel::credentials::Credentials;
 use crate::kernel::interrupts::{Caller, process_of};
 use crate::log::Log;
+use crate::mount_table::CLUSTER_ATTRIBUTE;
 use crate::ops::attr::ChangedBy;
+use crate::ops::dir::Line;
 use crate::ops::file::{Opened, WriteArgs};
 use crate::ops::name::NewNode;
+use crate::ops::privileges::SetIdBits;
 use crate::ops::range::CopyEnd;
 use crate::ops::removed_dirs::Removed;
+use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
@@ -36,7 +41,7 @@ use std::time::SystemTime;
 const WRITE_SIZE_MAX: u32 = 1 << 20;
 /// Requests the kernel may have under way in the background: read-ahead, write-back, asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 256;
-/// Inodes are never reused, so their generation says nothing.
+/// Inode numbers are never reused. Only [`crate::kernel::writeback`] hands out other generations.
 const GENERATION: Generation = Generation(0);
 
 /// The file system as `fuser` drives it.
@@ -44,6 +49,7 @@ pub(crate) struct Kernel {
     id: u64,
     runner: Arc<dyn Runner>,
     log: Log,
+    cluster: String,
     writeback: bool,
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
@@ -53,8 +59,18 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     /// The kernel's side of mount `id`.
-    pub fn new(id: u64, runner: Arc<dyn Runner>, log: Log, writeback: bool) -> Self {
-        Self { id, runner, log, writeback, coherent: false, next_directory: AtomicU64::new(1), removed: Arc::default() }
+    pub fn new(id: u64, runner: Arc<dyn Runner>, log: Log, options: &MountOptions) -> Self {
+        let (cluster, writeback) = (options.cluster.clone(), options.writeback);
+        Self {
+            id,
+            runner,
+            log,
+            cluster,
+            writeback,
+            coherent: false,
+            next_directory: AtomicU64::new(1),
+            removed: Arc::default(),
+        }
     }
 
     /// Runs `f` on the client's thread. When the mount has gone there, the reply inside `f` is dropped, which answers
@@ -86,6 +102,10 @@ fn caller_of(request: &Request) -> Caller {
     Caller::Thread(request.pid())
 }
 
+fn credentials_of(request: &Request) -> Credentials {
+    Credentials { uid: request.uid(), thread: request.pid() }
+}
+
 fn bytes(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
@@ -97,14 +117,39 @@ fn empty_reply(reply: ReplyEmpty) -> Done<()> {
     })
 }
 
-fn entry_reply(reply: ReplyEntry) -> Done<Stat> {
+fn send_entry(core: &Core, reply: ReplyEntry, stat: Stat, may_replace: bool) {
+    let entry = core.entry(stat, may_replace);
+    core.entry_sent(&entry);
+    let names = crate::kernel::convert::TTL_SHARED;
+    reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
+}
+
+/// The reply to a request that makes a name.
+fn entry_reply(core: &Rc<Core>, reply: ReplyEntry) -> Done<Stat> {
+    let core = Rc::clone(core);
     Box::new(move |result| match result {
-        Ok(stat) => {
-            let names = crate::kernel::convert::TTL_SHARED;
-            reply.entry_with_ttls(&stat.ttl, &names, &file_attr(&stat.attr), GENERATION);
-        }
+        Ok(stat) => send_entry(&core, reply, stat, false),
         Err(errno) => reply.error(errno),
     })
+}
+
+/// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
+fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
+    let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
+    let ttl = crate::kernel::convert::TTL_SHARED;
+    let Some(stat) = line.stat.clone() else {
+        // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
+        // the C library skips an entry with inode 0.
+        let attr = fuser::FileAttr { ino: inode, kind: file_type(line.kind), ..absent_attr() };
+        return reply.add(inode, line.position, name, &ttl, &attr, GENERATION);
+    };
+    let entry = core.entry(stat, true);
+    let (ttl, attr) = (ttl.min(entry.stat.ttl), file_attr(&entry.stat.attr));
+    let is_full = reply.add(inode, line.position, name, &ttl, &attr, Generation(entry.generation));
+    if !is_full {
+        core.entry_sent(&entry);
+    }
+    is_full
 }
 
 fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
@@ -135,7 +180,7 @@ impl Filesystem for Kernel {
             | InitFlags::FUSE_EXPORT_SUPPORT
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
         if let Err(missing) = config.add_capabilities(wanted) {
-            self.log.line(format_args!("this kernel lacks {missing:?}; going on without"));
+            self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
         }
         self.coherent = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
@@ -150,8 +195,9 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let caller = caller_of(request);
         self.run(move |core| {
+            let owner = Rc::clone(core);
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
-                Ok(Some(stat)) => entry_reply(reply)(Ok(stat)),
+                Ok(Some(stat)) => send_entry(&owner, reply, stat, true),
                 Ok(None) => reply.entry(&TTL_NEGATIVE, &absent_attr(), GENERATION),
                 Err(errno) => reply.error(errno),
             };
@@ -159,8 +205,11 @@ impl Filesystem for Kernel {
         });
     }
 
-    fn forget(&self, _request: &Request, inode: INodeNo, _lookups: u64) {
+    fn forget(&self, _request: &Request, inode: INodeNo, lookups: u64) {
         self.removed.forget(inode);
+        if self.writeback {
+            self.run(move |core| core.kernel_inodes.forget(id(inode), lookups));
+        }
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
@@ -168,7 +217,9 @@ impl Filesystem for Kernel {
             return reply.attr(&TTL_EXCLUSIVE, &attr);
         }
         let caller = caller_of(request);
-        self.run(move |core| core.getattr(id(inode), core.answer_to(caller, attr_reply(reply))));
+        self.run(move |core| {
+            core.getattr(id(inode), core.with_size_extended(core.answer_to(caller, attr_reply(reply))))
+        });
     }
 
     fn setattr(
@@ -198,9 +249,19 @@ impl Filesystem for Kernel {
             mtime_ns: mtime.map(time_or_now),
             ..SetAttr::default()
         };
-        let by = ChangedBy { handle: handle.map(|handle| handle.0), privileged: request.uid() == 0 };
+        let by = ChangedBy { handle: handle.map(|handle| handle.0), credentials: credentials_of(request) };
         let caller = caller_of(request);
-        self.run(move |core| core.setattr(id(inode), set, by, core.answer_about_inode(caller, attr_reply(reply))));
+        self.run(move |core| {
+            let owner = Rc::clone(core);
+            let reply = move |result: Result<Stat, Errno>| {
+                if let (Ok(stat), Some(_)) = (&result, size) {
+                    owner.kernel_inodes.truncated(id(inode), stat.attr.size);
+                }
+                attr_reply(reply)(result);
+            };
+            let set = if core.repeats_cached_mtime(id(inode), &set) { SetAttr::default() } else { set };
+            core.setattr(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+        });
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
@@ -228,7 +289,7 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let node = NewNode { kind, mode: mode & 0o7777, uid: request.uid(), gid: request.gid(), rdev };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(reply))));
+        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
@@ -236,7 +297,7 @@ impl Filesystem for Kernel {
         let (kind, mode) = (InodeKind::Directory, mode & 0o7777);
         let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(reply))));
+        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -264,7 +325,7 @@ impl Filesystem for Kernel {
         let (uid, gid) = (request.uid(), request.gid());
         let caller = caller_of(request);
         self.run(move |core| {
-            core.symlink(id(parent), name, target, uid, gid, core.answer_to(caller, entry_reply(reply)))
+            core.symlink(id(parent), name, target, uid, gid, core.answer_to(caller, entry_reply(core, reply)))
         });
     }
 
@@ -292,7 +353,7 @@ impl Filesystem for Kernel {
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.link(id(inode), id(parent), name, core.answer_to(caller, entry_reply(reply))));
+        self.run(move |core| core.link(id(inode), id(parent), name, core.answer_to(caller, entry_reply(core, reply))));
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -334,8 +395,10 @@ impl Filesystem for Kernel {
                     owner.opened_by(opened.handle, opener);
                     // One time to live covers name and attributes here; the shorter is right for both.
                     let ttl = crate::kernel::convert::TTL_SHARED;
-                    let attr = file_attr(&stat.attr);
-                    reply.created(&ttl, &attr, GENERATION, FileHandle(opened.handle), opened.flags);
+                    let entry = owner.entry(stat, false);
+                    owner.entry_sent(&entry);
+                    let attr = file_attr(&entry.stat.attr);
+                    reply.created(&ttl, &attr, Generation(entry.generation), FileHandle(opened.handle), opened.flags);
                 }
                 Err(errno) => reply.error(errno),
             };
@@ -472,17 +535,7 @@ impl Filesystem for Kernel {
                     caller,
                     Box::new(move |result| match result {
                         Ok(lines) => {
-                            taker.pass(handle.0, &lines, |line| {
-                                let name = OsStr::from_bytes(&line.name);
-                                let mut attr = line.attr.as_ref().map_or_else(absent_attr, file_attr);
-                                if line.attr.is_none() {
-                                    // Inode number zero in the attributes part: the kernel learns the name only.
-                                    attr.kind = file_type(line.kind);
-                                }
-                                let ttl = crate::kernel::convert::TTL_SHARED;
-                                let inode = INodeNo(line.inode.0);
-                                reply.add(inode, line.position, name, &ttl, &attr, GENERATION)
-                            });
+                            taker.pass(handle.0, &lines, |line| add_with_attributes(&taker, &mut reply, line));
                             reply.ok();
                         }
                         Err(errno) => reply.error(errno),
@@ -545,14 +598,19 @@ impl Filesystem for Kernel {
     }
 
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name.as_bytes() == CLUSTER_ATTRIBUTE.to_bytes() {
+            return xattr_reply(reply, size)(Ok(self.cluster.clone().into_bytes()));
+        }
         let name = bytes(name);
         let caller = caller_of(request);
         self.run(move |core| core.getxattr(id(inode), name, core.answer_about_inode(caller, xattr_reply(reply, size))));
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
-        let caller = caller_of(request);
-        self.run(move |core| core.listxattr(id(inode), core.answer_about_inode(caller, xattr_reply(reply, size))));
+        let (caller, credentials) = (caller_of(request), credentials_of(request));
+        self.run(move |core| {
+            core.listxattr(id(inode), credentials, core.answer_about_inode(caller, xattr_reply(reply, size)))
+        });
     }
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -571,8 +629,11 @@ impl Filesystem for Kernel {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let caller = caller_of(request);
-        self.run(move |core| core.fallocate(handle.0, offset, len, mode, core.answer_to(caller, empty_reply(reply))));
+        let (caller, bits) = (caller_of(request), SetIdBits::AsAllowed(credentials_of(request)));
+        self.run(move |core| {
+            let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode, done);
+            core.without_privileges(handle.0, (bits, true), core.answer_to(caller, empty_reply(reply)), change);
+        });
     }
 
     fn lseek(
@@ -615,13 +676,14 @@ impl Filesystem for Kernel {
     ) {
         let from = CopyEnd { handle: handle_in.0, offset: offset_in };
         let to = CopyEnd { handle: handle_out.0, offset: offset_out };
-        let caller = caller_of(request);
+        let (caller, bits) = (caller_of(request), SetIdBits::AsAllowed(credentials_of(request)));
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(copied) => reply.written(copied),
                 Err(errno) => reply.error(errno),
             };
-            core.copy_range(from, to, len, caller, core.answer_to(caller, Box::new(reply)));
+            let change = move |core: &Rc<Core>, done| core.copy_range(from, to, len, caller, done);
+            core.without_privileges(handle_out.0, (bits, true), core.answer_to(caller, Box::new(reply)), change);
         });
     }
 }

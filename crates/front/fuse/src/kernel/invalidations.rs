@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     fn notice(inode: u64, token: u64) -> Notice {
-        Notice { inode: InodeId(inode), content: Some((0, 0)), token }
+        Notice { inode: InodeId(inode), content: Some((0, 0)), store: None, token }
     }
 
     #[test]

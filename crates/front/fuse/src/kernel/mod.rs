@@ -1,6 +1,8 @@
 //! The FUSE side: requests from the kernel and notifications to it.
 
 pub(crate) mod convert;
+pub(crate) mod credentials;
 pub(crate) mod dispatch;
 pub(crate) mod interrupts;
 pub(crate) mod invalidations;
+pub(crate) mod writeback;

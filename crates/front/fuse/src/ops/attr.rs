@@ -3,6 +3,8 @@
 use crate::core::{Core, Done, Stat};
 use crate::file::table::{File, Waiter};
 use crate::kernel::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
+use crate::kernel::credentials::{Capability, Credentials};
+use crate::ops::privileges::CAPABILITY;
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
@@ -25,12 +27,9 @@ pub(crate) struct Space {
 pub(crate) struct ChangedBy {
     /// The open file they are changed through.
     pub handle: Option<u64>,
-    /// Keeps set-user-id bits over a truncation.
-    pub privileged: bool,
+    /// Decides whether set-user-id bits survive a truncation.
+    pub credentials: Credentials,
 }
-
-/// The attribute that gives an executable privileges of its own; the kernel asks for it before it writes.
-const CAPABILITY: &[u8] = b"security.capability";
 
 /// Attributes that are kept have one of these before their name, as on other file systems. Not `system.`: access
 /// control lists live there, and keeping them without obeying them would be worse.
@@ -46,7 +45,7 @@ impl Core {
             return done(Ok(Stat { ttl: TTL_CREATED_IN, ..self.stat(attr) }));
         }
         let file = self.file_if_known(inode);
-        let now = self.now_tick.get();
+        let now = self.attr_age();
         if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now)) {
             return done(Ok(self.stat(attr)));
         }
@@ -54,7 +53,8 @@ impl Core {
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
             done(result.map_err(of_inode).map(|attr| {
                 if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
-                    file.learn(&attr, core.now_tick.get());
+                    file.observe(&attr);
+                    file.learn(&attr, now);
                 }
                 core.stat(attr)
             }));
@@ -75,7 +75,9 @@ impl Core {
         };
         let fences = self.fences(inode);
         let new_owner = set.uid.is_some() || set.gid.is_some();
-        let clears = set.mode.is_none() && (new_owner || (set.size.is_some() && !by.privileged));
+        let may_keep =
+            || self.has_no_set_id(inode) && by.credentials.uid == 0 || by.credentials.has(Capability::KeepSetId);
+        let clears = set.mode.is_none() && (new_owner || (set.size.is_some() && !may_keep()));
         if !clears {
             return self.set_under(fences, inode, set, done);
         }
@@ -91,6 +93,12 @@ impl Core {
             }
             Err(errno) => done(Err(errno)),
         });
+    }
+
+    /// True when the cached mode has no privileges to clear. It spares root's truncations a look at `/proc`.
+    fn has_no_set_id(&self, inode: InodeId) -> bool {
+        let mode = self.file_if_known(inode).and_then(|file| file.mode());
+        mode.is_some_and(|mode| mode == mode_without_privileges(mode))
     }
 
     /// How often this mount has lost the lease of a file in use.
@@ -159,6 +167,7 @@ impl Core {
     ) {
         file.attr_changing();
         let (inode, mtime, fences) = (file.inode, set.mtime_ns, file.fences.get());
+        let age = self.attr_age();
         self.call_attr(MdsRequest::SetAttr { inode, set }, move |core, result| {
             file.attr_changing();
             let answer = match result {
@@ -167,7 +176,7 @@ impl Core {
                     if let Some(mtime) = mtime {
                         file.mtime_set(mtime);
                     }
-                    file.learn(&attr, core.now_tick.get());
+                    file.learn(&attr, age);
                     Ok(core.stat(attr))
                 }
                 Err(errno) => {
@@ -248,8 +257,9 @@ impl Core {
         {
             return done(Err(Errno::ENODATA));
         }
+        let asked_at = file.as_ref().map(|file| file.attr_changes());
         let learn = Box::new(move |result: Result<Vec<u8>, Errno>| {
-            if let Some(file) = file {
+            if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
                 let known = match &result {
                     Ok(_) => Some(true),
                     Err(errno) if *errno == Errno::ENODATA => Some(false),
@@ -276,17 +286,34 @@ impl Core {
             libc::XATTR_REPLACE => Some(true),
             _ => return done(Err(Errno::EINVAL)),
         };
-        if name == CAPABILITY
-            && let Some(file) = self.file_if_known(inode)
-        {
-            file.capabilities.set(None);
-        }
-        self.call_done(MdsRequest::SetXattr { inode, name, value, exists }, done);
+        self.change_xattr(inode, MdsRequest::SetXattr { inode, name, value, exists }, done);
     }
 
-    /// Names of extended attributes, each ended by NUL.
-    pub fn listxattr(self: &Rc<Self>, inode: InodeId, done: Done<Vec<u8>>) {
-        self.call_bytes(MdsRequest::ListXattr { inode }, done);
+    /// Sets or removes an extended attribute. That moves the change time, and may affect the file's capabilities.
+    fn change_xattr(self: &Rc<Self>, inode: InodeId, request: MdsRequest, done: Done<()>) {
+        let sets_capabilities = matches!(&request, MdsRequest::SetXattr { name, .. } if name == CAPABILITY);
+        self.call(request, move |core, result| {
+            if let Some(file) = core.file_if_known(inode) {
+                file.attr_changing();
+                if sets_capabilities {
+                    file.capabilities.set(None);
+                }
+            }
+            done(result.map(|_| ()).map_err(|error| core.refused(&error)));
+        });
+    }
+
+    /// Names of extended attributes, each ended by NUL. `trusted.*` is listed only with `CAP_SYS_ADMIN` (xattr(7)).
+    pub fn listxattr(self: &Rc<Self>, inode: InodeId, caller: Credentials, done: Done<Vec<u8>>) {
+        let visible = move |list: Vec<u8>| {
+            let names = || list.split_inclusive(|byte| *byte == 0);
+            let is_trusted = |name: &[u8]| name.starts_with(b"trusted.");
+            if !names().any(is_trusted) || caller.has(Capability::Admin) {
+                return list;
+            }
+            names().filter(|name| !is_trusted(name)).flatten().copied().collect()
+        };
+        self.call_bytes(MdsRequest::ListXattr { inode }, Box::new(move |result| done(result.map(visible))));
     }
 
     /// Removes an extended attribute.
@@ -294,7 +321,7 @@ impl Core {
         if !is_kept(&name) {
             return done(Err(Errno::EOPNOTSUPP));
         }
-        self.call_done(MdsRequest::RemoveXattr { inode, name }, done);
+        self.change_xattr(inode, MdsRequest::RemoveXattr { inode, name }, done);
     }
 
     /// Space and inodes.

@@ -3,9 +3,9 @@
 //! The kernel asks in pieces of its own size, so a handle keeps what one listing call brought and serves from it. The
 //! position the kernel carries is the cookie of the last entry seen plus two; 1 and 2 stand after `.` and `..`.
 
-use crate::core::{Core, Done};
+use crate::core::{Core, Done, Stat};
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use fuser::Errno;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -40,14 +40,14 @@ pub(crate) struct Line {
     /// Position after this line.
     pub position: u64,
     /// Attributes, when asked for and known.
-    pub attr: Option<Attr>,
+    pub stat: Option<Stat>,
 }
 
 /// A number of lines; the kernel takes as many as fit and asks again from there.
 pub(crate) type Lines = Vec<Line>;
 
 fn dot(inode: InodeId, name: &[u8], position: u64) -> Line {
-    Line { inode, kind: InodeKind::Directory, name: name.to_vec(), position, attr: None }
+    Line { inode, kind: InodeKind::Directory, name: name.to_vec(), position, stat: None }
 }
 
 impl Core {
@@ -134,7 +134,7 @@ impl Core {
             kind: entry.kind,
             name: entry.name.clone(),
             position: entry.cookie.saturating_add(DOTS),
-            attr: entry.attr.clone().map(|attr| self.stat(attr).attr),
+            stat: entry.attr.clone().map(|attr| self.stat(attr)),
         };
         kept.entries.iter().map(line).collect()
     }

@@ -4,6 +4,7 @@ use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
 use crate::kernel::convert::{FILE_SIZE_MAX, of_inode};
 use crate::kernel::interrupts::Caller;
+use crate::ops::privileges::{CAPABILITY, SetIdBits};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
@@ -75,7 +76,15 @@ impl Core {
         let then = move |core: &Rc<Self>, volume: Result<_, Errno>| match volume {
             Ok(_) => {
                 let file = Rc::clone(&opened);
-                core.with_valid_pages(&opened, Box::new(move |core| core.opened_file(&file, flags, done)));
+                let checked = move |core: &Rc<Self>, size: Result<(), Errno>| match size {
+                    Ok(()) => core.opened_file(&file, flags, done),
+                    Err(errno) => {
+                        core.drop_handle(&file, writer);
+                        done(Err(errno));
+                    }
+                };
+                let file = Rc::clone(&opened);
+                core.with_valid_pages(&opened, Box::new(move |core| core.with_kernel_size(file, writer, checked)));
             }
             Err(errno) => {
                 core.drop_handle(&opened, writer);
@@ -88,6 +97,10 @@ impl Core {
     fn opened_file(self: &Rc<Self>, file: &Rc<File>, flags: i32, done: Done<Opened>) {
         let handle = self.enter_handle(file, flags);
         let answer = Opened { handle, flags: open_flags(flags) };
+        if flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY {
+            // Ask now, so that the first write need not wait for the metadata servers.
+            self.getxattr(file.inode, CAPABILITY.to_vec(), Box::new(|_| ()));
+        }
         // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
         let outdated = self.told(file.inode).is_some_and(|told| told.size != file.size());
         if outdated {
@@ -107,7 +120,7 @@ impl Core {
     }
 
     /// As [`Core::live_handle`] for what comes before an operation: the handle does not count as used by it.
-    fn unspent_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
+    pub fn unspent_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.handle(number)?;
         let is_lost = handle.writer && handle.used.get() && handle.fences.get() != handle.file.fences.get();
         if is_lost { Err(Errno::EIO) } else { Ok(handle) }
@@ -145,6 +158,9 @@ impl Core {
                 Err(errno) if errno == Errno::EIO && read.fences.get() != fences => {
                     core.read(number, offset, len, done);
                 }
+                Ok(_) if cached && core.would_pad_with_zeros(&read, offset + u64::from(len)) => {
+                    done(Err(Errno::ESTALE))
+                }
                 result => done(result),
             }
         };
@@ -167,7 +183,7 @@ impl Core {
                 done(match result {
                     Ok(BlockReply::Data(pieces)) => Ok(pieces),
                     Ok(_) => {
-                        core.log.line(format_args!("a read was answered without data"));
+                        core.log.line(format_args!("a read completed without data"));
                         Err(Errno::EIO)
                     }
                     Err(errno) => Err(errno),
@@ -177,10 +193,26 @@ impl Core {
     }
 
     /// Writes; answered when every replica has the data.
-    pub fn write(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
-        if std::mem::take(&mut write.kill_privileges) {
-            return self.write_without_privileges(number, write, done);
+    pub fn write(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
+        let handle = match self.handle(number) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        if write.from_cache {
+            // The kernel has this size even if the write fails.
+            self.kernel_inodes.extended(handle.file.inode, write.offset.saturating_add(write.data.len() as u64));
         }
+        let is_direct = handle.direct && !write.from_cache;
+        if !is_direct && !write.kill_privileges {
+            return self.begin_write(number, write, done);
+        }
+        let bits = if write.kill_privileges { SetIdBits::Clear } else { SetIdBits::Keep };
+        self.without_privileges(number, (bits, is_direct), done, move |core, done| {
+            core.begin_write(number, write, done)
+        });
+    }
+
+    fn begin_write(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
         match self.writing_handle(number, &write) {
             Ok(handle) => self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done)),
             Err(errno) => done(Err(errno)),
@@ -188,7 +220,15 @@ impl Core {
     }
 
     fn writing_handle(&self, number: u64, write: &WriteArgs) -> Result<Rc<Handle>, Errno> {
-        if write.from_cache { self.cache_handle(number) } else { self.live_handle(number) }
+        if write.from_cache {
+            return self.cache_handle(number);
+        }
+        let handle = self.live_handle(number)?;
+        // With `writeback` the kernel chooses the offset of an append, from a size that is only right under the lease
+        // of the open.
+        let is_misplaced =
+            self.writeback && write.flags & libc::O_APPEND != 0 && handle.opened_after != handle.file.fences.get();
+        if is_misplaced { Err(Errno::EIO) } else { Ok(handle) }
     }
 
     fn write_now(self: &Rc<Self>, number: u64, mut write: WriteArgs, done: Done<u32>) {
@@ -200,19 +240,6 @@ impl Core {
             write.flags &= !libc::O_DIRECT;
         }
         self.write_file(&handle.file, write, done);
-    }
-
-    /// Writes once set-user-id and set-group-id are gone. Until then the lease may be lost, so the handle is looked at
-    /// again.
-    fn write_without_privileges(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
-        let handle = match self.unspent_handle(number) {
-            Ok(handle) => handle,
-            Err(errno) => return done(Err(errno)),
-        };
-        self.drop_privileges(&handle.file, move |core, result| match result {
-            Ok(()) => core.write(number, write, done),
-            Err(errno) => done(Err(errno)),
-        });
     }
 
     /// Linux forgets the pages under a direct write before it sends it, not after: one that was read meanwhile would

@@ -2,11 +2,10 @@
 
 use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::File;
-use crate::kernel::convert::mode_without_privileges;
 use crate::kernel::interrupts::Caller;
 use crate::ops::file::{Opened, open_flags};
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, RenameMode, SYMLINK_MAX, SetAttr};
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, RenameMode, SYMLINK_MAX};
 use fuser::Errno;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -70,7 +69,7 @@ impl Core {
             return done(Err(errno));
         }
         let request = create_request(parent, name, &node, true);
-        let changes = self.changes.get();
+        let (changes, age) = (self.changes.get(), self.attr_age());
         self.call(request, move |core, result| match result {
             Ok(MdsReply::CreatedIn { attr, lease, parent: directory }) => {
                 if core.changes.get() == changes {
@@ -82,7 +81,7 @@ impl Core {
                 if let Some(grant) = lease {
                     core.adopt(&file, core.backend.adopt(grant));
                 }
-                file.learn(&attr, core.now_tick.get());
+                file.learn(&attr, age);
                 let handle = core.enter_handle(&file, flags & !libc::O_ACCMODE | libc::O_RDWR);
                 done(Ok((core.stat(attr), Opened { handle, flags: open_flags(flags) })));
             }
@@ -100,7 +99,9 @@ impl Core {
         let (writer, direct) = (flags & libc::O_ACCMODE != libc::O_RDONLY, flags & libc::O_DIRECT != 0);
         let (fences, losses) = (Cell::new(file.fences.get()), Cell::new(file.losses.get()));
         let (opened_after, used, opener) = (file.fences.get(), Cell::new(false), Cell::new(0));
-        let handle = Handle { file: Rc::clone(file), writer, direct, fences, opened_after, losses, used, opener };
+        let generation = self.kernel_inodes.generation(file.inode);
+        let handle =
+            Handle { file: Rc::clone(file), writer, direct, fences, opened_after, losses, used, opener, generation };
         file.new_writers.set(file.new_writers.get() + u32::from(writer));
         self.handles.borrow_mut().insert(number, Rc::new(handle));
         number
@@ -222,36 +223,6 @@ impl Core {
                 }
             });
         });
-    }
-
-    /// Clears set-user-id and set-group-id before somebody without privilege changes a file's content.
-    pub fn drop_privileges(
-        self: &Rc<Self>,
-        file: &Rc<File>,
-        then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
-    ) {
-        let inode = file.inode;
-        if let Some(mode) = file.mode().or_else(|| self.told(inode).map(|told| told.mode)) {
-            return self.clear_privileges(inode, mode, then);
-        }
-        self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| match result {
-            Ok(attr) => core.clear_privileges(inode, attr.mode, then),
-            Err(errno) => then(core, Err(errno)),
-        });
-    }
-
-    fn clear_privileges(
-        self: &Rc<Self>,
-        inode: InodeId,
-        mode: u32,
-        then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
-    ) {
-        let cleared = mode_without_privileges(mode);
-        if cleared == mode {
-            return then(self, Ok(()));
-        }
-        let (core, set) = (Rc::clone(self), SetAttr { mode: Some(cleared), ..SetAttr::default() });
-        self.set_attributes(inode, set, Box::new(move |result| then(&core, result.map(|_| ()))));
     }
 }
 

@@ -2,11 +2,13 @@
 
 mod fsx;
 mod full;
+mod metadata;
 mod mounts;
 mod ranges;
 mod real;
 mod sharing;
 mod world;
+mod writeback;
 
 use cairn_fuse::backend::Runner;
 use cairn_fuse::mount::MountError;

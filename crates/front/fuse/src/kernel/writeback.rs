@@ -1,0 +1,274 @@
+//! Keeps the kernel's size and modification time of regular files correct on a `writeback` mount.
+//!
+//! With `FUSE_WRITEBACK_CACHE` Linux takes both from the file system only when it creates its in-memory inode, and
+//! ignores them in every later reply. After another mount has changed the file, the kernel would append at the old end
+//! and overwrite data. This module tracks what the kernel believes, and corrects it in one of two ways:
+//!
+//! - *Extend.* A `FUSE_NOTIFY_STORE` of the file's last byte raises the size. Open descriptors keep working.
+//! - *Replace.* An entry reply with a new generation makes the kernel discard its inode and create another. This is the
+//!   only way to lower the size or to update the time. Descriptors of the old inode fail, so an inode that is open is
+//!   replaced only when it is too long: they would read zeros that the file does not hold.
+//!
+//! Invariant W1: an open succeeds only when the kernel's size equals the size under the lease. While a writer is open
+//! and its lease is unbroken, the kernel's size is the authority and nothing is corrected.
+
+use crate::core::{Core, Done, Later, Stat};
+use crate::file::concat::join;
+use crate::file::table::File;
+use cairn_env::Buf;
+use cairn_stdx::FixedMap;
+use cairn_types::InodeId;
+use cairn_wire::mds::{Attr, InodeKind, LeaseMode, SetAttr};
+use fuser::Errno;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long `stat` waits for an extension, which needs the lease. Another mount may hold that for a long time.
+const GETATTR_WAIT_TICKS: u64 = 2;
+
+/// The kernel's view of one regular file.
+#[derive(Clone, Copy, Default)]
+struct KernelInode {
+    /// Entry replies that the kernel has not yet returned with `FUSE_FORGET`.
+    lookups: u64,
+    generation: u64,
+    size: u64,
+    /// The modification time that the metadata servers have unless another mount changed the file.
+    mtime_ns: u64,
+    /// Attributes with an earlier change time predate this view.
+    ctime_ns: u64,
+    /// Attribute changes of this mount that are in flight.
+    updates: u32,
+    /// Notifications in flight that extend the size.
+    extensions: u32,
+    /// A `FUSE_GETATTR` has started an extension that has not ended.
+    is_refreshing: bool,
+    /// The size is wrong and cannot be corrected in place; the next lookup replaces the inode.
+    must_replace: bool,
+}
+
+/// The regular files that the kernel has an inode for. Empty unless the mount has `writeback`.
+#[derive(Default)]
+pub(crate) struct KernelInodes {
+    inodes: RefCell<FixedMap<InodeId, KernelInode>>,
+    /// Replies to `FUSE_GETATTR` that wait for an extension, with the tick at which they are sent regardless.
+    delayed: RefCell<Vec<(u64, DelayedReply)>>,
+}
+
+type DelayedReply = Rc<Cell<Option<Box<dyn FnOnce()>>>>;
+
+/// An entry reply. Pass it to [`Core::entry_sent`] if the kernel receives it.
+pub(crate) struct Entry {
+    pub stat: Stat,
+    pub generation: u64,
+}
+
+impl KernelInodes {
+    fn get(&self, inode: InodeId) -> Option<KernelInode> {
+        self.inodes.borrow().get(&inode).copied()
+    }
+
+    fn update(&self, inode: InodeId, change: impl FnOnce(&mut KernelInode)) {
+        self.inodes.borrow_mut().get_mut(&inode).map(change);
+    }
+
+    /// The generation of the kernel's current inode.
+    pub fn generation(&self, inode: InodeId) -> u64 {
+        self.get(inode).map_or(0, |known| known.generation)
+    }
+
+    /// The kernel has returned `lookups` references.
+    pub fn forget(&self, inode: InodeId, lookups: u64) {
+        self.update(inode, |known| known.lookups = known.lookups.saturating_sub(lookups));
+        if self.get(inode).is_some_and(|known| known.lookups == 0) {
+            self.inodes.borrow_mut().remove(&inode);
+        }
+    }
+
+    /// An operation of this mount has made the kernel's size at least `size`.
+    pub fn extended(&self, inode: InodeId, size: u64) {
+        self.update(inode, |known| known.size = known.size.max(size));
+    }
+
+    /// The kernel is being told that its truncation succeeded.
+    pub fn truncated(&self, inode: InodeId, size: u64) {
+        // An extension in flight may take effect after the truncation.
+        self.update(inode, |known| known.size = if known.extensions > 0 { known.size.max(size) } else { size });
+    }
+
+    /// The kernel's size is not known any more.
+    pub fn invalidate(&self, inode: InodeId) {
+        self.update(inode, |known| known.must_replace = true);
+    }
+
+    /// Sends the delayed replies that are due at tick `now`.
+    pub fn send_due_replies(&self, now: u64) {
+        let due: Vec<_> = self.delayed.borrow_mut().extract_if(.., |(at, _)| *at <= now).collect();
+        due.into_iter().filter_map(|(_, reply)| reply.take()).for_each(|send| send());
+    }
+
+    /// This mount is sending a change of attributes.
+    pub fn update_started(&self, inode: InodeId) {
+        self.update(inode, |known| known.updates += 1);
+    }
+
+    /// The change has been answered, with the new attributes if it succeeded.
+    pub fn update_ended(&self, inode: InodeId, sets_mtime: bool, attr: Option<&Attr>) {
+        self.update(inode, |known| {
+            known.updates = known.updates.saturating_sub(1);
+            if let Some(attr) = attr {
+                known.ctime_ns = attr.ctime_ns;
+                known.mtime_ns = if sets_mtime { attr.mtime_ns } else { known.mtime_ns };
+            }
+        });
+    }
+}
+
+impl Core {
+    /// The entry reply for `stat`. It replaces the kernel's inode if that is outdated and `may_replace` is set.
+    pub fn entry(&self, mut stat: Stat, may_replace: bool) -> Entry {
+        let Some(known) = self.kernel_inodes.get(stat.attr.inode) else { return Entry { stat, generation: 0 } };
+        let file = self.file_if_known(stat.attr.inode);
+        let is_open = file.as_ref().is_some_and(|file| file.is_open());
+        let has_writer = file.as_ref().is_some_and(|file| file.new_writers.get() > 0);
+        let differs = (stat.attr.size, stat.attr.mtime_ns) != (known.size, known.mtime_ns);
+        let is_outdated = differs && self.is_current(&known, &stat.attr);
+        if may_replace && !has_writer && (known.must_replace || (is_outdated && !is_open)) {
+            return Entry { stat, generation: known.generation + 1 };
+        }
+        if is_outdated && stat.attr.size > known.size {
+            // The kernel will ask for the attributes, which extends the size.
+            stat.ttl = Duration::ZERO;
+        }
+        // The kernel may have just evicted the inode. It then takes the size from this reply.
+        stat.attr.size = known.size;
+        Entry { stat, generation: known.generation }
+    }
+
+    /// Counts a reference that the kernel has received.
+    pub fn entry_sent(&self, Entry { stat: Stat { attr, .. }, generation }: &Entry) {
+        if !self.writeback || attr.kind != InodeKind::File {
+            return;
+        }
+        let mut inodes = self.kernel_inodes.inodes.borrow_mut();
+        let known = inodes.entry(attr.inode).or_default();
+        if known.lookups == 0 || known.generation != *generation {
+            // An extension in flight may reach the new inode.
+            known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
+            (known.mtime_ns, known.ctime_ns) = (attr.mtime_ns, attr.ctime_ns);
+            (known.generation, known.must_replace) = (*generation, false);
+        }
+        known.lookups += 1;
+    }
+
+    /// True when a difference between `attr` and the kernel's view cannot come from this mount's own changes.
+    fn is_current(&self, known: &KernelInode, attr: &Attr) -> bool {
+        let is_ours = self.file_if_known(attr.inode).is_some_and(|file| file.owned.get() || file.writers.get() > 0);
+        !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime_ns
+    }
+
+    /// Wraps the reply to `FUSE_GETATTR`, so that the kernel first learns that another mount has extended the file.
+    pub fn with_size_extended(self: &Rc<Self>, done: Done<Stat>) -> Done<Stat> {
+        if !self.writeback {
+            return done;
+        }
+        let core = Rc::clone(self);
+        Box::new(move |result| {
+            let Some(file) = result.as_ref().ok().and_then(|stat| core.extended_elsewhere(&stat.attr)) else {
+                return done(result);
+            };
+            let reply: DelayedReply = Rc::new(Cell::new(Some(Box::new(move || done(result)))));
+            let (inode, due) = (file.inode, core.now_tick.get() + GETATTR_WAIT_TICKS);
+            core.kernel_inodes.delayed.borrow_mut().push((due, Rc::clone(&reply)));
+            core.kernel_inodes.update(inode, |known| known.is_refreshing = true);
+            let extended = move |core: &Rc<Self>| {
+                core.kernel_inodes.update(inode, |known| known.is_refreshing = false);
+                reply.take().into_iter().for_each(|send| send());
+            };
+            core.extend(file, Box::new(extended));
+        })
+    }
+
+    /// The file, if it is open here and longer than the kernel believes. One that is not open is replaced at its lookup.
+    fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
+        let known = self.kernel_inodes.get(attr.inode)?;
+        let is_longer = attr.size > known.size && !known.is_refreshing && self.is_current(&known, attr);
+        self.file_if_known(attr.inode).filter(|file| is_longer && file.is_open())
+    }
+
+    /// Establishes W1 for an open that has its lease. On `ESTALE` the kernel looks the name up and opens it again.
+    pub fn with_kernel_size(
+        self: &Rc<Self>,
+        file: Rc<File>,
+        writer: bool,
+        then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
+    ) {
+        let Some(known) = self.kernel_inodes.get(file.inode).filter(|_| file.new_writers.get() == 0) else {
+            return then(self, Ok(()));
+        };
+        let (inode, checked) = (file.inode, Rc::clone(&file));
+        if writer && !file.is_exclusive() {
+            // The lease was lost while the open waited, so the size is not known.
+            then(self, Err(Errno::ESTALE))
+        } else if known.must_replace || known.size > file.size() {
+            self.kernel_inodes.invalidate(inode);
+            then(self, Err(Errno::ESTALE))
+        } else if known.size < file.size() {
+            self.extend(file, Box::new(move |core| core.with_kernel_size(checked, writer, then)));
+        } else if known.extensions > 0 {
+            // Notifications of one inode are ordered, so this one ends after the extensions.
+            self.notify(inode, false, Box::new(move |core| core.with_kernel_size(checked, writer, then)));
+        } else {
+            then(self, Ok(()))
+        }
+    }
+
+    /// Raises the kernel's size to that under the lease. An empty store would do on older kernels, but newer ones ignore
+    /// it. The byte enters the page cache, so it is read like any other page (F1).
+    fn extend(self: &Rc<Self>, file: Rc<File>, then: Later) {
+        self.with_volume(&Rc::clone(&file), LeaseMode::Shared, move |core, volume| {
+            let size = file.size();
+            if volume.is_err() || size == 0 {
+                core.kernel_inodes.invalidate(file.inode);
+                return then(core);
+            }
+            let (reader, read) = (Rc::clone(core), Rc::clone(&file));
+            let store =
+                move |result: Result<Vec<Buf>, Errno>| reader.store_last_byte(&read, size, result.map(join), then);
+            core.read_file(&file, size - 1, 1, Box::new(store));
+        });
+    }
+
+    fn store_last_byte(self: &Rc<Self>, file: &File, size: u64, read: Result<Buf, Errno>, then: Later) {
+        let inode = file.inode;
+        let is_behind = self.kernel_inodes.get(inode).is_some_and(|known| known.size < size);
+        if !is_behind || file.size() != size || file.new_writers.get() > 0 {
+            return then(self);
+        }
+        let Some(byte) = read.ok().and_then(|data| data.first().copied()) else {
+            self.kernel_inodes.invalidate(inode);
+            return then(self);
+        };
+        self.kernel_inodes.update(inode, |known| (known.size, known.extensions) = (size, known.extensions + 1));
+        let stored = move |core: &Rc<Self>| {
+            core.kernel_inodes.update(inode, |known| known.extensions = known.extensions.saturating_sub(1));
+            then(core);
+        };
+        self.store_byte(inode, size - 1, byte, Box::new(stored));
+    }
+
+    /// True when the kernel would fill the page cache with zeros between the end of the file and `end`.
+    pub fn would_pad_with_zeros(&self, file: &File, end: u64) -> bool {
+        let kernel_size = self.kernel_inodes.get(file.inode).map_or(0, |known| known.size);
+        file.new_writers.get() == 0 && end.min(kernel_size) > file.size()
+    }
+
+    /// True when `set` only repeats the kernel's cached modification time. The kernel writes it back after a rename or
+    /// a link, which would undo the time of a newer write on another mount.
+    pub fn repeats_cached_mtime(&self, inode: InodeId, set: &SetAttr) -> bool {
+        let Some(known) = self.kernel_inodes.get(inode).filter(|known| known.updates == 0) else { return false };
+        let is_ours = self.file_if_known(inode).is_some_and(|file| file.owned.get());
+        !is_ours && *set == SetAttr { mtime_ns: Some(known.mtime_ns), ..SetAttr::default() }
+    }
+}
