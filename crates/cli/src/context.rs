@@ -55,6 +55,15 @@ impl Context {
         Ok(Self { bootstrap: addrs, ..self.clone() })
     }
 
+    /// The same, for the cluster `name` unless the user named one.
+    pub fn or_cluster(&self, name: &str) -> Self {
+        let mut context = self.clone();
+        if !self.is_named() {
+            context.cluster = Some(name.to_owned());
+        }
+        context
+    }
+
     /// Remembers the addresses of [`Context::with_bootstrap`]: the cluster has answered.
     pub fn keep_bootstrap(&self) -> Result<()> {
         self.add_to_bs_list(&self.bootstrap)

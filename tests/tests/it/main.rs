@@ -18,7 +18,9 @@ mod fsx;
 mod full;
 mod full_mds;
 mod guards;
+mod io_uring;
 mod memory;
+mod mount_helper;
 mod mounting;
 mod nbd;
 mod old_copy;
@@ -30,6 +32,7 @@ mod revoked;
 mod scrub;
 mod stopped;
 mod tools;
+mod units;
 mod upgrade;
 mod virtual_machine;
 

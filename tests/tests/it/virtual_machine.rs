@@ -65,3 +65,40 @@ fn linux_puts_a_file_system_on_an_export_and_finds_it_after_kills() {
     guest(&program, &share, &second).must_succeed("the second guest");
     cluster.stop();
 }
+
+/// With several connections Linux drops one at each timeout, 30 s by default, and fails the device when none is left.
+#[test]
+#[ignore = "soak"]
+fn the_documented_forms_of_nbd_client_wait_out_a_long_stall() {
+    const STALL: std::time::Duration = std::time::Duration::from_secs(150);
+    let Some(program) = find_program() else { return };
+    let cluster = Cluster::start_sized(HANGS + STALL, "512M");
+    let share = cluster.beside("share");
+    std::fs::create_dir(&share).expect("make a directory");
+    let port = cluster.nbd_port();
+    let commands = format!(
+        "set -e; modprobe nbd; nbd-client -N demo 10.0.2.2 {port} /dev/nbd0 >&2; \
+         nbd-client -N demo -connections 4 -timeout 86400 10.0.2.2 {port} /dev/nbd1 >&2; \
+         put() {{ dd if=/dev/urandom of=/dev/nbd$1 bs=4096 seek=$1 count=1 conv=fsync; }}; put 0; put 1; \
+         touch /share/ready; until [ -e /share/stopped ]; do sleep 1; done; \
+         put 0 & one=$!; put 1 & two=$!; touch /share/writing; wait $one; wait $two; put 0; put 1"
+    );
+    let servers = cluster.processes().into_iter().filter(|(label, _)| label.starts_with("cs"));
+    let servers: Vec<u32> = servers.map(|(_, pid)| pid).collect();
+    std::thread::scope(|scope| {
+        let mut command = Command::new(&program);
+        command.arg("--share").arg(&share).arg("--").arg(commands);
+        let run = scope.spawn(move || process::run(&mut command, HANGS + STALL).must_succeed("the guest"));
+        let reached = |step: &str| (share.join(step).exists() || run.is_finished()).then_some(());
+        process::poll("the guest has its devices", HANGS, || reached("ready"));
+        servers.iter().for_each(|pid| process::signal(*pid, libc::SIGSTOP));
+        std::fs::write(share.join("stopped"), "").expect("write a file");
+        process::poll("the guest writes", HANGS, || reached("writing"));
+        let begun = process::now();
+        process::poll("the stall is over", HANGS + STALL, || (begun.elapsed() > STALL).then_some(()));
+        let has_waited = !run.is_finished();
+        servers.iter().for_each(|pid| process::signal(*pid, libc::SIGCONT));
+        run.join().expect("the writes succeed");
+        assert!(has_waited, "the writes did not stall");
+    });
+}

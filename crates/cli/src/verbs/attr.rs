@@ -4,6 +4,7 @@ use crate::context::{Context, unexpected};
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::LocalClient;
+use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
 use clap::Args;
@@ -13,9 +14,9 @@ use std::path::{Path, PathBuf};
 /// Options of `get-attr`.
 #[derive(Args, Debug)]
 pub struct GetAttrArgs {
-    /// Directory or file on a mount; or with -p a path inside the cluster.
+    /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
-    /// The path is inside the cluster, from its root; nothing needs to be mounted.
+    /// Interprets the path relative to the cluster's root; no mount is needed.
     #[arg(short = 'p')]
     in_cluster: bool,
 }
@@ -23,13 +24,13 @@ pub struct GetAttrArgs {
 /// Options of `set-attr`.
 #[derive(Args, Debug)]
 pub struct SetAttrArgs {
-    /// Everything below the path too.
+    /// Also changes all files and directories below the path.
     #[arg(short = 'R')]
     recursive: bool,
-    /// The path is inside the cluster, from its root; nothing needs to be mounted.
+    /// Interprets the path relative to the cluster's root; no mount is needed.
     #[arg(short = 'p')]
     in_cluster: bool,
-    /// Directory or file.
+    /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
     /// `replicas=N[:M]`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `chunk-size=SIZE`.
     #[arg(required = true)]
@@ -51,28 +52,38 @@ pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
     words.iter().map(pair).collect()
 }
 
-/// What is mounted where a file of a cluster lies, as `cairn://NAME`.
-fn source_of(meta: &std::fs::Metadata) -> Option<String> {
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let device = format!("{}:{}", libc::major(meta.dev()), libc::minor(meta.dev()));
-    let line = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&device))?;
-    Some(line.split_once(" - fuse.cairn ")?.1.split(' ').next()?.to_owned())
+/// The cluster and inode that a path argument refers to.
+struct Target {
+    context: Context,
+    /// None with `-p`: the metadata servers resolve the path.
+    inode: Option<InodeId>,
 }
 
-/// Finds the inode of a path; on a mount the inode number is the one of the cluster `name`.
-async fn inode_of(client: &LocalClient, name: &str, path: &Path, in_cluster: bool) -> Result<InodeId> {
-    if !in_cluster {
-        let meta = std::fs::symlink_metadata(path).with_context(|| format!("look at {}", path.display()))?;
-        let path = path.display();
-        return match source_of(&meta) {
-            Some(source) if source == format!("cairn://{name}") => Ok(InodeId(meta.ino())),
-            // The same number is another file there.
-            Some(source) => Err(usage(format!(
-                "{path} is on a mount of {source}, and cluster {name} is asked: say with -c which one is meant, or use -p \
-                 with a path inside the cluster"
-            ))),
-            None => bail!("{path} is not on a mounted cluster; mount it, or use -p with a path inside the cluster"),
-        };
+/// A path on a mount belongs to that mount's cluster, and its inode number is the cluster's.
+fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Result<Target> {
+    if in_cluster {
+        return Ok(Target { context: context.clone(), inode: None });
+    }
+    let shown = path.display();
+    let meta = std::fs::symlink_metadata(path).with_context(|| format!("access {shown}"))?;
+    let Some(cluster) = MountEntry::of_device(meta.dev()).and_then(|mount| mount.cluster(path)) else {
+        bail!("{shown} is not on a mounted cluster; mount it, or use -p with a path inside the cluster");
+    };
+    let context = context.or_cluster(&cluster);
+    let named = context.name()?;
+    if named != cluster {
+        // The same inode number is another file there.
+        return Err(usage(format!(
+            "{shown} is on a mount of cairn://{cluster}, but cluster {named} is selected; omit -c and unset \
+             CAIRN_CLUSTER, or use -p with a path inside the cluster"
+        )));
+    }
+    Ok(Target { context, inode: Some(InodeId(meta.ino())) })
+}
+
+async fn inode_of(client: &LocalClient, known: Option<InodeId>, path: &Path) -> Result<InodeId> {
+    if let Some(inode) = known {
+        return Ok(inode);
     }
     let path = std::os::unix::ffi::OsStrExt::as_bytes(path.as_os_str()).to_vec();
     let named = || format!("look up {} in the cluster", String::from_utf8_lossy(&path));
@@ -84,8 +95,9 @@ async fn inode_of(client: &LocalClient, name: &str, path: &Path, in_cluster: boo
 
 /// Runs `get-attr`.
 pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
+    let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let pairs = context.block_on(async |client| {
-        let inode = inode_of(&client, context.name()?, &args.path, args.in_cluster).await?;
+        let inode = inode_of(&client, inode, &args.path).await?;
         match client.call(MdsRequest::AttributesGet { inode }).await? {
             MdsReply::Pairs(pairs) => Ok(pairs),
             other => Err(unexpected(&other)),
@@ -96,7 +108,7 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&map)?);
         return Ok(());
     }
-    println!("Cluster {}, {}:", context.name()?, args.path.display());
+    println!("Cluster {}, {}:", context.name()?, crate::quote::escape(&args.path.to_string_lossy()));
     pairs.iter().for_each(|(key, value)| println!("  {key}={value}"));
     Ok(())
 }
@@ -104,8 +116,9 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
 /// Runs `set-attr`.
 pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
     let pairs = parse(&args.pairs)?;
+    let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let changed = context.block_on(async |client| {
-        let mut queue = vec![inode_of(&client, context.name()?, &args.path, args.in_cluster).await?];
+        let mut queue = vec![inode_of(&client, inode, &args.path).await?];
         let mut changed = 0u64;
         while let Some(inode) = queue.pop() {
             let outcome = client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await;

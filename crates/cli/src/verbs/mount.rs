@@ -1,28 +1,39 @@
 //! `cairn mount`: the namespace of a cluster as a file system. Also what mount(8) runs for `mount -t fuse.cairn`.
 
+mod helper;
+
+pub use helper::run_as_mount_helper;
+
 use crate::context::Context;
 use crate::exit;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{Client, OnNoSpace, PATIENCE_MAX};
-use cairn_fuse::{Ender, MountOptions};
+use cairn_client::{Client, ConnectError, OnNoSpace, PATIENCE_MAX};
+use cairn_fuse::{Ender, MountEntry, MountOptions};
 use cairn_wire::mds::SessionKind;
 use clap::Args;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 /// Printed by the process in the background once the mount works.
 const READY: &str = "mounted";
 /// Between two looks whether the users of a mount that is to end are still served.
-const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_millis(500);
-/// Set for the process in the background: it tells its failure on standard output.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// Starts a line of the background process that reports progress, not a failure.
+const WAITING: &str = "waiting for the metadata servers";
+/// Pause between two attempts to connect.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Appended to the arguments of the background process.
+const FOREGROUND: &str = "--foreground";
+/// Set for the background process, to the id of its parent. That process reports a failure on standard output.
 const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
 
 /// Options of `mount`.
 #[derive(Args, Debug)]
 pub struct MountArgs {
-    /// Where to mount.
+    /// Mount point.
     dir: PathBuf,
     /// Fails writes with ENOSPC when the cluster is full; by default they wait for space.
     #[arg(long)]
@@ -30,19 +41,19 @@ pub struct MountArgs {
     /// Mounts read-only.
     #[arg(long)]
     read_only: bool,
-    /// Where the mount writes its log.
+    /// Appends the log to this file.
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
-    /// Threads that take requests from the kernel.
+    /// Number of threads that read requests from the kernel.
     #[arg(long)]
     threads: Option<usize>,
-    /// Only the mounting user may look inside.
+    /// Allows access only for the user who mounts.
     #[arg(long)]
     private: bool,
-    /// Lets the kernel keep written data; for file systems used by one mount at a time.
+    /// Uses the kernel's write-back cache, which makes small writes faster.
     #[arg(long)]
     writeback: bool,
-    /// Options as mount(8) takes them, separated by commas; `-o LIST` behind `mount` says the same.
+    /// Comma-separated mount options, as for mount(8). After `mount`, `-o LIST` means the same.
     #[arg(long = "options", value_name = "LIST")]
     options: Vec<String>,
     /// Stays in the foreground.
@@ -52,42 +63,63 @@ pub struct MountArgs {
 
 /// Runs `mount`.
 pub fn run(context: &Context, args: &MountArgs) -> Result<()> {
-    context.key()?;
-    prepare(&args.dir)?;
-    let options = options_of(context, args)?;
-    if args.foreground { serve(context, &options) } else { go_to_background(&options, std::env::args_os().skip(1)) }
+    let mut probe = MountOptions::new("", &args.dir);
+    apply(args, &mut probe)?;
+    if probe.remount {
+        return remount(&probe);
+    }
+    let mut options = MountOptions::new(context.name()?, &args.dir);
+    apply(args, &mut options)?;
+    start(context, &options)
 }
 
-/// Checks the mount point. A mount whose process died, or that was revoked, is taken away: nothing could be reached
-/// through it any more.
+fn start(context: &Context, options: &MountOptions) -> Result<()> {
+    context.key()?;
+    prepare(&options.mountpoint)?;
+    if options.foreground { serve(context, options) } else { go_to_background(options, std::env::args_os().skip(1)) }
+}
+
+fn remount(options: &MountOptions) -> Result<()> {
+    let dir = options.mountpoint.display();
+    let Some(entry) = MountEntry::at(&options.mountpoint).filter(MountEntry::is_cairn) else {
+        bail!("cannot remount {dir}: no cluster is mounted there");
+    };
+    match cairn_fuse::remount(&entry, options) {
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
+            bail!("cannot remount {dir} read-only: a file is open for writing; `fuser -vm` lists the processes")
+        }
+        other => other.with_context(|| format!("remount {dir}"))?,
+    }
+    let ignored = cairn_fuse::ignored_by_remount(&entry, options);
+    if !ignored.is_empty() {
+        eprintln!("note: a remount does not change {}; that takes a new mount", ignored.join(", "));
+    }
+    Ok(())
+}
+
+/// Checks the mount point. A mount whose process died, or that was revoked, is unusable and is unmounted first.
 fn prepare(dir: &Path) -> Result<()> {
-    let fate = match std::fs::metadata(dir) {
-        Ok(known) if known.is_dir() && is_ours(dir) => {
-            bail!("{} is mounted already; use it, or run `umount {}` first", dir.display(), dir.display())
+    let ours = || MountEntry::at(dir).filter(MountEntry::is_cairn);
+    let state = match std::fs::metadata(dir) {
+        Ok(known) if known.is_dir() && ours().is_some() => {
+            bail!("{} is already mounted; unmount it first, or use `-o remount`", dir.display())
         }
         Ok(known) if known.is_dir() => return Ok(()),
+        Ok(_) => bail!("{} is not a directory", dir.display()),
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => "whose process died",
-        Err(error) if error.raw_os_error() == Some(libc::ESHUTDOWN) && is_ours(dir) => "that was revoked",
-        _ => bail!("{} is not a directory; make it first", dir.display()),
+        Err(error) if error.raw_os_error() == Some(libc::ESHUTDOWN) && ours().is_some() => "that was revoked",
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            bail!("the mount point {} does not exist; create the directory first", dir.display())
+        }
+        Err(error) => return Err(error).with_context(|| format!("access the mount point {}", dir.display())),
     };
-    if !is_ours(dir) {
-        bail!("{} is a mount whose process died; run `umount {}` first", dir.display(), dir.display());
-    }
-    eprintln!("{} was a mount {fate}: it is taken away", dir.display());
-    cairn_fuse::mount::unmount(dir, true).with_context(|| format!("run `fusermount3 -u {}` first", dir.display()))?;
+    let Some(entry) = ours() else {
+        bail!("{} is a mount whose process died; unmount it first", dir.display());
+    };
+    eprintln!("{} is a mount {state}; unmounting it", dir.display());
+    cairn_fuse::mount::unmount(&entry.mountpoint, true)
+        .with_context(|| format!("unmount {}; try `fusermount3 -u`", dir.display()))?;
     prepare(dir)
-}
-
-/// True when the topmost mount on `dir` is one of this program.
-fn is_ours(dir: &Path) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    let name = absolute.to_string_lossy().trim_end_matches('/').replace(' ', "\\040");
-    let kind = |line: &str| {
-        let mut fields = line.split(' ').skip(1);
-        (fields.next() == Some(name.as_str())).then(|| fields.next() == Some("fuse.cairn"))
-    };
-    table.lines().rev().find_map(kind) == Some(true)
 }
 
 /// The words of the command line with `-o LIST` behind `mount` as `--options LIST`: everywhere else `-o` is the output
@@ -114,22 +146,18 @@ pub fn with_mount_options(words: impl Iterator<Item = std::ffi::OsString>) -> Ve
     out
 }
 
-fn options_of(context: &Context, args: &MountArgs) -> Result<MountOptions> {
-    let mut options = MountOptions::new(context.name()?, &args.dir);
-    options.read_only = args.read_only;
-    options.fail_on_no_space = args.fail_on_nospace;
+fn apply(args: &MountArgs, options: &mut MountOptions) -> Result<()> {
+    let flags = [
+        (args.read_only, "ro"),
+        (args.fail_on_nospace, "fail-on-nospace"),
+        (args.writeback, "writeback"),
+        (args.private, "noallow_other"),
+        (args.foreground, "foreground"),
+    ];
     options.log_file = args.log_file.clone();
-    options.writeback = args.writeback;
-    if let Some(threads) = args.threads {
-        options.threads = threads;
-    }
-    if args.private {
-        options.allow_other = false;
-    }
-    for list in &args.options {
-        options.apply(list)?;
-    }
-    Ok(options)
+    options.threads = args.threads.unwrap_or(options.threads);
+    let flags = flags.into_iter().filter_map(|(is_set, option)| is_set.then_some(option));
+    Ok(flags.chain(args.options.iter().map(String::as_str)).try_for_each(|list| options.apply(list))?)
 }
 
 fn serve(context: &Context, options: &MountOptions) -> Result<()> {
@@ -140,14 +168,51 @@ fn serve(context: &Context, options: &MountOptions) -> Result<()> {
     outcome
 }
 
-fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()> {
+/// Connects to the cluster, trying again for `connect-wait` seconds while its metadata servers are unreachable.
+#[expect(clippy::disallowed_methods, reason = "a command that waits for servers to start")]
+fn connect(context: &Context, options: &MountOptions) -> Result<Client> {
     let purpose = format!("mount {}", options.mountpoint.display());
-    let mut config = context.client_config(SessionKind::Client, &purpose)?;
-    // Where writes wait for room, the mount does the waiting.
-    config.on_no_space = OnNoSpace::Fail;
-    // By fstab it may start together with the whole cluster.
-    config.patience = PATIENCE_MAX;
-    let mounted = cairn_fuse::mount(Client::spawn(config)?, options)?;
+    let (begun, limit) = (Instant::now(), Duration::from_secs(options.connect_wait_seconds.unwrap_or(0)));
+    let mut is_first = true;
+    loop {
+        let mut config = context.client_config(SessionKind::Client, &purpose)?;
+        // Where writes wait for free space, the mount does the waiting.
+        config.on_no_space = OnNoSpace::Fail;
+        config.patience = PATIENCE_MAX;
+        let outcome = Client::spawn(config);
+        if is_abandoned() {
+            outcome.map(Client::shutdown).ok();
+            bail!("the mount command was interrupted; not mounting");
+        }
+        match outcome {
+            Err(error @ ConnectError::Unreachable { refused: None, .. }) if begun.elapsed() < limit => {
+                if std::mem::take(&mut is_first) {
+                    report_waiting(&error, limit);
+                }
+                std::thread::sleep(RETRY_PAUSE);
+            }
+            outcome => return Ok(outcome?),
+        }
+    }
+}
+
+fn report_waiting(error: &ConnectError, limit: Duration) {
+    let how_long =
+        if limit.as_secs() == u64::MAX { String::new() } else { format!(" for up to {} s", limit.as_secs()) };
+    let text = format!("{WAITING}{how_long}: {error}");
+    eprintln!("{text}");
+    if std::env::var_os(BACKGROUND).is_some() {
+        tell!("{text}");
+    }
+}
+
+/// True in the background process when the command that started it has exited, as after Ctrl-C.
+fn is_abandoned() -> bool {
+    std::env::var(BACKGROUND).is_ok_and(|parent| parent != std::os::unix::process::parent_id().to_string())
+}
+
+fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()> {
+    let mounted = cairn_fuse::mount(connect(context, options)?, options)?;
     unmount_on_signal(mounted.mountpoint().to_owned(), mounted.ender())?;
     tell!("{READY}");
     Ok(mounted.wait()?)
@@ -189,7 +254,7 @@ fn unmount_on_signal(mountpoint: PathBuf, ender: Ender) -> Result<()> {
 
 fn take_away(mountpoint: &Path) {
     if cairn_fuse::mount::unmount(mountpoint, false).is_err() {
-        eprintln!("{} is in use; it ends with its last user", mountpoint.display());
+        eprintln!("{} is in use; detaching it, and exiting when it is no longer used", mountpoint.display());
         let _ = cairn_fuse::mount::unmount(mountpoint, true);
     }
 }
@@ -227,48 +292,27 @@ fn go_to_background(options: &MountOptions, words: impl Iterator<Item = std::ffi
     let mut command = Command::new(std::env::current_exe()?);
     // Under the same name: the mount helper takes its own kind of arguments.
     command.arg0(std::env::args_os().next().unwrap_or_default());
-    command.args(words).arg("--foreground");
+    command.args(words).arg(FOREGROUND);
     // Whoever started this one may wait until nobody has its standard error any more.
     command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
     command.stderr(log_for(options).map_or_else(|_| Stdio::null(), Stdio::from));
-    command.env(BACKGROUND, "1");
+    command.env(BACKGROUND, std::process::id().to_string());
     let mut child = command.spawn().context("start the mount in the background")?;
     let stdout = child.stdout.take().context("the child has a pipe")?;
-    let mut line = String::new();
-    BufReader::new(stdout).read_line(&mut line)?;
-    if line.trim() == READY {
-        return Ok(());
-    }
-    let code = child.wait()?.code().unwrap_or(exit::FAILED);
-    let reason = if line.trim().is_empty() { "the mount ended without a word" } else { line.trim() };
-    Err(exit::Ended { reason: reason.to_owned(), code }.into())
-}
-
-/// When mount(8) runs us as `mount.fuse.cairn cairn://NAME DIR [-o OPTIONS]`: mounts and gives the exit code.
-pub fn run_as_mount_helper() -> Option<i32> {
-    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let own_name = PathBuf::from(arguments.first()?).file_name()?.to_string_lossy().into_owned();
-    if !own_name.starts_with("mount.") {
-        return None;
-    }
-    match mount_from_fstab(&arguments[1..]) {
-        Ok(()) => Some(exit::DONE),
-        Err(error) => {
-            eprintln!("{own_name}: {error:#}");
-            Some(exit::code_of(&error))
+    let mut reason = "the mount process exited without a message".to_owned();
+    for line in BufReader::new(stdout).lines() {
+        let line = line?;
+        if line == READY {
+            return Ok(());
+        } else if line.starts_with(WAITING) {
+            eprintln!("{line}");
+        } else {
+            reason = line;
+            break;
         }
     }
-}
-
-fn mount_from_fstab(arguments: &[String]) -> Result<()> {
-    let request = cairn_fuse::parse_mount_args(arguments)?;
-    let context = Context::of(&request.cluster, &cairn_client::cluster::config_dir());
-    context.key()?;
-    prepare(&request.options.mountpoint)?;
-    if request.foreground || arguments.iter().any(|word| word == "--foreground") {
-        return serve(&context, &request.options);
-    }
-    go_to_background(&request.options, std::env::args_os().skip(1))
+    let code = child.wait()?.code().unwrap_or(exit::FAILED);
+    Err(exit::Ended { reason, code }.into())
 }
 
 #[cfg(test)]

@@ -1,0 +1,82 @@
+//! The mount helper: what runs for `mount -t fuse.cairn` and for a line in fstab. Source: mount(8), "External helpers".
+//!
+//! mount(8) runs `/sbin/mount.fuse.cairn`, a link to this program. Without the link it runs `mount.fuse`, which runs
+//! `cairn SOURCE DIRECTORY -o OPTIONS`.
+
+use super::{FOREGROUND, remount, start};
+use crate::context::Context;
+use crate::exit;
+use anyhow::{Result, bail};
+use cairn_fuse::{MountArgs, MountEntry};
+use std::path::Path;
+
+/// How long a mount by mount(8) waits for the metadata servers by default. At boot they may still be starting.
+const CONNECT_WAIT_SECONDS: u64 = 120;
+
+/// If this process was started as a mount helper, does the helper's work and returns the exit code.
+pub fn run_as_mount_helper() -> Option<i32> {
+    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let (program, arguments) = arguments.split_first()?;
+    let own_name = Path::new(program).file_name()?.to_string_lossy();
+    if !own_name.starts_with("mount.") && !is_from_mount_fuse(arguments) {
+        return None;
+    }
+    match run(&own_name, arguments) {
+        Ok(()) => Some(exit::DONE),
+        Err(error) => {
+            eprintln!("{own_name}: {}", exit::in_words(&error));
+            Some(exit::code_of(&error))
+        }
+    }
+}
+
+/// `mount.fuse` reduces the source `cairn#NAME` to `NAME`, which looks like a command. Its call is recognized by the
+/// option list, to which it always adds `dev` or `nodev`, and `suid` or `nosuid`.
+fn is_from_mount_fuse(arguments: &[String]) -> bool {
+    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let ([source, _, "-o", list] | [source, _, "-o", list, FOREGROUND]) = words[..] else { return false };
+    let has = |flag: &str| list.split(',').any(|option| option.strip_prefix("no").unwrap_or(option) == flag);
+    source != "mount" && !source.starts_with('-') && has("dev") && has("suid")
+}
+
+fn run(own_name: &str, arguments: &[String]) -> Result<()> {
+    let MountArgs { cluster, mut options, fake, unknown, .. } = cairn_fuse::parse_mount_args(arguments)?;
+    for option in unknown {
+        eprintln!("{own_name}: ignoring unknown mount option `{option}`");
+    }
+    if fake {
+        return Ok(());
+    }
+    if options.remount {
+        // mount(8) passes the complete list of flags, and omits these two because they are the defaults.
+        options.given.splice(0..0, ["exec", "async"].map(str::to_owned));
+        return remount(&options);
+    }
+    // `mount -a` skips a line only if its source equals that in the mount table. That is not so for `cairn#NAME` or
+    // with `fsname=`, so it calls the helper again.
+    let dir = options.mountpoint.display();
+    let mounted = MountEntry::at(&options.mountpoint).filter(|_| options.mountpoint.is_dir());
+    if let Some(entry) = mounted.filter(|entry| entry.cluster(&entry.mountpoint).as_ref() == Some(&cluster)) {
+        if options.read_only && !entry.has("ro") {
+            bail!("{dir} is already mounted read-write; use `-o remount,ro`");
+        }
+        eprintln!("{own_name}: cluster {cluster} is already mounted on {dir}; its options are unchanged");
+        return Ok(());
+    }
+    options.connect_wait_seconds.get_or_insert(CONNECT_WAIT_SECONDS);
+    start(&Context::of(&cluster, &cairn_client::cluster::config_dir()), &options)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_call_by_mount_fuse_is_told_from_a_command() {
+        let is_helper = |line: &str| super::is_from_mount_fuse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert!(is_helper("cairn://stor1 /mnt -o rw,nosuid,nodev"));
+        assert!(is_helper("stor1 /mnt -o rw,dev,suid"));
+        assert!(is_helper("kv /mnt -o rw,nodev,suid --foreground"));
+        assert!(!is_helper("mount /mnt -o rw,dev,suid"));
+        assert!(!is_helper("get-attr /mnt -o json"));
+        assert!(!is_helper("mont /mnt -o ro"));
+    }
+}

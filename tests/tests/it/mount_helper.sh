@@ -1,0 +1,83 @@
+#!/bin/bash
+# Run by mount_helper.rs in a private mount namespace, with a scratch directory as its argument.
+set -Eeuo pipefail
+export LC_ALL=C LIBMOUNT_UTAB=$1/utab
+cd "$1"
+dir=$PWD/m
+mkdir m sbin
+trap 'umount -l "$dir" 2>/dev/null || true' EXIT
+trap 'echo "failed at line $LINENO: $BASH_COMMAND" >&2' ERR
+
+# This namespace's copies of other mounts would keep their servers from exiting.
+findmnt -ln -t fuse.cairn -o TARGET | xargs -r -d '\n' -n 1 umount -lcin || true
+cp -L "$(command -v mount.fuse)" sbin/mount.fuse
+mount --bind sbin /sbin
+ln -s "$(command -v cairn)" sbin/mount.fuse.cairn
+
+fstab() { echo "$1 $dir $2 log=$PWD/log,$3 0 0" > fstab; }
+mounted() { [ "$(grep -c " $dir " /proc/self/mounts)" = "$1" ]; }
+flags() { [[ $(findmnt -n -o VFS-OPTIONS "$dir") == "$1",noatime ]]; }
+fails() { # fails MESSAGE COMMAND...
+  if "${@:2}" > output 2>&1; then return 1; fi
+  grep -q -e "$1" output || { cat output >&2; return 1; }
+}
+
+# Each source form can be mounted twice. The attribute commands find the cluster through the mount.
+each_source() {
+  for line in 'cairn://quickstart fuse.cairn _netdev,nofail' 'cairn#quickstart fuse.cairn _netdev' \
+    'cairn://quickstart fuse.cairn fsname=data' "$@"; do
+    read -r source type options <<< "$line"
+    fstab "$source" "$type" "nosuid,nodev,$options"
+    mount -T fstab -a
+    mount -T fstab -a
+    mounted 1
+    flags rw,nosuid,nodev
+    env -u CAIRN_CLUSTER cairn set-attr m tier=0
+    env -u CAIRN_CLUSTER cairn get-attr m | grep 'Cluster quickstart' > /dev/null
+    umount m
+  done
+}
+each_source 'vstorage://quickstart fuse.cairn _netdev'
+
+fstab cairn://quickstart fuse.cairn allow-suid,allow-dev
+mount -T fstab -a
+flags rw
+umount m
+
+# -f mounts nothing, and -s tolerates unknown options.
+fstab cairn://quickstart fuse.cairn _netdev
+timeout 60 mount -T fstab -fav
+mounted 0
+fstab cairn://quickstart fuse.cairn frobnicate,noexec
+fails frobnicate mount -T fstab "$dir"
+mount -T fstab -s "$dir"
+fails 'cluster other is selected' cairn -c other get-attr m
+
+# A remount changes the flags that are named and keeps the others.
+: > fstab
+mount -T fstab -o remount,ro "$dir"
+flags ro,nosuid,nodev,noexec
+fails 'Read-only file system' touch m/f
+mount -T fstab -o remount,rw,exec "$dir"
+flags rw,nosuid,nodev
+exec 3> m/f
+fails 'open for writing' mount -T fstab -o remount,ro "$dir"
+exec 3>&-
+cairn mount m -o remount,noexec,suid
+flags rw,nodev,noexec
+mounted 1
+umount m
+fails 'no cluster is mounted' cairn mount m -o remount,ro
+
+if [ ! -e /sys/fs/selinux/enforce ]; then
+  fails 'needs SELinux' cairn mount m -o "log=$PWD/log,"'context="system_u:object_r:nfs_t:s0:c1,c2"'
+  mounted 0
+fi
+
+# Without the link, mount.fuse runs cairn from the shell's default path.
+mv sbin/mount.fuse.cairn sbin/cairn
+each_source 'cairn#quickstart fuse _netdev'
+mount -T fstab "$dir"
+mount -T fstab -o remount,ro "$dir"
+flags ro,nosuid,nodev
+umount m

@@ -1,0 +1,50 @@
+//! The systemd units in `packaging/`, and the options that they rely on.
+
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS, poll};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+
+/// The values of a setting in a unit file.
+fn settings(unit: &str, name: &str) -> Vec<String> {
+    let path = format!("{}/../packaging/systemd/{unit}", env!("CARGO_MANIFEST_DIR"));
+    let text = std::fs::read_to_string(path).expect("read the unit");
+    text.lines().filter_map(|line| Some(line.strip_prefix(name)?.strip_prefix('=')?.to_owned())).collect()
+}
+
+#[test]
+fn the_chunk_server_unit_does_not_restrict_devices() {
+    for name in ["ProtectClock", "PrivateDevices", "DeviceAllow", "DevicePolicy"] {
+        assert_eq!(settings("cairn-csd@.service", name), [""; 0], "{name} would block --device");
+    }
+}
+
+#[test]
+fn the_mount_unit_does_not_put_its_escaped_instance_in_a_glob() {
+    let [pattern] = &settings("cairn-mount@.service", "EnvironmentFile")[..] else { panic!("one file is expected") };
+    assert!(!pattern.contains("%i"), "a hyphen in the mount point is a backslash in %i");
+    let copy = format!(" /etc/cairn/mount-%i.conf {}", pattern.trim_start_matches('-'));
+    assert!(settings("cairn-mount@.service", "ExecStartPre").iter().any(|command| command.ends_with(&copy)));
+}
+
+#[test]
+fn the_nbd_socket_gets_its_mode_and_group() {
+    let mut cluster = Cluster::start_sized(HANGS, "512M");
+    cluster.cairn(&["volume", "create", "v", "16M"]).must_succeed("volume create");
+    let socket = cluster.beside("v.sock");
+    let serve = ["nbd", "serve", "v", "--no-tcp", "--unix", socket.to_str().expect("UTF-8")];
+    let own_group = std::fs::metadata(cluster.dir()).expect("stat").gid();
+    let group = if process::is_root() { 4321 } else { own_group };
+    for (option, expected) in
+        [(format!("--unix-group={group}"), (0o660, group)), ("--unix-mode=0606".to_owned(), (0o606, own_group))]
+    {
+        cluster.run_by_hand("export", &[&serve[..], &[&option]].concat());
+        poll("the socket accepts connections", HANGS, || UnixStream::connect(&socket).ok());
+        let known = std::fs::metadata(&socket).expect("stat");
+        assert_eq!((known.mode() & 0o7777, known.gid()), expected, "{option}");
+        assert!(cluster.stop_by_hand("export").success());
+    }
+    for (option, cause) in [("--unix-mode=rw", "octal"), ("--unix-group=no-such-group", "no such group")] {
+        cluster.cairn(&[&serve[..], &[option]].concat()).must_fail(option, 2, cause);
+    }
+}
