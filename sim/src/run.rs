@@ -7,7 +7,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Seeds with these remainders have small limits ([`cairn_stdx::limit!`]), so that work takes several commands or
-/// pages. None of the regression list has one, nor any that shows a planted bug.
+/// pages. A regression seed that has one must show its defect with and without them.
 const SEEDS_SMALL_LIMITS_OF: u64 = 67;
 const SEEDS_SMALL_LIMITS: [u64; 19] = [7, 9, 12, 13, 21, 24, 28, 29, 31, 32, 49, 52, 54, 55, 57, 61, 62, 65, 66];
 

@@ -32,6 +32,8 @@ pub(crate) struct Calls {
     pub strangers: BTreeMap<u64, (MdsId, LinkId)>,
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
+    /// Removals of metadata servers that are about to be refused, each with the log index that must be applied first.
+    removals: VecDeque<(u64, MdsId, Asked, Call)>,
     peers: BTreeMap<LinkId, (NodeId, Level)>,
     sessions: BTreeMap<ClientId, LinkId>,
     servers: BTreeMap<CsId, LinkId>,
@@ -156,7 +158,7 @@ impl<B: Base> MdsCore<B> {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
             return self.room_reported(link, mds, report, effects);
         }
-        if self.calls.writes.len() + self.calls.reads.len() >= CALLS_MAX {
+        if self.calls.writes.len() + self.calls.reads.len() + self.calls.removals.len() >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
@@ -187,19 +189,34 @@ impl<B: Base> MdsCore<B> {
                     self.calls.drop_read(token, &MdsError::Unavailable(error.to_string()), effects);
                 }
             }
-            MdsRequest::MdsRemove { mds }
-                if self.leading
-                    && let Some(why) = self.would_lose_majority(*mds) =>
-            {
-                send_answer(asked, &Err(MdsError::Refused(why)), effects);
+            &MdsRequest::MdsRemove { mds } if self.leading && self.would_lose_majority(mds).is_some() => {
+                self.calls.removals.push_back((self.consensus.status().last, mds, asked, call));
+                self.decide_removals(now, effects);
             }
             _ => self.propose_call(now, asked, call, effects),
+        }
+    }
+
+    /// Refuses removals that would cost the majority. A refusal tells the operator that the server stays, but the call
+    /// may be a retry whose first attempt is already in the log. So it waits until that part of the log is applied.
+    fn decide_removals(&mut self, now: Now, effects: &mut Effects) {
+        while let Some((_, mds, asked, call)) =
+            self.calls.removals.pop_front_if(|(index, ..)| *index <= self.applied || !self.leading)
+        {
+            match self.would_lose_majority(mds).filter(|_| self.leading) {
+                Some(why) => send_answer(asked, &Err(MdsError::Refused(why)), effects),
+                None => self.propose_call(now, asked, call, effects),
+            }
         }
     }
 
     /// Why the metadata servers that would remain without one of them could not go on, if so: too few of them answer.
     fn would_lose_majority(&self, leaves: MdsId) -> Option<String> {
         let leaving: Vec<MdsId> = self.meta.members_leaving().collect();
+        // The removal was accepted earlier, or there is nothing to remove: the state machine has the answer.
+        if leaving.contains(&leaves) || !self.meta.members().any(|member| member.mds == leaves) {
+            return None;
+        }
         let status = self.consensus.status();
         let stay = |id: &MdsId| *id != leaves && !leaving.contains(id);
         let rest: Vec<MdsId> = status.members.voters.keys().copied().filter(stay).collect();
@@ -287,6 +304,7 @@ impl<B: Base> MdsCore<B> {
 
     /// Answers the reads whose index has been applied.
     pub(crate) fn answer_reads(&mut self, now: Now, effects: &mut Effects) {
+        self.decide_removals(now, effects);
         while let Some(&(token, index)) = self.calls.ready.front() {
             if index > self.applied {
                 return;

@@ -342,6 +342,51 @@ fn a_link_to_another_server_that_is_closed_here_is_opened_anew() {
     assert!(after.len() == 1 && after != before, "{after:?}");
 }
 
+/// Admits MDS#2, which never answers.
+fn admit_second(lone: &mut Lone, admin: ClientId) -> MdsId {
+    let addr = SocketAddr::from(([127, 0, 0, 1], 3));
+    lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/srv/mds".to_owned(), nonce: 9 }).unwrap();
+    MdsId(2)
+}
+
+/// From here on the leader needs the vote of MDS#3, which never answers.
+fn add_silent_voter(lone: &mut Lone) {
+    lone.core.consensus.propose_change(0, Change::AddVoter(Member { id: MdsId(3), instance: 103 })).unwrap();
+    lone.step(Event::Turn);
+    assert_eq!(lone.core.consensus().status().members.voters.len(), 2);
+}
+
+#[test]
+fn a_removal_that_was_accepted_is_not_refused_when_it_is_retried() {
+    for was_accepted in [false, true] {
+        let mut lone = Lone::start(true);
+        let admin = lone.open_session(ADMIN);
+        let mds = admit_second(&mut lone, admin);
+        if was_accepted {
+            assert_eq!(lone.call(ADMIN, admin, MdsRequest::MdsRemove { mds }), Ok(MdsReply::Done));
+        }
+        add_silent_voter(&mut lone);
+        let id = lone.ask(ADMIN, admin, MdsRequest::MdsRemove { mds });
+        let answer = lone.answers.remove(&(ADMIN, id));
+        assert_eq!(matches!(answer, Some(Err(MdsError::Refused(_)))), !was_accepted, "{answer:?}");
+    }
+}
+
+#[test]
+fn a_removal_is_not_refused_while_the_log_may_hold_its_first_attempt() {
+    let mut lone = Lone::start(true);
+    let admin = lone.open_session(ADMIN);
+    let mds = admit_second(&mut lone, admin);
+    add_silent_voter(&mut lone);
+    // An entry that cannot be committed.
+    lone.ask(ADMIN, admin, MdsRequest::MdsRemove { mds: MdsId(99) });
+    let id = lone.ask(ADMIN, admin, MdsRequest::MdsRemove { mds });
+    assert_eq!(lone.answers.get(&(ADMIN, id)), None);
+    lone.run(5_000);
+    let answer = lone.answers.remove(&(ADMIN, id));
+    assert!(matches!(answer, Some(Err(MdsError::NotLeader { .. }))), "{answer:?}");
+}
+
 /// One that was frozen may have a successor, which admitted the server that speaks.
 #[test]
 fn a_leader_tells_another_server_that_it_was_removed_only_when_a_majority_confirms_it() {
