@@ -190,10 +190,11 @@ impl Run<'_> {
         (best, text)
     }
 
-    fn mutations(&mut self, started: Instant) {
+    fn mutations(&mut self, started: Instant, mut left: u64) {
         let mut rng = Rng::new(self.options.seed);
         let mut fresh = Vec::new();
-        while started.elapsed() < self.options.time && self.report.findings.len() < FINDINGS_MAX {
+        while left > 0 && started.elapsed() < self.options.time && self.report.findings.len() < FINDINGS_MAX {
+            left -= 1;
             // The latest are the least known.
             let last = self.pool.len() as u64;
             let at = if rng.chance(1, 3) { last - 1 - rng.below(last.min(32)) } else { rng.below(last) };
@@ -241,6 +242,14 @@ impl Run<'_> {
 /// # Errors
 /// When the corpus cannot be read.
 pub fn run(target: &Target, options: &Options) -> std::io::Result<Report> {
+    run_at_most(target, options, u64::MAX)
+}
+
+/// Like [`run`], but stops after `mutations` inputs. With unlimited time the result depends only on the seed.
+///
+/// # Errors
+/// When the corpus cannot be read.
+pub fn run_at_most(target: &Target, options: &Options, mutations: u64) -> std::io::Result<Report> {
     let mut inputs: BTreeMap<String, Vec<u8>> = corpus::load(target)?.into_iter().collect();
     for (name, bytes) in (target.seeds)() {
         inputs.entry(format!("seed-{name}")).or_insert(bytes);
@@ -260,7 +269,7 @@ pub fn run(target: &Target, options: &Options) -> std::io::Result<Report> {
     }
     // The corpus does not count against the time box: it is the part that must be run whole.
     let begun = Instant::now();
-    run.mutations(begun);
+    run.mutations(begun, mutations);
     let spent = started.elapsed().as_secs_f64().max(0.001);
     run.report.rate = (run.report.executions as f64 / spent) as u64;
     run.report.edges = run.seen.edges;

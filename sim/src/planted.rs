@@ -175,8 +175,8 @@ pub fn prove(name: &str, seeds_max: Option<u64>) -> Result<Proven, String> {
     prove_each(&wanted, |bug| Search { known: None, seeds_max: seeds_max.unwrap_or(bug.seeds_max) })
 }
 
-/// Proves all planted bugs, as each run of the whole check does: the seed that last showed one is tried first, and
-/// others only when the cores have changed since so that it does not.
+/// Proves all planted bugs, as `cargo xtask reseed` does: the known seed of each is tried first, and others only if a
+/// change to the cores means that it no longer exposes the bug.
 ///
 /// # Errors
 /// When this build carries no planted bugs.
@@ -185,7 +185,7 @@ pub fn prove_all_again() -> Result<Proven, String> {
     prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: bug.seeds_max })
 }
 
-/// The seeds that last showed each planted bug: name, what it breaks, seed. `seeds planted all --keep` writes them.
+/// The seeds that last showed each planted bug: name, what it breaks, seed. `cargo xtask reseed` updates them.
 const KNOWN_SEEDS: &str = include_str!("../planted-seeds.txt");
 
 fn known_seed(bug: &Planted) -> Option<u64> {
@@ -228,14 +228,16 @@ fn find(bug: &Planted, search: &Search) -> Option<u64> {
     let Planted { name, breaks, seeds: (first, apart), fsx, exact, .. } = *bug;
     let Search { known, seeds_max } = *search;
     let options = Options { fsx, planted: Some(name), ..Options::default() };
-    let seeds = known.into_iter().chain((first..).step_by(apart as usize).take(seeds_max as usize));
     let says = |outcome: &Outcome| outcome.broken.as_ref().map(|broken| broken.invariant);
     let counts = |outcome: &Outcome| !exact || says(outcome) == Some(breaks);
-    let tried = run_many(seeds, &options, |summary| !summary.broken.iter().any(counts));
-    let found =
-        tried.broken.into_iter().filter(counts).min_by_key(|outcome| (known != Some(outcome.seed), outcome.seed));
+    let found = known.map(|seed| run(seed, &options)).filter(|outcome| outcome.is_broken() && counts(outcome));
+    let found = found.or_else(|| {
+        let seeds = (first..).step_by(apart as usize).take(seeds_max as usize);
+        let tried = run_many(seeds, &options, |summary| !summary.broken.iter().any(counts));
+        tried.broken.into_iter().filter(counts).min_by_key(|outcome| outcome.seed)
+    });
     let Some(Outcome { seed, broken: Some(broken), .. }) = found else {
-        println!("{name}: NOT FOUND within {seeds_max} seeds (table: {breaks:?})");
+        println!("{name}: NOT FOUND by its known seed {known:?} or within {seeds_max} seeds (table: {breaks:?})");
         return None;
     };
     // A seed that breaks anyway proves nothing about the planted bug.
@@ -275,10 +277,13 @@ mod tests {
         }
     }
 
+    /// By their known seeds only, so that the time this takes is bounded. The soak searches for them.
     #[test]
     #[cfg(feature = "planted")]
     fn planted_bugs_are_found() {
-        let missed = prove_all_again().map(|proven| proven.missed);
-        assert_eq!(missed, Ok(0), "some were missed, see above");
+        let all: Vec<&Planted> = PLANTED.iter().collect();
+        let missed =
+            prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: 0 }).map(|proven| proven.missed);
+        assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
     }
 }

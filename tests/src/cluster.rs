@@ -1,4 +1,4 @@
-//! A quickstart cluster that a test owns: its directory, its processes, its end.
+//! The quickstart cluster of a test, its own or the shared one: its directory, its processes, its end.
 
 use crate::nbd::NbdClient;
 use crate::process::{self, HANGS, Outcome, poll};
@@ -7,13 +7,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-/// Space of each chunk server. It is allocated at once, so it is also what a test takes from the disk, four times.
-const CS_SIZE: &str = "1536M";
 
 /// How the directories of tests begin.
 pub const SCRATCH_PREFIX: &str = "cairn-test";
@@ -21,12 +17,15 @@ pub const SCRATCH_PREFIX: &str = "cairn-test";
 /// A cluster in a directory of its own. Dropping it kills what runs and takes the mounts away.
 pub struct Cluster {
     dir: PathBuf,
+    /// Other tests use it too, so this one must not stop any part of it.
+    is_shared: bool,
     cs_size: &'static str,
     supervisor: Option<Child>,
     by_hand: Vec<(String, Child)>,
     pids: Arc<Mutex<Vec<u32>>>,
     // Dropping the sender ends the watchdog.
     _watchdog: mpsc::Sender<()>,
+    scratch: PathBuf,
     _scratch: tempfile::TempDir,
     /// Time from the start of the command to a cluster that serves.
     pub start_took: Duration,
@@ -44,15 +43,9 @@ pub fn scratch() -> tempfile::TempDir {
     .expect("make a scratch directory")
 }
 
-/// `cairn quickstart` in `dir`. A new cluster gets ports that no other one of this process has, also not while that is
-/// stopped or some of its servers are dead.
+/// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
 pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
-    const PORTS: std::ops::Range<u32> = 10_000..15_000;
-    const EACH: u32 = 10;
-    static STARTED: AtomicU32 = AtomicU32::new(0);
-    // Another process that runs tests most likely begins elsewhere.
-    let number = std::process::id() % PORTS.len() as u32 * 101 + STARTED.fetch_add(1, Ordering::Relaxed);
-    let first = PORTS.start + number * EACH % PORTS.len() as u32;
+    let first = cairn_testkit::reserve_ports(8);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
     command
@@ -61,15 +54,34 @@ pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
 impl Cluster {
     /// Starts a new cluster; after `limit` everything of it is killed, so that whatever waits for it fails.
     pub fn start(limit: Duration) -> Self {
-        Self::start_sized(limit, CS_SIZE)
+        // The space is allocated at once, so a test takes four times as much from the disk.
+        Self::start_sized(limit, cairn_testkit::size("512M", "1536M"))
+    }
+
+    /// A cluster for a test that stops no server and changes no cluster-wide setting.
+    ///
+    /// The gate starts one cluster for all such tests; anywhere else this starts a new one. The test works in
+    /// [`Cluster::work_dir`] and on volumes whose names no other test uses.
+    pub fn shared() -> Self {
+        let Some(dir) = std::env::var_os(cairn_testkit::SHARED_CLUSTER) else { return Self::start(4 * HANGS) };
+        let mut cluster = Self::new(HANGS, "");
+        cluster.dir = std::fs::canonicalize(dir).expect("the shared cluster exists");
+        cluster.is_shared = true;
+        cluster
     }
 
     /// As [`Cluster::start`], with so much space on each chunk server.
     pub fn start_sized(limit: Duration, cs_size: &'static str) -> Self {
+        let mut cluster = Self::new(limit, cs_size);
+        cluster.start_again();
+        cluster
+    }
+
+    fn new(limit: Duration, cs_size: &'static str) -> Self {
         // Every wait of a test has an end of its own, and says for what it waited.
         let limit = limit.max(2 * HANGS);
         let scratch = scratch();
-        let dir = std::fs::canonicalize(scratch.path()).expect("the directory exists").join("q");
+        let path = std::fs::canonicalize(scratch.path()).expect("the directory exists");
         let pids = Arc::new(Mutex::new(Vec::new()));
         let (watchdog, ended) = mpsc::channel();
         let watched = Arc::clone(&pids);
@@ -80,23 +92,23 @@ impl Cluster {
             }
         };
         std::thread::Builder::new().name("watchdog".into()).spawn(watch).expect("start the watchdog");
-        let mut cluster = Self {
-            dir,
+        Self {
+            dir: path.join("q"),
+            is_shared: false,
             cs_size,
             supervisor: None,
             by_hand: Vec::new(),
             pids,
             _watchdog: watchdog,
+            scratch: path,
             _scratch: scratch,
             start_took: Duration::ZERO,
-        };
-        cluster.start_again();
-        cluster
+        }
     }
 
     /// Starts the cluster on what it left behind.
     pub fn start_again(&mut self) {
-        assert!(self.supervisor.is_none(), "the cluster runs already");
+        assert!(self.supervisor.is_none() && !self.is_shared, "the cluster runs already");
         // A killed cluster leaves its list of processes; only a new one says that this start is done.
         let _ = std::fs::remove_file(self.dir.join("pids"));
         let log_path = self.dir.with_extension("log");
@@ -127,12 +139,19 @@ impl Cluster {
 
     /// A scratch directory of the test, beside the cluster's.
     pub fn beside(&self, name: &str) -> PathBuf {
-        self.dir.with_file_name(name)
+        self.scratch.join(name)
     }
 
     /// Its mount point.
     pub fn mount(&self) -> PathBuf {
         self.dir.join("mnt")
+    }
+
+    /// An empty directory on the mount that only this test uses. Later calls return the same one.
+    pub fn work_dir(&self) -> PathBuf {
+        let dir = self.mount().join(self.scratch.file_name().expect("a scratch directory has a name"));
+        std::fs::create_dir_all(&dir).expect("create a directory on the mount");
+        dir
     }
 
     /// URI of the exported volume.
@@ -147,6 +166,7 @@ impl Cluster {
 
     /// Port of the NBD server.
     pub fn nbd_port(&self) -> u16 {
+        assert!(!self.is_shared, "on the shared cluster a test creates and serves its own volume");
         self.state()["nbd_port"].as_u64().expect("a port") as u16
     }
 
@@ -157,7 +177,8 @@ impl Cluster {
 
     /// Label and process id of what runs.
     pub fn processes(&self) -> BTreeMap<String, u32> {
-        let text = std::fs::read_to_string(self.dir.join("pids")).unwrap_or_default();
+        // The servers of the shared cluster are not this test's to signal.
+        let text = std::fs::read_to_string(self.dir.join("pids")).ok().filter(|_| !self.is_shared).unwrap_or_default();
         let words = text.lines().filter_map(|line| line.split_once(' '));
         let mut all: BTreeMap<String, u32> =
             words.filter_map(|(label, pid)| Some((label.to_owned(), pid.trim().parse().ok()?))).collect();
@@ -337,7 +358,7 @@ impl Drop for Cluster {
         for (_, mut child) in self.by_hand.drain(..) {
             let _ = child.kill().and_then(|()| child.wait());
         }
-        while process::is_mounted(&self.mount()) {
+        while !self.is_shared && process::is_mounted(&self.mount()) {
             process::unmount_lazily(&self.mount());
         }
     }

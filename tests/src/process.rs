@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+pub use cairn_testkit::skip;
+
 /// Whatever takes longer than this hangs. A slow machine must not fail a test, so nothing that only waits has less.
 pub const HANGS: Duration = Duration::from_secs(600);
 /// Time between two looks at a condition.
@@ -23,7 +25,7 @@ pub fn binary() -> PathBuf {
     });
     assert!(
         path.is_file(),
-        "{} is missing: build it with `cargo build --release -p cairn`, or name an executable in CAIRN_BIN",
+        "{} is missing: build it with `cargo build` in the same profile, or name an executable in CAIRN_BIN",
         path.display()
     );
     path
@@ -221,15 +223,6 @@ pub fn have_tools(names: &[&str]) -> bool {
         skip(&format!("{} not installed", missing.join(", ")));
     }
     missing.is_empty()
-}
-
-/// Says why a test is not run. The whole check lists it at its end: nobody sees the words of tests that pass.
-pub fn skip(why: &str) {
-    eprintln!("skipped: {why}");
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    let list = binary().with_file_name("skipped");
-    let file = std::fs::File::options().create(true).append(true).open(list);
-    let _ = file.and_then(|mut file| file.write_all(format!("{test}: {why}\n").as_bytes()));
 }
 
 /// True when this process is root; some kernel interfaces want it.

@@ -18,7 +18,7 @@ pub const BLOCK_SIZE: usize = 4096;
 
 /// Something that keeps blocks.
 pub trait Target {
-    /// Reads one block.
+    /// Reads whole blocks from `block` on.
     fn read_block(&mut self, block: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Writes whole blocks from `block` on.
     fn write_blocks(&mut self, block: u64, bytes: &[u8]) -> io::Result<()>;
@@ -99,10 +99,15 @@ impl Model {
     }
 
     /// Reads a block and checks it against what was acknowledged.
-    fn check(&self, target: &mut dyn Target, block: u64, after_crash: bool) -> io::Result<()> {
-        let known = self.versions.get(&block).copied().unwrap_or_default();
+    fn check(&self, target: &mut dyn Target, block: u64) -> io::Result<()> {
         let mut found = vec![0; BLOCK_SIZE];
         target.read_block(block, &mut found)?;
+        self.check_bytes(block, &found, false);
+        Ok(())
+    }
+
+    fn check_bytes(&self, block: u64, found: &[u8], after_crash: bool) {
+        let known = self.versions.get(&block).copied().unwrap_or_default();
         let version = u64::from_le_bytes(found[8..16].try_into().expect("8 bytes"));
         let least = if after_crash { known.flushed } else { known.written };
         assert!(
@@ -116,7 +121,6 @@ impl Model {
             fill(self.seed, block, version, &mut wanted);
         }
         assert!(found == wanted, "block {block} claims version {version} and has other bytes");
-        Ok(())
     }
 
     fn step(&mut self, target: &mut dyn Target, rng: &mut Rng, block_count: u64) {
@@ -127,7 +131,7 @@ impl Model {
                 let from = rng.below(block_count);
                 let next = self.versions.range(from..).next().or_else(|| self.versions.iter().next());
                 match next.map(|(block, _)| *block) {
-                    Some(block) => self.check(target, block, false),
+                    Some(block) => self.check(target, block),
                     None => Ok(()),
                 }
             }
@@ -163,19 +167,28 @@ impl Model {
 
     /// After a crash: takes for written what is there now, once [`Model::check_all`] found it allowed.
     pub fn settle(&mut self, target: &mut dyn Target) {
-        for (block, versions) in &mut self.versions {
-            let mut found = vec![0; BLOCK_SIZE];
-            target.read_block(*block, &mut found).unwrap_or_else(|error| panic!("read block {block}: {error}"));
+        let mut settled = BTreeMap::new();
+        self.read_all(target, |block, found| {
             let version = u64::from_le_bytes(found[8..16].try_into().expect("8 bytes"));
-            *versions = Versions { flushed: version, written: version };
+            settled.insert(block, Versions { flushed: version, written: version });
+        });
+        self.versions = settled;
+    }
+
+    /// Reads every block that was written, adjacent blocks with one request.
+    fn read_all(&self, target: &mut dyn Target, mut visit: impl FnMut(u64, &[u8])) {
+        const RUN_MAX: usize = 256;
+        let blocks: Vec<u64> = self.versions.keys().copied().collect();
+        for run in blocks.chunk_by(|block, next| block + 1 == *next).flat_map(|run| run.chunks(RUN_MAX)) {
+            let mut found = vec![0; run.len() * BLOCK_SIZE];
+            target.read_block(run[0], &mut found).unwrap_or_else(|error| panic!("read blocks {run:?}: {error}"));
+            run.iter().zip(found.chunks_exact(BLOCK_SIZE)).for_each(|(block, bytes)| visit(*block, bytes));
         }
     }
 
     /// Checks every block that was written; gives their number.
     pub fn check_all(&self, target: &mut dyn Target, after_crash: bool) -> usize {
-        for block in self.versions.keys() {
-            self.check(target, *block, after_crash).unwrap_or_else(|error| panic!("read block {block}: {error}"));
-        }
+        self.read_all(target, |block, found| self.check_bytes(block, found, after_crash));
         self.versions.len()
     }
 }

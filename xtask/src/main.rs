@@ -1,13 +1,15 @@
-//! Chores of the workspace: `cargo xtask tidy`, `cargo xtask requirements`, `cargo xtask fuzz`,
-//! `cargo xtask traces`, `cargo xtask ci`.
+//! Development tasks of the workspace. Run `cargo xtask` for the list.
 
+mod check;
 mod ci;
 mod fuzz;
 mod package;
 mod requirements;
 mod schema;
+mod shared_cluster;
+mod soak;
+mod steps;
 mod tidy;
-mod traces;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -30,20 +32,43 @@ fn tracked(root: &Path, ending: &str) -> Vec<PathBuf> {
         .collect()
 }
 
+const USAGE: &str = "usage: cargo xtask TASK
+  ci                  the gate: lints and all tests, at small sizes with fixed seeds
+  check [--base REV]  lints and tests for what differs from main, and its dependants
+  test [OPTIONS]      the tests of the gate, without the lints; options go to nextest
+  soak [--minutes M] [--seed N] [--only PART]...
+                      all tests at full size, then searches with fresh seeds
+  reseed              find new seeds for planted bugs that their known seeds miss
+  traces              compare the traces of two simulator processes
+  fuzz [--coverage] [OPTIONS]
+                      run fuzz targets
+  package [OPTIONS]   build the Debian package
+  schema              add new types and variants to the schema lock
+  tidy                check file lengths, headers and line widths
+  requirements        check docs/requirements.md against the tests";
+
+/// Prints how xtask is called and returns the exit code of a usage error.
+fn usage() -> ExitCode {
+    eprintln!("{USAGE}");
+    ExitCode::from(2)
+}
+
 fn main() -> ExitCode {
     let root = root();
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
     let problems = match std::env::args().nth(1).as_deref() {
         Some("tidy") => tidy::check(&root),
         Some("requirements") => requirements::check(&root),
-        Some("traces") => traces::check(&root),
-        Some("fuzz") => return fuzz::run(&root, &std::env::args().skip(2).collect::<Vec<_>>()),
-        Some("package") => return package::run(&root, &std::env::args().skip(2).collect::<Vec<_>>()),
+        Some("traces") => return ci::test(&root, &["two_processes_leave_the_same_traces".to_owned()]),
+        Some("fuzz") => return fuzz::run(&root, &arguments),
+        Some("package") => return package::run(&root, &arguments),
         Some("schema") => return schema::update(&root),
-        Some("ci") => return ci::run(&root),
-        _ => {
-            eprintln!("usage: cargo xtask tidy | requirements | traces | fuzz [--coverage] [OPTIONS] | ci");
-            return ExitCode::from(2);
-        }
+        Some("ci") if arguments.is_empty() => return ci::run(&root),
+        Some("test") => return ci::test(&root, &arguments),
+        Some("reseed") => return ci::reseed(&root),
+        Some("check") => return check::run(&root, &arguments),
+        Some("soak") => return soak::run(&root, &arguments),
+        _ => return usage(),
     };
     problems.iter().for_each(|problem| eprintln!("{problem}"));
     if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -180,7 +180,7 @@ mod tests {
                 Ok(made) if made.status.success() => {
                     assert_eq!(find(file.as_file()).unwrap().as_deref(), Some(what), "{tool}");
                 }
-                _ => eprintln!("skipped: this machine has no {tool}"),
+                _ => cairn_testkit::skip(&format!("{tool} is not installed")),
             }
         }
     }

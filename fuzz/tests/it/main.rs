@@ -1,6 +1,6 @@
 //! The corpora hold, the engine sees what it is there to see, and the page about it tells the truth.
 
-use cairn_fuzz::engine::{Options, execute, run};
+use cairn_fuzz::engine::{Options, execute, run_at_most};
 use cairn_fuzz::{Bound, Seeds, Shape, TARGETS, Target, alloc, corpus, table};
 use std::path::Path;
 use std::time::Duration;
@@ -58,10 +58,8 @@ fn of(name: &'static str, run: fn(&[u8])) -> Target {
 
 fn findings(target: &Target) -> String {
     let artifacts = tempfile::tempdir().unwrap();
-    // Far more than it takes; the run ends early only by finding too much, so it is kept short.
-    let time = Duration::from_millis(1500);
-    let options = Options { time, seed: 1, artifacts: artifacts.path().to_owned(), keep: false };
-    run(target, &options).unwrap().findings.join("\n")
+    let options = Options { time: Duration::MAX, seed: 1, artifacts: artifacts.path().to_owned(), keep: false };
+    run_at_most(target, &options, 5_000).unwrap().findings.join("\n")
 }
 
 /// A parser without its length check, one that believes a length and one that copies too often.

@@ -1,5 +1,6 @@
 //! A cluster set up by hand as the guide says, on one machine; what is refused, with which words and exit code.
 
+use cairn_testkit::size;
 use cairn_tests::cluster::scratch;
 use cairn_tests::hosts::{self, Fabric, Host, Network};
 use cairn_tests::process::{self, HANGS, Outcome, little_space, poll};
@@ -146,7 +147,7 @@ pub fn first_mds(node: &mut Node, addr: &str) {
 
 pub fn add_cs(node: &mut Node, number: usize, addr: &str) {
     let (dir, host) = (format!("cs{number}"), format!("{number:032x}"));
-    node.done(&["make-cs", "-r", &dir, "-a", addr, "--size", "1G", "--host-id", &host]);
+    node.done(&["make-cs", "-r", &dir, "-a", addr, "--size", size("512M", "1G"), "--host-id", &host]);
     node.run("cs", &dir);
 }
 

@@ -1,6 +1,7 @@
 //! `kill -9` of one server, of the leader, and of everything at once, under loads that know their data.
 
 use crate::needs_fuse;
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{HANGS, poll};
@@ -59,7 +60,7 @@ fn under_load(cluster: &mut Cluster, disturb: impl FnOnce(&mut Cluster, &dyn Fn(
         let on_file = scope.spawn(|| file_model.run_until(&mut file, BLOCK_COUNT, &stop, &done[1]));
         let on_names = scope.spawn(|| metadata_load(&names, &stop, &done[2]));
         let progress = || {
-            for (done, more) in done.iter().zip([100, 100, 10]) {
+            for (done, more) in done.iter().zip(size([40, 40, 3], [100, 100, 10])) {
                 wait_for_steps(done, more, HANGS);
             }
         };
@@ -127,7 +128,7 @@ fn a_killed_leader_stops_neither_data_nor_names_for_long() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
     under_load(&mut cluster, |cluster, progress| {
-        for _ in 0..2 {
+        for _ in 0..size(1, 2) {
             let leader = cluster.leader();
             eprintln!("kill -9 of {leader}");
             cluster.kill(&leader);
@@ -146,7 +147,7 @@ fn a_killed_leader_stops_neither_data_nor_names_for_long() {
 fn after_a_crash_of_all_chunk_servers_the_others_do_without_one_that_is_lost() {
     let mut cluster = Cluster::start(HANGS);
     let mut model = Model::new(8);
-    model.run_steps(&mut cluster.nbd(), BLOCK_COUNT, 400);
+    model.run_steps(&mut cluster.nbd(), BLOCK_COUNT, size(150, 400));
     model.flush(&mut cluster.nbd()).expect("flush");
     ["nbd", "cs1", "cs2", "cs3", "cs4"].into_iter().for_each(|label| cluster.kill(label));
     let (port, listen) = (cluster.nbd_port(), format!("127.0.0.1:{}", cluster.nbd_port()));
@@ -165,9 +166,9 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
     let source = cluster.beside("source");
-    tree::make(&source, 500, 5).expect("make the source tree");
+    tree::make(&source, size(60, 500), 5).expect("make the source tree");
     let (mut nbd_model, mut file_model) = (Model::new(6), Model::new(7));
-    for round in 0..2 {
+    for round in 0..size(1, 2) {
         let mount = cluster.mount().display().to_string();
         let copy = format!("{mount}/copy{round}");
         cluster.tool("cp", &["-a", &source.display().to_string(), &copy], HANGS);
@@ -179,8 +180,8 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
             }
         }
         let (mut nbd, mut file) = (cluster.nbd(), open_file(&cluster));
-        nbd_model.run_steps(&mut nbd, BLOCK_COUNT, 400);
-        file_model.run_steps(&mut file, BLOCK_COUNT, 400);
+        nbd_model.run_steps(&mut nbd, BLOCK_COUNT, size(150, 400));
+        file_model.run_steps(&mut file, BLOCK_COUNT, size(150, 400));
         nbd_model.flush(&mut nbd).expect("flush");
         file_model.flush(&mut file).expect("fsync");
         // These may be lost or kept, block by block, but never torn or mixed up.

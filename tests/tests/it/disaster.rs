@@ -2,6 +2,7 @@
 //! read.
 
 use crate::needs_fuse;
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{HANGS, poll};
 use cairn_tests::stamped::{Model, Target};
@@ -39,13 +40,13 @@ fn flush_all(mount: &Path, source: &Path, copy: &str) {
 fn load() -> Loaded {
     let cluster = Cluster::start(HANGS);
     let source = cluster.beside("source");
-    tree::make(&source, 200, 5).expect("make the source tree");
+    tree::make(&source, size(40, 200), 5).expect("make the source tree");
     copy_tree(&cluster, &source, "copy");
     let (mut volume, mut file) = (Model::new(6), Model::new(7));
     let (mut nbd, mut stamped) = (cluster.nbd(), open(&cluster.mount().join("stamped")));
     stamped.set_len(BLOCK_COUNT * 4096).expect("set its length");
-    volume.run_steps(&mut nbd, BLOCK_COUNT, 300);
-    file.run_steps(&mut stamped, BLOCK_COUNT, 300);
+    volume.run_steps(&mut nbd, BLOCK_COUNT, size(100, 300));
+    file.run_steps(&mut stamped, BLOCK_COUNT, size(100, 300));
     volume.flush(&mut nbd).expect("flush");
     file.flush(&mut stamped).expect("fsync");
     Loaded { cluster, volume, file, source }

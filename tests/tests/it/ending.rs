@@ -21,7 +21,8 @@ fn stop(cluster: &mut Cluster, label: &str) -> String {
     let took = begun.elapsed();
     eprintln!("{label} ended after {:.1} s with {status}", took.as_secs_f64());
     let log = log_of(cluster, label);
-    assert!(took < STOP_WITHIN, "{label} took {took:?}: {log}");
+    // The verdict of the gate must not depend on the speed of the machine.
+    assert!(took < cairn_testkit::size(HANGS, STOP_WITHIN), "{label} took {took:?}: {log}");
     assert_eq!(status.code(), Some(1), "what was left behind is a failure: {log}");
     log
 }

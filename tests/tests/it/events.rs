@@ -7,23 +7,23 @@ use serde_json::Value;
 use std::net::TcpListener;
 
 /// A metadata server that is stopped tries for half a second to have that told, which takes a leader and a disk that
-/// does not stand still just then: it has three attempts.
+/// does not stand still just then: it is stopped again until that works.
 fn stop_and_have_it_told(node: &mut Node, name: &str, event: &str) {
     let has = |stat: &Value, state: &str| {
         stat["mds"].as_array().is_some_and(|all| all.iter().any(|mds| mds["state"] == state))
     };
-    for _ in 0..3 {
+    poll(&format!("an event says: {event}"), HANGS, || {
         node.wait_for("all metadata servers answer", |stat| !has(stat, "silent") && !has(stat, "stopped"));
         node.stop(name);
         // Whatever it got into the log is applied before the session of this verb.
         let events = poll("the others answer", HANGS, || Some(node.cairn(&["get-event"])).filter(|got| got.code == 0));
         if events.stdout.contains(event) {
-            return;
+            return Some(());
         }
         node.wait_for("it is missed", |stat| has(stat, "silent") || has(stat, "stopped"));
         node.run("mds", name);
-    }
-    panic!("no event says: {event}");
+        None
+    });
 }
 
 #[test]
@@ -38,13 +38,13 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
         node.run("mds", &dir);
         node.wait_for("it votes", |stat| voters(stat) == number);
     }
-    let made = node.cairn(&["make-cs", "-r", "cs1", "-a", &addrs[3], "--size", "1G"]);
+    let made = node.cairn(&["make-cs", "-r", "cs1", "-a", &addrs[3], "--size", "512M"]);
     assert!(made.code == 0 && !made.stderr.contains("cannot reach"), "{}", made.text());
     node.run("cs", "cs1");
     node.wait_for("the chunk server is active", |stat| active(stat) == 1);
     // Without an address it takes the one the metadata servers are reached from, and any free port.
     node.done(&["set-config", "mds.wd.offline_tout=10"]);
-    node.done(&["make-cs", "-r", "cs2", "-t", "2", "--size", "1G"]);
+    node.done(&["make-cs", "-r", "cs2", "-t", "2", "--size", "512M"]);
     node.run("cs", "cs2");
     node.wait_for("the second one is active", |stat| {
         let is_it =

@@ -1,10 +1,12 @@
 //! Random operations on a file of the mount against a shadow on the local disk, as fsx does: reads, writes, appends,
 //! truncation, holes, mapped memory, fsync, renames, and files that lose their name while they are open.
 //!
-//! `CAIRN_FSX_SECONDS` says how long (two minutes unless set), `CAIRN_FSX_SEED` what is drawn.
+//! The gate runs a fixed number of operations, the soak runs for two minutes. `CAIRN_FSX_SECONDS` and `CAIRN_FSX_SEED`
+//! override the length and the seed.
 
 use crate::needs_fuse;
 use cairn_stdx::Rng;
+use cairn_testkit::{setting, size};
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process;
 use std::fs::File;
@@ -17,6 +19,8 @@ use std::time::Duration;
 const SIZE_MAX: u64 = (64 << 20) + (1 << 20);
 /// Longest single read or write.
 const LENGTH_MAX: u64 = 256 << 10;
+/// Operations in the gate.
+const STEPS: u64 = 1500;
 
 struct Pair {
     real: File,
@@ -188,15 +192,16 @@ fn takes_holes(dir: &Path) -> bool {
     outcome.is_ok() || outcome.is_err_and(|error| error.raw_os_error() != Some(libc::EOPNOTSUPP))
 }
 
-fn exercise(seed: u64, limit: Duration) {
-    let cluster = Cluster::start(Duration::from_secs(150) + limit);
-    let (path, shadow_path) = (cluster.mount().join("fsx-0"), cluster.beside("shadow"));
-    let holes = takes_holes(&cluster.mount());
+/// Runs for the time `limit`, or [`STEPS`] operations without one.
+fn exercise(seed: u64, limit: Option<Duration>) {
+    let cluster = limit.map_or_else(Cluster::shared, |limit| Cluster::start(process::HANGS + limit));
+    let (path, shadow_path) = (cluster.work_dir().join("fsx-0"), cluster.beside("shadow"));
+    let holes = takes_holes(&cluster.work_dir());
     let mut rng = Rng::new(seed);
     let mut pair = Pair { real: open(&path), shadow: open(&shadow_path), log: Vec::new(), path };
     let begun = process::now();
     let mut step = 0u64;
-    while begun.elapsed() < limit {
+    while limit.map_or(step < STEPS, |limit| begun.elapsed() < limit) {
         step += 1;
         // For a message only; a run of hours must not keep all of it.
         if pair.log.len() > 1000 {
@@ -241,12 +246,9 @@ fn exercise(seed: u64, limit: Duration) {
     eprintln!("{step} operations in {:.0} s, seed {seed}, holes punched: {holes}", begun.elapsed().as_secs_f64());
 }
 
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is a number")))
-}
-
 #[test]
 fn random_operations_leave_the_file_as_its_shadow() {
     needs_fuse!();
-    exercise(setting("CAIRN_FSX_SEED", 42), Duration::from_secs(setting("CAIRN_FSX_SECONDS", 120)));
+    let seed = setting("CAIRN_FSX_SEED").unwrap_or_else(|| cairn_testkit::seed(42));
+    exercise(seed, setting("CAIRN_FSX_SECONDS").or(size(None, Some(120))).map(Duration::from_secs));
 }

@@ -55,6 +55,7 @@ fn still_runs(child: &mut Child) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     needs_fuse!();
     let mut cluster = Cluster::start_sized(HANGS, "512M");

@@ -154,6 +154,7 @@ fn a_rotted_image_is_put_aside_and_the_state_comes_from_another_server() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn metadata_servers_with_full_disks_go_on_and_come_back() {
     needs_fuse!();
     needs!("mkfs.ext4", "losetup", "mount", "cp");

@@ -84,7 +84,7 @@ fn remove_one_too_many(cluster: &Cluster) {
 #[test]
 fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost() {
     needs_fuse!();
-    let mut cluster = Cluster::start_sized(HANGS, "1G");
+    let mut cluster = Cluster::start(HANGS);
     let dir = cluster.mount().join("one");
     fs::create_dir(&dir).expect("make a directory");
     cluster.cairn(&["set-attr", dir.to_str().expect("UTF-8"), "replicas=1"]).must_succeed("set-attr");

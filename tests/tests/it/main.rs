@@ -1,9 +1,7 @@
 //! System tests: real processes of the released executable under real tools and real crashes.
 //!
-//! Run with `cargo build --release -p cairn && cargo test --release -p cairn-tests -- --test-threads=1`; `CAIRN_BIN`
-//! names another executable, `CAIRN_TEST_DIR` another place for the clusters, `CAIRN_FSX_SECONDS` how long the random
-//! operations of `fsx` go on, `CAIRN_STRICT=1` holds clients' waiting against its limits without slack. Long variants:
-//! `-- --ignored`.
+//! Run them with `cargo xtask test -E 'package(cairn-tests)'`. `docs/testing.md` describes the sizes, the soak-only
+//! tests and the environment variables.
 
 mod by_hand;
 mod chaos;
@@ -30,6 +28,7 @@ mod replaced;
 mod resize;
 mod revoked;
 mod scrub;
+mod simulator;
 mod stopped;
 mod tools;
 mod units;

@@ -25,6 +25,7 @@ const CHUNK_BYTES: u64 = 64 << 20;
 const CHUNK_SERVER_KIB: u64 = 64 << 10;
 
 #[test]
+#[ignore = "soak"]
 fn sparse_data_take_little_memory_of_chunk_servers() {
     let mut cluster = Cluster::start(HANGS);
     cluster.cairn(&["volume", "create", "sparse", "100G"]).must_succeed("volume create");

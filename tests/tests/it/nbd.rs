@@ -1,20 +1,15 @@
 //! `cairn nbd serve` by hand: TLS with certificates, and a volume somebody else has.
 
 use crate::needs;
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, Outcome, poll};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicU16, Ordering};
 
-/// A port nobody listens on, below those the system gives to others, and never the same twice.
+/// A port nobody listens on, reserved for this test.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    const PORTS: std::ops::Range<u16> = 32_000..32_700;
-    let _ = NEXT.compare_exchange(0, std::process::id() as u16 % 700 + 1, Ordering::SeqCst, Ordering::SeqCst);
-    let mut candidates = (0..PORTS.len()).map(|_| PORTS.start + NEXT.fetch_add(1, Ordering::SeqCst) % 700);
-    candidates.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
+    cairn_testkit::reserve_port()
 }
 
 fn openssl(dir: &Path, words: &str) {
@@ -54,7 +49,7 @@ pub fn serve(cluster: &mut Cluster, volume: &str, words: &[&str]) -> u16 {
 #[test]
 fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
     needs!("nbdcopy", "nbdinfo", "openssl");
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::shared();
     let all = cluster.beside("pki");
     make_certificates(&all);
     // A client that knows the authority and has no certificate of its own.
@@ -63,8 +58,9 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
     std::fs::copy(all.join("ca-cert.pem"), anonymous.join("ca-cert.pem")).expect("copy");
     let file = |name: &str| all.join(name).display().to_string();
     let (cert, key, ca) = (file("server-cert.pem"), file("server-key.pem"), file("ca-cert.pem"));
+    let bytes = size(32u64 << 20, 1 << 30).to_string();
     for name in ["open", "closed"] {
-        cluster.cairn(&["volume", "create", name, "1G"]).must_succeed("volume create");
+        cluster.cairn(&["volume", "create", name, &bytes]).must_succeed("volume create");
     }
     let open = serve(&mut cluster, "open", &["--tls-cert", &cert, "--tls-key", &key, "--tls-required"]);
     let words = ["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca, "--tls-required"];
@@ -73,10 +69,10 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
         format!("nbds://localhost:{port}/{name}?tls-certificates={}", certificates.display())
     };
     let info = |uri: &str| -> Outcome { process::run(cluster.command("nbdinfo").args(["--size", uri]), HANGS) };
-    assert_eq!(info(&uri(open, "open", &anonymous)).must_succeed("nbdinfo").trim(), "1073741824");
+    assert_eq!(info(&uri(open, "open", &anonymous)).must_succeed("nbdinfo").trim(), bytes);
     assert_ne!(info(&format!("nbd://localhost:{open}/open")).code, 0, "nothing is served in the clear");
     assert_ne!(info(&uri(closed, "closed", &anonymous)).code, 0, "a client without certificate is refused");
-    assert_eq!(info(&uri(closed, "closed", &all)).must_succeed("nbdinfo").trim(), "1073741824");
+    assert_eq!(info(&uri(closed, "closed", &all)).must_succeed("nbdinfo").trim(), bytes);
 
     let image = cluster.beside("image");
     let bytes: Vec<u8> = (0u32..4 << 20).flat_map(|word| word.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
@@ -91,7 +87,7 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
 
 #[test]
 fn a_volume_in_use_is_named_with_its_user_at_once() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::shared();
     cluster.cairn(&["volume", "create", "busy", "1G"]).must_succeed("volume create");
     serve(&mut cluster, "busy", &[]);
     let listen = format!("127.0.0.1:{}", free_port());

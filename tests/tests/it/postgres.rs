@@ -156,6 +156,7 @@ fn bench_until(database: &Database, cluster: &mut Cluster, disturb: impl FnOnce(
 }
 
 #[test]
+#[ignore = "soak"]
 fn postgres_recovers_from_its_own_crash_and_from_that_of_its_mount() {
     needs_fuse!();
     let (Some(bin), Some(account), true) = (find(), account(), is_root()) else {

@@ -1,6 +1,7 @@
 //! `cairn quickstart`: a command with its status, and the same data at the next start.
 
 use crate::needs_fuse;
+use cairn_testkit::size;
 use cairn_tests::cluster::{Cluster, quickstart, scratch};
 use cairn_tests::process::{HANGS, poll, run};
 use cairn_tests::tree;
@@ -9,7 +10,7 @@ use cairn_tests::tree;
 fn a_command_runs_against_the_cluster_and_its_status_is_the_status() {
     let scratch = scratch();
     let dir = scratch.path().join("q");
-    let against = |script: &str| run(quickstart(&dir, "1536M").args(["--", "sh", "-c", script]), HANGS);
+    let against = |script: &str| run(quickstart(&dir, "512M").args(["--", "sh", "-c", script]), HANGS);
     let first = against(
         "set -e; until cairn stat | grep '): healthy'; do sleep 0.1; done; echo $CAIRN_NBD; \
          if [ -n \"$CAIRN_MOUNT\" ]; then echo kept > $CAIRN_MOUNT/file; fi; cairn volume create disk1 10G; exit 7",
@@ -36,7 +37,7 @@ fn a_stopped_cluster_serves_the_same_files_and_blocks_again() {
     let parts = ["mds3 ", "cs4 ", "mount ", "Type in another terminal", "cairn stat"];
     parts.iter().for_each(|part| assert!(said.contains(part), "{part} is missing: {said}"));
     let source = cluster.beside("source");
-    tree::make(&source, 1000, 1).expect("make the source tree");
+    tree::make(&source, size(100, 1000), 1).expect("make the source tree");
     cluster.tool("cp", &["-a", &source.display().to_string(), &cluster.mount().display().to_string()], HANGS);
     let (tree, file) = (cluster.mount().join("source"), cluster.mount().join("source"));
     let words = |path: &std::path::Path| path.display().to_string();
@@ -89,7 +90,7 @@ fn damaged_servers_are_named_and_the_cluster_starts_without_them() {
 
 #[test]
 fn a_directory_in_use_or_of_something_else_is_refused() {
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::shared();
     let dir = cluster.dir().display().to_string();
     let words = ["quickstart", "--no-mount", "--dir", &dir, "--", "true"];
     cluster.cairn(&words).must_fail("a second quickstart on one directory", 1, "another quickstart runs on");
@@ -102,8 +103,9 @@ fn a_directory_in_use_or_of_something_else_is_refused() {
 
 #[test]
 fn a_benchmark_tells_its_figures_beside_those_of_the_machine() {
-    let cluster = Cluster::start_sized(HANGS, "1G");
-    let words = ["bench", "--rw", "randrw", "--iodepth", "2", "--jobs", "2", "--fsync", "8", "--size", "64M"];
+    let cluster = Cluster::shared();
+    let words =
+        ["bench", "--rw", "randrw", "--iodepth", "2", "--jobs", "2", "--fsync", "8", "--size", size("16M", "64M")];
     let said = cluster.cairn(&[&words[..], &["--runtime", "1", "-o", "json"]].concat()).must_succeed("bench");
     let outcome: serde_json::Value = serde_json::from_str(&said).expect("the output is JSON");
     for who in ["cairn", "raw", "loopback"] {

@@ -1,5 +1,6 @@
 //! A disk is replaced by one verb.
 
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{HANGS, is_alive, poll};
 use serde_json::Value;
@@ -46,7 +47,7 @@ fn assert_filled(cluster: &Cluster) {
 
 #[test]
 fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
-    let mut cluster = Cluster::start_sized(HANGS, "1G");
+    let mut cluster = Cluster::start(HANGS);
     let mut nbd = cluster.nbd();
     for at in 0..64 {
         nbd.write_at(&[7; PIECE], at << 20).expect("write");
@@ -57,7 +58,8 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     let ((lost, lost_id), (worn, worn_id)) = (&held[0], &held[1]);
     let hosts = [*lost_id, *worn_id].map(|id| host_of(&cluster, id));
     let words = |dir: &Path, id: u64| {
-        ["replace-cs", &id.to_string(), "-r", dir.to_str().expect("UTF-8"), "--size", "1G"].map(str::to_owned)
+        ["replace-cs", &id.to_string(), "-r", dir.to_str().expect("UTF-8"), "--size", size("512M", "1G")]
+            .map(str::to_owned)
     };
     let run = |cluster: &mut Cluster, label: &str, dir: &Path, id: u64| {
         cluster.run_by_hand(label, &["cs", "run", "-r", dir.to_str().expect("UTF-8")]);
@@ -110,7 +112,7 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
 
 #[test]
 fn a_drain_is_called_off_and_waited_for() {
-    let mut cluster = Cluster::start_sized(HANGS, "1G");
+    let mut cluster = Cluster::start(HANGS);
     let mut nbd = cluster.nbd();
     for at in 0..64 {
         nbd.write_at(&[7; PIECE], at << 20).expect("write");

@@ -1,6 +1,7 @@
 //! Stock clients: fio, ext4 in a file, qemu-img, nbdcopy, tar, git.
 
 use crate::{needs, needs_fuse};
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, is_root};
 use cairn_tests::tree;
@@ -16,33 +17,34 @@ fn fio(cluster: &Cluster, words: &[&str]) {
     let fixed: Vec<&str> = fixed.into_iter().chain(["--output-format=terse", "--group_reporting"]).collect();
     // Its working directory takes the state file of a failed verification.
     let mut command = cluster.command("fio");
-    command.args(words).args(&fixed).current_dir(cluster.dir());
+    command.args(words).args(&fixed).current_dir(cluster.beside(""));
     process::run(&mut command, HANGS).must_succeed(&format!("fio {}", words.join(" ")));
 }
 
 #[test]
 fn fio_verifies_random_writes_through_nbd() {
     needs!("fio");
-    let cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::shared();
     if !cluster.tool("fio", &["--enghelp"], HANGS).lines().any(|line| line.trim() == "nbd") {
         cairn_tests::process::skip("this fio has no nbd engine");
         return;
     }
-    let uri = format!("--uri={}", cluster.nbd_uri());
+    cluster.cairn(&["volume", "create", "fio", "1G"]).must_succeed("volume create");
+    let uri = format!("--uri=nbd://127.0.0.1:{}/fio", crate::nbd::serve(&mut cluster, "fio", &[]));
     let common = ["--name=nbd", "--ioengine=nbd", uri.as_str(), "--iodepth=16"];
-    fio(&cluster, &[&common[..], &["--bs=4k", "--size=64m"]].concat());
-    fio(&cluster, &[&common[..], &["--bsrange=512-128k", "--offset=256m", "--size=128m"]].concat());
+    fio(&cluster, &[&common[..], &["--bs=4k", size("--size=8m", "--size=64m")]].concat());
+    fio(&cluster, &[&common[..], &["--bsrange=512-128k", "--offset=256m", size("--size=16m", "--size=128m")]].concat());
 }
 
 #[test]
 fn fio_verifies_random_writes_through_the_mount() {
     needs_fuse!();
     needs!("fio");
-    let cluster = Cluster::start(HANGS);
-    let file = format!("--filename={}", text(cluster.mount().join("fio")));
+    let cluster = Cluster::shared();
+    let file = format!("--filename={}", text(cluster.work_dir().join("fio")));
     let common = ["--name=mount", "--ioengine=psync", file.as_str()];
-    fio(&cluster, &[&common[..], &["--bs=4k", "--size=48m", "--fsync=64"]].concat());
-    fio(&cluster, &[&common[..], &["--bsrange=4k-256k", "--size=128m", "--direct=1"]].concat());
+    fio(&cluster, &[&common[..], &["--bs=4k", size("--size=4m", "--size=48m"), "--fsync=64"]].concat());
+    fio(&cluster, &[&common[..], &["--bsrange=4k-256k", size("--size=16m", "--size=128m"), "--direct=1"]].concat());
 }
 
 /// A mounted loop device, taken apart in the right order whatever happens.
@@ -78,16 +80,16 @@ impl Drop for LoopMount {
 fn an_ext4_file_system_in_a_file_of_the_mount_stays_whole() {
     needs_fuse!();
     needs!("mkfs.ext4", "e2fsck", "losetup", "mount");
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::shared();
     if !is_root() || !Path::new("/dev/loop-control").exists() {
         cairn_tests::process::skip("loop devices want root and /dev/loop-control");
         return;
     }
-    let image = text(cluster.mount().join("disk.img"));
-    std::fs::File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("make the image");
+    let image = text(cluster.work_dir().join("disk.img"));
+    std::fs::File::create(&image).and_then(|file| file.set_len(size(80 << 20, 400 << 20))).expect("make the image");
     cluster.tool("mkfs.ext4", &["-q", "-F", &image], HANGS);
     let (source, inner) = (cluster.beside("source"), cluster.beside("inner"));
-    tree::make(&source, 3000, 21).expect("make the source tree");
+    tree::make(&source, size(300, 3000), 21).expect("make the source tree");
     let mounted = LoopMount::new(&cluster, &image, inner.clone());
     cluster.tool("cp", &["-a", &text(&source), &text(inner.join("copy"))], HANGS);
     cluster.tool("sync", &["-f", &text(&inner)], HANGS);
@@ -102,17 +104,17 @@ fn an_ext4_file_system_in_a_file_of_the_mount_stays_whole() {
 #[test]
 fn images_go_in_and_out_through_qemu_img_and_nbdcopy() {
     needs!("qemu-img", "mkfs.ext4", "e2fsck");
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::shared();
     let (raw, qcow, back) = (cluster.beside("in.raw"), cluster.beside("in.qcow2"), cluster.beside("out.raw"));
     // A file system with files, and holes, which must arrive as zeroes, also over old data.
     let files = cluster.beside("files");
-    tree::make(&files, 6000, 31).expect("make files");
-    std::fs::File::create(&raw).and_then(|file| file.set_len(96 << 20)).expect("make the image");
+    tree::make(&files, size(600, 6000), 31).expect("make files");
+    std::fs::File::create(&raw).and_then(|file| file.set_len(size(16 << 20, 96 << 20))).expect("make the image");
     cluster.tool("mkfs.ext4", &["-q", "-F", "-d", &text(&files), &text(&raw)], HANGS);
     let bytes = std::fs::read(&raw).expect("read the image");
     cluster.tool("qemu-img", &["convert", "-O", "qcow2", &text(&raw), &text(&qcow)], HANGS);
-    cluster.tool("cairn", &["volume", "create", "vm", "96M"], HANGS);
-    let socket = text(cluster.dir().join("vm.sock"));
+    cluster.tool("cairn", &["volume", "create", "vm", size("16M", "96M")], HANGS);
+    let socket = text(cluster.beside("vm.sock"));
     let mut cluster = cluster;
     cluster.run_by_hand("nbdvm", &["nbd", "serve", "vm", "--no-tcp", "--unix", &socket]);
     process::poll("the second NBD server listens", HANGS, || std::os::unix::net::UnixStream::connect(&socket).ok());
@@ -122,7 +124,7 @@ fn images_go_in_and_out_through_qemu_img_and_nbdcopy() {
         cluster.tool("qemu-img", &["convert", "-n", "-f", "qcow2", "-O", "raw", &text(&qcow), &uri], HANGS);
         cluster.tool("qemu-img", &["compare", "-f", "qcow2", "-F", "raw", &text(&qcow), &uri], HANGS);
     }
-    cluster.tool("qemu-img", &["bench", "-w", "-c", "2000", "-d", "8", "-f", "raw", &uri], HANGS);
+    cluster.tool("qemu-img", &["bench", "-w", "-c", size("200", "2000"), "-d", "8", "-f", "raw", &uri], HANGS);
     if process::have_tools(&["nbdcopy"]) {
         cluster.tool("nbdcopy", &[&text(&raw), &uri], HANGS);
         cluster.tool("nbdcopy", &[&uri, &text(&back)], HANGS);
@@ -137,11 +139,15 @@ fn images_go_in_and_out_through_qemu_img_and_nbdcopy() {
 }
 
 fn unpack(file_count: u64) {
-    let cluster = Cluster::start(HANGS + Duration::from_millis(file_count * 100));
+    let cluster = if cairn_testkit::is_soak() {
+        Cluster::start(HANGS + Duration::from_millis(file_count * 100))
+    } else {
+        Cluster::shared()
+    };
     let (source, archive) = (cluster.beside("source"), cluster.beside("tree.tar"));
     tree::make(&source, file_count, 77).expect("make the source tree");
     cluster.tool("tar", &["-C", &text(&source), "-cf", &text(&archive), "."], HANGS);
-    let target = cluster.mount().join("tree");
+    let target = cluster.work_dir().join("tree");
     std::fs::create_dir(&target).expect("make a directory");
     let limit = HANGS + Duration::from_millis(file_count * 50);
     let begun = process::now();
@@ -160,7 +166,7 @@ fn unpack(file_count: u64) {
 fn a_tree_of_many_files_is_unpacked_whole() {
     needs_fuse!();
     needs!("tar");
-    unpack(20_000);
+    unpack(size(300, 20_000));
 }
 
 #[test]
@@ -175,9 +181,9 @@ fn a_tree_of_very_many_files_is_unpacked_whole() {
 fn git_works_on_the_mount() {
     needs_fuse!();
     needs!("git");
-    let cluster = Cluster::start(HANGS);
-    let work = cluster.mount().join("work");
-    tree::make(&work, 600, 91).expect("make files on the mount");
+    let cluster = Cluster::shared();
+    let work = cluster.work_dir().join("work");
+    tree::make(&work, size(60, 600), 91).expect("make files on the mount");
     let git = |words: &[&str]| {
         let mut command = cluster.command("git");
         // Nothing of the machine's configuration: it may sign, hook or refuse.
@@ -189,12 +195,12 @@ fn git_works_on_the_mount() {
     git(&["add", "."]);
     git(&["commit", "-q", "-m", "one"]);
     std::fs::write(work.join("d000/new"), "new").expect("write a file");
-    std::fs::remove_dir_all(work.join("d001")).expect("remove a directory");
+    std::fs::remove_dir_all(work.join(size("d000/é 1", "d001"))).expect("remove a directory");
     git(&["add", "-A"]);
     git(&["commit", "-q", "-m", "two"]);
     git(&["gc", "-q", "--prune=now"]);
     git(&["fsck", "--full", "--strict"]);
-    let clone = text(cluster.mount().join("clone"));
+    let clone = text(cluster.work_dir().join("clone"));
     git(&["clone", "-q", "--no-hardlinks", ".", &clone]);
     assert_eq!(git(&["status", "--porcelain"]), "", "nothing differs from what was committed");
     std::fs::remove_dir_all(work.join(".git")).expect("remove the repository");

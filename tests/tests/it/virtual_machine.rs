@@ -34,6 +34,7 @@ fn guest(program: &Path, share: &Path, commands: &str) -> Outcome {
 }
 
 #[test]
+#[ignore = "soak"]
 fn linux_puts_a_file_system_on_an_export_and_finds_it_after_kills() {
     let Some(program) = find_program() else { return };
     let mut cluster = Cluster::start(HANGS);

@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn no_server_is_added_beside_a_voter_that_accepts_no_connection() {
         let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed = std::net::TcpListener::bind("127.0.0.9:0").unwrap().local_addr().unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
         let server = |id, addr, voter| MdsInfo { mds: MdsId(id), addr, voter, repository: String::new() };
         let first = server(1, open.local_addr().unwrap(), true);
         check_voters(&[first.clone(), server(2, closed, false)]).expect("one that does not vote yet does not matter");

@@ -282,9 +282,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let context = Context::of("try", root.path());
         let files = context.files().unwrap();
-        let old = TcpListener::bind("127.0.0.1:0").unwrap();
+        let old = TcpListener::bind(("127.0.0.1", cairn_testkit::reserve_port())).unwrap();
         let addr = old.local_addr().unwrap();
-        let new = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let new = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
         let key = ClusterKey::from_hex(&"ab".repeat(32)).unwrap();
         files.write_servers(&[addr]).unwrap();
         for _ in 0..3 {

@@ -89,7 +89,7 @@ async fn wait<T>(mut ready: impl FnMut() -> Option<T>) -> T {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("it happens within the deadline")
+    tokio::time::timeout(Duration::from_secs(240), waiting).await.expect("it happens within the deadline")
 }
 
 async fn ask(other: &Reactor<Other>, id: u64, kind: FrameKind, prefix: Vec<u8>, payload: Buf) -> Frame {

@@ -116,11 +116,11 @@ fn a_block_device_that_somebody_uses_is_refused_by_name_of_its_user() {
     std::fs::File::create(&file).unwrap().set_len(16 << 20).unwrap();
     let made = works(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&file));
     let Some(device) = LoopDevice::new(&file).filter(|_| made) else {
-        return eprintln!("skipped: making a loop device takes root, losetup and mkfs.ext4");
+        return cairn_testkit::skip("making a loop device takes root, losetup and mkfs.ext4");
     };
     let open = || Disk::open_file(&device.0, DiskOptions::default());
     if !works(Command::new("mount").arg(&device.0).arg(&place)) {
-        return eprintln!("skipped: this process may not mount");
+        return cairn_testkit::skip("this process may not mount");
     }
     let refused = open().map(drop).map_err(|error| error.to_string());
     assert!(works(Command::new("umount").arg(&place)));

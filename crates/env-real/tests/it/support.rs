@@ -18,7 +18,7 @@ pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const SERVER: NodeId = NodeId::Cs(CsId(1025));
 pub const CLIENT: NodeId = NodeId::Client(ClientId(2049));
 /// A test that has not ended by then hangs; none comes near it otherwise.
-pub const HANG: Duration = Duration::from_secs(60);
+pub const HANG: Duration = Duration::from_secs(240);
 
 /// Answers `Data` with its own payload; the first byte of the prefix says how.
 #[derive(Default)]

@@ -26,7 +26,7 @@ fn every_planted_bug_is_seen() {
     );
     caught(
         "metadata_grow_without_room",
-        crate::ailing::what_adds_to_the_metadata_is_refused_while_too_few_servers_have_room,
+        crate::mds_health::what_adds_to_the_metadata_is_refused_while_too_few_servers_have_room,
     );
     caught("chunk_counts_drift", crate::repair::random_failures_keep_every_current_copy_true_and_heal);
 }

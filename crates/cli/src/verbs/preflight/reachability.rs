@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_server_that_cannot_be_reached_is_named() {
         let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
         let lines = unreachable(&[("CS#1025".into(), open.local_addr().unwrap()), ("CS#1026".into(), closed)]);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].contains(&format!("cannot reach CS#1026 at {closed}")), "{lines:?}");

@@ -33,7 +33,7 @@ impl TestMount {
     /// Mounts what `runner` leads to.
     pub fn with(runner: impl FnOnce() -> Arc<dyn Runner>, options: &str) -> Option<Self> {
         if std::fs::metadata("/dev/fuse").is_err() || !is_root() {
-            eprintln!("skipped: mounting needs root and /dev/fuse");
+            cairn_testkit::skip("mounting needs root and /dev/fuse");
             return None;
         }
         let directory = tempfile::tempdir().expect("a directory");

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub fn has(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        eprintln!("skipped: no {program} here");
+        cairn_testkit::skip(&format!("{program} is not installed"));
     }
     found
 }

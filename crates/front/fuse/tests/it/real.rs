@@ -11,9 +11,8 @@ use cairn_types::{ClusterId, HostId, MdsId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, mpsc};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -34,10 +33,7 @@ fn thread(name: &str, work: impl FnOnce() + Send + 'static) {
 }
 
 fn start_mds(directory: &Path, cluster: ClusterId, key: ClusterKey) -> SocketAddr {
-    // An address of its own: the port is free again until the server listens.
-    static HOST: AtomicU8 = AtomicU8::new(2);
-    let own = SocketAddr::from(([127, 0, 0, HOST.fetch_add(1, Ordering::Relaxed)], 0));
-    let addr = TcpListener::bind(own).and_then(|socket| socket.local_addr()).expect("a free port");
+    let addr = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
     let (id, instance) = (MdsId(1), 77);
     let identity = Identity {
         version: 1,

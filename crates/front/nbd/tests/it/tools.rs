@@ -14,7 +14,7 @@ fn have(tool: &str) -> bool {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|directory| directory.join(tool).is_file()));
     if !found {
-        println!("skipped: {tool} is not installed");
+        cairn_testkit::skip(&format!("{tool} is not installed"));
     }
     found
 }
@@ -185,7 +185,7 @@ fn fio_verifies_what_it_wrote_at_depth() {
     }
     on_one_thread(async {
         if !run(&["fio", "--enghelp"]).await.contains("nbd") {
-            return println!("skipped: fio is built without the nbd engine");
+            return cairn_testkit::skip("fio is built without the nbd engine");
         }
         let fixture = Fixture::start(MemDevice::new(32 * MIB as u64).without_log()).await;
         let uri = format!("--uri={}", fixture.unix_uri());

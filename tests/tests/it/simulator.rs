@@ -1,0 +1,54 @@
+//! `cairn sim` on the regression seeds and on ranges of seeds, which are fixed in the gate and fresh in the soak.
+
+use cairn_testkit::size;
+use cairn_tests::process::{self, HANGS};
+use std::process::Command;
+
+/// Runs the simulator, which must find nothing. Returns the number of seeds it ran and the hash of their traces.
+fn simulate(arguments: &[&str]) -> (u64, String) {
+    let outcome = process::run(Command::new(process::binary()).arg("sim").args(arguments), HANGS);
+    let summary = outcome.must_succeed(&format!("cairn sim {}", arguments.join(" ")));
+    let words: Vec<&str> = summary.split_whitespace().collect();
+    (words[0].parse().expect("the summary starts with the number of seeds"), words[words.len() - 1].to_owned())
+}
+
+/// Runs `count` seeds, starting `offset` seeds into the range of this run. Returns the hash of their traces.
+fn simulate_range(offset: u64, count: u64, options: &[&str]) -> String {
+    let first = cairn_sim::first_fresh_seed(cairn_testkit::seed(0)) + offset;
+    let (ran, traces) = simulate(&[&["--first", &first.to_string(), "--seeds", &count.to_string()], options].concat());
+    assert_eq!(ran, count);
+    traces
+}
+
+#[test]
+fn regression_seeds_hold() {
+    assert_eq!(simulate(&["--regressions"]).0, cairn_sim::regressions(false).len() as u64);
+}
+
+#[test]
+fn regression_seeds_on_files_hold() {
+    assert_eq!(simulate(&["--regressions", "--fsx"]).0, cairn_sim::regressions(true).len() as u64);
+}
+
+#[test]
+fn seeds_with_faults_hold() {
+    simulate_range(100, size(36, 200), &[]);
+}
+
+#[test]
+fn seeds_without_faults_hold() {
+    simulate_range(0, size(10, 100), &["--faultless"]);
+}
+
+/// Each seed is five virtual minutes. Even seeds have faults.
+#[test]
+fn seeds_on_files_hold() {
+    simulate_range(0, size(2, 12), &["--fsx"]);
+}
+
+/// I20: anything that depends on addresses, on a hasher's key or on thread order shows as a different hash.
+#[test]
+fn two_processes_leave_the_same_traces() {
+    let count = size(12, 100);
+    assert_eq!(simulate_range(0, count, &[]), simulate_range(0, count, &[]));
+}
