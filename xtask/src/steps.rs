@@ -14,7 +14,7 @@ const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
-const WAITING_TESTS: usize = 4;
+const WAITING_TESTS: usize = 6;
 
 /// The current time, for time budgets and reports only.
 #[expect(clippy::disallowed_methods, reason = "steps are timed by the wall clock")]

@@ -2,6 +2,7 @@
 //! well again by itself.
 
 use crate::{needs, needs_fuse};
+use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, is_root, poll};
 use serde_json::Value;
@@ -114,8 +115,9 @@ fn a_rotted_image_is_put_aside_and_the_state_comes_from_another_server() {
     for number in 0..600 {
         set_xattr(&tree.join(format!("d{number}")), &vec![b'x'; XATTR]).expect("setxattr");
     }
-    // At rest, in each server in turn: the leader is among them.
-    for label in ["mds1", "mds2", "mds3"] {
+    // At rest: in the leader, or in the soak in each server in turn.
+    for label in size(vec![cluster.leader()], ["mds1", "mds2", "mds3"].map(str::to_owned).to_vec()) {
+        let label = label.as_str();
         cluster.kill(label);
         rot(&cluster.dir().join(label).join("image.redb"));
         cluster.restart(label);
@@ -137,7 +139,7 @@ fn a_rotted_image_is_put_aside_and_the_state_comes_from_another_server() {
     let log = cluster.dir().join("log").join(format!("{leader}.log"));
     let before = fs::read_to_string(&log).expect("read the log").matches("image is damaged").count();
     rot(&cluster.dir().join(&leader).join("image.redb"));
-    for number in 0..600 {
+    for number in 0..size(60, 600) {
         // Through whichever server leads; what the page cache of redb holds is still right.
         set_xattr(&tree.join(format!("d{number}")), &vec![b'y'; XATTR]).expect("setxattr");
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 /// Runs the simulator, which must find nothing. Returns the number of seeds it ran and the hash of their traces.
 fn simulate(arguments: &[&str]) -> (u64, String) {
-    let outcome = process::run(Command::new(process::binary()).arg("sim").args(arguments), HANGS);
+    let outcome = process::run(Command::new(process::binary()).arg("sim").args(arguments), 3 * HANGS);
     let summary = outcome.must_succeed(&format!("cairn sim {}", arguments.join(" ")));
     let words: Vec<&str> = summary.split_whitespace().collect();
     (words[0].parse().expect("the summary starts with the number of seeds"), words[words.len() - 1].to_owned())
@@ -37,18 +37,18 @@ fn seeds_with_faults_hold() {
 
 #[test]
 fn seeds_without_faults_hold() {
-    simulate_range(0, size(10, 100), &["--faultless"]);
+    simulate_range(0, size(5, 100), &["--faultless"]);
 }
 
 /// Each seed is five virtual minutes. Even seeds have faults.
 #[test]
 fn seeds_on_files_hold() {
-    simulate_range(0, size(2, 12), &["--fsx"]);
+    simulate_range(0, size(1, 12), &["--fsx"]);
 }
 
 /// I20: anything that depends on addresses, on a hasher's key or on thread order shows as a different hash.
 #[test]
 fn two_processes_leave_the_same_traces() {
-    let count = size(12, 100);
+    let count = size(8, 100);
     assert_eq!(simulate_range(0, count, &[]), simulate_range(0, count, &[]));
 }

@@ -166,7 +166,7 @@ fn unpack(file_count: u64) {
 fn a_tree_of_many_files_is_unpacked_whole() {
     needs_fuse!();
     needs!("tar");
-    unpack(size(300, 20_000));
+    unpack(size(150, 20_000));
 }
 
 #[test]

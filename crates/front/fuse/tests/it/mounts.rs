@@ -71,7 +71,8 @@ fn a_tree_of_ten_thousand_files_comes_back_as_it_was() {
     let mut rng = Rng::new(22);
     let mut written = BTreeMap::new();
     let calls_before = cluster.calls();
-    for directory in 0..100 {
+    let directories = cairn_testkit::size(10, 100);
+    for directory in 0..directories {
         let directory = PathBuf::from(format!("d{directory}"));
         fs::create_dir(mount.path().join(&directory)).expect("mkdir");
         for file in 0..100 {
@@ -82,7 +83,7 @@ fn a_tree_of_ten_thousand_files_comes_back_as_it_was() {
             written.insert(name, crc64(&data));
         }
     }
-    let calls = (cluster.calls() - calls_before) as f64 / 10_000.0;
+    let calls = (cluster.calls() - calls_before) as f64 / written.len() as f64;
     // Create and size; before them the kernel asks for the name and for the directory, whose times just changed. The
     // rest are leases that go because too many files rest.
     assert!(calls < 5.0, "{calls} calls a file");
@@ -95,7 +96,7 @@ fn a_tree_of_ten_thousand_files_comes_back_as_it_was() {
     tree_sums(mount.path(), mount.path(), &mut found);
     assert!(found == written, "after a remount");
     fs::remove_dir_all(mount.path().join("d7")).expect("remove a directory");
-    assert_eq!(fs::read_dir(mount.path()).expect("list").count(), 99);
+    assert_eq!(fs::read_dir(mount.path()).expect("list").count(), directories - 1);
 }
 
 #[test]

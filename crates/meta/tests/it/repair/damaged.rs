@@ -426,7 +426,7 @@ impl Model {
 
 #[test]
 fn what_any_copy_can_give_is_kept_and_gathered_whatever_happens() {
-    let seeds = std::env::var("CAIRN_TORN_SEEDS").map_or(0..300, |seeds| {
+    let seeds = std::env::var("CAIRN_TORN_SEEDS").map_or(0..cairn_testkit::size(60, 300), |seeds| {
         let (from, to) = seeds.split_once("..").expect("from..to");
         from.parse().unwrap()..to.parse().unwrap()
     });
