@@ -5,6 +5,7 @@
 
 use crate::close_report::Left;
 use crate::config::{CoreConfig, IDLE_LEASE_TIME, IDLE_LEASES_MAX, OpenError, RELEASE_BATCH, SizeRule};
+use crate::frozen::{self, FrozenDone, FrozenRead, FrozenReads};
 use crate::io::{Ctx, Io, LinkUse, Links};
 use crate::log_reports::LogReports;
 use crate::servers::{ServerEvent, Servers};
@@ -45,6 +46,14 @@ const SLEPT: Duration = Duration::from_secs(1);
 /// An open volume of a core. Dead after the close that was called for it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeHandle(pub(crate) u64);
+
+/// How a volume is to be opened.
+#[derive(Clone, Copy)]
+pub(crate) struct OpenAs {
+    mode: LeaseMode,
+    rule: SizeRule,
+    is_layer: bool,
+}
 
 /// News that belong to no call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +117,7 @@ pub struct ClientCore {
     servers: Servers,
     unflushed_writes: UnflushedWrites,
     log_reports: LogReports,
+    frozen: FrozenReads,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
     done: Vec<Completion>,
@@ -148,6 +158,7 @@ impl ClientCore {
             servers: Servers::default(),
             unflushed_writes: UnflushedWrites::default(),
             log_reports: LogReports::default(),
+            frozen: FrozenReads::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
             done: Vec::new(),
@@ -325,8 +336,8 @@ impl ClientCore {
         for done in volume.released {
             self.done.push(Completion::Closed(done));
         }
-        for (mode, rule, done) in volume.successors {
-            self.open_now(now, volume.id, mode, rule, done, out);
+        for (how, done) in volume.successors {
+            self.open_now(now, volume.id, how, done, out);
         }
     }
 
@@ -365,25 +376,56 @@ impl ClientCore {
     /// already. `rule` replaces that of the opens before. [`LeaseMode::Exclusive`] is [`OpenError::InUse`] while the
     /// volume is open here as [`LeaseMode::Shared`].
     pub fn open(&mut self, now: Now, id: VolumeId, mode: LeaseMode, rule: SizeRule, done: OpenDone, out: &mut Effects) {
-        self.open_now(now, id, mode, rule, done, out);
+        self.open_now(now, id, OpenAs { mode, rule, is_layer: false }, done, out);
         self.settle(now, out);
     }
 
-    fn open_now(&mut self, now: Now, id: VolumeId, mode: LeaseMode, rule: SizeRule, done: OpenDone, out: &mut Effects) {
+    /// As [`ClientCore::open`] for the data volume of one layer, which is only a part of what its block volume holds.
+    /// `cairn-layers` puts the parts together. The cluster must be at [`cairn_types::Level::SERVICES`].
+    pub fn open_layer(&mut self, now: Now, id: VolumeId, mode: LeaseMode, done: OpenDone, out: &mut Effects) {
+        self.open_now(now, id, OpenAs { mode, rule: SizeRule::Fixed, is_layer: true }, done, out);
+        self.settle(now, out);
+    }
+
+    /// Changes how the ranges of an open volume are checked.
+    pub fn set_rule(&mut self, handle: VolumeHandle, rule: SizeRule) {
+        if let Some(volume) = self.volumes.get_mut(handle.0) {
+            volume.rule = rule;
+        }
+    }
+
+    /// Reads from a frozen layer, without a lease.
+    pub fn read_frozen(&mut self, now: Now, read: FrozenRead, done: FrozenDone, out: &mut Effects) {
+        self.with_frozen(now, out, |frozen, ctx| frozen.start(ctx, read, done));
+        self.settle(now, out);
+    }
+
+    fn with_frozen(&mut self, now: Now, out: &mut Effects, f: impl FnOnce(&mut FrozenReads, &mut Ctx<'_>)) {
+        let mut frozen = std::mem::take(&mut self.frozen);
+        f(&mut frozen, &mut self.ctx(now, out).0);
+        self.frozen = frozen;
+    }
+
+    fn open_now(&mut self, now: Now, id: VolumeId, how: OpenAs, done: OpenDone, out: &mut Effects) {
+        let OpenAs { mode, rule, is_layer } = how;
         if self.is_shutting_down() {
             self.done.push(Completion::Open(done, Err(OpenError::Closed)));
             return;
         }
         if let Some(&key) = self.by_id.get(&id) {
             let volume = self.volumes.get_mut(key).expect("the table names living volumes");
-            let enough = volume.mode == mode || volume.mode == LeaseMode::Exclusive;
+            // Only the metadata servers can tell a plain open whether the volume has got layers meanwhile.
+            let is_alike = is_layer || !volume.is_layer;
+            let enough = is_alike && (volume.mode == mode || volume.mode == LeaseMode::Exclusive);
             let going = volume.is_releasing() || volume.release_wanted;
             if !going && enough {
                 let (mut ctx, volumes) = self.ctx(now, out);
-                volumes.get_mut(key).expect("just seen").add_opener(&mut ctx, rule, done);
+                let volume = volumes.get_mut(key).expect("just seen");
+                volume.is_layer = is_layer;
+                volume.add_opener(&mut ctx, rule, done);
             } else if going || volume.refs == 0 {
                 volume.release_wanted = true;
-                volume.successors.push((mode, rule, done));
+                volume.successors.push((how, done));
                 self.look_after(now, out, key);
             } else {
                 self.done.push(Completion::Open(done, Err(OpenError::InUse(id))));
@@ -395,6 +437,7 @@ impl ClientCore {
         self.by_id.insert(id, key);
         self.with_volume(now, out, key, |volume, ctx| {
             volume.set_key(key);
+            volume.is_layer = is_layer;
             volume.add_opener(ctx, rule, done);
             volume.acquire(ctx);
         });
@@ -768,6 +811,7 @@ impl ClientCore {
         for key in self.volumes.keys() {
             self.with_volume(now, out, key, |volume, ctx| volume.on_server(ctx, event));
         }
+        self.with_frozen(now, out, |frozen, ctx| frozen.on_server(ctx, event));
         if let ServerEvent::Up(number, _) = event {
             let (mut ctx, _) = self.ctx(now, out);
             ctx.servers.resume(&mut ctx.io, number);
@@ -823,10 +867,14 @@ impl ClientCore {
                     Some(LinkUse::Mds) => ctx.session.on_frame(&mut ctx.io, link, &frame),
                     Some(LinkUse::Server(number)) => {
                         let answer = ctx.servers.on_frame(&mut ctx.io, number, link, frame);
-                        if let Some((owner, answer)) = answer {
-                            self.with_volume(now, out, owner.volume, |volume, ctx| {
+                        match answer {
+                            Some((owner, answer)) if owner.volume == frozen::OWNER => {
+                                self.with_frozen(now, out, |frozen, ctx| frozen.on_answer(ctx, owner, answer));
+                            }
+                            Some((owner, answer)) => self.with_volume(now, out, owner.volume, |volume, ctx| {
                                 volume.on_answer(ctx, owner, answer)
-                            });
+                            }),
+                            None => {}
                         }
                     }
                     None => {}

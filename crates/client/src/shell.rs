@@ -6,7 +6,8 @@
 use crate::close_report::CloseError;
 use crate::cluster::ClusterFiles;
 use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
-use crate::core::{ClientCore, Completion, Notice, VolumeHandle};
+use crate::core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
+use crate::frozen::{FrozenDone, FrozenRead};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
 use cairn_stdx::Rng;
@@ -365,15 +366,35 @@ impl LocalClient {
         rule: SizeRule,
         done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
     ) {
+        let done = self.attaching(done);
+        self.0.reactor.with(|core, now, out| core.open(now, volume, mode, rule, done, out));
+    }
+
+    /// See [`ClientCore::open_layer`].
+    pub fn open_layer_with(
+        &self,
+        data: VolumeId,
+        mode: LeaseMode,
+        done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
+    ) {
+        let done = self.attaching(done);
+        self.0.reactor.with(|core, now, out| core.open_layer(now, data, mode, done, out));
+    }
+
+    /// See [`ClientCore::read_frozen`].
+    pub fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
+        self.0.reactor.with(|core, now, out| core.read_frozen(now, read, done, out));
+    }
+
+    fn attaching(&self, done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static) -> OpenDone {
         let weak = Rc::downgrade(&self.0);
-        let done = Box::new(move |result: Result<VolumeHandle, OpenError>| {
+        Box::new(move |result: Result<VolumeHandle, OpenError>| {
             done(match (result, weak.upgrade()) {
                 (Ok(handle), Some(inner)) => Ok(Self(inner).attach(handle)),
                 (Ok(_), None) => Err(OpenError::Closed),
                 (Err(error), _) => Err(error),
             });
-        });
-        self.0.reactor.with(|core, now, out| core.open(now, volume, mode, rule, done, out));
+        })
     }
 
     /// Opens a volume.
@@ -460,6 +481,11 @@ impl LocalVolume {
     pub fn set_size(&self, size: u64) {
         self.0.size.set(size);
         self.0.client.0.reactor.with(|core, now, out| core.set_size(now, self.0.handle, size, out));
+    }
+
+    /// See [`ClientCore::set_rule`].
+    pub fn set_rule(&self, rule: SizeRule) {
+        self.0.client.0.reactor.peek_mut(|core| core.set_rule(self.0.handle, rule));
     }
 
     /// Carries out an operation.

@@ -12,6 +12,7 @@ mod completeness;
 mod control;
 mod data;
 mod flush;
+mod frozen;
 mod mds;
 mod peers;
 mod rebuild;

@@ -4,7 +4,8 @@
 use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
-use cairn_meta::recover::FoundCopy;
+use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
+use cairn_wire::layer_header::LayerHeader;
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,13 +46,26 @@ pub struct Held {
 /// # Errors
 /// [`ScanError`].
 pub fn scan(size: u64, options: StoreOptions, run: impl FnMut(DiskRequest) -> DiskDone) -> Result<Held, ScanError> {
+    Ok(scan_with_layers(size, options, run)?.0)
+}
+
+/// As [`scan`], and reads the headers of layers.
+///
+/// # Errors
+/// [`ScanError`].
+pub fn scan_with_layers(
+    size: u64,
+    options: StoreOptions,
+    run: impl FnMut(DiskRequest) -> DiskDone,
+) -> Result<(Held, Vec<FoundHeader>), ScanError> {
     let (store, out) = (Store::new(size, options), StoreOutput::default());
     let mut stopped = Stopped { store, run, out, token: 0 };
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
     let (disk, epochs) = (Lineage::decode(&stopped.store.label()).disk(), stopped.epochs());
-    Ok(Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned })
+    let headers = copies.iter().filter_map(|copy| stopped.header(copy)).collect();
+    Ok((Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned }, headers))
 }
 
 struct Stopped<F> {
@@ -147,6 +161,16 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         }
         copies.sort_by_key(|copy| (copy.volume, copy.index, copy.chunk));
         Ok((copies, mentioned.into_iter().collect()))
+    }
+
+    /// The layer header in a replica. One that cannot be read here may be found on another server.
+    fn header(&mut self, copy: &FoundCopy) -> Option<FoundHeader> {
+        if !copy.whole || !is_header_chunk(copy.index, copy.block_count) {
+            return None;
+        }
+        let request = StoreRequest::Read { chunk: copy.chunk, first_block: 0, block_count: 1 };
+        let StoreReply::Data(read) = self.ask(request).ok()? else { return None };
+        Some(FoundHeader { data: copy.volume, version: copy.version, header: LayerHeader::decode(read.data.first()?)? })
     }
 
     /// One past the last block that holds data.

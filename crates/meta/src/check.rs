@@ -27,6 +27,7 @@ impl<K: Kv> Meta<K> {
         self.check_tree(&inodes);
         self.check_leases(&inodes);
         self.check_chunks(&inodes);
+        self.check_layers(&inodes);
     }
 
     fn check_tree(&self, inodes: &BTreeMap<InodeId, Inode>) {
@@ -48,7 +49,7 @@ impl<K: Kv> Meta<K> {
         for (id, inode) in inodes {
             let garbage = self.kv.get(&keys::one(keys::GARBAGE, id.0)).is_some();
             match inode.kind {
-                InodeKind::Volume => volumes += u64::from(!garbage),
+                InodeKind::Volume => volumes += u64::from(!garbage && !inode.is_hidden()),
                 _ => in_tree += u64::from(!garbage),
             }
             let found = names.get(id).copied().unwrap_or(0);
@@ -69,7 +70,7 @@ impl<K: Kv> Meta<K> {
         assert_eq!(in_tree, self.globals.inodes, "I8: inodes");
         assert_eq!(volumes, self.globals.volumes, "I8: volumes");
         let named = self.table(keys::NAME).len() as u64;
-        let with_names = inodes.values().filter(|inode| inode.kind == InodeKind::Volume && inode.nlink > 0).count();
+        let with_names = inodes.values().filter(|inode| inode.kind == InodeKind::Volume && inode.nlink > 0 && !inode.is_hidden()).count();
         assert_eq!(named, with_names as u64, "names of volumes");
     }
 

@@ -21,6 +21,8 @@
 mod check;
 mod command;
 pub mod config;
+mod jobs;
+mod layers;
 mod level;
 mod monitor;
 mod namespace;
@@ -38,5 +40,5 @@ pub use nodes::servers::REPORT_MAX;
 pub use redundancy::placement;
 pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
-pub use storage::{record, schema};
+pub use storage::{record, schema, versioned};
 pub use userkv::KV_KEY_MAX;

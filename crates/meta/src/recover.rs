@@ -14,9 +14,11 @@ mod damaged;
 mod disks;
 mod freed;
 mod gone;
+mod layers;
 mod plausible;
 mod report;
 
+pub use layers::{FoundHeader, is_header_chunk};
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
 use crate::state::{Meta, decode_record};
@@ -26,8 +28,10 @@ use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence,
 use crate::volume::chunks::chunks_end;
 use cairn_stdx::planted;
 use cairn_types::{
-    BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, Level, MdsId, Redundancy, VolumeId,
+    BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
 };
+use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
 use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replica, ReplicaRole, Severity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -79,13 +83,26 @@ pub fn recover(
     listings: &[Listing],
     backup: Option<MemKv>,
 ) -> Result<(MemKv, Report), RecoverError> {
+    recover_with_layers(options, listings, &[], backup)
+}
+
+/// As [`recover`], with the layer headers that were found beside the listings.
+///
+/// # Errors
+/// As [`recover`].
+pub fn recover_with_layers(
+    options: &Options,
+    listings: &[Listing],
+    headers: &[FoundHeader],
+    backup: Option<MemKv>,
+) -> Result<(MemKv, Report), RecoverError> {
     let (listings, not_believed) = plausible::plausible(listings);
     let cluster = check_listings(&listings)?;
-    let Some(backup) = backup else { return make(options, &listings, None, cluster, not_believed) };
+    let Some(backup) = backup else { return make(options, &listings, headers, None, cluster, not_believed) };
     // A state is read by code that trusts it: a server wrote it. One that was never a state, in a file whose checksums
     // are right, stops that code wherever it notices. Nothing has been written by then.
     let made = || {
-        let (state, report) = make(options, &listings, Some(backup), cluster, not_believed)?;
+        let (state, report) = make(options, &listings, headers, Some(backup), cluster, not_believed)?;
         read_names(&state);
         Ok((state, report))
     };
@@ -109,6 +126,7 @@ fn read_names(state: &MemKv) {
 fn make(
     options: &Options,
     listings: &[Listing],
+    headers: &[FoundHeader],
     backup: Option<MemKv>,
     cluster: ClusterId,
     problems: Vec<Problem>,
@@ -130,12 +148,16 @@ fn make(
         grown: BTreeMap::new(),
         version,
         past,
+        headers: layers::newest_headers(headers),
+        layered: BTreeSet::new(),
+        heads: BTreeMap::new(),
     };
     recovery.identify(cluster)?;
     recovery.forget_the_living();
     let servers = recovery.servers(listings)?;
     recovery.advance_ids(listings);
     recovery.chunks(listings, &servers);
+    recovery.rebuild_layers(listings);
     recovery.finish();
     let Recovery { meta, mut report, .. } = recovery;
     report.problems.sort();
@@ -178,6 +200,12 @@ struct Recovery<'a> {
     version: ChunkVersion,
     /// What the old state can tell of chunks that it does not have.
     past: freed::Past,
+    /// Layer headers by data volume.
+    headers: BTreeMap<VolumeId, LayerHeader>,
+    /// The volumes that these headers name.
+    layered: BTreeSet<VolumeId>,
+    /// For each volume with layers its head, or the snapshot that gets a new one.
+    heads: BTreeMap<VolumeId, LayerId>,
 }
 
 impl Recovery<'_> {
@@ -370,6 +398,7 @@ impl Recovery<'_> {
         }
         self.leave_out_freed(&old, &mut places);
         self.follow_chunk_sizes(&mut old, &places);
+        self.admit_headers(&places);
         self.make_nameless_volumes(&places);
         self.drop_odd_copies(&mut places);
         for ((volume, index), claims) in &places {
@@ -449,6 +478,11 @@ impl Recovery<'_> {
                 .map(|server| server.tier)
                 .min()
                 .unwrap_or(policy.tier);
+            if self.is_of_layer(volume) {
+                let inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.options.wall_ns);
+                self.inodes.insert(InodeId(volume.0), inode);
+                continue;
+            }
             let block = self.options.all_block_volumes || self.options.block_volumes.contains(&volume);
             let kind = if block { InodeKind::Volume } else { InodeKind::File };
             let mut inode = Inode::new(kind, 0o600, 0, 0, policy, self.options.wall_ns);
@@ -655,8 +689,12 @@ impl Recovery<'_> {
     /// Counts a chunk in its volume, which grows where it has data beyond its end. A copy outside the set may still
     /// hold what was cut off since.
     fn account(&mut self, (volume, index): Place, seen: &[Seen<'_>], set: &BTreeSet<CsId>) {
+        let is_of_layer = self.is_of_layer(volume);
         let inode = self.inodes.get_mut(&InodeId(volume.0)).expect("chunks are placed in volumes there are");
         inode.chunks += 1;
+        if is_of_layer && index.saturating_mul(inode.policy.chunk_size()) >= LAYER_HEADER_OFFSET {
+            return;
+        }
         let blocks =
             |(_, copy): &Seen<'_>| copy.end_block.unwrap_or(if copy.mapped_blocks > 0 { copy.block_count } else { 0 });
         let whole = seen.iter().filter(|(cs, copy)| copy.whole && set.contains(cs)).map(blocks).max();
@@ -681,7 +719,7 @@ impl Recovery<'_> {
         for volume in &mut self.report.nameless {
             self.grown.remove(&volume.volume);
             let inode = self.inodes.get_mut(&InodeId(volume.volume.0)).expect("made above");
-            if volume.block_volume {
+            if volume.block_volume && !self.heads.contains_key(&volume.volume) {
                 // A block volume ends where its last chunk ends: nobody can say that it was shorter.
                 inode.size = inode.size.next_multiple_of(inode.policy.chunk_size()).max(inode.policy.chunk_size());
             }
@@ -698,6 +736,7 @@ impl Recovery<'_> {
                 self.meta.free_if_orphan(id, inode);
             }
         }
+        self.finish_layers();
         let globals = &mut self.meta.globals;
         globals.config.insert(HOLD.to_owned(), 1);
         globals.topology_revision += 1;

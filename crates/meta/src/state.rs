@@ -308,7 +308,13 @@ impl<K: Kv> Meta<K> {
             VolumeResize { volume, size, shrink } => self.volume_resize(client, volume, size, shrink, now_ns),
             VolumeDelete { volume } => self.volume_delete(volume),
             VolumeRename { volume, name } => self.volume_rename(volume, name, now_ns),
-            LeaseAcquire { volume, mode } => self.lease_acquire(client, volume, mode),
+            LeaseAcquire { volume, mode } => {
+                self.refuse_if_layered(volume)?;
+                self.lease_acquire(client, volume, mode)
+            }
+            Layer(request) => self.layer_call(client, request),
+            Catalog(request) => self.catalog_call(request, now_ns),
+            Job(request) => self.job_call(client, request),
             LeaseRelease { leases } => self.lease_release(client, &leases),
             ChunkAllocate { volume, epoch, indexes } => self.chunk_allocate(client, volume, epoch, &indexes),
             ReplicaFailed { volume, epoch, cs, chunks, answering } => {
@@ -362,7 +368,10 @@ impl<K: Kv> Meta<K> {
             ListXattr { inode } => self.list_xattr(*inode),
             StatFs => Ok(self.stat_fs()),
             AttributesGet { inode } => self.attributes_get(*inode),
-            VolumeGet { name } => self.volume_get(name),
+            VolumeGet { name } => self.volume_get(name).or_else(|error| self.volume_by_global_id(name).ok_or(error)),
+            Layer(request) => self.layer_query(request),
+            Catalog(request) => self.catalog_query(request),
+            Job(request) => self.job_query(request),
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
             Topology => Ok(self.topology()),

@@ -5,10 +5,12 @@
 pub mod checksum;
 pub mod hash;
 pub mod planted;
+mod range_locks;
 pub mod repeats;
 pub mod rng;
 mod slab;
 
 pub use hash::{FixedMap, FixedSet};
+pub use range_locks::RangeLocks;
 pub use rng::Rng;
 pub use slab::Slab;

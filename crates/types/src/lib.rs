@@ -2,12 +2,14 @@
 //!
 //! Start at [`ids`] for who is who, [`redundancy`] for `replicas=N[:M]`, [`units`] for blocks, sizes and time.
 
+mod global_id;
 pub mod ids;
 pub mod level;
 pub mod redundancy;
 pub mod text;
 pub mod units;
 
+pub use global_id::GlobalId;
 pub use ids::*;
 pub use level::Level;
 pub use redundancy::{FailureDomain, Redundancy, RedundancyError};

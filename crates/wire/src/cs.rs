@@ -118,6 +118,23 @@ pub enum CsRequest {
         /// First block wanted.
         from_block: u32,
     },
+    /// As [`CsRequest::Extents`] for a frozen layer: admitted like a read with [`crate::data::FLAG_FROZEN`].
+    FrozenExtents {
+        /// The chunk.
+        chunk: ChunkId,
+        /// The data volume of the layer.
+        volume: VolumeId,
+        /// The highest epoch the reader knows of.
+        epoch: Epoch,
+        /// The lowest version the replica may have.
+        since: ChunkVersion,
+        /// The highest version the replica may have.
+        version: ChunkVersion,
+        /// First block wanted.
+        first_block: u32,
+        /// Number of blocks.
+        block_count: u32,
+    },
 }
 
 /// One unsettled write.

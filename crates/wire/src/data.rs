@@ -27,6 +27,10 @@ pub const FLAG_REPAIR: u8 = 4;
 /// each block comes from, zeros where it is settled.
 pub const FLAG_LABELS: u8 = 8;
 
+/// On a read of a frozen layer: no lease. It is refused if the server was fenced above `epoch`, and the replica may be
+/// at any version from `sequence` to `version`.
+pub const FLAG_FROZEN: u8 = 16;
+
 /// Detail of [`DataStatus::Corrupt`] when the disk cannot read one of several blocks and does not say which: whoever
 /// wants to know asks for less at a time.
 pub const BLOCK_UNKNOWN: u64 = u64::MAX;

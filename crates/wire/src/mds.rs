@@ -8,7 +8,10 @@ use cairn_types::{ClientId, CsId, Duration, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
+pub mod catalog;
 mod error;
+pub mod jobs;
+pub mod layers;
 mod reply;
 mod request;
 mod types;

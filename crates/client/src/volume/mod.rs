@@ -1,6 +1,6 @@
 //! One volume under one lease: the data path of the client. The rules it keeps are those of `docs/design/client.md`.
 //!
-//! - [`ops`]: what users ask, cut into *parts* of one chunk and at most 1 MiB; range locks order them ([`locks`]).
+//! - [`ops`]: what users ask, cut into *parts* of one chunk and at most 1 MiB; range locks order them.
 //! - [`map`]: the chunk map cache and the preparation of a chunk (fence, create, raise) before it is used.
 //! - [`write`], [`read`]: one part at the replicas, [`damaged`]: where bits flip on the way. [`flush`]: durability and
 //!   settling ([`tracker`]).
@@ -13,7 +13,6 @@ mod explain;
 mod fail;
 mod flush;
 mod full;
-mod locks;
 mod lost;
 mod map;
 mod ops;
@@ -23,22 +22,23 @@ mod tracker;
 mod write;
 
 use crate::config::{OpenError, SizeRule};
-use crate::core::{Completion, Notice, OpenDone, VolumeHandle};
+use crate::core::{Completion, Notice, OpenAs, OpenDone, VolumeHandle};
 use crate::io::Ctx;
 use crate::servers::{Answer, Ask, CallFor, Owner};
 use crate::session::Waiter;
 use crate::timers::Timer;
 use crate::unflushed::Unflushed;
 use cairn_env::block::BlockError;
-use cairn_stdx::{FixedMap, Slab, planted};
+use cairn_stdx::{FixedMap, RangeLocks, Slab, planted};
 use cairn_types::{BLOCK_SIZE_U64, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
+use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use fail::RollCall;
-use locks::RangeLocks;
 use map::Chunk;
 pub(crate) use ops::Done;
 use ops::Op;
+pub(crate) use read::is_good;
 use reconcile::Reconcile;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -123,6 +123,8 @@ pub(crate) struct Volume {
     pub(crate) mode: LeaseMode,
     pub(crate) size: u64,
     pub(crate) rule: SizeRule,
+    /// The lease is asked for as that of a layer.
+    pub(crate) is_layer: bool,
     chunk_blocks: u64,
     state: State,
     /// Handles given out.
@@ -130,7 +132,7 @@ pub(crate) struct Volume {
     /// Waiting for the volume to be ready.
     openers: Vec<(SizeRule, OpenDone)>,
     /// Waiting for the lease to be given back, to ask for it anew.
-    pub(crate) successors: Vec<(LeaseMode, SizeRule, OpenDone)>,
+    pub(crate) successors: Vec<(OpenAs, OpenDone)>,
     /// Closed, settled, and so since then.
     pub(crate) idle_since: Option<Instant>,
     /// The lease is to be given back as soon as the last handle is closed and everything is settled.
@@ -202,6 +204,7 @@ impl Volume {
             mode,
             size: 0,
             rule,
+            is_layer: false,
             chunk_blocks: 1,
             state: State::Acquiring { deadline, again: ACQUIRE_AGAIN },
             refs: 0,
@@ -292,7 +295,10 @@ impl Volume {
 
     /// Asks for the lease.
     pub(crate) fn acquire(&mut self, ctx: &mut Ctx<'_>) {
-        let request = MdsRequest::LeaseAcquire { volume: self.id, mode: self.mode };
+        let request = match self.is_layer {
+            true => MdsRequest::Layer(LayerRequest::Acquire { data: self.id, mode: self.mode }),
+            false => MdsRequest::LeaseAcquire { volume: self.id, mode: self.mode },
+        };
         ctx.call(request, self.waiter(VolumeCall::Acquire));
     }
 

@@ -23,7 +23,7 @@ use std::rc::Rc;
 
 const SOON: Duration = Duration::from_millis(100);
 
-fn is_good(reply: &DataReply, data: &Buf, count: u32) -> bool {
+pub(crate) fn is_good(reply: &DataReply, data: &Buf, count: u32) -> bool {
     if reply.block_count != count {
         return false;
     }

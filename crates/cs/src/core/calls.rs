@@ -21,6 +21,8 @@ pub(super) struct Listing {
     chunk: ChunkId,
     /// Only mapped blocks below this block are wanted.
     mapped_below: Option<u32>,
+    /// Volume and epoch of a reader without a lease.
+    frozen: Option<(VolumeId, Epoch)>,
 }
 
 impl CsCore {
@@ -75,7 +77,17 @@ impl CsCore {
                     .and_then(|()| self.judge_range(chunk, first_block, block_count));
                 match judged {
                     Ok(end) => {
-                        let listing = Listing { caller, chunk, mapped_below: Some(end) };
+                        let listing = Listing { caller, chunk, mapped_below: Some(end), frozen: None };
+                        self.list(listing, chunk, ChunkVersion(0), first_block);
+                    }
+                    Err(error) => self.answer_call(caller, Err(error), out),
+                }
+            }
+            CsRequest::FrozenExtents { chunk, volume, epoch, since, version, first_block, block_count } => {
+                let judged = self.judge_frozen(volume, epoch, chunk, since..=version);
+                match judged.and_then(|_| self.judge_range(chunk, first_block, block_count)) {
+                    Ok(end) => {
+                        let listing = Listing { caller, chunk, mapped_below: Some(end), frozen: Some((volume, epoch)) };
                         self.list(listing, chunk, ChunkVersion(0), first_block);
                     }
                     Err(error) => self.answer_call(caller, Err(error), out),
@@ -92,7 +104,7 @@ impl CsCore {
             CsRequest::Changed { chunk, version, after, from_block } => {
                 match self.judge_source(caller, chunk, version) {
                     Ok(()) => {
-                        let listing = Listing { caller, chunk, mapped_below: None };
+                        let listing = Listing { caller, chunk, mapped_below: None, frozen: None };
                         self.list(listing, chunk, after.unwrap_or(ChunkVersion(0)), from_block);
                     }
                     Err(error) => self.answer_call(caller, Err(error), out),
@@ -244,7 +256,10 @@ impl CsCore {
     }
 
     pub(super) fn on_listed(&mut self, listing: Listing, result: Result<StoreReply, StoreError>, out: &mut Effects) {
-        let Listing { caller, chunk, mapped_below } = listing;
+        let Listing { caller, chunk, mapped_below, frozen } = listing;
+        if let Some(Err(stale)) = frozen.map(|(volume, epoch)| self.judge_frozen_epoch(volume, epoch)) {
+            return self.answer_call(caller, Err(stale), out);
+        }
         let reply = match result {
             Ok(StoreReply::Changed { ranges, next }) => {
                 let below = mapped_below.unwrap_or(u32::MAX);

@@ -13,8 +13,9 @@ use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest};
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, NodeId, Sequence, VolumeId};
+use cairn_wire::cs::CsError;
 use cairn_wire::data::{
-    BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_LABELS, FLAG_REPAIR, FLAG_ZERO,
+    BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR, FLAG_ZERO,
 };
 use cairn_wire::{Effects, FrameKind, NetEffect, Now};
 
@@ -56,6 +57,8 @@ pub(super) struct ReadInFlight {
     block_count: u32,
     /// Asked by a server that rebuilds a copy.
     repair: bool,
+    /// The epoch of a reader without a lease.
+    frozen: Option<Epoch>,
 }
 
 impl CsCore {
@@ -70,6 +73,9 @@ impl CsCore {
         }
         self.client_seen = Some(now.mono);
         self.hot.note(request.chunk);
+        if request.flags & FLAG_FROZEN != 0 {
+            return self.frozen_read(call, out);
+        }
         let Some(volume) = self.volume(now, request.volume) else {
             return self.refuse(call.caller, DataStatus::NotFenced, 0, out);
         };
@@ -140,6 +146,21 @@ impl CsCore {
         self.submit_read(&call, false);
     }
 
+    fn frozen_read(&mut self, mut call: DataCall, out: &mut Effects) {
+        let DataRequest { op, volume, epoch, chunk, sequence, version, .. } = call.request;
+        let status = match self.judge_frozen(volume, epoch, chunk, ChunkVersion(sequence.0)..=version) {
+            _ if op != DataOp::Read => DataStatus::BadRequest,
+            Ok(version) => {
+                call.request.version = version;
+                return self.read(call, out);
+            }
+            Err(CsError::StaleEpoch { .. }) => DataStatus::StaleEpoch,
+            Err(CsError::NoSuchChunk(_)) => DataStatus::NoSuchChunk,
+            Err(_) => DataStatus::VersionMismatch,
+        };
+        self.refuse(call.caller, status, 0, out);
+    }
+
     fn submit_read(&mut self, call: &DataCall, repair: bool) {
         let DataRequest { volume, mut chunk, mut first_block, block_count, .. } = call.request;
         if planted!("cs_reads_next_block") && first_block > 0 {
@@ -148,7 +169,8 @@ impl CsCore {
         if planted!("cs_reads_next_chunk") {
             chunk = self.store.chunks().map(|(other, _)| other).find(|other| *other > chunk).unwrap_or(chunk);
         }
-        let read = ReadInFlight { caller: call.caller, volume, chunk, first_block, block_count, repair };
+        let frozen = (call.request.flags & FLAG_FROZEN != 0).then_some(call.request.epoch);
+        let read = ReadInFlight { caller: call.caller, volume, chunk, first_block, block_count, repair, frozen };
         let request = match repair {
             true => StoreRequest::ReadLabelled { chunk, first_block, block_count },
             false => StoreRequest::Read { chunk, first_block, block_count },
@@ -425,7 +447,10 @@ impl CsCore {
     }
 
     fn answer_read(&mut self, read: ReadInFlight, result: Result<StoreReply, StoreError>, out: &mut Effects) {
-        let ReadInFlight { caller, volume, chunk, first_block, block_count, repair } = read;
+        let ReadInFlight { caller, volume, chunk, first_block, block_count, repair, frozen } = read;
+        if frozen.is_some_and(|epoch| self.judge_frozen_epoch(volume, epoch).is_err()) {
+            return self.refuse(caller, DataStatus::StaleEpoch, 0, out);
+        }
         match result {
             Ok(StoreReply::Data(data)) => {
                 self.counters.reads += 1;

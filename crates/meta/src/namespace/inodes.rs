@@ -220,7 +220,7 @@ impl<K: Kv> Meta<K> {
             return;
         }
         match record.kind {
-            InodeKind::Volume => self.globals.volumes -= 1,
+            InodeKind::Volume => self.globals.volumes -= u64::from(!record.is_hidden()),
             _ => self.globals.inodes -= 1,
         }
         if record.chunks == 0 && record.xattr_bytes == 0 {

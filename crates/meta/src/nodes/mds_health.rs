@@ -10,6 +10,8 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
+use cairn_wire::mds::catalog::CatalogRequest;
+use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
 
 /// Figures for the event about a change.
@@ -59,6 +61,8 @@ impl<K: Kv> Meta<K> {
             ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
             KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
             SetXattr { .. } => true,
+            Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
+            Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
             _ => false,
         }
     }

@@ -379,7 +379,7 @@ impl<K: Kv> Meta<K> {
     fn volume_name(&self, volume: VolumeId) -> String {
         let inode: Option<Inode> = self.record(&keys::inode(InodeId(volume.0)));
         let is_volume = |inode: &Inode| inode.kind == cairn_wire::mds::InodeKind::Volume;
-        inode.filter(is_volume).map_or_else(String::new, |inode| String::from_utf8_lossy(&inode.text).into_owned())
+        inode.filter(is_volume).map_or_else(String::new, |inode| self.shown_name(volume, &inode))
     }
 
     /// Refuses to drop a server that works.

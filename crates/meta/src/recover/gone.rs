@@ -21,7 +21,8 @@ impl Recovery<'_> {
         self.report.problems.push(Problem::GoneSinceBackup { volume, index, chunk: chunk.id });
         let inode = self.inodes.get(&InodeId(volume.0));
         // Chunks are made ahead of writes: behind the end there was nothing to lose.
-        if inode.is_some_and(|inode| index.saturating_mul(inode.policy.chunk_size()) < inode.size) {
+        let is_inside = inode.is_some_and(|inode| index.saturating_mul(inode.policy.chunk_size()) < inode.size);
+        if is_inside || self.meta.role(volume).is_some() {
             *self.gone.entry(volume).or_default() += 1;
         }
     }
@@ -36,7 +37,7 @@ impl Recovery<'_> {
             let id = InodeId(volume.0);
             let inode = self.inodes.get(&id).filter(|inode| inode.nlink > 0);
             let name = inode.map(|inode| match inode.kind {
-                InodeKind::Volume => String::from_utf8_lossy(&inode.text).into_owned(),
+                InodeKind::Volume => self.meta.shown_name(volume, inode),
                 _ => path(&names, id),
             });
             self.report.gone.extend(name.map(|name| (volume, name, chunks)));

@@ -298,6 +298,15 @@ pub enum Problem {
         /// The directory.
         repository: String,
     },
+    /// A volume or snapshot that needs a layer which was not found. It cannot be opened.
+    LayerLost {
+        /// The volume.
+        volume: VolumeId,
+        /// Its snapshot, or none for the volume itself.
+        snapshot: Option<String>,
+        /// The layer that is missing.
+        missing: cairn_types::LayerId,
+    },
 }
 
 impl fmt::Display for Problem {
@@ -354,6 +363,10 @@ impl fmt::Display for Problem {
                 write!(f, "not given: {server}")
             }
             Self::ServerNotGiven { server, repository } => write!(f, "not given: {server} in {repository}"),
+            Self::LayerLost { volume, snapshot, missing } => {
+                let snapshot = snapshot.as_ref().map_or(String::new(), |name| format!("@{}", cairn_types::text::escape(name)));
+                write!(f, "LOST: {volume}{snapshot}: its ancestor {missing} was not found; it cannot be opened")
+            }
             Self::ServerRemoved { server } => {
                 write!(f, "removed before the backup: {server}; its replicas are ignored")
             }
@@ -403,6 +416,7 @@ impl Report {
             matches!(
                 problem,
                 Problem::Lost { .. }
+                    | Problem::LayerLost { .. }
                     | Problem::Outdated { .. }
                     | Problem::Waits { .. }
                     | Problem::NotBelieved { .. }

@@ -48,6 +48,7 @@ impl<K: Kv> Meta<K> {
         self.changed();
         self.update_brake();
         self.clear_sessions();
+        self.clear_abandoned();
         self.run_sweeps(step_chunks());
         self.run_garbage(step_chunks());
         self.run_drops(step_chunks());
@@ -55,6 +56,7 @@ impl<K: Kv> Meta<K> {
         self.run_surveys();
         self.run_retarget(step_chunks());
         self.run_queue(step_plans());
+        self.run_relocation();
         self.run_balance();
         self.finish_drains();
         self.report_repair();

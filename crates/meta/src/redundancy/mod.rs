@@ -9,3 +9,4 @@ pub mod placement;
 pub(crate) mod queue;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
+pub(crate) mod relocate;

@@ -194,7 +194,7 @@ impl<K: Kv> Meta<K> {
     fn goes_for(&self, chunk: &Chunk, source: CsId, target: CsId, policy: &Policy) -> bool {
         let after: Vec<CsId> = chunk.servers().chain([target]).collect();
         let coming = policy.chunk_size().saturating_mul(u64::from(self.servers[&target].rebuilding) + 1);
-        self.least_wanted(&after, policy.domain, Some((target, coming))) == source
+        self.least_wanted(&after, policy, Some((target, coming))) == source
     }
 
     /// Has one copy more made of a chunk; another goes when it is current.

@@ -11,7 +11,7 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, Policy, Standing};
 use cairn_stdx::planted;
-use cairn_types::{CsId, FailureDomain, InodeId, VolumeId};
+use cairn_types::{CsId, InodeId, VolumeId};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, OrderDone, PRIORITY_BLOCKED, Replica, ReplicaRole, Severity};
 
 /// Priority of a degraded chunk with stale copies.
@@ -361,7 +361,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
-    /// a domain, then those on silent servers, then those on the fullest. Does nothing until enough others are
+    /// a domain, then those on another tier, on silent servers and on the fullest. Does nothing until enough others are
     /// current.
     fn drop_surplus(&self, chunk: &mut Chunk, policy: &Policy) {
         if self.is_torn(chunk) {
@@ -380,7 +380,7 @@ impl<K: Kv> Meta<K> {
             if stays { &mut kept } else { &mut drop }.push(cs);
         }
         while kept.len() > normal {
-            let worst = self.least_wanted(&kept, policy.domain, None);
+            let worst = self.least_wanted(&kept, policy, None);
             kept.retain(|cs| *cs != worst);
             drop.push(worst);
         }
@@ -405,8 +405,8 @@ impl<K: Kv> Meta<K> {
 
     /// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
     /// count before load does. `coming`: bytes of copies that one of them does not have yet.
-    pub(crate) fn least_wanted(&self, kept: &[CsId], domain: FailureDomain, coming: Option<(CsId, u64)>) -> CsId {
-        let (level, slack) = (domain as usize, self.balance_slack().max(1));
+    pub(crate) fn least_wanted(&self, kept: &[CsId], policy: &Policy, coming: Option<(CsId, u64)>) -> CsId {
+        let (level, slack) = (policy.domain as usize, self.balance_slack().max(1));
         let slots = self.slots();
         let domain = |cs: CsId| placement::domain_of(slots, cs, level);
         let rank = |cs: &CsId| {
@@ -415,7 +415,7 @@ impl<K: Kv> Meta<K> {
             let coming = coming.filter(|(target, _)| target == cs).map_or(0, |(_, bytes)| bytes);
             let used = u128::from(server.stats.used) + u128::from(coming);
             let fill = (used * 10_000 / u128::from(server.stats.capacity.max(1))) as u64;
-            (shares, self.standing(*cs) == Standing::Silent, fill / slack, server.busy, fill, *cs)
+            (shares, self.is_off_tier(*cs, policy), self.standing(*cs) == Standing::Silent, fill / slack, server.busy, fill, *cs)
         };
         kept.iter().copied().max_by_key(rank).expect("a chunk has copies")
     }

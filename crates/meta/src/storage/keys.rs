@@ -73,6 +73,35 @@ pub const DROP: u8 = b'V';
 pub const HANDLE_OF: u8 = b'h';
 /// Extended attribute: inode, name.
 pub const XATTR: u8 = b'x';
+/// Layer: layer.
+pub const LAYER: u8 = b'l';
+/// Child of a layer: parent, child.
+pub const CHILD: u8 = b'c';
+/// Layer of a volume: volume, layer.
+pub const VOLUME_LAYER: u8 = b'w';
+/// Snapshot by name: volume, name.
+pub const SNAPSHOT: u8 = b's';
+/// Use of a data volume: volume.
+pub const DATA_ROLE: u8 = b'a';
+/// Head, tags and limits of a block volume: volume.
+pub const EXTRAS: u8 = b'e';
+/// Cut: cut.
+pub const CUT: u8 = b't';
+/// Session that fills a layer from a stream: layer.
+pub const RECEIVE: u8 = b'p';
+/// Job of the agents: job; job 0: the last id given out.
+pub const JOB: u8 = b'j';
+/// Unfinished job: zero, job.
+pub const UNFINISHED_JOB: u8 = b'q';
+/// Template: name.
+pub const TEMPLATE: u8 = b'm';
+/// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is.
+pub const RELOCATE: u8 = b'g';
+
+/// A snapshot by its name.
+pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {
+    [&one(SNAPSHOT, volume.0), name.as_bytes()].concat()
+}
 
 /// Table and one number.
 pub fn one(table: u8, a: u64) -> [u8; 9] {

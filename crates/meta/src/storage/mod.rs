@@ -4,3 +4,4 @@ pub(crate) mod keys;
 pub(crate) mod kv;
 pub mod record;
 pub mod schema;
+pub mod versioned;

@@ -8,7 +8,9 @@ use crate::state::{Meta, decode_record, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
-use cairn_types::{BLOCK_SIZE_U64, ClientId, InodeId, Redundancy, VolumeId, parse_size};
+use crate::storage::versioned::VolumeExtras;
+use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
+use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, VolumeId, parse_size};
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
 
 /// Longest name of a volume, in bytes.
@@ -34,7 +36,7 @@ fn check_name(name: &str) -> Result<(), MdsError> {
     Ok(())
 }
 
-fn check_size(size: u64) -> Result<(), MdsError> {
+pub(crate) fn check_size(size: u64) -> Result<(), MdsError> {
     if size == 0 || !size.is_multiple_of(BLOCK_SIZE_U64) {
         return Err(MdsError::Invalid(format!("a volume's size is a positive multiple of {BLOCK_SIZE_U64} bytes")));
     }
@@ -45,14 +47,14 @@ fn check_size(size: u64) -> Result<(), MdsError> {
     Ok(())
 }
 
-fn chunk_shift(size: u64) -> Result<u8, MdsError> {
+pub(super) fn chunk_shift(size: u64) -> Result<u8, MdsError> {
     if !size.is_power_of_two() || !(CHUNK_SIZE_MIN..=CHUNK_SIZE_MAX).contains(&size) {
         return Err(MdsError::Invalid("chunk-size is a power of two from 1M to 256M".into()));
     }
     Ok(size.trailing_zeros() as u8)
 }
 
-fn check_tier(tier: u8) -> Result<u8, MdsError> {
+pub(super) fn check_tier(tier: u8) -> Result<u8, MdsError> {
     if tier > crate::redundancy::placement::TIER_MAX {
         return Err(MdsError::Invalid("tier is 0 to 3".into()));
     }
@@ -60,7 +62,7 @@ fn check_tier(tier: u8) -> Result<u8, MdsError> {
 }
 
 impl Policy {
-    fn set_redundancy(&mut self, redundancy: Redundancy) {
+    pub(super) fn set_redundancy(&mut self, redundancy: Redundancy) {
         (self.replicas, self.minimum) = (redundancy.replicas(), redundancy.minimum());
     }
 
@@ -104,28 +106,55 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now_ns: u64) -> Answer {
-        let mut record = self.inode(inode)?;
-        let before = record.policy;
+        let record = self.inode(inode)?;
+        let mut policy = record.policy;
         for (key, value) in pairs {
             // Paths on the command line come with a slash: `-p /failure-domain=disk`.
-            record.policy.set(key.strip_prefix('/').unwrap_or(key), &short(value))?;
+            policy.set(key.strip_prefix('/').unwrap_or(key), &short(value))?;
         }
-        if record.policy == before {
-            return Ok(MdsReply::Done);
+        self.set_policy(inode, record, policy, now_ns)?;
+        Ok(MdsReply::Done)
+    }
+
+    /// Changes the policy of a file, directory or block volume, and of the layers of the latter.
+    pub(super) fn set_policy(&mut self, id: InodeId, mut record: Inode, policy: Policy, now_ns: u64) -> Result<(), MdsError> {
+        if record.policy == policy {
+            return Ok(());
         }
-        if record.policy.chunk_shift != before.chunk_shift {
-            if record.chunks > 0 {
+        let volume = VolumeId::of_inode(id);
+        if policy.chunk_shift != record.policy.chunk_shift {
+            let VolumeExtras { head, cut, .. } = self.extras(volume);
+            if record.chunks > 0 || record.is_hidden() || head.is_some() || cut.is_some() {
                 return Err(MdsError::Refused("the chunk size cannot be changed after data was written".into()));
             }
             // A holder has the old size in its grant.
-            self.refuse_if_held(None, VolumeId::of_inode(inode), &record.lease)?;
+            self.refuse_if_held(None, volume, &record.lease)?;
         }
         record.set_ctime(now_ns);
-        self.put_inode(inode, &record);
-        if record.chunks > 0 && (record.policy.replicas, record.policy.minimum) != (before.replicas, before.minimum) {
-            self.retarget_start(inode);
+        self.apply_policy(id, record, policy);
+        for data in self.layers_of(volume).map(|(_, layer)| layer.data).collect::<Vec<_>>() {
+            self.set_data_policy(data, policy);
         }
-        Ok(MdsReply::Done)
+        Ok(())
+    }
+
+    pub(crate) fn set_data_policy(&mut self, data: VolumeId, policy: Policy) {
+        let record = self.data_inode(data);
+        if record.policy != policy {
+            self.apply_policy(InodeId(data.0), record, policy);
+        }
+    }
+
+    /// Writes an inode with another policy; its chunks follow in the background.
+    fn apply_policy(&mut self, id: InodeId, mut record: Inode, policy: Policy) {
+        let before = std::mem::replace(&mut record.policy, policy);
+        self.put_inode(id, &record);
+        if record.chunks > 0 && (policy.replicas, policy.minimum) != (before.replicas, before.minimum) {
+            self.retarget_start(id);
+        }
+        if record.chunks > 0 && (policy.tier, policy.domain) != (before.tier, before.domain) {
+            self.relocate_start(VolumeId::of_inode(id));
+        }
     }
 
     fn volume_id(&self, name: &str) -> Option<VolumeId> {
@@ -134,13 +163,18 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A block volume; files are volumes too, but not these.
-    fn block_volume(&self, volume: VolumeId) -> Result<Inode, MdsError> {
+    pub(crate) fn block_volume(&self, volume: VolumeId) -> Result<Inode, MdsError> {
         let inode = self.volume_inode(volume)?;
-        if inode.kind == InodeKind::Volume { Ok(inode) } else { Err(MdsError::NotFound(volume.to_string())) }
+        if inode.kind == InodeKind::Volume && !inode.is_hidden() { Ok(inode) } else { Err(MdsError::NotFound(volume.to_string())) }
     }
 
-    fn volume_info(&self, volume: VolumeId, inode: &Inode) -> VolumeInfo {
-        let mut lease = inode.lease.clone();
+    pub(super) fn volume_info(&self, volume: VolumeId, inode: &Inode) -> VolumeInfo {
+        let head = self.head(volume).map(|(_, head)| self.data_inode(head.data));
+        let chunks = match head {
+            Some(_) => self.layers_of(volume).map(|(_, layer)| self.data_inode(layer.data).chunks).sum(),
+            None => inode.chunks,
+        };
+        let mut lease = head.map_or_else(|| inode.lease.clone(), |head| head.lease);
         self.lease_settle(&mut lease);
         VolumeInfo {
             volume,
@@ -150,7 +184,7 @@ impl<K: Kv> Meta<K> {
             redundancy: inode.policy.redundancy(),
             failure_domain: inode.policy.domain,
             tier: inode.policy.tier,
-            chunks: inode.chunks,
+            chunks,
             holder: lease.exclusive.map(|client| (client, lease.epoch)),
             created_ns: inode.birth_ns,
         }
@@ -160,6 +194,11 @@ impl<K: Kv> Meta<K> {
         let volume = self.volume_id(name).ok_or_else(|| MdsError::NotFound(format!("volume `{name}`")))?;
         let inode = self.block_volume(volume).map_err(|_| MdsError::NotFound(format!("volume `{name}`")))?;
         Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
+    }
+
+    pub(crate) fn volume_by_global_id(&self, text: &str) -> Option<MdsReply> {
+        let volume = VolumeId(GlobalId::parse(text).filter(|global| *global == self.global_id(global.id))?.id);
+        Some(MdsReply::Volume(self.volume_info(volume, &self.block_volume(volume).ok()?)))
     }
 
     pub(crate) fn volume_list(&self, after: &str, limit: u32) -> MdsReply {
@@ -195,19 +234,29 @@ impl<K: Kv> Meta<K> {
         if let Some(size) = options.chunk_size {
             policy.chunk_shift = chunk_shift(size)?;
         }
-        let key = keys::bytes(keys::NAME, name.as_bytes());
-        if self.kv.get(&key).is_some() {
-            return Err(MdsError::Exists(format!("volume `{name}`")));
+        self.check_volume_name(&name)?;
+        let volume = VolumeId(self.fresh_id());
+        let inode = self.insert_volume(volume, name, size, policy, now_ns);
+        Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
+    }
+
+    /// Refuses a name that is malformed or taken.
+    pub(crate) fn check_volume_name(&self, name: &str) -> Result<(), MdsError> {
+        check_name(name)?;
+        match self.kv.get(&keys::bytes(keys::NAME, name.as_bytes())) {
+            Some(_) => Err(MdsError::Exists(format!("volume `{name}`"))),
+            None => Ok(()),
         }
-        let volume = VolumeId(self.globals.next_inode);
-        self.globals.next_inode += 1;
+    }
+
+    pub(crate) fn insert_volume(&mut self, volume: VolumeId, name: String, size: u64, policy: Policy, now_ns: u64) -> Inode {
         self.globals.volumes += 1;
         let mut inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, now_ns);
         inode.size = size;
         inode.text = name.into_bytes();
         self.put_inode(InodeId(volume.0), &inode);
-        self.put_record(&key, &volume);
-        Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
+        self.put_record(&keys::bytes(keys::NAME, &inode.text), &volume);
+        inode
     }
 
     pub(crate) fn volume_resize(
@@ -220,6 +269,11 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         let mut inode = self.block_volume(volume)?;
         check_size(size)?;
+        let VolumeExtras { head, cut, .. } = self.extras(volume);
+        let is_layered = head.is_some();
+        if cut.is_some() && !is_layered && (size < inode.size || size > LAYERED_SIZE_MAX) {
+            return Err(MdsError::Refused(format!("a snapshot of {volume} is being taken; try again")));
+        }
         if size < inode.size {
             if !shrink {
                 return Err(MdsError::Refused(format!(
@@ -228,8 +282,14 @@ impl<K: Kv> Meta<K> {
                     inode.size
                 )));
             }
-            self.refuse_if_held(Some(client), volume, &inode.lease)?;
-            self.drop_past(volume, &mut inode, size)?;
+            if !is_layered {
+                self.refuse_if_held(Some(client), volume, &inode.lease)?;
+                self.drop_past(volume, &mut inode, size)?;
+            }
+        }
+        if is_layered {
+            self.resize_head(client, volume, size)?;
+            inode.size = size;
         }
         self.resize(client, volume, &mut inode, size);
         inode.touch(now_ns);
@@ -239,10 +299,14 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn volume_delete(&mut self, volume: VolumeId) -> Answer {
         let mut inode = self.block_volume(volume)?;
-        self.refuse_if_held(None, volume, &inode.lease)?;
+        self.refuse_if_in_use(volume)?;
         if inode.handles > 0 {
             return Err(MdsError::Refused(format!("{volume} is open")));
         }
+        if let Some(head) = self.extras(volume).head {
+            return self.delete_layered(volume, inode, head);
+        }
+        self.change_extras(volume, |extras| *extras = VolumeExtras::default());
         self.delete(&keys::bytes(keys::NAME, &inode.text));
         inode.nlink = 0;
         self.put_inode(InodeId(volume.0), &inode);

@@ -13,7 +13,8 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
 use cairn_stdx::planted;
-use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, Level, VolumeId};
+use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
 use cairn_wire::mds::{
     ALLOCATE_MAX, ChunkCounts, ChunkEntry, InodeKind, LIST_MAX, MdsError, MdsReply, Replica, ReplicaRole, Severity,
 };
@@ -340,10 +341,12 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         let mut inode = self.held_inode(client, volume, epoch, true)?;
         let limit = match inode.kind {
-            InodeKind::Volume => inode.size.div_ceil(inode.policy.chunk_size()),
+            InodeKind::Volume if !inode.is_hidden() && self.role(volume).is_none() => inode.size.div_ceil(inode.policy.chunk_size()),
             _ => crate::namespace::inodes::SIZE_MAX >> inode.policy.chunk_shift,
         };
-        if indexes.len() > ALLOCATE_MAX || indexes.iter().any(|index| *index >= limit) {
+        // A plain volume gets the header of its first layer before the cut.
+        let header = (self.level() >= Level::SERVICES).then_some(LAYER_HEADER_OFFSET >> inode.policy.chunk_shift);
+        if indexes.len() > ALLOCATE_MAX || indexes.iter().any(|index| *index >= limit && Some(*index) != header) {
             return Err(MdsError::Invalid(format!("at most {ALLOCATE_MAX} indexes below {limit}")));
         }
         let dropping = self.dropping(volume);

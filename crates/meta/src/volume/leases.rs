@@ -174,7 +174,8 @@ impl<K: Kv> Meta<K> {
             self.put_inode(InodeId(volume.0), &inode);
             self.delete(&keys::lease(client, volume));
             self.count_lease(client, -1);
-            self.free_if_orphan(InodeId(volume.0), inode);
+            self.free_if_orphan(InodeId(volume.0), inode.clone());
+            self.layer_released(volume, &inode);
         }
         Ok(MdsReply::Done)
     }

@@ -4,3 +4,4 @@ pub(crate) mod catalog;
 pub(crate) mod chunks;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
+pub(crate) mod details;

@@ -194,4 +194,10 @@ pub enum MdsReply {
         /// Why there was none; nothing when it came up.
         failure: Option<String>,
     },
+    /// About snapshots and clones.
+    Layer(layers::LayerReply),
+    /// About tags, limits and templates.
+    Catalog(catalog::CatalogReply),
+    /// About jobs.
+    Job(jobs::JobReply),
 }

@@ -546,6 +546,12 @@ pub enum MdsRequest {
         /// The address.
         addr: SocketAddr,
     },
+    /// Snapshots and clones. Of [`Level::SERVICES`].
+    Layer(layers::LayerRequest),
+    /// Tags, limits and templates. Of [`Level::SERVICES`].
+    Catalog(catalog::CatalogRequest),
+    /// Jobs of agents. Of [`Level::SERVICES`].
+    Job(jobs::JobRequest),
 }
 
 impl MdsRequest {
@@ -560,6 +566,7 @@ impl MdsRequest {
             | Self::VolumesGone { .. }
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
+            Self::Layer(_) | Self::Catalog(_) | Self::Job(_) => Level::SERVICES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -650,6 +657,12 @@ impl MdsRequest {
     /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.
     pub fn is_read(&self) -> bool {
         use MdsRequest::*;
+        match self {
+            Layer(request) => return request.is_read(),
+            Catalog(request) => return request.is_read(),
+            Job(request) => return request.is_read(),
+            _ => {}
+        }
         matches!(
             self,
             Resolve { .. }

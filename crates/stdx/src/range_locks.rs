@@ -1,10 +1,10 @@
-//! Range locks of one volume: overlapping operations run in the order of their submission (rule 4).
+//! Range locks of one volume: overlapping operations run in the order of their submission.
 //!
 //! Readers share, writers exclude. An operation waits exactly for the earlier ones that overlap it and conflict with
 //! it, so nothing starves and nothing deadlocks. Most operations touch one or two cells of 256 KiB; an operation over
 //! more than [`CELLS_MAX`] cells is *wide* and is compared with everything, which is rare (discards of whole devices).
 
-use cairn_stdx::FixedMap;
+use crate::FixedMap;
 
 const CELL_SHIFT: u32 = 6; // 64 blocks of 4 KiB.
 const CELLS_MAX: u64 = 64;
@@ -37,7 +37,7 @@ impl Held {
 
 /// The locks held and waited for. Tickets rise with submission.
 #[derive(Default)]
-pub(crate) struct RangeLocks {
+pub struct RangeLocks {
     held: FixedMap<u64, Held>,
     cells: FixedMap<u64, Vec<u64>>,
     wide: Vec<u64>,
@@ -47,7 +47,7 @@ pub(crate) struct RangeLocks {
 impl RangeLocks {
     /// Queues `ticket` for the blocks `first..end`. True when it may run at once; otherwise [`RangeLocks::release`]
     /// names it later.
-    pub(crate) fn acquire(&mut self, ticket: u64, first: u64, end: u64, exclusive: bool) -> bool {
+    pub fn acquire(&mut self, ticket: u64, first: u64, end: u64, exclusive: bool) -> bool {
         assert!(first < end, "a range lock covers at least one block");
         let mut mine = Held { first, end, exclusive, blockers: 0 };
         let mut blockers = 0;
@@ -86,7 +86,7 @@ impl RangeLocks {
 
     /// Gives a lock up, held or waited for, and appends the tickets that may run now to `ready`, in order of
     /// submission.
-    pub(crate) fn release(&mut self, ticket: u64, ready: &mut Vec<u64>) {
+    pub fn release(&mut self, ticket: u64, ready: &mut Vec<u64>) {
         let mine = self.held.remove(&ticket).expect("only a queued ticket is released");
         if mine.is_wide() {
             self.wide.retain(|other| *other != ticket);
@@ -124,8 +124,8 @@ impl RangeLocks {
     }
 
     /// True when nothing is held or waited for.
-    #[cfg(test)]
-    pub(crate) fn is_empty(&self) -> bool {
+    /// True when no lock is held or waited for.
+    pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 }

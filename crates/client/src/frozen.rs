@@ -1,0 +1,212 @@
+//! Reads of frozen layers, which need no lease (`docs/design/layers.md`, "Reading without a lease").
+//!
+//! A read asks each current replica at most once and then ends. The caller keeps the chunk map and decides whether to
+//! try again.
+
+use crate::core::Completion;
+use crate::io::Ctx;
+use crate::servers::{Answer, Ask, Owner, Packet, ServerEvent};
+use cairn_env::Buf;
+use cairn_stdx::Slab;
+use cairn_types::{BLOCK_SIZE, Epoch, Sequence, VolumeId};
+use cairn_wire::FrameKind;
+use cairn_wire::cs::{CsError, CsReply, CsRequest};
+use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_FROZEN, FLAG_ZERO};
+use cairn_wire::mds::{ChunkEntry, ReplicaRole};
+use std::ops::Range;
+use std::rc::Rc;
+
+/// Stands in [`Owner::volume`] for these reads; no volume has this key.
+pub(crate) const OWNER: u64 = u64::MAX;
+
+/// A read within one chunk of a frozen layer.
+#[derive(Clone, Debug)]
+pub struct FrozenRead {
+    /// The data volume of the layer.
+    pub volume: VolumeId,
+    /// A server that was fenced above this epoch refuses.
+    pub epoch: Epoch,
+    /// The chunk.
+    pub entry: Rc<ChunkEntry>,
+    /// Blocks within the chunk; at most [`cairn_wire::data::DATA_BLOCKS_MAX`] when data are read.
+    pub blocks: Range<u32>,
+    /// Ask which blocks are mapped instead of reading them.
+    pub extents: bool,
+}
+
+/// The outcome of a [`FrozenRead`].
+#[derive(Clone, Debug)]
+pub enum FrozenReply {
+    /// The blocks, with verified checksums.
+    Data(Buf),
+    /// The mapped blocks, and the block at which to ask for the rest, if any.
+    Extents(Vec<Range<u32>>, Option<u32>),
+    /// No current replica has the chunk. It was never created if the map is still the same afterwards.
+    NoChunk,
+    /// A writer has changed the layer since this epoch.
+    Stale,
+    /// No replica can ever answer: they are damaged, or their servers were removed.
+    Damaged(String),
+    /// No replica answered, or the map entry is out of date.
+    Unavailable,
+}
+
+/// Called with the outcome of a [`FrozenRead`].
+pub type FrozenDone = Box<dyn FnOnce(FrozenReply)>;
+
+/// Why one replica did not serve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Failure {
+    NoChunk,
+    Corrupt,
+    Removed,
+    Unavailable,
+}
+
+struct Pending {
+    read: FrozenRead,
+    done: FrozenDone,
+    /// Positions in the replica list that were tried.
+    failed: Vec<(u16, Failure)>,
+    asked: u16,
+}
+
+/// The reads in flight.
+#[derive(Default)]
+pub(crate) struct FrozenReads {
+    pending: Slab<Pending>,
+    turn: usize,
+}
+
+impl FrozenReads {
+    pub(crate) fn start(&mut self, ctx: &mut Ctx<'_>, read: FrozenRead, done: FrozenDone) {
+        let id = self.pending.insert(Pending { read, done, failed: Vec::new(), asked: 0 });
+        self.ask_next(ctx, id);
+    }
+
+    fn ask_next(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        self.turn = self.turn.wrapping_add(1);
+        let Some(pending) = self.pending.get_mut(id) else { return };
+        let entry = &pending.read.entry;
+        let mut best = None;
+        for step in 0..entry.replicas.len() {
+            let position = (step + self.turn) % entry.replicas.len();
+            let (replica, slot) = (entry.replicas[position], position as u16);
+            if replica.role != ReplicaRole::Current || pending.failed.iter().any(|(tried, _)| *tried == slot) {
+                continue;
+            }
+            let number = ctx.servers.number(replica.cs);
+            ctx.servers.means_disk(&mut ctx.io, number, entry.disks.get(position).copied().unwrap_or(0));
+            if ctx.servers.is_removed(number) {
+                pending.failed.push((slot, Failure::Removed));
+                continue;
+            }
+            let load = ctx.servers.load(number) + if ctx.servers.is_on(number, ctx.config.host) { 0 } else { 2 };
+            let rank = (ctx.servers.distance(number), load);
+            if best.is_none_or(|(other, _, _)| rank < other) {
+                best = Some((rank, slot, number));
+            }
+        }
+        let Some((_, slot, number)) = best else {
+            let reply = pending.verdict();
+            return self.finish(ctx, id, reply);
+        };
+        pending.asked = slot;
+        let owner = Owner { volume: OWNER, slot, ask: Ask::Read { part: id } };
+        ctx.servers.send(&mut ctx.io, number, Rc::new(pending.packet()), owner);
+    }
+
+    fn finish(&mut self, ctx: &mut Ctx<'_>, id: u64, reply: FrozenReply) {
+        if let Some(Pending { done, .. }) = self.pending.remove(id) {
+            ctx.done.push(Completion::Closed(Box::new(move || done(reply))));
+        }
+    }
+
+    fn fail(&mut self, ctx: &mut Ctx<'_>, id: u64, failure: Failure) {
+        if let Some(pending) = self.pending.get_mut(id) {
+            pending.failed.push((pending.asked, failure));
+            self.ask_next(ctx, id);
+        }
+    }
+
+    pub(crate) fn on_answer(&mut self, ctx: &mut Ctx<'_>, owner: Owner, answer: Answer) {
+        let Some((id, pending)) = owner.ask.part().and_then(|id| Some((id, self.pending.get(id)?))) else { return };
+        let count = pending.read.blocks.len() as u32;
+        let outcome = match answer {
+            Answer::Data(reply, data) => match reply.status {
+                DataStatus::Ok if !crate::volume::is_good(&reply, &data, count) => Err(Failure::Corrupt),
+                DataStatus::Ok if reply.flags & FLAG_ZERO != 0 => {
+                    Ok(FrozenReply::Data(ctx.zeros.slice(0, count as usize * BLOCK_SIZE)))
+                }
+                DataStatus::Ok => Ok(FrozenReply::Data(data)),
+                DataStatus::StaleEpoch => Ok(FrozenReply::Stale),
+                DataStatus::NoSuchChunk => Err(Failure::NoChunk),
+                DataStatus::Corrupt => Err(Failure::Corrupt),
+                _ => Err(Failure::Unavailable),
+            },
+            Answer::Call(Ok(CsReply::Ranges { ranges, next })) => {
+                let runs = ranges.iter().map(|run| run.first_block..run.first_block.saturating_add(run.block_count));
+                Ok(FrozenReply::Extents(runs.collect(), next))
+            }
+            Answer::Call(Err(CsError::StaleEpoch { .. })) => Ok(FrozenReply::Stale),
+            Answer::Call(Err(CsError::NoSuchChunk(_))) => Err(Failure::NoChunk),
+            Answer::Call(Err(CsError::Invalid(_))) => Err(Failure::Corrupt),
+            Answer::Call(_) => Err(Failure::Unavailable),
+        };
+        match outcome {
+            Ok(reply) => self.finish(ctx, id, reply),
+            Err(failure) => self.fail(ctx, id, failure),
+        }
+    }
+
+    /// Moves the reads of a server that has no link to other replicas.
+    pub(crate) fn on_server(&mut self, ctx: &mut Ctx<'_>, event: ServerEvent) {
+        if let ServerEvent::Lost(number) | ServerEvent::Unreachable(number) | ServerEvent::Removed(number) = event {
+            for id in ctx.servers.take_back(number, OWNER, |_| true).iter().filter_map(Ask::part) {
+                self.fail(ctx, id, Failure::Unavailable);
+            }
+        }
+    }
+}
+
+impl Pending {
+    fn packet(&self) -> Packet {
+        let FrozenRead { volume, epoch, ref entry, ref blocks, extents } = self.read;
+        let (chunk, version, since) = (entry.chunk, entry.version, entry.replicas[usize::from(self.asked)].since);
+        let (first_block, block_count) = (blocks.start, blocks.len() as u32);
+        if extents {
+            let request = CsRequest::FrozenExtents { chunk, volume, epoch, since, version, first_block, block_count };
+            return Packet { kind: FrameKind::CsCall, prefix: cairn_wire::encode(&request), payload: Vec::new() };
+        }
+        let request = DataRequest {
+            op: DataOp::Read,
+            flags: FLAG_FROZEN,
+            volume,
+            chunk,
+            version,
+            epoch,
+            sequence: Sequence(since.0),
+            settled: Sequence(0),
+            first_block,
+            block_count,
+            checksums: Vec::new(),
+        };
+        let mut prefix = Vec::with_capacity(64);
+        request.encode(&mut prefix);
+        Packet { kind: FrameKind::Data, prefix, payload: Vec::new() }
+    }
+
+    /// The outcome when every replica has failed.
+    fn verdict(&self) -> FrozenReply {
+        let failures = || self.failed.iter().map(|(_, failure)| *failure);
+        if self.failed.is_empty() || failures().any(|failure| failure == Failure::Unavailable) {
+            return FrozenReply::Unavailable;
+        }
+        if failures().all(|failure| failure == Failure::NoChunk) {
+            return FrozenReply::NoChunk;
+        }
+        let replicas = &self.read.entry.replicas;
+        let said = |(slot, failure): &(u16, Failure)| format!("{}: {failure:?}", replicas[usize::from(*slot)].cs);
+        FrozenReply::Damaged(self.failed.iter().map(said).collect::<Vec<_>>().join(", "))
+    }
+}

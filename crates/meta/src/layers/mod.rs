@@ -1,0 +1,207 @@
+//! Layers: the trees behind snapshots and clones. Design: `docs/design/layers.md`.
+//!
+//! The blocks of a layer are stored in a *data volume*: an inode of kind volume without a name. The exception is the
+//! root of a volume that began as a plain one, which stays in the volume's own inode. This file keeps a layer's record
+//! and its indexes in step; the others implement the requests.
+
+mod check;
+mod cut;
+mod lease;
+mod merge;
+mod query;
+mod receive;
+mod snapshots;
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Inode, Policy};
+use crate::storage::versioned::{DataRole, Layer, VolumeExtras};
+use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
+use cairn_wire::mds::layers::{LayerReply, LayerRequest, LayerState};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
+
+fn reply(reply: LayerReply) -> Answer {
+    Ok(MdsReply::Layer(reply))
+}
+
+impl Inode {
+    /// True for the data volume of a layer, which users never see.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.kind == InodeKind::Volume && self.text.is_empty()
+    }
+}
+
+impl Layer {
+    /// An empty layer over this one, which has the id `parent`.
+    pub(crate) fn child(&self, parent: LayerId, data: VolumeId, volume: VolumeId) -> Self {
+        Self { data, volume, parent: Some(parent), state: LayerState::Head, snapshot: None, job: None, ..*self }
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn layer_call(&mut self, client: ClientId, request: LayerRequest) -> Answer {
+        use LayerRequest::*;
+        match request {
+            Acquire { data, mode } => self.layer_acquire(client, data, mode),
+            CutBegin { members, marker } => self.cut_begin(client, members, marker),
+            CutPoll { cut } => self.cut_poll(cut),
+            CutReady { volume, next, epoch } => self.cut_ready(client, volume, next, epoch),
+            CutAbort { cut, reason } => self.cut_abort(cut, &reason),
+            CutEnd { cut } => self.cut_end(cut),
+            SnapshotRename { layer, name } => self.snapshot_rename(layer, name),
+            SnapshotDelete { layer } => self.snapshot_delete(layer),
+            Rollback { layer } => self.rollback(layer),
+            Flatten { volume } => self.flatten(volume),
+            MergeCommit { job, child, epoch } => self.merge_commit(client, job, child, epoch),
+            Detach { job, layer, epoch } => self.detach(client, job, layer, epoch),
+            ReceiveBegin { base, size, marker } => self.receive_begin(client, base, size, marker),
+            ReceiveCommit { layer, size, label, volume_name, head } => {
+                self.receive_commit(client, layer, size, label, volume_name, head)
+            }
+            ReceiveAbort { layer } => self.receive_abort(client, layer),
+            Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. } => {
+                self.layer_query(&request)
+            }
+        }
+    }
+
+    pub(crate) fn layer(&self, id: LayerId) -> Result<Layer, MdsError> {
+        self.row(&keys::one(keys::LAYER, id.0)).ok_or_else(|| MdsError::NotFound(id.to_string()))
+    }
+
+    /// A layer and its ancestors. The chain ends early where a recovery could not find a parent.
+    pub(crate) fn ancestry(&self, id: LayerId) -> impl Iterator<Item = (LayerId, Layer)> + '_ {
+        let load = |id: LayerId| Some((id, self.layer(id).ok()?));
+        std::iter::successors(load(id), move |(_, layer)| load(layer.parent?))
+    }
+
+    pub(crate) fn children(&self, id: LayerId, limit: usize) -> Vec<LayerId> {
+        self.index_of(keys::CHILD, id.0, 0, limit).into_iter().map(LayerId).collect()
+    }
+
+    pub(crate) fn layers_of(&self, volume: VolumeId) -> impl Iterator<Item = (LayerId, Layer)> + '_ {
+        let ids = self.index_of(keys::VOLUME_LAYER, volume.0, 0, usize::MAX).into_iter().map(LayerId);
+        ids.map(|id| (id, self.layer(id).expect("the index names layers that exist")))
+    }
+
+    pub(crate) fn role(&self, data: VolumeId) -> Option<DataRole> {
+        self.row(&keys::one(keys::DATA_ROLE, data.0))
+    }
+
+    pub(crate) fn extras(&self, volume: VolumeId) -> VolumeExtras {
+        self.row(&keys::one(keys::EXTRAS, volume.0)).unwrap_or_default()
+    }
+
+    /// Writes nothing when nothing changes, so that it is safe below level 3.
+    pub(crate) fn change_extras(&mut self, volume: VolumeId, change: impl FnOnce(&mut VolumeExtras)) {
+        let (key, old) = (keys::one(keys::EXTRAS, volume.0), self.extras(volume));
+        let mut new = old.clone();
+        change(&mut new);
+        match new {
+            _ if new == old => {}
+            _ if new == VolumeExtras::default() => self.delete(&key),
+            _ => self.put_row(&key, &new),
+        }
+    }
+
+    pub(crate) fn head(&self, volume: VolumeId) -> Option<(LayerId, Layer)> {
+        let id = self.extras(volume).head?;
+        Some((id, self.layer(id).expect("the head of a volume exists")))
+    }
+
+    /// The data volume whose lease is the lease of a block volume.
+    pub(crate) fn head_data(&self, volume: VolumeId) -> VolumeId {
+        self.head(volume).map_or(volume, |(_, head)| head.data)
+    }
+
+    /// The inode of a data volume that is in use, without void holders.
+    pub(crate) fn data_inode(&self, data: VolumeId) -> Inode {
+        let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
+        self.lease_settle(&mut inode.lease);
+        inode
+    }
+
+    /// Replaces the record of a layer, or removes it, and updates every index.
+    pub(crate) fn set_layer(&mut self, id: LayerId, new: Option<&Layer>) {
+        let entries = |layer: &Layer| {
+            let mut entries = vec![keys::two(keys::VOLUME_LAYER, layer.volume.0, id.0).to_vec()];
+            entries.extend(layer.parent.map(|parent| keys::two(keys::CHILD, parent.0, id.0).to_vec()));
+            entries.extend(layer.snapshot.as_ref().map(|label| keys::snapshot(layer.volume, &label.name)));
+            entries
+        };
+        let old = self.layer(id).ok();
+        let (before, after) = (old.as_ref().map_or(Vec::new(), entries), new.map_or(Vec::new(), entries));
+        before.iter().filter(|key| !after.contains(key)).for_each(|key| self.delete(key));
+        after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_row(key, &id));
+        let (old_data, new_data) = (old.map(|layer| layer.data), new.map(|layer| layer.data));
+        if old_data != new_data {
+            old_data.into_iter().for_each(|data| self.delete(&keys::one(keys::DATA_ROLE, data.0)));
+            let role = DataRole::Layer(id);
+            new_data.into_iter().for_each(|data| self.put_row(&keys::one(keys::DATA_ROLE, data.0), &role));
+        }
+        match new {
+            Some(layer) => self.put_row(&keys::one(keys::LAYER, id.0), layer),
+            None => self.delete(&keys::one(keys::LAYER, id.0)),
+        }
+    }
+
+    /// A number that no inode, layer or cut has had.
+    pub(crate) fn fresh_id(&mut self) -> u64 {
+        self.globals.next_inode += 1;
+        self.changed();
+        self.globals.next_inode - 1
+    }
+
+    pub(crate) fn create_data(&mut self, policy: Policy) -> VolumeId {
+        let id = self.fresh_id();
+        self.put_inode(InodeId(id), &Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.globals.wall_ns));
+        VolumeId(id)
+    }
+
+    /// Frees a data volume as soon as nobody holds its lease.
+    pub(crate) fn free_data(&mut self, data: VolumeId) {
+        let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
+        if inode.is_hidden() {
+            inode.nlink = 0;
+            self.put_inode(InodeId(data.0), &inode);
+            self.free_if_orphan(InodeId(data.0), inode);
+        }
+    }
+
+    /// Gives a volume a new, empty head over a layer, and that layer's size. The caller disposes of the old head.
+    pub(crate) fn new_head(&mut self, volume: VolumeId, parent: LayerId) {
+        let mut inode = self.inode(InodeId(volume.0)).expect("found by the caller");
+        let data = self.create_data(inode.policy);
+        let head = self.layer(parent).expect("found by the caller").child(parent, data, volume);
+        inode.size = head.size;
+        self.put_inode(InodeId(volume.0), &inode);
+        self.set_layer(LayerId(data.0), Some(&head));
+        self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
+    }
+
+    /// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
+    pub(crate) fn layer_name(&self, layer: &Layer) -> String {
+        let volume = match self.block_volume(layer.volume) {
+            Ok(inode) => String::from_utf8_lossy(&inode.text).into_owned(),
+            Err(_) => layer.volume.to_string(),
+        };
+        layer.snapshot.as_ref().map_or(volume.clone(), |label| format!("{volume}@{}", label.name))
+    }
+
+    /// The name under which users know a volume, also when it is the data volume of a layer.
+    pub(crate) fn shown_name(&self, volume: VolumeId, inode: &Inode) -> String {
+        match self.role(volume) {
+            Some(DataRole::Layer(id)) => self.layer(id).map_or(id.to_string(), |layer| self.layer_name(&layer)),
+            _ if inode.is_hidden() => volume.to_string(),
+            _ => String::from_utf8_lossy(&inode.text).into_owned(),
+        }
+    }
+
+    /// Ends the cuts and receives of sessions that are gone.
+    pub(crate) fn clear_abandoned(&mut self) {
+        self.clear_abandoned_cuts();
+        self.clear_abandoned_receives();
+    }
+}

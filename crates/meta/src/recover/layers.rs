@@ -1,0 +1,233 @@
+//! Chains of layers, rebuilt from the headers in their data volumes and from the old state.
+//!
+//! Headers say which data volume holds which layer and what lies below it; they are newer than a backup. The old state
+//! contributes names and the layers that were never written. Rules: `docs/design/layers.md`, "Recovery".
+
+use super::{Claims, Listing, Place, Problem, Recovery};
+use crate::storage::keys;
+use crate::storage::record::Inode;
+use crate::storage::versioned::{Layer, decode_row};
+use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, LayerId, Level, VolumeId};
+use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX, LayerState, SnapshotLabel};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Layers = BTreeMap<LayerId, Layer>;
+
+/// A header block found in a chunk server's store.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FoundHeader {
+    /// The data volume it was in.
+    pub data: VolumeId,
+    /// The version of the replica it was read from.
+    pub version: cairn_types::ChunkVersion,
+    /// Its content.
+    pub header: LayerHeader,
+}
+
+/// The newest plausible header of each data volume.
+pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerHeader> {
+    let is_plausible = |found: &&FoundHeader| {
+        let LayerHeader { layer, volume, parent, size, span, .. } = found.header;
+        let has_size = size > 0 && size.is_multiple_of(BLOCK_SIZE_U64) && size <= span && span <= LAYERED_SIZE_MAX;
+        has_size && volume.0 > 1 && layer.0.max(volume.0) < 1 << 62 && parent.is_none_or(|parent| parent < layer)
+    };
+    let mut found: Vec<&FoundHeader> = found.iter().filter(is_plausible).collect();
+    found.sort_by_key(|found| found.version);
+    found.into_iter().map(|found| (found.data, found.header.clone())).collect()
+}
+
+impl Recovery<'_> {
+    /// Drops the headers that cannot be of a layer in use, and sets the next ids above the others.
+    pub(super) fn admit_headers(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
+        let is_file = |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
+        // A root gets its header before any child does, and loses it when the volume becomes plain again.
+        let is_plain = |volume: VolumeId| {
+            let chunks = places.range((volume, 0)..=(volume, u64::MAX));
+            let mut copies = chunks.flat_map(|(_, claims)| claims.values().flatten()).peekable();
+            copies.peek().is_some() && !copies.any(|(_, copy)| is_header_chunk(copy.index, copy.block_count))
+        };
+        self.headers.retain(|data, header| !is_file(*data) && !is_file(header.volume) && !is_plain(header.volume));
+        self.layered = self.headers.iter().flat_map(|(data, header)| [*data, header.volume]).collect();
+        let highest = self.headers.values().map(|header| header.layer.0.max(header.volume.0)).max().unwrap_or(0);
+        self.meta.globals.next_inode = self.meta.globals.next_inode.max(highest + 1);
+        if !self.headers.is_empty() {
+            self.meta.globals.version = self.meta.globals.version.max(Level::SERVICES.0);
+        }
+    }
+
+    /// True for a volume that has layers or stores one.
+    pub(super) fn is_of_layer(&self, volume: VolumeId) -> bool {
+        self.layered.contains(&volume) || self.meta.role(volume).is_some()
+    }
+
+    pub(super) fn rebuild_layers(&mut self, listings: &[Listing]) {
+        let decode = |(key, value): &(Vec<u8>, Vec<u8>)| (LayerId(keys::number(key, 1)), decode_row::<Layer>(value));
+        let old: Layers = self.scan(keys::LAYER).iter().map(decode).collect();
+        let mut layers = self.layers_from_headers(listings, &old);
+        let used: BTreeSet<VolumeId> = layers.values().map(|layer| layer.data).collect();
+        for (id, layer) in &old {
+            let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
+            let is_needed = layers.values().any(|other| other.parent == Some(*id));
+            if !used.contains(&layer.data) && (is_intact || (is_needed && self.chunks_of(layer.data) > 0)) {
+                layers.entry(*id).or_insert_with(|| Layer { job: None, ..layer.clone() });
+            }
+        }
+        use keys::{CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER};
+        for table in [CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER] {
+            self.clear(table);
+        }
+        for (key, _) in self.scan(keys::EXTRAS) {
+            let volume = VolumeId(keys::number(&key, 1));
+            self.meta.change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
+        }
+        self.install(layers, &old);
+    }
+
+    fn chunks_of(&self, data: VolumeId) -> u64 {
+        self.inodes.get(&InodeId(data.0)).map_or(0, |inode| inode.chunks)
+    }
+
+    fn layers_from_headers(&self, listings: &[Listing], old: &Layers) -> Layers {
+        let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
+        for (volume, epoch) in listings.iter().flat_map(|listing| &listing.epochs) {
+            epochs.entry(*volume).and_modify(|known| *known = *epoch.max(known)).or_insert(*epoch);
+        }
+        let mut layers = Layers::new();
+        // Of two data volumes that claim one layer the older has absorbed the newer, and is met first.
+        for (data, header) in &self.headers {
+            let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| inode.nlink > 0 && inode.chunks > 0);
+            let LayerHeader { layer: mut id, volume, parent, marker, size, span, .. } = *header;
+            let state = if header.is_head { LayerState::Head } else { LayerState::Frozen };
+            let snapshot = header.snapshot.clone();
+            let mut layer = Layer { data: *data, volume, marker, parent, state, size, span, snapshot, job: None };
+            match header.merged_from {
+                Some((child, epoch, own)) if own < id && epochs.get(&child).is_some_and(|found| *found > epoch) => {
+                    (id, layer.state, layer.snapshot) = (own, LayerState::Frozen, None);
+                }
+                _ => {}
+            }
+            // Renaming and deleting do not rewrite the header.
+            let known = old.get(&id).filter(|known| known.state != LayerState::Head && layer.snapshot.is_some());
+            if let Some(known) = known.filter(|known| known.state != LayerState::Receiving) {
+                layer.snapshot = known.snapshot.clone();
+            }
+            if header.is_head && *data == volume && is_there {
+                // A plain volume keeps the header of a cut that was aborted, and may have grown since.
+                let found = self.inodes[&InodeId(data.0)].size.min(LAYERED_SIZE_MAX);
+                (layer.size, layer.span) = (size.max(found), span.max(found));
+            }
+            if is_there {
+                layers.entry(id).or_insert(layer);
+            }
+        }
+        layers
+    }
+
+    /// Makes the layers a tree with one head for each volume, and writes it.
+    fn install(&mut self, mut layers: Layers, old: &Layers) {
+        let parents: BTreeSet<LayerId> = layers.values().filter_map(|layer| layer.parent).collect();
+        let mut heads: BTreeMap<VolumeId, LayerId> = BTreeMap::new();
+        let mut below_heads = BTreeSet::new();
+        for (id, layer) in layers.iter_mut().rev() {
+            let was_open = matches!(layer.state, LayerState::Head | LayerState::Closing);
+            let is_head = layer.state == LayerState::Head && !parents.contains(id);
+            // The next holder of the head reconciles what was being written here.
+            let is_closing = was_open && below_heads.contains(&(*id, layer.volume));
+            layer.state = if is_closing { LayerState::Closing } else { LayerState::Frozen };
+            if is_head && *heads.entry(layer.volume).or_insert(*id) == *id {
+                layer.state = LayerState::Head;
+                below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));
+            } else if layer.snapshot.is_none() && !parents.contains(id) && self.chunks_of(layer.data) > 0 {
+                // Nothing is thrown away.
+                let (name, created_ns) = (format!("recovered-{}", id.0), self.options.wall_ns);
+                layer.snapshot = Some(SnapshotLabel { name, id: self.meta.global_id(id.0), created_ns });
+            }
+        }
+        let mut newest: BTreeMap<VolumeId, LayerId> = BTreeMap::new();
+        for (id, layer) in layers.iter_mut().rev() {
+            if let Some(label) = &mut layer.snapshot
+                && self.meta.row::<LayerId>(&keys::snapshot(layer.volume, &label.name)).is_some()
+            {
+                label.name = format!("recovered-{}", id.0);
+            }
+            if layer.state == LayerState::Head || layer.snapshot.is_some() {
+                newest.entry(layer.volume).or_insert(*id);
+            }
+            self.meta.set_layer(*id, Some(layer));
+        }
+        for (volume, id) in &newest {
+            let id = heads.get(volume).unwrap_or(id);
+            self.restore_volume(*volume, &layers[id]);
+        }
+        let is_listed = |layer: &&Layer| layer.state == LayerState::Head || layer.snapshot.is_some();
+        for (id, layer) in layers.iter().filter(|(_, layer)| is_listed(layer)) {
+            let missing = self.meta.ancestry(*id).last().and_then(|(_, root)| root.parent);
+            let snapshot = layer.snapshot.as_ref().map(|label| label.name.clone());
+            self.report.problems.extend(missing.map(|missing| Problem::LayerLost { volume: layer.volume, snapshot, missing }));
+        }
+        self.retire_volumes(old, &newest);
+        self.heads = newest.into_iter().map(|(volume, id)| (volume, heads.get(&volume).copied().unwrap_or(id))).collect();
+    }
+
+    /// Makes sure that a volume with layers has its inode and a name.
+    fn restore_volume(&mut self, volume: VolumeId, top: &Layer) {
+        let policy = self.inodes[&InodeId(top.data.0)].policy;
+        let fresh = || Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.options.wall_ns);
+        let mut inode = self.inodes.remove(&InodeId(volume.0)).unwrap_or_else(fresh);
+        inode.size = top.size;
+        if inode.is_hidden() {
+            let (name, redundancy) = (self.name_volume(volume, &mut inode), policy.redundancy());
+            let (size, chunks) = (top.size, 0);
+            self.report.nameless.push(super::RecoveredVolume { volume, name, block_volume: true, redundancy, size, chunks });
+        }
+        self.inodes.insert(InodeId(volume.0), inode);
+    }
+
+    /// Frees the data volumes that hold no layer. A volume of the old state that has none left is reported as gone.
+    fn retire_volumes(&mut self, old: &Layers, alive: &BTreeMap<VolumeId, LayerId>) {
+        let heads = old.values().filter(|layer| layer.state == LayerState::Head).map(|layer| layer.volume);
+        for volume in heads.chain(self.headers.keys().copied()).filter(|volume| !alive.contains_key(volume)) {
+            let is_root = self.meta.role(volume).is_some();
+            let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
+            // With chunks and no layer it has become a plain volume again.
+            if let Some(inode) = inode.filter(|inode| is_root || inode.chunks == 0) {
+                self.report.gone.push((volume, String::from_utf8_lossy(&inode.text).into_owned(), inode.chunks));
+                self.meta.delete(&keys::bytes(keys::NAME, &inode.text));
+                self.meta.change_extras(volume, |extras| *extras = Default::default());
+                self.meta.globals.volumes -= 1;
+                inode.text.clear();
+            }
+        }
+        for (id, layer) in old.iter().filter(|(_, layer)| layer.snapshot.is_some()) {
+            if self.meta.layer(*id).is_err() {
+                self.report.gone.push((layer.data, self.meta.layer_name(layer), self.gone.remove(&layer.data).unwrap_or(0)));
+            }
+        }
+        self.grown.retain(|volume, _| !alive.contains_key(volume) && !self.inodes[&InodeId(volume.0)].is_hidden());
+        for (id, inode) in self.inodes.iter_mut().filter(|(_, inode)| inode.is_hidden()) {
+            if self.meta.role(VolumeId(id.0)).is_none() {
+                inode.nlink = 0;
+            }
+        }
+    }
+
+    /// Runs when the inodes are written: gives each volume its head, and drops or merges the unnamed layers.
+    pub(super) fn finish_layers(&mut self) {
+        for (volume, id) in std::mem::take(&mut self.heads) {
+            match self.meta.layer(id).is_ok_and(|layer| layer.state == LayerState::Head) {
+                true => self.meta.change_extras(volume, |extras| extras.head = Some(id)),
+                false => self.meta.new_head(volume, id),
+            }
+        }
+        for (key, _) in self.scan(keys::LAYER) {
+            self.meta.reconsider(Some(LayerId(keys::number(&key, 1))), false);
+        }
+    }
+}
+
+/// True for the index of a chunk that holds a layer's header or whiteouts.
+pub fn is_header_chunk(index: u64, block_count: u32) -> bool {
+    index.checked_mul(u64::from(block_count) * BLOCK_SIZE_U64) == Some(LAYER_HEADER_OFFSET)
+}

@@ -1,0 +1,123 @@
+//! Relocation: moving replicas that are on the wrong tier or share a failure domain.
+//!
+//! A move adds a replica in the right place; when that is current, repair drops the misplaced one. A volume whose
+//! placement was changed is scanned until nothing is misplaced. Where servers have different tiers, all chunks are also
+//! scanned in turn, so that those that spilled to another tier return.
+
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::rebalance::MOVES;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, ChunkState, Inode, Policy};
+use crate::storage::versioned::decode_row;
+use cairn_types::{CsId, InodeId, Level, VolumeId};
+
+/// Chunks looked at by one scan in one tick.
+const STEP_CHUNKS: usize = 256;
+/// Scans of single volumes that go on in one tick.
+const STEP_SCANS: usize = 8;
+/// Stands for the scan of all chunks.
+const ALL: VolumeId = VolumeId(0);
+
+/// The place of the next chunk of a scan, and whether this pass has met a chunk that is not where it should be.
+type Cursor = (VolumeId, u64, bool);
+
+/// What became of one chunk.
+#[derive(PartialEq, Eq)]
+enum Step {
+    InPlace,
+    /// It is moving, or cannot move now.
+    Unsettled,
+    /// The servers that could take it are making other replicas.
+    Busy,
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn relocate_start(&mut self, volume: VolumeId) {
+        if self.level() >= Level::SERVICES {
+            self.put_row(&keys::one(keys::RELOCATE, volume.0), &(volume, 0u64, false));
+        }
+    }
+
+    /// True for a replica that is dropped before those on the tier of the policy.
+    pub(crate) fn is_off_tier(&self, cs: CsId, policy: &Policy) -> bool {
+        self.level() >= Level::SERVICES && self.servers[&cs].tier != policy.tier
+    }
+
+    pub(crate) fn run_relocation(&mut self) {
+        if self.level() < Level::SERVICES || !self.may_balance() {
+            return;
+        }
+        // Scans take turns, so that one that can never finish does not hold up the others.
+        let turn_key = keys::two(keys::RELOCATE, 0, 0);
+        let turn: u64 = self.row(&turn_key).unwrap_or(0);
+        let scans = self.kv.scan(&keys::one(keys::RELOCATE, turn + 1), &[keys::RELOCATE + 1], STEP_SCANS);
+        let next = scans.get(STEP_SCANS - 1).map_or(0, |(key, _)| keys::number(key, 1));
+        if next != turn {
+            self.put_row(&turn_key, &next);
+        }
+        for (key, value) in scans {
+            self.relocate_some(VolumeId(keys::number(&key, 1)), decode_row(&value));
+        }
+        let mut tiers = self.servers.values().filter(|server| !server.dropped).map(|server| server.tier);
+        if tiers.next().is_some_and(|first| tiers.any(|tier| tier != first)) {
+            self.relocate_some(ALL, self.row(&keys::one(keys::RELOCATE, ALL.0)).unwrap_or_default());
+        }
+    }
+
+    fn relocate_some(&mut self, scan: VolumeId, before: Cursor) {
+        let end = if scan == ALL { vec![keys::CHUNK + 1] } else { keys::after(&keys::one(keys::CHUNK, scan.0)) };
+        let chunks = self.kv.scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
+        let (mut unsettled, mut stop) = (before.2, None);
+        for (position, (key, value)) in chunks.iter().enumerate() {
+            let (volume, index) = (VolumeId(keys::number(key, 1)), keys::number(key, 9));
+            let step = if position < STEP_CHUNKS { self.relocate(volume, index, &decode_record(value)) } else { Step::Busy };
+            if step == Step::Busy {
+                stop = Some((volume, index, unsettled));
+                break;
+            }
+            unsettled |= step == Step::Unsettled;
+        }
+        let key = keys::one(keys::RELOCATE, scan.0);
+        match stop.unwrap_or((scan, 0, false)) {
+            _ if stop.is_none() && !unsettled && scan != ALL => self.delete(&key),
+            cursor if cursor != before => self.put_row(&key, &cursor),
+            _ => {}
+        }
+    }
+
+    fn relocate(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) -> Step {
+        let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
+        let (policy, servers) = (inode.policy, chunk.currents().collect::<Vec<_>>());
+        let domain = |cs: CsId| placement::domain_of(self.slots(), cs, policy.domain as usize);
+        let shares = |cs: CsId| servers.iter().any(|other| *other != cs && domain(*other) == domain(cs));
+        let misplaced: Vec<CsId> =
+            servers.iter().copied().filter(|cs| shares(*cs) || self.is_off_tier(*cs, &policy)).collect();
+        if misplaced.is_empty() || inode.nlink == 0 {
+            return Step::InPlace;
+        }
+        if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
+            return Step::Unsettled;
+        }
+        let holders: Vec<CsId> = chunk.servers().collect();
+        let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= self.config(MOVES).max(1);
+        let unavailable: Vec<CsId> = self.servers.keys().filter(is_busy).chain(&holders).copied().collect();
+        let target = |excluded: &[CsId]| {
+            misplaced.iter().find_map(|source| {
+                let members: Vec<CsId> = servers.iter().copied().filter(|cs| cs != source).collect();
+                let usual = self.wish(chunk.id, &policy, false);
+                // Separate domains matter more than the tier.
+                let strict_tier = usual.strict_tier || !shares(*source);
+                let request = PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
+                placement::choose(&request, self.slots()).pop()
+            })
+        };
+        match target(&unavailable) {
+            Some(cs) => self.add_copy(volume, index, chunk, cs),
+            None if target(&holders).is_some() => return Step::Busy,
+            None => {}
+        }
+        Step::Unsettled
+    }
+}

@@ -1,0 +1,136 @@
+//! Records of level 3: a version byte, then postcard. Tables: `docs/formats/layers.md`.
+
+use crate::state::{Meta, decode_record};
+use crate::storage::kv::Kv;
+use cairn_types::{ClientId, LayerId, VolumeId};
+use cairn_wire::mds::catalog::Limits;
+use cairn_wire::mds::jobs::JobInfo;
+use cairn_wire::mds::layers::{LayerState, Marker, SnapshotLabel};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const VERSION: u8 = 1;
+
+/// One layer of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layer {
+    /// The volume that stores its blocks.
+    pub data: VolumeId,
+    /// The block volume it belongs to, which may have been deleted.
+    pub volume: VolumeId,
+    /// Shared by all layers that descend from one root. It also identifies that family.
+    pub marker: Marker,
+    /// The layer below.
+    pub parent: Option<LayerId>,
+    /// Its state.
+    pub state: LayerState,
+    /// Size in bytes.
+    pub size: u64,
+    /// The largest size that it or an ancestor ever had.
+    pub span: u64,
+    /// Present for a snapshot.
+    pub snapshot: Option<SnapshotLabel>,
+    /// The last job that was queued to merge it.
+    pub job: Option<u64>,
+}
+
+/// What a data volume is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataRole {
+    /// It stores this layer.
+    Layer(LayerId),
+    /// It becomes the head of this volume when the pending cut is switched.
+    NextHead(VolumeId),
+}
+
+/// What a block volume has beyond its inode. A volume without this record has the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeExtras {
+    /// Its head; absent for a plain volume.
+    pub head: Option<LayerId>,
+    /// The cut that is pending on it.
+    pub cut: Option<u64>,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+    /// Its limits.
+    pub limits: Limits,
+    /// The template that was last applied to it.
+    pub template: Option<String>,
+}
+
+/// One volume of a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutMember {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Name of the snapshot; absent when a job freezes the head.
+    pub name: Option<String>,
+    /// The id that its head has or will get.
+    pub layer: LayerId,
+    /// The data volume of its next head.
+    pub next: VolumeId,
+    /// The marker of its chain.
+    pub marker: Marker,
+    /// The epoch of the holder that has drained its writes.
+    pub ready: Option<cairn_types::Epoch>,
+}
+
+/// The stage of a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CutStage {
+    /// Waits for holders.
+    Pending,
+    /// The new heads are in place.
+    Switched,
+    /// Abandoned for this reason.
+    Aborted(String),
+}
+
+/// A request to freeze the heads of some volumes at one instant. It ends with the session that asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// The session that asked.
+    pub requester: ClientId,
+    /// Its stage.
+    pub stage: CutStage,
+    /// Its volumes.
+    pub members: Vec<CutMember>,
+}
+
+/// A job of the agents.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// What users see.
+    pub info: JobInfo,
+    /// Jobs of one family of layers run one at a time.
+    pub family: Marker,
+    /// Attempts that ended with an error.
+    pub failures: u32,
+    /// Its reason arose again while it ran.
+    pub again: bool,
+}
+
+/// Decodes a record that [`Meta::put_row`] wrote.
+pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> T {
+    let (version, body) = bytes.split_first().expect("a record of the metadata state is damaged");
+    assert_eq!(*version, VERSION, "I15: a record of an unknown version");
+    decode_record(body)
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn row<T: DeserializeOwned>(&self, key: &[u8]) -> Option<T> {
+        self.kv.view(key, |bytes| bytes.map(decode_row))
+    }
+
+    pub(crate) fn put_row<T: Serialize>(&mut self, key: &[u8], row: &T) {
+        self.put_record(key, &(VERSION, row));
+    }
+
+    /// The second numbers above `after` of the keys `table, owner, number`.
+    pub(crate) fn index_of(&self, table: u8, owner: u64, after: u64, limit: usize) -> Vec<u64> {
+        use crate::storage::keys;
+        let (from, to) = (keys::two(table, owner, after.saturating_add(1)), keys::after(&keys::one(table, owner)));
+        self.kv.scan(&from, &to, limit).iter().map(|(key, _)| keys::number(key, 9)).collect()
+    }
+}

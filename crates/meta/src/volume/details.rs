@@ -1,0 +1,169 @@
+//! Tags, limits and templates of block volumes, and the creation of volumes that have them or are clones.
+
+use super::catalog::{check_size, check_tier, chunk_shift};
+use crate::command::Answer;
+use crate::state::{Meta, short};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::Policy;
+use crate::storage::versioned::{VolumeExtras, decode_row};
+use cairn_types::{GlobalId, InodeId, Redundancy, VolumeId};
+use cairn_wire::mds::catalog::{
+    CatalogReply, CatalogRequest, Settings, TAG_SIZE_MAX, TAGS_MAX, TEMPLATES_MAX, VolumeChange, VolumeDetails,
+    VolumeSource,
+};
+use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
+
+/// A page of details ends when it has about so many bytes; the caller asks for the rest.
+const DETAILS_BYTES_MAX: usize = 512 << 10;
+
+fn check_word(what: &str, word: &str) -> Result<(), MdsError> {
+    let is_allowed = |c: char| c.is_alphanumeric() || "_-./:".contains(c);
+    if word.is_empty() || word.len() > TAG_SIZE_MAX || !word.chars().all(is_allowed) {
+        return Err(MdsError::Invalid(format!("{what} has 1 to {TAG_SIZE_MAX} bytes of letters, digits and `_-./:`")));
+    }
+    Ok(())
+}
+
+impl Policy {
+    fn with(mut self, settings: &Settings) -> Result<Self, MdsError> {
+        if let Some(redundancy) = settings.redundancy {
+            // The fields came over the wire and past the constructor.
+            let checked = Redundancy::new(redundancy.replicas(), redundancy.minimum());
+            self.set_redundancy(checked.map_err(|error| MdsError::Invalid(error.to_string()))?);
+        }
+        self.domain = settings.failure_domain.unwrap_or(self.domain);
+        self.tier = check_tier(settings.tier.unwrap_or(self.tier))?;
+        self.chunk_shift = settings.chunk_size.map_or(Ok(self.chunk_shift), chunk_shift)?;
+        Ok(self)
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn global_id(&self, id: u64) -> GlobalId {
+        GlobalId { cluster: self.globals.identity.as_ref().expect("checked before dispatch").cluster, id }
+    }
+
+    pub(crate) fn catalog_query(&self, request: &CatalogRequest) -> Answer {
+        let reply = match request {
+            CatalogRequest::Details { volumes } => {
+                let mut bytes = 0;
+                let details = volumes.iter().take(LIST_MAX).map(|volume| (*volume, self.details(*volume)));
+                let page = details.take_while(|entry| {
+                    let fits = bytes < DETAILS_BYTES_MAX;
+                    bytes += cairn_wire::encode(entry).len();
+                    fits
+                });
+                CatalogReply::Details(page.collect())
+            }
+            CatalogRequest::Templates => CatalogReply::Templates(self.templates()),
+            other => return Err(MdsError::Invalid(format!("not a query: {other:?}"))),
+        };
+        Ok(MdsReply::Catalog(reply))
+    }
+
+    pub(crate) fn catalog_call(&mut self, request: CatalogRequest, now_ns: u64) -> Answer {
+        match request {
+            CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now_ns),
+            CatalogRequest::Change { volume, change } => {
+                let inode = self.block_volume(volume)?;
+                let (policy, extras) = self.changed_by(&change, inode.policy, self.extras(volume))?;
+                self.set_policy(InodeId(volume.0), inode, policy, now_ns)?;
+                self.change_extras(volume, |old| *old = extras);
+                self.notify_holders(volume);
+                Ok(MdsReply::Done)
+            }
+            CatalogRequest::TemplateSet { name, settings, create } => self.template_set(&name, settings, create),
+            CatalogRequest::TemplateDelete { name } => {
+                self.template(&name)?;
+                self.delete(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
+                Ok(MdsReply::Done)
+            }
+            CatalogRequest::Details { .. } | CatalogRequest::Templates => self.catalog_query(&request),
+        }
+    }
+
+    fn details(&self, volume: VolumeId) -> VolumeDetails {
+        let VolumeExtras { head, tags, limits, template, .. } = self.extras(volume);
+        let (parent, layer) = self.nearest_snapshot(head).unzip();
+        VolumeDetails { tags, limits, template, parent, parent_name: layer.map(|layer| self.layer_name(&layer)) }
+    }
+
+    fn templates(&self) -> Vec<(String, Settings)> {
+        let rows = self.kv.scan(&[keys::TEMPLATE], &[keys::TEMPLATE + 1], TEMPLATES_MAX);
+        rows.iter().map(|(key, value)| (String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(value))).collect()
+    }
+
+    fn template(&self, name: &str) -> Result<Settings, MdsError> {
+        let row = self.row(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
+        row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", short(name))))
+    }
+
+    fn template_set(&mut self, name: &str, settings: Settings, create: bool) -> Answer {
+        check_word("a template name", name)?;
+        Policy::default().with(&settings)?;
+        let settings = match (self.template(name), create) {
+            (Ok(_), true) => return Err(MdsError::Exists(format!("template `{name}`"))),
+            (Err(_), true) if self.templates().len() == TEMPLATES_MAX => {
+                return Err(MdsError::Refused(format!("a cluster has at most {TEMPLATES_MAX} templates")));
+            }
+            (Err(_), true) => settings,
+            (old, false) => settings.or(old?),
+        };
+        self.put_row(&keys::bytes(keys::TEMPLATE, name.as_bytes()), &settings);
+        Ok(MdsReply::Done)
+    }
+
+    /// What a change makes of a policy and of the extras; nothing is written.
+    fn changed_by(
+        &self,
+        change: &VolumeChange,
+        policy: Policy,
+        mut extras: VolumeExtras,
+    ) -> Result<(Policy, VolumeExtras), MdsError> {
+        let template = change.template.as_ref().map(|name| self.template(name)).transpose()?;
+        let settings = change.settings.or(template.unwrap_or_default());
+        extras.template = change.template.clone().or(extras.template);
+        extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
+        extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
+        for (key, value) in &change.tags {
+            check_word("the key of a tag", key)?;
+            match value {
+                Some(value) if value.len() > TAG_SIZE_MAX || value.contains(char::is_control) => {
+                    let text = format!("the value of a tag has at most {TAG_SIZE_MAX} bytes and no control characters");
+                    return Err(MdsError::Invalid(text));
+                }
+                Some(value) => extras.tags.insert(key.clone(), value.clone()),
+                None => extras.tags.remove(key),
+            };
+        }
+        if extras.tags.len() > TAGS_MAX {
+            return Err(MdsError::Invalid(format!("a volume has at most {TAGS_MAX} tags")));
+        }
+        Ok((policy.with(&settings)?, extras))
+    }
+
+    fn create_with(&mut self, name: Option<String>, source: VolumeSource, change: &VolumeChange, now_ns: u64) -> Answer {
+        let (size, base) = match source {
+            VolumeSource::Empty(size) => (size, self.inode(InodeId::ROOT)?.policy),
+            VolumeSource::Clone(id) => {
+                let snapshot = self.frozen_snapshot(id)?;
+                (snapshot.size, self.data_inode(snapshot.data).policy)
+            }
+        };
+        check_size(size)?;
+        let (policy, extras) = self.changed_by(change, base, VolumeExtras::default())?;
+        if matches!(source, VolumeSource::Clone(_)) && policy.chunk_shift != base.chunk_shift {
+            return Err(MdsError::Refused("a clone has the chunk size of its snapshot".into()));
+        }
+        let name = name.unwrap_or_else(|| self.global_id(self.globals.next_inode).to_string());
+        self.check_volume_name(&name)?;
+        let volume = VolumeId(self.fresh_id());
+        let inode = self.insert_volume(volume, name, size, policy, now_ns);
+        self.change_extras(volume, |old| *old = extras);
+        if let VolumeSource::Clone(parent) = source {
+            self.new_head(volume, parent);
+        }
+        Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
+    }
+}

@@ -1,0 +1,116 @@
+//! Tags, limits, templates and clones of block volumes.
+
+use cairn_types::{FailureDomain, LayerId, Redundancy, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Most tags on one volume.
+pub const TAGS_MAX: usize = 32;
+/// Longest key or value of a tag, in bytes.
+pub const TAG_SIZE_MAX: usize = 128;
+/// Most templates in a cluster.
+pub const TEMPLATES_MAX: usize = 1024;
+
+/// Rate limits of a volume; zero means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Operations per second.
+    pub iops: u64,
+    /// Bytes read and written per second.
+    pub bandwidth: u64,
+}
+
+/// Settings of a volume, or the content of a template. An absent field is left as it is.
+#[expect(missing_docs, reason = "the fields are the attributes of the same names")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub redundancy: Option<Redundancy>,
+    pub failure_domain: Option<FailureDomain>,
+    pub tier: Option<u8>,
+    pub chunk_size: Option<u64>,
+    pub iops_limit: Option<u64>,
+    pub bandwidth_limit: Option<u64>,
+}
+
+impl Settings {
+    /// These settings, with those of `defaults` where they have none.
+    pub fn or(self, defaults: Self) -> Self {
+        Self {
+            redundancy: self.redundancy.or(defaults.redundancy),
+            failure_domain: self.failure_domain.or(defaults.failure_domain),
+            tier: self.tier.or(defaults.tier),
+            chunk_size: self.chunk_size.or(defaults.chunk_size),
+            iops_limit: self.iops_limit.or(defaults.iops_limit),
+            bandwidth_limit: self.bandwidth_limit.or(defaults.bandwidth_limit),
+        }
+    }
+}
+
+/// A change to a volume, applied as a whole or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeChange {
+    /// A template that supplies what `settings` leaves open.
+    pub template: Option<String>,
+    /// Explicit settings.
+    pub settings: Settings,
+    /// Tags to set, or to remove where the value is absent.
+    pub tags: Vec<(String, Option<String>)>,
+}
+
+/// What a volume has beyond [`super::VolumeInfo`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeDetails {
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+    /// Its limits.
+    pub limits: Limits,
+    /// The template that was last applied to it.
+    pub template: Option<String>,
+    /// The nearest snapshot below its head.
+    pub parent: Option<LayerId>,
+    /// That snapshot as `VOLUME@NAME`.
+    pub parent_name: Option<String>,
+}
+
+/// The initial content of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeSource {
+    /// Zeros, so many bytes.
+    Empty(u64),
+    /// A snapshot.
+    Clone(LayerId),
+}
+
+/// Requests about the catalog. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogRequest {
+    /// Answered by [`CatalogReply::Details`] for the first volumes, as many as fit.
+    Details { volumes: Vec<VolumeId> },
+    /// Answered by [`CatalogReply::Templates`].
+    Templates,
+    /// Creates a volume; without a name it is listed under its global id. Answered by [`super::MdsReply::Volume`].
+    Create { name: Option<String>, source: VolumeSource, change: VolumeChange },
+    /// Changes a volume.
+    Change { volume: VolumeId, change: VolumeChange },
+    /// Creates a template, or changes an existing one.
+    TemplateSet { name: String, settings: Settings, create: bool },
+    /// Deletes a template. Volumes keep their settings.
+    TemplateDelete { name: String },
+}
+
+/// Replies to [`CatalogRequest`]. New variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogReply {
+    /// Details by volume.
+    Details(Vec<(VolumeId, VolumeDetails)>),
+    /// All templates, by name.
+    Templates(Vec<(String, Settings)>),
+}
+
+impl CatalogRequest {
+    /// True when the request changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Details { .. } | Self::Templates)
+    }
+}

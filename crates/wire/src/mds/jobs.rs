@@ -1,0 +1,127 @@
+//! Jobs: long operations that agents claim from the metadata servers and resume after a crash.
+
+use cairn_types::{ClientId, LayerId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// The purpose under which an agent opens its session.
+pub const AGENT_PURPOSE: &str = "agent";
+
+/// What a job does. New variants go at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobKind {
+    /// Merges an unnamed layer with its only child.
+    Merge {
+        /// The unnamed layer.
+        layer: LayerId,
+        /// Whether a child that is the head of a volume in use is frozen for it.
+        may_freeze: bool,
+    },
+    /// Copies into a clone what it shares with its origin.
+    Flatten {
+        /// The clone.
+        volume: VolumeId,
+    },
+}
+
+impl JobKind {
+    /// The name shown to users.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Merge { .. } => "merge",
+            Self::Flatten { .. } => "flatten",
+        }
+    }
+}
+
+/// The state of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobState {
+    /// Waits for an agent.
+    Queued,
+    /// An agent works on it.
+    Running,
+    /// Its agent has yet to notice that it was cancelled.
+    Cancelling,
+    /// Finished.
+    Done,
+    /// Gave up after several attempts.
+    Failed,
+    /// Stopped by an operator.
+    Cancelled,
+}
+
+impl JobState {
+    /// The name shown to users.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Cancelling => "cancelling",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// True for the states that a job never leaves.
+    pub fn is_final(self) -> bool {
+        matches!(self, Self::Done | Self::Failed | Self::Cancelled)
+    }
+}
+
+/// A job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobInfo {
+    /// Its id, from 1.
+    pub id: u64,
+    /// What it does.
+    pub kind: JobKind,
+    /// What it is about, for people.
+    pub subject: String,
+    /// Its state.
+    pub state: JobState,
+    /// The session of its agent.
+    pub owner: Option<ClientId>,
+    /// Bytes copied in this attempt.
+    pub done: u64,
+    /// Bytes to copy in this attempt.
+    pub total: u64,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+    /// Nanoseconds since 1970.
+    pub created_ns: u64,
+}
+
+/// Requests about jobs, all answered by [`JobReply::Jobs`]. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobRequest {
+    /// One job.
+    Get { id: u64 },
+    /// Jobs with ids above `after`, or only the unfinished ones; empty at the end.
+    List { after: u64, unfinished: bool },
+    /// The job that [`JobRequest::Claim`] would give, if any.
+    Peek,
+    /// Makes the caller's session the owner of the next job that may run, if any.
+    Claim,
+    /// The owner reports progress and learns of a cancellation.
+    Progress { id: u64, done: u64, total: u64 },
+    /// The owner ends its attempt. After an error the job is queued again, a few times.
+    Finish { id: u64, error: Option<String> },
+    /// Cancels a job.
+    Cancel { id: u64 },
+}
+
+/// Replies to [`JobRequest`]. New variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobReply {
+    /// Jobs, by id.
+    Jobs(Vec<JobInfo>),
+}
+
+impl JobRequest {
+    /// True when the request changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Get { .. } | Self::List { .. } | Self::Peek)
+    }
+}

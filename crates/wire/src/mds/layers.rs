@@ -1,0 +1,221 @@
+//! Layers: the requests behind snapshots and clones. Design: `docs/design/layers.md`.
+
+use super::ChunkEntry;
+use super::catalog::Limits;
+use cairn_types::{ClientId, Epoch, GlobalId, LayerId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// Largest volume that can have layers: 1 PiB.
+pub const LAYERED_SIZE_MAX: u64 = 1 << 50;
+/// Byte offset, in the data volume of a layer, of its header block. The whiteout bitmap follows it.
+pub const LAYER_HEADER_OFFSET: u64 = 1 << 56;
+/// Most layers in one chain.
+pub const CHAIN_DEPTH_MAX: usize = 1000;
+/// Most volumes in one group snapshot.
+pub const CUT_MEMBERS_MAX: usize = 64;
+
+/// Random bytes, repeated to fill a block, that stand for a block of zeros in a layer with a parent.
+pub type Marker = [u8; 32];
+
+/// The state of a layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerState {
+    /// Takes the writes of its volume.
+    Head,
+    /// Was the head; frozen once its lease is released cleanly.
+    Closing,
+    /// Its content never changes. It is read without a lease.
+    Frozen,
+    /// Is being filled from a stream.
+    Receiving,
+}
+
+/// What makes a layer a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotLabel {
+    /// Unique within its volume.
+    pub name: String,
+    /// Identifies the content; a received snapshot keeps the id of its source.
+    pub id: GlobalId,
+    /// Nanoseconds since 1970.
+    pub created_ns: u64,
+}
+
+/// One layer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerInfo {
+    /// Its id; zero for the implicit layer of a plain volume.
+    pub layer: LayerId,
+    /// The volume that stores its blocks. A merge replaces it.
+    pub data: VolumeId,
+    /// The last epoch granted for `data`. Whoever changes the stored blocks has a higher one.
+    pub epoch: Epoch,
+    /// Whether any session holds a lease on `data`.
+    pub held: bool,
+    /// Whether the last writer of `data` released it cleanly.
+    pub clean: bool,
+    /// The block volume it belongs to.
+    pub volume: VolumeId,
+    /// The layer below.
+    pub parent: Option<LayerId>,
+    /// Its state.
+    pub state: LayerState,
+    /// Size in bytes. Beyond it the layer reads as zeros.
+    pub size: u64,
+    /// The largest size that it or an ancestor ever had.
+    pub span: u64,
+    /// Present for a snapshot.
+    pub snapshot: Option<SnapshotLabel>,
+}
+
+/// A cut that waits for the holder of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingCut {
+    /// The cut.
+    pub cut: u64,
+    /// The id that the present head will have as a frozen layer.
+    pub layer: LayerId,
+    /// The data volume of the next head, and its layer id.
+    pub next: VolumeId,
+    /// The marker of the chain.
+    pub marker: Marker,
+}
+
+/// A layer and its ancestors, with all else that is needed to serve them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chain {
+    /// Newest first; never empty.
+    pub layers: Vec<LayerInfo>,
+    /// Absent for a plain volume.
+    pub marker: Option<Marker>,
+    /// Chunk size of every layer, in bytes.
+    pub chunk_size: u64,
+    /// Limits of the volume.
+    pub limits: Limits,
+    /// A cut that waits for the holder of the head.
+    pub cut: Option<PendingCut>,
+}
+
+/// Where a chain starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ChainOf {
+    /// At the head of a volume.
+    Volume(VolumeId),
+    /// At a layer.
+    Layer(LayerId),
+}
+
+/// A snapshot as users see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotInfo {
+    /// Its layer.
+    pub layer: LayerId,
+    /// Name, id and creation time.
+    pub label: SnapshotLabel,
+    /// Its volume.
+    pub volume: VolumeId,
+    /// Name of its volume.
+    pub volume_name: String,
+    /// Size in bytes.
+    pub size: u64,
+    /// The nearest snapshot below it.
+    pub parent: Option<LayerId>,
+    /// False while its last writes are being flushed.
+    pub frozen: bool,
+}
+
+/// How far a cut has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CutStatus {
+    /// Not finished. Lists the unfinished volumes with the holder of their exclusive lease.
+    Waiting(Vec<(VolumeId, Option<ClientId>)>),
+    /// The new heads are in place. To [`LayerRequest::CutPoll`]: and these layers are frozen.
+    Done(Vec<LayerId>),
+    /// Nothing was changed, for this reason.
+    Aborted(String),
+}
+
+/// Requests about layers. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerRequest {
+    /// Answered by [`LayerReply::Chain`].
+    Chain(ChainOf),
+    /// Children of a layer with ids above `after`; answered by [`LayerReply::Layers`], empty at the end.
+    Children { layer: LayerId, after: LayerId },
+    /// Chunk map of a data volume from `index` on; answered by [`LayerReply::Map`].
+    Map { data: VolumeId, epoch: Epoch, index: u64, limit: u32 },
+    /// Answered by [`LayerReply::Snapshots`] with one entry.
+    SnapshotGet { volume: VolumeId, name: String },
+    /// Snapshots of one volume or of all, by volume id and name; answered by [`LayerReply::Snapshots`].
+    SnapshotList { volume: Option<VolumeId>, after: Option<(VolumeId, String)>, limit: u32 },
+    /// As [`super::MdsRequest::LeaseAcquire`], from a caller that understands layers.
+    Acquire { data: VolumeId, mode: super::LeaseMode },
+    /// Asks the holders of volumes to freeze their heads at one instant, under these snapshot names. `marker` is for
+    /// volumes that have none yet. Answered by [`LayerReply::CutBegun`], or [`LayerReply::Busy`] during another cut.
+    CutBegin { members: Vec<(VolumeId, Option<String>)>, marker: Marker },
+    /// Reminds the holders; answered by [`LayerReply::Cut`].
+    CutPoll { cut: u64 },
+    /// The holder of `epoch` has no write in flight and starts none until the cut is decided; answered by
+    /// [`LayerReply::Cut`].
+    CutReady { volume: VolumeId, next: VolumeId, epoch: Epoch },
+    /// Abandons a cut unless its heads were switched already.
+    CutAbort { cut: u64, reason: String },
+    /// The requester needs the cut no longer; aborts it if it is still pending.
+    CutEnd { cut: u64 },
+    /// Renames a snapshot.
+    SnapshotRename { layer: LayerId, name: String },
+    /// Removes the name of a snapshot; its layer is dropped or merged when nothing else needs it.
+    SnapshotDelete { layer: LayerId },
+    /// Replaces the head of the snapshot's volume with an empty one over the snapshot.
+    Rollback { layer: LayerId },
+    /// Queues the jobs that detach a clone from its origin and merge unnamed layers; answered by [`LayerReply::Jobs`].
+    Flatten { volume: VolumeId },
+    /// The owner of `job` has copied `child` (data volume and epoch) into its parent, which it released at `epoch`.
+    MergeCommit { job: u64, child: (VolumeId, Epoch), epoch: Epoch },
+    /// The owner of `job` has copied the ancestors of `layer` into it, and released it at `epoch`.
+    Detach { job: u64, layer: LayerId, epoch: Epoch },
+    /// Makes a layer that lasts as long as the caller's session: over `base`, or the root of a new volume. Answered by
+    /// [`LayerReply::Layers`] with one entry.
+    ReceiveBegin { base: Option<LayerId>, size: u64, marker: Marker },
+    /// Makes that layer a snapshot of `size` bytes with an empty head over it. `volume_name` names a new volume. An
+    /// existing one loses its head, which must still have the data volume and epoch of `head`, if given.
+    ReceiveCommit {
+        layer: LayerId,
+        size: u64,
+        label: SnapshotLabel,
+        volume_name: String,
+        head: Option<(VolumeId, Epoch)>,
+    },
+    /// Drops that layer.
+    ReceiveAbort { layer: LayerId },
+}
+
+/// Replies to [`LayerRequest`]. New variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerReply {
+    /// A chain.
+    Chain(Box<Chain>),
+    /// Some layers.
+    Layers(Vec<LayerInfo>),
+    /// Map entries; none when the data volume is gone or has another epoch, so that the chain must be read again.
+    Map(Option<Vec<ChunkEntry>>),
+    /// Snapshots, and whether they are the last ones.
+    Snapshots(Vec<SnapshotInfo>, bool),
+    /// The id of a new cut.
+    CutBegun(u64),
+    /// Another cut is pending on one of the volumes.
+    Busy,
+    /// The state of a cut.
+    Cut(CutStatus),
+    /// Ids of jobs.
+    Jobs(Vec<u64>),
+}
+
+impl LayerRequest {
+    /// True when the request changes nothing.
+    pub fn is_read(&self) -> bool {
+        use LayerRequest::*;
+        matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
+    }
+}
