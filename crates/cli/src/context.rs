@@ -174,6 +174,14 @@ impl Context {
         block_on_config(config, work)
     }
 
+    /// As [`Context::block_on`], with the handle through which volumes are opened.
+    pub fn with_cluster<T>(
+        &self,
+        work: impl AsyncFnOnce(&LocalClient, &cairn_export::Cluster) -> Result<T>,
+    ) -> Result<T> {
+        self.block_on(async |client| work(&client, &cairn_export::attach(&client)).await)
+    }
+
     /// One call, on a session of its own.
     pub fn call(&self, request: MdsRequest) -> Result<MdsReply> {
         self.block_on(async |client| Ok(client.call(request).await?))

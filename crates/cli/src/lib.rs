@@ -100,6 +100,17 @@ pub enum Verb {
     /// Manages block volumes.
     #[command(subcommand)]
     Volume(verbs::volume::VolumeVerb),
+    /// Manages snapshots of block volumes.
+    #[command(subcommand)]
+    Snapshot(verbs::snapshot::SnapshotVerb),
+    /// Manages templates: named sets of volume settings.
+    #[command(subcommand)]
+    Template(verbs::template::TemplateVerb),
+    /// Shows, awaits and cancels long operations.
+    #[command(subcommand)]
+    Job(verbs::job::JobVerb),
+    /// Runs jobs, such as the merge after a snapshot is deleted. Run one on each host.
+    Agent,
     /// Reads and writes the cluster's key-value store.
     #[command(subcommand)]
     Kv(verbs::kv::KvVerb),
@@ -167,6 +178,10 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::RecoverMetadata(args) => return verbs::recover::run(&context, args),
         Verb::Revoke(args) => verbs::cluster::revoke(&context, args)?,
         Verb::Volume(verb) => verbs::volume::run(&context, verb)?,
+        Verb::Snapshot(verb) => verbs::snapshot::run(&context, verb)?,
+        Verb::Template(verb) => verbs::template::run(&context, verb)?,
+        Verb::Job(verb) => verbs::job::run(&context, verb)?,
+        Verb::Agent => verbs::job::agent(&context)?,
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,
         Verb::Nbd(verb) => verbs::nbd::run(&context, verb)?,
         Verb::Bench(args) => bench::run(&context, args)?,

@@ -93,6 +93,11 @@ pub fn format_seconds(seconds: u64) -> String {
     if words.is_empty() { "0 s".to_owned() } else { words.join(" ") }
 }
 
+/// Prints nanoseconds since 1970 as a time in UTC, to the second.
+pub fn format_time(wall_ns: u64) -> String {
+    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + std::time::Duration::from_nanos(wall_ns)).to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,9 +5,9 @@ use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
-use cairn_wire::layer_header::LayerHeader;
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
+use cairn_wire::layer_header::LayerHeader;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a store cannot be listed.

@@ -70,7 +70,10 @@ impl<K: Kv> Meta<K> {
         assert_eq!(in_tree, self.globals.inodes, "I8: inodes");
         assert_eq!(volumes, self.globals.volumes, "I8: volumes");
         let named = self.table(keys::NAME).len() as u64;
-        let with_names = inodes.values().filter(|inode| inode.kind == InodeKind::Volume && inode.nlink > 0 && !inode.is_hidden()).count();
+        let with_names = inodes
+            .values()
+            .filter(|inode| inode.kind == InodeKind::Volume && inode.nlink > 0 && !inode.is_hidden())
+            .count();
         assert_eq!(named, with_names as u64, "names of volumes");
     }
 

@@ -29,7 +29,8 @@ impl<K: Kv> Meta<K> {
     fn job(&self, id: u64) -> Result<Job, MdsError> {
         let job: Option<Job> = (id > 0).then(|| self.row(&keys::one(keys::JOB, id))).flatten();
         let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
-        if job.info.owner.take_if(|owner| !self.session_alive(*owner)).is_some() && job.info.state == JobState::Running {
+        if job.info.owner.take_if(|owner| !self.session_alive(*owner)).is_some() && job.info.state == JobState::Running
+        {
             job.info.state = JobState::Queued;
         }
         Ok(job)
@@ -77,7 +78,7 @@ impl<K: Kv> Meta<K> {
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
         self.put_job(&Job { info, family, failures: 0, again: false });
-        self.put_row(&keys::two(keys::UNFINISHED_JOB, 0, id), &());
+        self.put_row(&keys::two(keys::UNFINISHED_JOB, 0, id), &id);
         id
     }
 

@@ -105,7 +105,7 @@ impl Offsets {
 }
 
 struct Run {
-    volume: LocalVolume,
+    volume: Rc<dyn BlockDevice>,
     shape: Shape,
     offsets: Offsets,
     rng: Rng,
@@ -120,17 +120,22 @@ struct Run {
 }
 
 /// Drives `volume` with `shape`: each completion starts the next operation, no task hop between.
-pub async fn drive(volume: &LocalVolume, shape: &Shape, span: u64) -> Result<Figures> {
+pub async fn drive(volume: &(impl BlockDevice + Clone + 'static), shape: &Shape, span: u64) -> Result<Figures> {
     drive_until(volume, shape, span, &Rc::default()).await
 }
 
 /// The same until it is `over`, if that comes before the end of the shape's duration.
-pub async fn drive_until(volume: &LocalVolume, shape: &Shape, span: u64, over: &Rc<Cell<bool>>) -> Result<Figures> {
+pub async fn drive_until(
+    volume: &(impl BlockDevice + Clone + 'static),
+    shape: &Shape,
+    span: u64,
+    over: &Rc<Cell<bool>>,
+) -> Result<Figures> {
     let mut data = BufMut::zeroed(shape.block_size);
     Rng::new(3).fill(&mut data);
     let finished = Rc::new(Notify::new());
     let run = Rc::new(RefCell::new(Run {
-        volume: volume.clone(),
+        volume: Rc::new(volume.clone()),
         offsets: shape.offsets(span.min(volume.size()), 23),
         shape: shape.clone(),
         rng: Rng::new(29),
@@ -205,14 +210,21 @@ fn finish_one(run: &Rc<RefCell<Run>>, start: Instant, error: Option<BlockError>)
 }
 
 /// Writes every byte of the first `span` bytes, so that reads find data and writes overwrite.
-pub async fn fill(volume: &LocalVolume, span: u64) -> Result<()> {
+pub async fn fill(volume: &impl BlockDevice, span: u64) -> Result<()> {
     let mut data = BufMut::zeroed(1 << 20);
     Rng::new(11).fill(&mut data);
     let data = data.freeze();
     for offset in (0..span).step_by(1 << 20) {
-        volume.run(BlockOp::Write { offset, data: data.clone(), fua: false }).await?;
+        run(volume, BlockOp::Write { offset, data: data.clone(), fua: false }).await?;
     }
-    volume.run(BlockOp::Flush).await?;
+    run(volume, BlockOp::Flush).await?;
+    Ok(())
+}
+
+async fn run(device: &impl BlockDevice, op: BlockOp) -> Result<()> {
+    let (done, ended) = tokio::sync::oneshot::channel();
+    device.submit(op, Box::new(move |result| drop(done.send(result))));
+    ended.await??;
     Ok(())
 }
 

@@ -12,12 +12,15 @@ mod growth;
 pub mod load;
 mod recovery;
 pub mod report;
+mod snapshots;
 mod suite;
 
 use crate::context::Context as Cluster;
 use crate::exit::usage;
 use anyhow::{Context, Result};
 use baseline::RawFile;
+use cairn_env::block::BlockDevice;
+use cairn_wire::mds::layers::ChainOf;
 use clap::Args;
 use cpu::Meter;
 use load::{Direction, Shape};
@@ -63,8 +66,8 @@ pub struct BenchArgs {
     /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named) or `recovery` (always in a
-    /// temporary one).
+    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery` or `snapshots`
+    /// (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
@@ -127,7 +130,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core or recovery"))),
+            "snapshots" => snapshots::run(cluster, args),
+            _ => Err(usage(format!("--suite {name}: use core, recovery or snapshots"))),
         };
     }
     let shape = args.shape()?;
@@ -173,19 +177,21 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
 
 /// Fills what is to be read, warms up, measures with CPU.
 async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shape, span: u64) -> Result<Figures> {
-    let volume = load::open(client, name).await.with_context(|| format!("open volume {name}"))?;
-    let span = span.min(cairn_env::block::BlockDevice::size(&volume));
+    let cluster = cairn_export::attach(client);
+    let opened = async { cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await };
+    let volume = opened.await.with_context(|| format!("open volume {name}"))?;
+    let span = span.min(volume.size());
     // Released whatever comes, or nobody could delete it.
     let figures = match load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume") {
         Ok(()) => measure(&volume, shape, span).await,
         Err(error) => Err(error),
     };
-    load::release(volume).await;
-    figures
+    let closed = volume.close().await;
+    figures.and_then(|figures| Ok(closed.map(|()| figures)?))
 }
 
 /// One measured run on an open volume, with the CPU of this process and all servers.
-async fn measure(volume: &cairn_client::LocalVolume, shape: &Shape, span: u64) -> Result<Figures> {
+async fn measure(volume: &(impl BlockDevice + Clone + 'static), shape: &Shape, span: u64) -> Result<Figures> {
     let warm = Shape { duration: Duration::from_millis(500), ..shape.clone() };
     load::drive(volume, &warm, span).await?;
     let servers = Meter::of_servers(&SERVER_ROLES);

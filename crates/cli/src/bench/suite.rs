@@ -79,6 +79,11 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
     Ok(())
 }
 
+/// True in the process that [`run_in_quickstart`] has started.
+pub fn is_in_own_quickstart() -> bool {
+    std::env::var_os(BEGUN).is_some()
+}
+
 fn wall_ms() -> u64 {
     cairn_env_real::clock::wall_ns() / 1_000_000
 }

@@ -254,7 +254,7 @@ impl<'a> Children<'a> {
     /// Stops everything: front ends first, then chunk servers, then metadata servers.
     pub fn stop_all(&mut self) -> Result<()> {
         let mut failed = Vec::new();
-        for role in ["nbd", "mount", "cs", "mds"] {
+        for role in ["agent", "nbd", "mount", "cs", "mds"] {
             let (mut group, rest): (Vec<Running>, Vec<Running>) =
                 std::mem::take(&mut self.running).into_iter().partition(|running| running.label.starts_with(role));
             self.running = rest;

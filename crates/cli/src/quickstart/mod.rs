@@ -115,7 +115,7 @@ fn can_open_fuse() -> bool {
     false
 }
 
-/// Starts NBD server and mount; true when the namespace is mounted.
+/// Starts agent, NBD server and mount; true when the namespace is mounted.
 fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -> Result<bool> {
     let listen = format!("127.0.0.1:{}", layout.state.nbd_port);
     let socket = layout.nbd_socket().display().to_string();
@@ -125,6 +125,7 @@ fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -
     } else {
         eprintln!("note: {socket} is too long for a Unix socket, so {DEMO_VOLUME} is served on TCP only");
     }
+    children.start_front_end("agent", "runs jobs", &["agent"])?;
     children.start_front_end("nbd", &nbd_uri(layout), &words)?;
     children.wait_for_nbd(&listen)?;
     if !mount {
@@ -210,6 +211,8 @@ fn print_welcome(layout: &Layout, children: &Children<'_>, mounted: bool, health
     }
     lines.push(("qemu-img info $CAIRN_NBD".to_owned(), "the demo volume over NBD"));
     lines.push(("cairn volume create disk1 10G".to_owned(), "a volume of your own"));
+    lines.push(("cairn snapshot create demo first".to_owned(), "a snapshot, while the volume is in use"));
+    lines.push(("cairn volume clone demo@first copy".to_owned(), "a writable clone of it"));
     lines.push(("cairn bench --rw randwrite --iodepth 32".to_owned(), "performance, compared with the raw disk"));
     if let Some(victim) = children.list().find(|child| child.label.starts_with("cs")) {
         lines.push((format!("kill -9 {}", victim.pid), "kill a chunk server; reads and writes continue"));

@@ -30,6 +30,8 @@ pub struct Details {
     offline_after_ns: Option<u64>,
     /// One line for each placement that cannot be met.
     shortfalls: Vec<String>,
+    /// Set when jobs wait and no agent runs.
+    missing_agent: Option<String>,
 }
 
 impl Details {
@@ -48,6 +50,7 @@ impl Details {
             events: newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
             offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
             shortfalls: if has_chunk_servers(stat) { shortfalls(client).await? } else { Vec::new() },
+            missing_agent: super::job::missing_agent(&cairn_export::attach(client), stat).await?,
             now_ns: cairn_env_real::clock::wall_ns(),
         })
     }
@@ -101,7 +104,7 @@ impl Details {
         }
         lines.extend(stat.cs.iter().filter(|cs| is_down(cs)).map(|cs| self.cs_line(stat, cs)));
         lines.extend(down_mds(stat).map(|mds| self.mds_line(mds)));
-        lines.extend(self.shortfalls.iter().cloned());
+        lines.extend(self.shortfalls.iter().chain(&self.missing_agent).cloned());
         lines
     }
 

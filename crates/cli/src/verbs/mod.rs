@@ -9,6 +9,8 @@ pub mod cs;
 pub mod doctor;
 #[cfg(test)]
 mod fixtures;
+mod holder;
+pub mod job;
 pub mod kv;
 pub mod manual;
 pub mod mds;
@@ -19,6 +21,8 @@ mod preflight;
 pub mod recover;
 pub mod removal;
 pub mod sim;
+pub mod snapshot;
+pub mod template;
 pub mod upgrade;
 pub mod volume;
 mod waits;

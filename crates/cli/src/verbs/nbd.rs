@@ -4,11 +4,14 @@ use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use crate::quote;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{LocalClient, LocalVolume, OpenError, PATIENCE_MAX, SizeRule};
+use cairn_client::{LocalClient, OpenError, PATIENCE_MAX};
 use cairn_env::block::BlockDevice;
+use cairn_export::{Cluster, Error, Volume};
+use cairn_layers::admin::Target;
 use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, SocketAccess, Tls};
 use cairn_types::{ClientId, Epoch, VolumeId};
-use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, SessionKind, VolumeInfo};
+use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind};
 use clap::Subcommand;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
@@ -29,7 +32,7 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 pub enum NbdVerb {
     /// Serves volumes until it is stopped; each is an export of its name.
     Serve {
-        /// Names or ids of the volumes.
+        /// Names or ids of the volumes, or snapshots as VOLUME@NAME, which are read-only.
         #[arg(required = true)]
         volumes: Vec<String>,
         /// TCP address to listen on; several allowed. Beyond this machine only with TLS and certificates of clients.
@@ -107,12 +110,14 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
     let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, .. } = verb;
     let exports = Exports::new();
     let mut keepers = JoinSet::new();
+    let cluster = cairn_export::attach(client);
     for name in volumes {
-        let volume = open_volume(client, name, *read_only).await.with_context(|| format!("open volume {name}"))?;
+        let (of, volume) =
+            open_export(client, &cluster, name, *read_only).await.with_context(|| format!("open volume {name}"))?;
         let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
         exports.insert(name, Rc::new(volume.clone()), options.clone())?;
         let (client, exports, name) = (client.clone(), exports.clone(), name.clone());
-        let keeper = Keeper { client, exports, name, volume: volume.id(), options };
+        let keeper = Keeper { client, cluster: cluster.clone(), exports, name, of, options };
         keepers.spawn_local(async move { keeper.keep(volume).await });
     }
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
@@ -160,7 +165,8 @@ struct Keeper {
     client: LocalClient,
     exports: Exports,
     name: String,
-    volume: VolumeId,
+    cluster: Cluster,
+    of: ChainOf,
     options: ExportOptions,
 }
 
@@ -171,9 +177,9 @@ impl Keeper {
     ///
     /// Ends with the session once an operator has revoked that: the volume is for others now, and only an operator
     /// brings this export back.
-    async fn keep(&self, mut volume: LocalVolume) -> ClientId {
+    async fn keep(&self, mut volume: Volume) -> ClientId {
         loop {
-            let (lost, gate) = (volume.epoch(), self.wait_for_loss(&volume).await);
+            let (gate, lost) = (self.wait_for_loss(&volume).await, volume.lease());
             drop(volume);
             volume = match self.open_again(&gate, lost).await {
                 Ok(volume) => volume,
@@ -183,16 +189,15 @@ impl Keeper {
     }
 
     /// The gate is in place before the first operation fails, so nothing a client had under way can get past it.
-    async fn wait_for_loss(&self, volume: &LocalVolume) -> Rc<Gate> {
+    async fn wait_for_loss(&self, volume: &Volume) -> Rc<Gate> {
         let (sender, lost) = tokio::sync::oneshot::channel();
         let (exports, name) = (self.exports.clone(), self.name.clone());
+        let what =
+            if volume.lease().is_some() { "the lease of its volume is lost" } else { "its snapshot was deleted" };
         let gate = Rc::new(Gate::new(volume.size(), volume.read_only()));
         let placed = Rc::clone(&gate);
         volume.on_lost(move || {
-            eprintln!(
-                "export {name}: the lease of its volume is lost; requests under way fail with EIO, and clients are \
-                 disconnected"
-            );
+            eprintln!("export {name}: {what}; requests under way fail with EIO, and clients are disconnected");
             exports.replace(&name, placed);
             let _ = sender.send(());
         });
@@ -203,13 +208,13 @@ impl Keeper {
     }
 
     /// The volume, or the session that was revoked.
-    async fn open_again(&self, gate: &Rc<Gate>, lost: Epoch) -> Result<LocalVolume, ClientId> {
+    async fn open_again(&self, gate: &Rc<Gate>, lost: Option<(VolumeId, Epoch)>) -> Result<Volume, ClientId> {
         let mut said = String::new();
         let mut offered = true;
         loop {
             let why = match self.try_open().await {
                 Ok(volume) => {
-                    eprintln!("export {}: {}", self.name, reopened(lost, volume.epoch()));
+                    eprintln!("export {}: {}", self.name, reopened(lost, volume.lease()));
                     let device = Rc::new(volume.clone());
                     if offered {
                         gate.open(device);
@@ -240,9 +245,12 @@ impl Keeper {
     }
 
     /// Looks before it asks for the lease: asking costs the metadata servers a command each time.
-    async fn try_open(&self) -> Result<LocalVolume, Obstacle> {
+    async fn try_open(&self) -> Result<Volume, Obstacle> {
+        let ChainOf::Volume(volume) = self.of else {
+            return Err(Obstacle::Refused("the snapshot was deleted".to_owned()));
+        };
         // By its id: it may have been renamed, and another one may have its name by now.
-        let info = match self.client.call(MdsRequest::VolumeGet { name: self.volume.0.to_string() }).await {
+        let info = match self.client.call(MdsRequest::VolumeGet { name: volume.0.to_string() }).await {
             Ok(MdsReply::Volume(info)) => info,
             Ok(other) => return Err(Obstacle::Refused(format!("unexpected answer {other:?}"))),
             Err(error @ MdsError::Unavailable(_)) => return Err(Obstacle::Unreachable(error.to_string())),
@@ -257,11 +265,10 @@ impl Keeper {
                 None => Obstacle::Ours,
             });
         }
-        let mode = if self.options.read_only { LeaseMode::Shared } else { LeaseMode::Exclusive };
-        self.client.open(info.volume, mode, SizeRule::Fixed).await.map_err(|error| match error {
-            OpenError::Held { .. } | OpenError::Fenced(_) | OpenError::Mds(MdsError::Unavailable(_)) => {
-                Obstacle::Unreachable(error.to_string())
-            }
+        self.cluster.open(self.of, self.options.read_only).await.map_err(|error| match error {
+            Error::Open(OpenError::Held { .. } | OpenError::Fenced(_) | OpenError::Mds(MdsError::Unavailable(_)))
+            | Error::Mds(MdsError::Unavailable(_))
+            | Error::Stale => Obstacle::Unreachable(error.to_string()),
             error => Obstacle::Refused(error.to_string()),
         })
     }
@@ -282,7 +289,11 @@ enum Obstacle {
 }
 
 /// What a new epoch tells about the time without a lease.
-fn reopened(lost: Epoch, now: Epoch) -> String {
+fn reopened(lost: Option<(VolumeId, Epoch)>, now: Option<(VolumeId, Epoch)>) -> String {
+    let Some(((_, lost), (_, now))) = lost.zip(now).filter(|(lost, now)| lost.0 == now.0) else {
+        return "the volume is open again with other layers: another client may have written to it in between"
+            .to_owned();
+    };
     if now.0 <= lost.0 + 1 {
         return format!("the volume is open again ({now}), and no other client had it in between");
     }
@@ -329,36 +340,21 @@ fn tls_of(verb: &NbdVerb) -> Result<Option<Tls>> {
     }
 }
 
-async fn open_volume(client: &LocalClient, name: &str, read_only: bool) -> Result<LocalVolume> {
-    let MdsReply::Volume(info) = client.call(MdsRequest::VolumeGet { name: name.to_owned() }).await? else {
-        bail!("unexpected answer to VolumeGet");
-    };
-    open_or_wait(client, &info, if read_only { LeaseMode::Shared } else { LeaseMode::Exclusive }).await
-}
-
-/// Opens a volume. Whoever has it is named at once, for the wait until it is given back may be long.
-pub(super) async fn open_or_wait(client: &LocalClient, info: &VolumeInfo, mode: LeaseMode) -> Result<LocalVolume> {
-    if let Some((holder, _)) = info.holder.filter(|(holder, _)| client.session() != Some(*holder)) {
-        let (name, who) = (&info.name, describe(client, holder).await);
-        eprintln!("volume {name} is in use by {who}; it is asked to give the volume back, and this waits for it");
-    }
-    match client.open(info.volume, mode, SizeRule::Fixed).await {
-        Err(OpenError::Held { holder, .. }) => {
-            let who = describe(client, holder).await;
-            bail!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0)
+async fn open_export(
+    client: &LocalClient,
+    cluster: &Cluster,
+    name: &str,
+    read_only: bool,
+) -> Result<(ChainOf, Volume)> {
+    let target = cluster.resolve(name).await?;
+    let volume = match &target {
+        Target::Volume(info) => super::holder::open_or_wait(client, cluster, info, read_only).await?,
+        Target::Snapshot(snapshot) => {
+            cluster.finish_closing(snapshot.volume).await?;
+            cluster.open(target.chain_of(), true).await?
         }
-        other => Ok(other?),
-    }
-}
-
-/// Who a client is, for people: `CL#2052 (nbd demo on host7)`.
-async fn describe(client: &LocalClient, who: ClientId) -> String {
-    let Ok(MdsReply::Stat(stat)) = client.call(MdsRequest::Stat).await else { return who.to_string() };
-    match stat.clients.iter().find(|info| info.client == who) {
-        Some(info) => format!("{who} ({} on {})", info.purpose, info.host_name),
-        // Its session has ended; the lease passes on when its term is over.
-        None => format!("{who} (a client that is gone; its lease ends within half a minute)"),
-    }
+    };
+    Ok((target.chain_of(), volume))
 }
 
 /// Waits for SIGTERM or SIGINT.

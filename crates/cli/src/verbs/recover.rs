@@ -15,7 +15,7 @@ use cairn_mds::{
     backup_file,
     disaster::{self, TERM_MARGIN},
 };
-use cairn_meta::recover::{Listing, Options, Report, recover};
+use cairn_meta::recover::{Listing, Options, Report, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
@@ -94,8 +94,9 @@ pub struct ScanArgs {
 /// Runs `cs scan`.
 pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     let name = context.name()?;
-    let listings: Vec<Listing> = args.dirs.iter().map(|dir| scan::scan(dir, name)).collect::<Result<_>>()?;
-    std::fs::write(&args.file, scan::to_file(name, &listings))
+    let (listings, headers): (Vec<Listing>, Vec<_>) =
+        args.dirs.iter().map(|dir| scan::scan_with_layers(dir, name)).collect::<Result<_>>()?;
+    std::fs::write(&args.file, scan::encode(name, &listings, &headers.concat()))
         .with_context(|| format!("write {}", args.file.display()))?;
     let copies: usize = listings.iter().map(|listing| listing.copies.len()).sum();
     eprintln!("{} chunk servers with {copies} replicas are listed in {}", listings.len(), args.file.display());
@@ -116,7 +117,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     if !args.dry_run {
         fresh = Some(FreshDir::prepare(&args.repository)?);
     }
-    let listings = read_sources(&args.sources, name)?;
+    let (listings, headers) = read_sources(&args.sources, name)?;
     let (term, backup) = read_backup(args, name)?;
     let options = Options {
         name: name.to_owned(),
@@ -128,7 +129,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         removed: args.removed.iter().copied().map(CsId).collect(),
         wall_ns: cairn_env_real::clock::wall_ns(),
     };
-    let (state, report) = recover(&options, &listings, backup)?;
+    let (state, report) = recover_with_layers(&options, &listings, &headers, backup)?;
     show(context, &report)?;
     if !report.is_whole() && !args.incomplete {
         eprintln!(
@@ -197,13 +198,15 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
     Ok(known.into_iter().find(|addr| TcpStream::connect_timeout(addr, PROBE_LIMIT).is_ok()))
 }
 
-fn read_sources(sources: &[PathBuf], name: &str) -> Result<Vec<Listing>> {
-    let mut listings = Vec::new();
+fn read_sources(sources: &[PathBuf], name: &str) -> Result<scan::Scanned> {
+    let mut all = scan::Scanned::default();
     for source in sources {
         eprintln!("reading {}", source.display());
-        listings.extend(scan::read_source(source, name)?);
+        let (listings, headers) = scan::read_scanned(source, name)?;
+        all.0.extend(listings);
+        all.1.extend(headers);
     }
-    Ok(listings)
+    Ok(all)
 }
 
 /// Term to go on from, and the state of before.

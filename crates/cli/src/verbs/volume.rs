@@ -1,47 +1,52 @@
 //! `cairn volume …`: block volumes.
 
-use super::placement;
+pub(crate) mod settings;
+pub(crate) mod show;
+
+use super::{holder, job, placement};
 use crate::confirm;
-use crate::context::{Context, unexpected, volume_of};
+use crate::context::{Context, volume_of};
 use crate::exit::usage;
-use crate::quote::escape;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
-use cairn_env::block::BlockOp;
-use cairn_types::{BLOCK_SIZE_U64, FailureDomain, InodeId, Redundancy, format_size};
-use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
+use cairn_client::LocalClient;
+use cairn_env::block::{BlockDevice, BlockOp};
+use cairn_export::Cluster;
+use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId, format_size};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
+use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsRequest, VolumeInfo, VolumeOptions};
 use clap::Subcommand;
-use serde_json::json;
+use settings::NewVolumeArgs;
 
-/// Commands for block volumes.
+/// Commands for block volumes. A volume is given by its name, id or global id.
 #[derive(Subcommand, Debug)]
 pub enum VolumeVerb {
     /// Creates a thin-provisioned volume: it uses space only as it is written.
+    #[command(override_usage = "cairn volume create [OPTIONS] [NAME] <SIZE>")]
     Create {
-        /// Name of the volume.
+        /// Name of the volume. Without one it is listed under its global id.
         name: String,
         /// Size, such as 10G or 1.5T. Units are binary.
         #[arg(value_parser = VolumeSize::parse)]
-        size: VolumeSize,
-        /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
-        #[arg(long)]
-        replicas: Option<Redundancy>,
-        /// Failure domain that no two replicas share: disk, host, rack, row, room or site.
-        #[arg(long, value_parser = |text: &str| text.trim().to_lowercase().parse::<FailureDomain>())]
-        failure_domain: Option<FailureDomain>,
-        /// Tier, 0 to 3.
-        #[arg(long)]
-        tier: Option<u8>,
-        /// Chunk size, a power of two from 1M to 256M.
-        #[arg(long, value_parser = crate::size)]
-        chunk_size: Option<u64>,
+        size: Option<VolumeSize>,
+        /// Its settings.
+        #[command(flatten)]
+        settings: NewVolumeArgs,
     },
     /// Lists the volumes.
-    List,
-    /// Shows one volume.
+    List {
+        /// Lists only the volumes with this tag; may be repeated.
+        #[arg(long, value_name = "KEY[=VALUE]")]
+        tag: Vec<String>,
+    },
+    /// Shows one volume, with the space that it and its snapshots use.
     Info {
         /// Name or id of the volume.
         name: String,
+        /// Counts the space however long that takes, instead of for 5 s.
+        #[arg(long)]
+        wait: bool,
     },
     /// Grows or shrinks a volume.
     Resize {
@@ -57,11 +62,12 @@ pub enum VolumeVerb {
         #[arg(short = 'y', long)]
         yes: bool,
     },
-    /// Changes the replicas, failure domain or tier of a volume. Existing data follows in the background.
+    /// Changes the placement, limits or tags of a volume, also while it is in use. Data moves in the background.
     Set {
         /// Name or id of the volume.
         name: String,
-        /// `replicas=N[:M]`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`.
+        /// `replicas=N[:M]`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `iops-limit=N`,
+        /// `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag removes it.
         #[arg(required = true)]
         pairs: Vec<String>,
     },
@@ -69,6 +75,9 @@ pub enum VolumeVerb {
     Delete {
         /// Name or id of the volume.
         name: String,
+        /// Deletes its snapshots too. Their clones are not affected.
+        #[arg(long)]
+        snapshots: bool,
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]
         yes: bool,
@@ -80,48 +89,79 @@ pub enum VolumeVerb {
         /// New name.
         new_name: String,
     },
+    /// Creates a volume with the content of a snapshot. Nothing is copied.
+    Clone {
+        /// The snapshot.
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: String,
+        /// Name of the new volume. Without one it is listed under its global id.
+        name: Option<String>,
+        /// Its settings.
+        #[command(flatten)]
+        settings: NewVolumeArgs,
+    },
+    /// Returns a volume that is not in use to one of its snapshots. All snapshots are kept.
+    Rollback {
+        /// The snapshot.
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: String,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+    /// Makes a clone independent of its origin, and frees what deleted snapshots have left. An agent does the work.
+    Flatten {
+        /// Name or id of the volume.
+        name: String,
+        /// Returns once the jobs are queued.
+        #[arg(long)]
+        no_wait: bool,
+    },
 }
 
 /// Runs the command.
 pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
+    // What was typed wrong is reported before the cluster is asked.
+    let (change, create) = match verb {
+        VolumeVerb::Set { pairs, .. } => (settings::parse(pairs)?, None),
+        VolumeVerb::Create { name, size, settings } => (settings.change(), Some(name_and_size(name, *size)?)),
+        VolumeVerb::Clone { settings, .. } => (settings.change(), None),
+        _ => Default::default(),
+    };
     match verb {
-        VolumeVerb::Create { name, size, replicas, failure_domain, tier, chunk_size } => {
-            let options = VolumeOptions {
-                redundancy: *replicas,
-                failure_domain: *failure_domain,
-                tier: *tier,
-                chunk_size: *chunk_size,
-            };
-            let request = MdsRequest::VolumeCreate { name: name.clone(), size: new_size(*size, 0)?, options };
-            let info = context.block_on(async |client| {
-                let info = volume_of(client.call(request).await?)?;
-                placement::warn_if_unmet(&client, InodeId(info.volume.0)).await;
-                Ok(info)
-            })?;
-            show(context, &info)
-        }
-        VolumeVerb::List => list(context),
-        VolumeVerb::Info { name } => show(context, &find(context, name)?),
-        VolumeVerb::Resize { name, size, shrink, yes } => {
-            resize(context, &find(context, name)?, *size, *shrink, *yes)?;
-            show(context, &find(context, name)?)
-        }
-        VolumeVerb::Set { name, pairs } => {
-            let (inode, pairs) = (InodeId(find(context, name)?.volume.0), super::attr::parse(pairs)?);
-            context.block_on(async |client| {
-                client.call(MdsRequest::AttributesSet { inode, pairs }).await?;
-                placement::warn_if_unmet(&client, inode).await;
-                Ok(())
-            })?;
-            show(context, &find(context, name)?)
-        }
-        VolumeVerb::Delete { name, yes } => delete(context, name, *yes),
-        VolumeVerb::Rename { name, new_name } => {
-            let volume = find(context, name)?.volume;
-            context.call(MdsRequest::VolumeRename { volume, name: new_name.clone() })?;
-            show(context, &find(context, new_name)?)
-        }
+        VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
+        VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
+        VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
+        _ => {}
     }
+    context.with_cluster(async |client, cluster| {
+        let shown = (cluster, client.cluster().unwrap_or_default());
+        let volume = match (verb, create) {
+            (VolumeVerb::List { tag }, _) => return show::list(context, shown, tag).await,
+            (VolumeVerb::Info { name, wait }, _) => {
+                return show::one(context, shown, cluster.volume(name).await?.volume, Some(*wait)).await;
+            }
+            (VolumeVerb::Flatten { name, no_wait }, _) => {
+                return flatten(context, client, cluster, name, *no_wait).await;
+            }
+            (VolumeVerb::Rename { name, new_name }, _) => {
+                let volume = cluster.volume(name).await?.volume;
+                cluster.call(MdsRequest::VolumeRename { volume, name: new_name.clone() }).await?;
+                return show::one(context, shown, volume, None).await;
+            }
+            (VolumeVerb::Set { name, .. }, _) => set(cluster, name, change).await?,
+            (VolumeVerb::Clone { snapshot, name, .. }, _) => {
+                let source = VolumeSource::Clone(super::snapshot::finished(cluster, snapshot).await?.layer);
+                let volume = create_volume(cluster, name.clone(), source, change).await?;
+                cluster.record_head(volume).await;
+                volume
+            }
+            (_, Some((name, size))) => create_volume(cluster, name, VolumeSource::Empty(size), change).await?,
+            _ => unreachable!("handled above"),
+        };
+        placement::warn_if_unmet(client, InodeId(volume.0)).await;
+        show::one(context, shown, volume, None).await
+    })
 }
 
 /// The volume called `name`.
@@ -129,63 +169,58 @@ pub fn find(context: &Context, name: &str) -> Result<VolumeInfo> {
     volume_of(context.call(MdsRequest::VolumeGet { name: name.to_owned() })?)
 }
 
-fn to_json(info: &VolumeInfo) -> serde_json::Value {
-    json!({
-        "id": info.volume.0, "name": info.name, "size": info.size, "chunk_size": info.chunk_size,
-        "replicas": info.redundancy.to_string(), "failure_domain": info.failure_domain.name(), "tier": info.tier,
-        "chunks": info.chunks, "created_ns": info.created_ns,
-        "holder": info.holder.map(|(client, epoch)| json!({"client": client.0, "epoch": epoch.0})),
-    })
+/// A single argument of `create` is the size.
+fn name_and_size(first: &str, second: Option<VolumeSize>) -> Result<(Option<String>, u64)> {
+    let missing =
+        |_| usage(format!("the size is missing; write `cairn volume create {} 10G`", crate::quote::shell(first)));
+    match second {
+        Some(size) => Ok((Some(first.to_owned()), new_size(size, 0)?)),
+        None => Ok((None, new_size(VolumeSize::parse(first).map_err(missing)?, 0)?)),
+    }
 }
 
-fn show(context: &Context, info: &VolumeInfo) -> Result<()> {
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&to_json(info))?);
-        return Ok(());
-    }
-    println!("name            {}", escape(&info.name));
-    println!("id              {}", info.volume.0);
-    println!("size            {} ({} bytes)", format_size(info.size), info.size);
-    println!("replicas        {}", info.redundancy);
-    println!("failure domain  {}", info.failure_domain);
-    println!("tier            {}", info.tier);
-    println!("chunks          {} of {} each", info.chunks, format_size(info.chunk_size));
-    match info.holder {
-        Some((client, epoch)) => println!("in use by       {client} ({epoch})"),
-        None => println!("in use by       nobody"),
-    }
-    Ok(())
-}
-
-fn list(context: &Context) -> Result<()> {
-    let volumes = context.block_on(async |client| {
-        let mut all: Vec<VolumeInfo> = Vec::new();
-        loop {
-            let after = all.last().map_or(String::new(), |info| info.name.clone());
-            match client.call(MdsRequest::VolumeList { after, limit: 1000 }).await? {
-                MdsReply::Volumes { volumes, end } => {
-                    all.extend(volumes);
-                    if end {
-                        return Ok(all);
-                    }
-                }
-                other => return Err(unexpected(&other)),
+async fn create_volume(
+    cluster: &Cluster,
+    name: Option<String>,
+    source: VolumeSource,
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    let request = match (name, source) {
+        (Some(name), VolumeSource::Empty(size)) if settings::is_placement_only(&change) => {
+            let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
+            MdsRequest::VolumeCreate {
+                name,
+                size,
+                options: VolumeOptions { redundancy, failure_domain, tier, chunk_size },
             }
         }
-    })?;
-    if context.json() {
-        let all: Vec<_> = volumes.iter().map(to_json).collect();
-        println!("{}", serde_json::to_string_pretty(&all)?);
-        return Ok(());
+        (name, source) => MdsRequest::Catalog(CatalogRequest::Create { name, source, change }),
+    };
+    Ok(volume_of(cluster.call(request).await?)?.volume)
+}
+
+async fn set(cluster: &Cluster, name: &str, change: VolumeChange) -> Result<VolumeId> {
+    let volume = cluster.volume(name).await?.volume;
+    let request = if settings::is_placement_only(&change) {
+        let words = settings::words(&Settings { chunk_size: None, ..change.settings });
+        let words = words.into_iter().chain(change.settings.chunk_size.map(|bytes| ("chunk-size", bytes.to_string())));
+        MdsRequest::AttributesSet {
+            inode: InodeId(volume.0),
+            pairs: words.map(|(key, value)| (key.to_owned(), value)).collect(),
+        }
+    } else {
+        MdsRequest::Catalog(CatalogRequest::Change { volume, change })
+    };
+    cluster.call(request).await?;
+    Ok(volume)
+}
+
+async fn flatten(context: &Context, client: &LocalClient, cluster: &Cluster, name: &str, no_wait: bool) -> Result<()> {
+    let ids = cluster.flatten(cluster.volume(name).await?.volume).await?;
+    if ids.is_empty() {
+        eprintln!("volume {name} has no origin and nothing to merge");
     }
-    println!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER");
-    for info in &volumes {
-        let size = format_size(info.size);
-        let holder = info.holder.map_or("-".to_owned(), |(client, _)| client.to_string());
-        let replicas = info.redundancy.to_string();
-        println!("{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}", escape(&info.name), info.chunks, info.tier);
-    }
-    Ok(())
+    job::report(context, client, cluster, &ids, !no_wait).await
 }
 
 /// The size in bytes that `size` means for a volume of `current` bytes. Prints a note when it is rounded.
@@ -197,13 +232,27 @@ fn new_size(size: VolumeSize, current: u64) -> Result<u64> {
     Ok(bytes)
 }
 
-fn resize(context: &Context, info: &VolumeInfo, size: VolumeSize, shrink: bool, yes: bool) -> Result<()> {
+fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bool) -> Result<()> {
+    let info = find(context, name)?;
     let size = new_size(size, info.size)?;
-    if size >= info.size {
-        // Never with `shrink`: the volume may have grown since it was looked up.
-        context.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: false })?;
-        return Ok(());
+    if size < info.size {
+        confirm_shrink(&info, size, shrink, yes)?;
     }
+    context.with_cluster(async |client, cluster| {
+        if size < info.size {
+            shrink_to(client, cluster, &info, size).await?;
+        } else {
+            // Never with `shrink`: the volume may have grown since it was looked up.
+            cluster.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: false }).await?;
+            if cluster.has_layers().await? && cluster.chain(ChainOf::Volume(info.volume)).await?.marker.is_some() {
+                cluster.record_head(info.volume).await;
+            }
+        }
+        show::one(context, (cluster, client.cluster().unwrap_or_default()), info.volume, None).await
+    })
+}
+
+fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Result<()> {
     let (old, new, lost) = (format_size(info.size), format_size(size), format_size(info.size - size));
     let plan = format!("volume {} from {old} to {new} and discard its last {lost}", info.name);
     if !shrink {
@@ -215,40 +264,79 @@ fn resize(context: &Context, info: &VolumeInfo, size: VolumeSize, shrink: bool, 
         Some(false) => bail!("the volume was not changed"),
         None => eprintln!("shrinking volume {} from {old} to {new}", info.name),
     }
-    shrink_to(context, info, size)
+    Ok(())
 }
 
-/// Shrinks a volume. The rest of its new last chunk is discarded first, so that old data does not reappear when the
-/// volume grows again. The exclusive lease keeps others out in between.
-fn shrink_to(context: &Context, info: &VolumeInfo, size: u64) -> Result<()> {
-    let len = info.size.min(size.next_multiple_of(info.chunk_size)) - size;
-    context.block_on(async |client| {
-        let opened = super::nbd::open_or_wait(&client, info, LeaseMode::Exclusive).await;
-        let volume = opened.with_context(|| format!("open volume {}", info.name))?;
-        // The question and the wait for the lease can take long.
-        let now = crate::context::volume(&client, &info.volume.0.to_string()).await?.size;
-        if now != info.size {
-            bail!("volume {} was resized to {} in the meantime; it was not shrunk", info.name, format_size(now));
-        }
-        if len > 0 {
-            volume.run(BlockOp::Discard { offset: size, len }).await?;
-            // The new size is durable at once, and so must this be by then.
-            volume.run(BlockOp::Flush).await?;
-        }
-        client.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: true }).await?;
-        Ok(())
-    })
+/// Shrinks a volume. What lies past the new end is discarded first, so that old data does not reappear when the volume
+/// grows again. The exclusive lease keeps others out in between.
+async fn shrink_to(client: &LocalClient, cluster: &Cluster, info: &VolumeInfo, size: u64) -> Result<()> {
+    let opened = holder::open_or_wait(client, cluster, info, false).await;
+    let volume = opened.with_context(|| format!("open volume {}", info.name))?;
+    // The question and the wait for the lease can take long.
+    if volume.size() != info.size {
+        bail!("volume {} was resized to {} in the meantime; it was not shrunk", info.name, format_size(volume.size()));
+    }
+    volume.run(BlockOp::Discard { offset: size, len: info.size - size }).await?;
+    // The new size is durable at once, and so must this be by then.
+    volume.run(BlockOp::Flush).await?;
+    cluster.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: true }).await?;
+    if let Err(error) = volume.refresh().await {
+        eprintln!("note: the header of volume {} was not updated: {error}", info.name);
+    }
+    Ok(volume.close().await?)
 }
 
-fn delete(context: &Context, name: &str, yes: bool) -> Result<()> {
-    let info = find(context, name)?;
+fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Result<()> {
+    let (info, snapshots) = context.with_cluster(async |_, cluster| {
+        let info = cluster.volume(name).await?;
+        Ok((info.clone(), cluster.snapshots(Some(info.volume)).await?))
+    })?;
+    if !snapshots.is_empty() && !with_snapshots {
+        bail!("volume {} has {} snapshot(s); delete them first, or add --snapshots", info.name, snapshots.len());
+    }
     if !yes {
-        match confirm::ask(&format!("Delete volume {} ({}) and all its data?", info.name, format_size(info.size)))? {
+        let what = if snapshots.is_empty() {
+            "all its data".to_owned()
+        } else {
+            format!("its {} snapshot(s)", snapshots.len())
+        };
+        match confirm::ask(&format!("Delete volume {} ({}) and {what}?", info.name, format_size(info.size)))? {
             Some(true) => {}
             Some(false) => bail!("nothing was deleted"),
             None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
         }
     }
-    context.call(MdsRequest::VolumeDelete { volume: info.volume })?;
-    Ok(())
+    context.with_cluster(async |client, cluster| {
+        // The snapshots must not go when the volume then cannot.
+        if !snapshots.is_empty()
+            && cluster.chain(ChainOf::Volume(info.volume)).await.is_ok_and(|chain| chain.layers[0].held)
+        {
+            bail!("volume {} is in use; nothing was deleted", info.name);
+        }
+        for snapshot in snapshots.iter().rev() {
+            cluster.delete_snapshot(snapshot.layer).await?;
+        }
+        let deleted = cluster.call_when_released(MdsRequest::VolumeDelete { volume: info.volume }).await;
+        holder::name_holder(client, &info.name, deleted).await.map(drop)
+    })
+}
+
+fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
+    let snapshot = context.with_cluster(async |_, cluster| super::snapshot::finished(cluster, name).await)?;
+    let (volume, name) = (&snapshot.volume_name, &snapshot.label.name);
+    if !yes {
+        match confirm::ask(&format!(
+            "Roll volume {volume} back to {name} and lose what was written since its last snapshot?"
+        ))? {
+            Some(true) => {}
+            Some(false) => bail!("the volume was not changed"),
+            None => bail!(
+                "a rollback loses what was written to volume {volume} since its last snapshot; confirm with --yes"
+            ),
+        }
+    }
+    context.with_cluster(async |client, cluster| {
+        holder::name_holder(client, volume, cluster.rollback(&snapshot).await).await?;
+        show::one(context, (cluster, client.cluster().unwrap_or_default()), snapshot.volume, None).await
+    })
 }

@@ -15,7 +15,8 @@ use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest};
 use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, NodeId, Sequence, VolumeId};
 use cairn_wire::cs::CsError;
 use cairn_wire::data::{
-    BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR, FLAG_ZERO,
+    BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR,
+    FLAG_ZERO,
 };
 use cairn_wire::{Effects, FrameKind, NetEffect, Now};
 

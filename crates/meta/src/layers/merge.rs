@@ -72,7 +72,13 @@ impl<K: Kv> Meta<K> {
     }
 
     /// The child takes over the parent's data volume and place. It keeps its id, so its own children stay as they are.
-    pub(super) fn merge_commit(&mut self, client: ClientId, job: u64, copied: (VolumeId, Epoch), epoch: Epoch) -> Answer {
+    pub(super) fn merge_commit(
+        &mut self,
+        client: ClientId,
+        job: u64,
+        copied: (VolumeId, Epoch),
+        epoch: Epoch,
+    ) -> Answer {
         let JobKind::Merge { layer: id, may_freeze } = self.owned_job(client, job)?.info.kind else {
             return Err(changed());
         };

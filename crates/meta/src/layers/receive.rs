@@ -26,7 +26,13 @@ impl<K: Kv> Meta<K> {
         self.row(&keys::one(keys::RECEIVE, id.0))
     }
 
-    pub(super) fn receive_begin(&mut self, client: ClientId, base: Option<LayerId>, size: u64, marker: Marker) -> Answer {
+    pub(super) fn receive_begin(
+        &mut self,
+        client: ClientId,
+        base: Option<LayerId>,
+        size: u64,
+        marker: Marker,
+    ) -> Answer {
         check_size(size)?;
         check_marker(&marker)?;
         if size > LAYERED_SIZE_MAX {

@@ -119,7 +119,9 @@ impl<K: Kv> Meta<K> {
             match self.children(id, 2)[..] {
                 [] => next = self.drop_layer(id),
                 [child] => return self.queue_merge(id, child, may_freeze),
-                [child, ..] if planted!("merge_ignores_second_child") => return self.queue_merge(id, child, may_freeze),
+                [child, ..] if planted!("merge_ignores_second_child") => {
+                    return self.queue_merge(id, child, may_freeze);
+                }
                 _ => return,
             }
         }

@@ -267,7 +267,9 @@ impl<K: Kv> Meta<K> {
     /// A volume by its name; a file has only its number here.
     pub(crate) fn what_is(&self, volume: VolumeId) -> String {
         match self.inode(InodeId(volume.0)) {
-            Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => format!("volume {}", self.shown_name(volume, &inode)),
+            Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
+                format!("volume {}", self.shown_name(volume, &inode))
+            }
             _ => format!("the file with inode {}", volume.0),
         }
     }

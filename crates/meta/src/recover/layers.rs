@@ -41,7 +41,8 @@ pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerH
 impl Recovery<'_> {
     /// Drops the headers that cannot be of a layer in use, and sets the next ids above the others.
     pub(super) fn admit_headers(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
-        let is_file = |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
+        let is_file =
+            |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
         // A root gets its header before any child does, and loses it when the volume becomes plain again.
         let is_plain = |volume: VolumeId| {
             let chunks = places.range((volume, 0)..=(volume, u64::MAX));
@@ -165,10 +166,15 @@ impl Recovery<'_> {
         for (id, layer) in layers.iter().filter(|(_, layer)| is_listed(layer)) {
             let missing = self.meta.ancestry(*id).last().and_then(|(_, root)| root.parent);
             let snapshot = layer.snapshot.as_ref().map(|label| label.name.clone());
-            self.report.problems.extend(missing.map(|missing| Problem::LayerLost { volume: layer.volume, snapshot, missing }));
+            self.report.problems.extend(missing.map(|missing| Problem::LayerLost {
+                volume: layer.volume,
+                snapshot,
+                missing,
+            }));
         }
         self.retire_volumes(old, &newest);
-        self.heads = newest.into_iter().map(|(volume, id)| (volume, heads.get(&volume).copied().unwrap_or(id))).collect();
+        self.heads =
+            newest.into_iter().map(|(volume, id)| (volume, heads.get(&volume).copied().unwrap_or(id))).collect();
     }
 
     /// Makes sure that a volume with layers has its inode and a name.
@@ -180,7 +186,14 @@ impl Recovery<'_> {
         if inode.is_hidden() {
             let (name, redundancy) = (self.name_volume(volume, &mut inode), policy.redundancy());
             let (size, chunks) = (top.size, 0);
-            self.report.nameless.push(super::RecoveredVolume { volume, name, block_volume: true, redundancy, size, chunks });
+            self.report.nameless.push(super::RecoveredVolume {
+                volume,
+                name,
+                block_volume: true,
+                redundancy,
+                size,
+                chunks,
+            });
         }
         self.inodes.insert(InodeId(volume.0), inode);
     }
@@ -202,7 +215,11 @@ impl Recovery<'_> {
         }
         for (id, layer) in old.iter().filter(|(_, layer)| layer.snapshot.is_some()) {
             if self.meta.layer(*id).is_err() {
-                self.report.gone.push((layer.data, self.meta.layer_name(layer), self.gone.remove(&layer.data).unwrap_or(0)));
+                self.report.gone.push((
+                    layer.data,
+                    self.meta.layer_name(layer),
+                    self.gone.remove(&layer.data).unwrap_or(0),
+                ));
             }
         }
         self.grown.retain(|volume, _| !alive.contains_key(volume) && !self.inodes[&InodeId(volume.0)].is_hidden());

@@ -364,7 +364,8 @@ impl fmt::Display for Problem {
             }
             Self::ServerNotGiven { server, repository } => write!(f, "not given: {server} in {repository}"),
             Self::LayerLost { volume, snapshot, missing } => {
-                let snapshot = snapshot.as_ref().map_or(String::new(), |name| format!("@{}", cairn_types::text::escape(name)));
+                let snapshot =
+                    snapshot.as_ref().map_or(String::new(), |name| format!("@{}", cairn_types::text::escape(name)));
                 write!(f, "LOST: {volume}{snapshot}: its ancestor {missing} was not found; it cannot be opened")
             }
             Self::ServerRemoved { server } => {

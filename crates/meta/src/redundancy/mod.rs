@@ -8,5 +8,5 @@ pub(crate) mod out_of_space;
 pub mod placement;
 pub(crate) mod queue;
 pub(crate) mod rebalance;
-pub(crate) mod repair;
 pub(crate) mod relocate;
+pub(crate) mod repair;

@@ -72,7 +72,8 @@ impl<K: Kv> Meta<K> {
         let (mut unsettled, mut stop) = (before.2, None);
         for (position, (key, value)) in chunks.iter().enumerate() {
             let (volume, index) = (VolumeId(keys::number(key, 1)), keys::number(key, 9));
-            let step = if position < STEP_CHUNKS { self.relocate(volume, index, &decode_record(value)) } else { Step::Busy };
+            let step =
+                if position < STEP_CHUNKS { self.relocate(volume, index, &decode_record(value)) } else { Step::Busy };
             if step == Step::Busy {
                 stop = Some((volume, index, unsettled));
                 break;
@@ -109,7 +110,8 @@ impl<K: Kv> Meta<K> {
                 let usual = self.wish(chunk.id, &policy, false);
                 // Separate domains matter more than the tier.
                 let strict_tier = usual.strict_tier || !shares(*source);
-                let request = PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
+                let request =
+                    PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
                 placement::choose(&request, self.slots()).pop()
             })
         };

@@ -415,7 +415,15 @@ impl<K: Kv> Meta<K> {
             let coming = coming.filter(|(target, _)| target == cs).map_or(0, |(_, bytes)| bytes);
             let used = u128::from(server.stats.used) + u128::from(coming);
             let fill = (used * 10_000 / u128::from(server.stats.capacity.max(1))) as u64;
-            (shares, self.is_off_tier(*cs, policy), self.standing(*cs) == Standing::Silent, fill / slack, server.busy, fill, *cs)
+            (
+                shares,
+                self.is_off_tier(*cs, policy),
+                self.standing(*cs) == Standing::Silent,
+                fill / slack,
+                server.busy,
+                fill,
+                *cs,
+            )
         };
         kept.iter().copied().max_by_key(rank).expect("a chunk has copies")
     }

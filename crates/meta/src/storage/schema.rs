@@ -1,11 +1,13 @@
 //! The list of all types that are stored as records. The schema lock walks it: see `docs/design/upgrades.md`.
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
+use super::versioned::{Cut, DataRole, Job, Layer, VolumeExtras};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::nodes::{lineage::Known, removal::Survey};
 use crate::redundancy::out_of_space::Usage;
 use crate::volume::exclusion::Exclusion;
-use cairn_types::{ChunkId, ChunkVersion, MdsId, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
+use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::Range;
@@ -63,4 +65,15 @@ records! {
     (VolumeId, u64),
     // The revision and value of a key of `cairn kv`.
     (u64, Vec<u8>),
+    // From here on: behind a version byte.
+    ClientId,
+    Cut,
+    DataRole,
+    Job,
+    Layer,
+    LayerId,
+    Settings,
+    VolumeExtras,
+    // The cursor of a relocation.
+    (VolumeId, u64, bool),
 }

@@ -1,7 +1,9 @@
 //! Records of level 3: a version byte, then postcard. Tables: `docs/formats/layers.md`.
 
 use crate::state::{Meta, decode_record};
+use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::storage::schema::Record;
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::catalog::Limits;
 use cairn_wire::mds::jobs::JobInfo;
@@ -123,13 +125,13 @@ impl<K: Kv> Meta<K> {
         self.kv.view(key, |bytes| bytes.map(decode_row))
     }
 
-    pub(crate) fn put_row<T: Serialize>(&mut self, key: &[u8], row: &T) {
-        self.put_record(key, &(VERSION, row));
+    pub(crate) fn put_row<T: Record>(&mut self, key: &[u8], row: &T) {
+        let body = self.encode_record(row);
+        self.put(key, [&[VERSION], &body[..]].concat());
     }
 
     /// The second numbers above `after` of the keys `table, owner, number`.
     pub(crate) fn index_of(&self, table: u8, owner: u64, after: u64, limit: usize) -> Vec<u64> {
-        use crate::storage::keys;
         let (from, to) = (keys::two(table, owner, after.saturating_add(1)), keys::after(&keys::one(table, owner)));
         self.kv.scan(&from, &to, limit).iter().map(|(key, _)| keys::number(key, 9)).collect()
     }

@@ -9,8 +9,8 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::VolumeExtras;
-use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, VolumeId, parse_size};
+use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
 
 /// Longest name of a volume, in bytes.
@@ -117,7 +117,13 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Changes the policy of a file, directory or block volume, and of the layers of the latter.
-    pub(super) fn set_policy(&mut self, id: InodeId, mut record: Inode, policy: Policy, now_ns: u64) -> Result<(), MdsError> {
+    pub(super) fn set_policy(
+        &mut self,
+        id: InodeId,
+        mut record: Inode,
+        policy: Policy,
+        now_ns: u64,
+    ) -> Result<(), MdsError> {
         if record.policy == policy {
             return Ok(());
         }
@@ -165,7 +171,11 @@ impl<K: Kv> Meta<K> {
     /// A block volume; files are volumes too, but not these.
     pub(crate) fn block_volume(&self, volume: VolumeId) -> Result<Inode, MdsError> {
         let inode = self.volume_inode(volume)?;
-        if inode.kind == InodeKind::Volume && !inode.is_hidden() { Ok(inode) } else { Err(MdsError::NotFound(volume.to_string())) }
+        if inode.kind == InodeKind::Volume && !inode.is_hidden() {
+            Ok(inode)
+        } else {
+            Err(MdsError::NotFound(volume.to_string()))
+        }
     }
 
     pub(super) fn volume_info(&self, volume: VolumeId, inode: &Inode) -> VolumeInfo {
@@ -249,7 +259,14 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    pub(crate) fn insert_volume(&mut self, volume: VolumeId, name: String, size: u64, policy: Policy, now_ns: u64) -> Inode {
+    pub(crate) fn insert_volume(
+        &mut self,
+        volume: VolumeId,
+        name: String,
+        size: u64,
+        policy: Policy,
+        now_ns: u64,
+    ) -> Inode {
         self.globals.volumes += 1;
         let mut inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, now_ns);
         inode.size = size;

@@ -341,7 +341,9 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         let mut inode = self.held_inode(client, volume, epoch, true)?;
         let limit = match inode.kind {
-            InodeKind::Volume if !inode.is_hidden() && self.role(volume).is_none() => inode.size.div_ceil(inode.policy.chunk_size()),
+            InodeKind::Volume if !inode.is_hidden() && self.role(volume).is_none() => {
+                inode.size.div_ceil(inode.policy.chunk_size())
+            }
             _ => crate::namespace::inodes::SIZE_MAX >> inode.policy.chunk_shift,
         };
         // A plain volume gets the header of its first layer before the cut.

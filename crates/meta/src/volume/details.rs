@@ -143,7 +143,13 @@ impl<K: Kv> Meta<K> {
         Ok((policy.with(&settings)?, extras))
     }
 
-    fn create_with(&mut self, name: Option<String>, source: VolumeSource, change: &VolumeChange, now_ns: u64) -> Answer {
+    fn create_with(
+        &mut self,
+        name: Option<String>,
+        source: VolumeSource,
+        change: &VolumeChange,
+        now_ns: u64,
+    ) -> Answer {
         let (size, base) = match source {
             VolumeSource::Empty(size) => (size, self.inode(InodeId::ROOT)?.policy),
             VolumeSource::Clone(id) => {

@@ -2,6 +2,6 @@
 
 pub(crate) mod catalog;
 pub(crate) mod chunks;
+pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
-pub(crate) mod details;

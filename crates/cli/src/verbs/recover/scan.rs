@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::Repository;
 use cairn_env_real::OfflineDisk;
-use cairn_meta::recover::Listing;
+use cairn_meta::recover::{FoundHeader, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use std::path::Path;
 /// First bytes of a file of listings. One byte with the version follows.
 const MAGIC: [u8; 7] = *b"CAIRNSC";
 /// The version that is written.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// Versions that are read. The lower bound never moves.
 const VERSIONS_READ: RangeInclusive<u8> = 1..=VERSION;
 /// Memory for the index of a store.
@@ -27,11 +27,22 @@ const CACHE_BYTES: u64 = 64 << 20;
 /// # Errors
 /// What cannot be read, and why.
 pub fn read_source(source: &Path, cluster_name: &str) -> Result<Vec<Listing>> {
+    Ok(read_scanned(source, cluster_name)?.0)
+}
+
+/// Listings, and the layer headers that were found with them.
+pub type Scanned = (Vec<Listing>, Vec<FoundHeader>);
+
+/// As [`read_source`], with the layer headers.
+///
+/// # Errors
+/// What cannot be read, and why.
+pub fn read_scanned(source: &Path, cluster_name: &str) -> Result<Scanned> {
     if source.is_dir() {
-        return Ok(vec![scan(source, cluster_name)?]);
+        return scan_with_layers(source, cluster_name).map(|(listing, headers)| (vec![listing], headers));
     }
     let bytes = std::fs::read(source).with_context(|| format!("read {}", source.display()))?;
-    from_file(&bytes, cluster_name).with_context(|| format!("read {}", source.display()))
+    decode(&bytes, cluster_name).with_context(|| format!("read {}", source.display()))
 }
 
 /// Reads the bytes of a file of listings.
@@ -39,6 +50,14 @@ pub fn read_source(source: &Path, cluster_name: &str) -> Result<Vec<Listing>> {
 /// # Errors
 /// What is wrong with them.
 pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
+    Ok(decode(bytes, cluster_name)?.0)
+}
+
+/// As [`from_file`], with the layer headers.
+///
+/// # Errors
+/// What is wrong with the bytes.
+pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     let Some(([magic @ .., version], rest)) = bytes.split_first_chunk::<8>() else { bail!("it is too short") };
     if *magic != MAGIC {
         bail!("it is neither the directory of a chunk server nor a file of `cairn cs scan`");
@@ -48,17 +67,28 @@ pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
     }
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; create it again") };
-    let (name, listings): (String, Vec<Listing>) = cairn_wire::decode("listing", body)?;
+    let (name, scanned): (String, Scanned) = match version {
+        1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new())))?,
+        _ => cairn_wire::decode("listing", body)?,
+    };
     if name != cluster_name {
         bail!("it belongs to cluster {name}, not {cluster_name}");
     }
-    Ok(listings)
+    Ok(scanned)
 }
 
 /// The bytes of a file of listings.
 pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
-    let body = cairn_wire::encode(&(cluster_name, listings));
-    [&MAGIC[..], &[VERSION], &crc64(&body).to_le_bytes(), &body].concat()
+    encode(cluster_name, listings, &[])
+}
+
+/// As [`to_file`], with the layer headers. Without any the file has version 1, which older releases read.
+pub fn encode(cluster_name: &str, listings: &[Listing], headers: &[FoundHeader]) -> Vec<u8> {
+    let (version, body) = match headers {
+        [] => (1, cairn_wire::encode(&(cluster_name, listings))),
+        _ => (VERSION, cairn_wire::encode(&(cluster_name, listings, headers))),
+    };
+    [&MAGIC[..], &[version], &crc64(&body).to_le_bytes(), &body].concat()
 }
 
 /// The metadata servers that a chunk server knew last; nobody for a file of listings. Of a directory that cannot be
@@ -78,6 +108,14 @@ pub fn servers_of(source: &Path, cluster_name: &str) -> Result<Vec<SocketAddr>> 
 /// # Errors
 /// What cannot be read, and why.
 pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
+    Ok(scan_with_layers(dir, cluster_name)?.0)
+}
+
+/// As [`scan`], with the layer headers.
+///
+/// # Errors
+/// What cannot be read, and why.
+pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<FoundHeader>)> {
     let repository = Repository::open(dir, cluster_name).map_err(|error| match error {
         cairn_cs::RepositoryError::InUse { dir } => {
             anyhow::anyhow!("the chunk server in {} is running; stop it first", dir.display())
@@ -93,10 +131,10 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
         cache_bytes: CACHE_BYTES,
         ..StoreOptions::default()
     };
-    let held = cairn_cs::scan::scan(disk.size(), options, |request| disk.run(request))
+    let (held, headers) = cairn_cs::scan::scan_with_layers(disk.size(), options, |request| disk.run(request))
         .with_context(|| format!("read the store in {}", dir.display()))?;
     let repository = std::fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
-    Ok(Listing {
+    let listing = Listing {
         cluster: identity.cluster,
         cs: identity.cs,
         store: identity.store,
@@ -110,5 +148,6 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
         copies: held.copies,
         mentioned: held.mentioned,
         disks,
-    })
+    };
+    Ok((listing, headers))
 }

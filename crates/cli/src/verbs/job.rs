@@ -1,0 +1,217 @@
+//! `cairn job …` and `cairn agent`: long operations, and the daemon that runs them.
+
+use crate::context::{Context, block_on_config};
+use crate::quote::escape;
+use crate::units::format_time;
+use anyhow::{Result, anyhow, bail};
+use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_export::Cluster;
+use cairn_types::format_size;
+use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobRequest, JobState};
+use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
+use clap::Subcommand;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Commands for jobs: the merges and flattens that agents run.
+#[derive(Subcommand, Debug)]
+pub enum JobVerb {
+    /// Lists the unfinished jobs and the last 1,000 finished ones.
+    List {
+        /// Lists only the unfinished jobs.
+        #[arg(long)]
+        unfinished: bool,
+    },
+    /// Shows one job.
+    Show {
+        /// Id of the job.
+        id: u64,
+    },
+    /// Waits for jobs, or until none is left. Exits with 1 if one of them failed or was cancelled.
+    Wait {
+        /// Ids of the jobs.
+        ids: Vec<u64>,
+        /// Gives up after this time, such as 30 or 5m.
+        #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
+        timeout: Option<u64>,
+    },
+    /// Cancels a job. No data is lost; `cairn volume flatten` queues it again.
+    Cancel {
+        /// Id of the job.
+        id: u64,
+    },
+}
+
+/// Runs a `job` command.
+pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
+    context.with_cluster(async |client, cluster| match verb {
+        JobVerb::List { unfinished } => {
+            print_many(context, &cluster.jobs(*unfinished).await?);
+            warn_without_agent(client, cluster).await
+        }
+        JobVerb::Show { id } => {
+            print_one(context, &cluster.job(*id).await?);
+            Ok(())
+        }
+        JobVerb::Cancel { id } => {
+            cluster.job_call(JobRequest::Cancel { id: *id }).await?.iter().for_each(|job| print_one(context, job));
+            Ok(())
+        }
+        JobVerb::Wait { ids, timeout } => {
+            warn_without_agent(client, cluster).await?;
+            let waited = async { if ids.is_empty() { wait_for_all(cluster).await } else { wait(cluster, ids).await } };
+            let jobs = match timeout {
+                Some(seconds) => {
+                    let late = || anyhow!("the jobs were not finished after {seconds} s; they go on");
+                    cluster.within(Duration::from_secs(*seconds), waited).await.ok_or_else(late)??
+                }
+                None => waited.await?,
+            };
+            conclude(context, &jobs)
+        }
+    })
+}
+
+/// Prints the jobs that a command has queued, when they are finished if it is to `wait`.
+pub(super) async fn report(
+    context: &Context,
+    client: &LocalClient,
+    cluster: &Cluster,
+    ids: &[u64],
+    wait: bool,
+) -> Result<()> {
+    warn_without_agent(client, cluster).await?;
+    let jobs = match wait {
+        true => self::wait(cluster, ids).await?,
+        false => futures::future::try_join_all(ids.iter().map(|id| cluster.job(*id))).await?,
+    };
+    conclude(context, &jobs)
+}
+
+async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<JobInfo>> {
+    let mut finished = Vec::new();
+    for id in ids {
+        let bar = super::snapshot::stream::progress_bar();
+        finished.push(loop {
+            let job = cluster.job(*id).await?;
+            if job.state.is_final() {
+                break job;
+            }
+            bar.set_length(job.total.max(1));
+            bar.set_position(job.done);
+            tokio::time::sleep(LOOK_EVERY).await;
+        });
+        bar.finish_and_clear();
+    }
+    Ok(finished)
+}
+
+/// A job may queue others, so this looks again until none is left.
+async fn wait_for_all(cluster: &Cluster) -> Result<Vec<JobInfo>> {
+    let mut finished = Vec::new();
+    loop {
+        let ids: Vec<u64> = cluster.jobs(true).await?.iter().map(|job| job.id).collect();
+        if ids.is_empty() {
+            return Ok(finished);
+        }
+        finished.extend(wait(cluster, &ids).await?);
+    }
+}
+
+fn conclude(context: &Context, jobs: &[JobInfo]) -> Result<()> {
+    if context.json() || !jobs.is_empty() {
+        print_many(context, jobs);
+    }
+    match jobs.iter().find(|job| matches!(job.state, JobState::Failed | JobState::Cancelled)) {
+        Some(JobInfo { id, error: Some(error), state: JobState::Failed, .. }) => bail!("job {id} failed: {error}"),
+        Some(job) => bail!("job {} was cancelled", job.id),
+        None => Ok(()),
+    }
+}
+
+/// What to tell an operator when jobs wait and no agent runs.
+pub(super) async fn missing_agent(cluster: &Cluster, stat: &ClusterStat) -> Result<Option<String>> {
+    if stat.clients.iter().any(|client| client.purpose == AGENT_PURPOSE) {
+        return Ok(None);
+    }
+    let count = cluster.jobs(true).await?.len();
+    Ok((count > 0)
+        .then(|| format!("No agent is running, and {count} job(s) wait for one. Start `cairn agent` on any host")))
+}
+
+pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) -> Result<()> {
+    if let Some(line) = missing_agent(cluster, &crate::context::stat(client).await?).await? {
+        eprintln!("note: {line}");
+    }
+    Ok(())
+}
+
+fn to_json(job: &JobInfo) -> Value {
+    json!({
+        "id": job.id, "kind": job.kind.name(), "subject": job.subject, "state": job.state.name(),
+        "agent": job.owner.map(|owner| owner.0), "done_bytes": job.done, "total_bytes": job.total, "error": job.error,
+        "created_ns": job.created_ns,
+    })
+}
+
+fn progress(job: &JobInfo) -> String {
+    if job.total == 0 { "-".to_owned() } else { format!("{} of {}", format_size(job.done), format_size(job.total)) }
+}
+
+fn print_one(context: &Context, job: &JobInfo) {
+    if context.json() {
+        return println!("{:#}", to_json(job));
+    }
+    println!("job       {}", job.id);
+    println!("kind      {}", job.kind.name());
+    println!("subject   {}", escape(&job.subject));
+    println!("state     {}", job.state.name());
+    println!("progress  {}", progress(job));
+    println!("created   {}", format_time(job.created_ns));
+    job.owner.iter().for_each(|owner| println!("agent     {owner}"));
+    job.error.iter().for_each(|error| println!("error     {}", escape(error)));
+}
+
+fn print_many(context: &Context, jobs: &[JobInfo]) {
+    if context.json() {
+        return println!("{:#}", jobs.iter().map(to_json).collect::<Value>());
+    }
+    println!("{:>6}  {:<8} {:<10} {:<22} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS");
+    for job in jobs {
+        println!(
+            "{:>6}  {:<8} {:<10} {:<22} {}",
+            job.id,
+            job.kind.name(),
+            job.state.name(),
+            progress(job),
+            escape(&job.subject)
+        );
+    }
+}
+
+/// Runs `cairn agent` until it is stopped or revoked.
+pub fn agent(context: &Context) -> Result<()> {
+    let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
+    block_on_config(config, async |client| {
+        eprintln!("agent of cluster {} is running", context.name()?);
+        let revoked = async {
+            loop {
+                match client.revoked() {
+                    Some(session) => break MdsError::SessionRevoked(session),
+                    None => tokio::time::sleep(Duration::from_secs(1)).await,
+                }
+            }
+        };
+        // Its jobs go back to the queue when the session closes.
+        tokio::select! {
+            biased;
+            stop = super::nbd::stop_signal() => stop,
+            error = revoked => Err(error.into()),
+            () = cairn_layers::jobs::run_agent(cairn_export::attach(&client)) => Ok(()),
+        }
+    })
+}

@@ -1,0 +1,170 @@
+//! Printing snapshots: one, a table, or the tree.
+
+use crate::context::Context;
+use crate::quote::escape;
+use crate::units::format_time;
+use crate::verbs::volume::show;
+use anyhow::Result;
+use cairn_export::Cluster;
+use cairn_types::{LayerId, VolumeId, format_size};
+use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+#[derive(Serialize)]
+struct SnapshotJson<'a> {
+    id: u64,
+    global_id: String,
+    volume: &'a str,
+    volume_id: u64,
+    name: &'a str,
+    size: u64,
+    created_ns: u64,
+    parent_id: Option<u64>,
+    state: &'static str,
+}
+
+fn to_json(snapshot: &SnapshotInfo) -> SnapshotJson<'_> {
+    SnapshotJson {
+        id: snapshot.layer.0,
+        global_id: snapshot.label.id.to_string(),
+        volume: &snapshot.volume_name,
+        volume_id: snapshot.volume.0,
+        name: &snapshot.label.name,
+        size: snapshot.size,
+        created_ns: snapshot.label.created_ns,
+        parent_id: snapshot.parent.map(|parent| parent.0),
+        state: if snapshot.frozen { "ready" } else { "creating" },
+    }
+}
+
+fn full_name(snapshot: &SnapshotInfo) -> String {
+    escape(&format!("{}@{}", snapshot.volume_name, snapshot.label.name)).into_owned()
+}
+
+pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo) -> Result<()> {
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&to_json(snapshot))?);
+        return Ok(());
+    }
+    println!("snapshot        {}", full_name(snapshot));
+    println!("global id       {}", snapshot.label.id);
+    println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
+    println!("created         {}", format_time(snapshot.label.created_ns));
+    println!("state           {}", to_json(snapshot).state);
+    Ok(())
+}
+
+pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Result<()> {
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&snapshots.iter().map(to_json).collect::<Vec<_>>())?);
+        return Ok(());
+    }
+    let names: BTreeMap<LayerId, String> =
+        snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
+    let mut lines = vec![format!("{:<32} {:>10}  {:<20}  {:<8}  PARENT", "SNAPSHOT", "SIZE", "CREATED", "STATE")];
+    for snapshot in snapshots {
+        let parent = snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(not listed)", String::as_str));
+        let (size, created) = (format_size(snapshot.size), format_time(snapshot.label.created_ns));
+        lines.push(format!(
+            "{:<32} {size:>10}  {created:<20}  {:<8}  {parent}",
+            names[&snapshot.layer],
+            to_json(snapshot).state
+        ));
+    }
+    println!("{}", lines.join("\n"));
+    Ok(())
+}
+
+pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
+    let (snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
+        let snapshot = cluster.snapshot(name).await?;
+        let mut ancestors: Vec<String> = Vec::new();
+        let mut volume = (snapshot.volume, snapshot.volume_name.clone());
+        for layer in cluster.chain(ChainOf::Layer(snapshot.layer)).await?.layers.into_iter().skip(1) {
+            let Some(label) = layer.snapshot else { continue };
+            if layer.volume != volume.0 {
+                volume = (layer.volume, cluster.volume(&layer.volume.0.to_string()).await?.name);
+            }
+            ancestors.push(format!("{}@{}", volume.1, label.name));
+        }
+        let space = show::space(cluster, snapshot.volume, wait).await;
+        let usage = space.and_then(|space| space.snapshots.get(&snapshot.layer).copied());
+        Ok((snapshot, ancestors, usage))
+    })?;
+    if context.json() {
+        let mut json = serde_json::to_value(to_json(&snapshot))?;
+        (json["ancestors"], json["space"]) = (ancestors.into(), show::usage_json(usage.as_ref()));
+        println!("{}", serde_json::to_string_pretty(&json)?);
+        return Ok(());
+    }
+    print_one(context, &snapshot)?;
+    println!(
+        "ancestors       {}",
+        if ancestors.is_empty() { "none".into() } else { escape(&ancestors.join(", ")).into_owned() }
+    );
+    usage.iter().for_each(|usage| println!("space           {}", show::usage_text(usage)));
+    Ok(())
+}
+
+pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result<()> {
+    let is_tree = tree && !context.json();
+    let (volume, snapshots, heads) = context.with_cluster(async |_, cluster| {
+        let volume = match volume {
+            Some(name) => Some(cluster.volume(name).await?.volume),
+            None => None,
+        };
+        // The tree of a volume includes its clones and their snapshots.
+        let snapshots = cluster.snapshots(volume.filter(|_| !is_tree)).await?;
+        Ok((volume, snapshots, if is_tree { heads(cluster).await? } else { Vec::new() }))
+    })?;
+    if !is_tree {
+        return print_many(context, &snapshots);
+    }
+    tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}"));
+    Ok(())
+}
+
+/// The volumes that descend from a snapshot, with that snapshot.
+async fn heads(cluster: &Cluster) -> Result<Vec<(LayerId, String)>> {
+    let volumes = cluster.volumes().await?;
+    let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+    Ok(volumes.into_iter().zip(details).filter_map(|(info, details)| Some((details.parent?, info.name))).collect())
+}
+
+/// Snapshots that follow each other stand in one column; a branch is indented below the snapshot it starts from.
+fn tree_lines(snapshots: &[SnapshotInfo], heads: &[(LayerId, String)], volume: Option<VolumeId>) -> Vec<String> {
+    let by_id: BTreeMap<LayerId, &SnapshotInfo> = snapshots.iter().map(|snapshot| (snapshot.layer, snapshot)).collect();
+    // Each child: whether it continues the line of its parent's volume, its layer, and its text.
+    let mut children: BTreeMap<LayerId, Vec<(bool, Option<LayerId>, String)>> = BTreeMap::new();
+    let mut pending = Vec::new();
+    let line = |snapshot: &SnapshotInfo| format!("{}  {}", full_name(snapshot), format_time(snapshot.label.created_ns));
+    for snapshot in snapshots {
+        let parent = snapshot.parent.and_then(|parent| by_id.get(&parent));
+        let continues = parent.is_some_and(|parent| parent.volume == snapshot.volume);
+        if volume.map_or(parent.is_none(), |volume| snapshot.volume == volume && !continues) {
+            pending.push((String::new(), String::new(), Some(snapshot.layer), line(snapshot)));
+        } else if let Some(parent) = parent {
+            children.entry(parent.layer).or_default().push((continues, Some(snapshot.layer), line(snapshot)));
+        }
+    }
+    for (parent, name) in heads {
+        let continues = by_id.get(parent).is_some_and(|parent| parent.volume_name == *name);
+        children.entry(*parent).or_default().push((continues, None, format!("{}  (volume)", escape(name))));
+    }
+    pending.reverse();
+    let mut lines = Vec::new();
+    while let Some((lead, indent, layer, text)) = pending.pop() {
+        lines.push(format!("{lead}{text}"));
+        let mut below = layer.and_then(|layer| children.remove(&layer)).unwrap_or_default();
+        below.sort_by_key(|(continues, ..)| *continues);
+        if let Some((_, layer, text)) = below.pop_if(|(continues, ..)| *continues) {
+            pending.push((indent.clone(), indent.clone(), layer, text));
+        }
+        for (position, (_, layer, text)) in below.into_iter().rev().enumerate() {
+            let (lead, rest) = if position == 0 { (" └─ ", "    ") } else { (" ├─ ", " │  ") };
+            pending.push((format!("{indent}{lead}"), format!("{indent}{rest}"), layer, text));
+        }
+    }
+    lines
+}

@@ -1,0 +1,165 @@
+//! Settings and tags of volumes and templates, as flags and as `key=value` words.
+
+use crate::exit::usage;
+use anyhow::Result;
+use cairn_types::{FailureDomain, Redundancy, format_size};
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use clap::Args;
+
+/// Lowest bandwidth limit, in bytes per second. A smaller number is most likely one that lacks its unit.
+const BANDWIDTH_MIN: u64 = 4096;
+
+/// Flags for the settings of a new volume.
+#[derive(Args, Debug)]
+pub struct NewVolumeArgs {
+    /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
+    #[arg(long)]
+    replicas: Option<Redundancy>,
+    /// Failure domain that no two replicas share: disk, host, rack, row, room or site.
+    #[arg(long, value_parser = failure_domain)]
+    failure_domain: Option<FailureDomain>,
+    /// Tier, 0 to 3.
+    #[arg(long)]
+    tier: Option<u8>,
+    /// Chunk size, a power of two from 1M to 256M.
+    #[arg(long, value_parser = crate::size)]
+    chunk_size: Option<u64>,
+    /// Most operations per second; 0 for no limit.
+    #[arg(long, value_name = "N", value_parser = iops_limit, allow_hyphen_values = true)]
+    iops_limit: Option<u64>,
+    /// Most bytes read and written per second, such as 200M; 0 for no limit.
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth_limit, allow_hyphen_values = true)]
+    bandwidth_limit: Option<u64>,
+    /// Template that supplies the settings not given here.
+    #[arg(long, value_name = "NAME")]
+    template: Option<String>,
+    /// Tag of the volume; may be repeated.
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    tag: Vec<String>,
+}
+
+impl NewVolumeArgs {
+    pub(super) fn change(&self) -> VolumeChange {
+        let settings = Settings {
+            redundancy: self.replicas,
+            failure_domain: self.failure_domain,
+            tier: self.tier,
+            chunk_size: self.chunk_size,
+            iops_limit: self.iops_limit,
+            bandwidth_limit: self.bandwidth_limit,
+        };
+        let tags = self.tag.iter().map(|word| tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
+        VolumeChange { template: self.template.clone(), settings, tags: tags.collect() }
+    }
+}
+
+/// Splits `KEY[=VALUE]`.
+pub(super) fn tag(word: &str) -> (String, Option<String>) {
+    word.split_once('=').map_or((word.to_owned(), None), |(key, value)| (key.to_owned(), Some(value.to_owned())))
+}
+
+/// True when a cluster that is not upgraded yet can carry out the change.
+pub(super) fn is_placement_only(change: &VolumeChange) -> bool {
+    let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
+    change.template.is_none() && change.tags.is_empty() && iops_limit.or(bandwidth_limit).is_none()
+}
+
+fn failure_domain(text: &str) -> Result<FailureDomain, String> {
+    text.trim().to_lowercase().parse()
+}
+
+fn limit(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    match text.trim().to_lowercase().as_str() {
+        "none" | "unlimited" | "off" => Ok(0),
+        text if text.starts_with(['-', '\u{2212}']) => Err("a limit cannot be negative; 0 removes it".to_owned()),
+        text => parse(text.strip_suffix("/s").unwrap_or(text)),
+    }
+}
+
+fn iops_limit(text: &str) -> Result<u64, String> {
+    limit(text, |number| {
+        let (digits, factor) = number.strip_suffix('k').map_or((number, 1), |digits| (digits.trim_end(), 1000));
+        let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
+        count.ok_or_else(|| format!("`{text}` is not a number of operations per second, such as 500 or 20k"))
+    })
+}
+
+fn bandwidth_limit(text: &str) -> Result<u64, String> {
+    match limit(text, crate::size)? {
+        1..BANDWIDTH_MIN => Err(format!("`{text}` is below 4K per second; give a unit, as in 200M")),
+        bytes => Ok(bytes),
+    }
+}
+
+/// Reads `key=value` words.
+pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
+    let mut change = VolumeChange::default();
+    for word in words {
+        let Some((typed, value)) = word.split_once('=') else {
+            return Err(usage(format!("`{word}` is not key=value, as in replicas=3:2")));
+        };
+        let (settings, invalid) = (&mut change.settings, |why: String| usage(format!("{typed}: {why}")));
+        if let Some(key) = typed.strip_prefix("tag.") {
+            change.tags.push((key.to_owned(), Some(value.to_owned()).filter(|value| !value.is_empty())));
+            continue;
+        }
+        match typed.trim().trim_start_matches('/').to_lowercase().replace('_', "-").as_str() {
+            "replicas" => {
+                settings.redundancy = Some(value.trim().parse().map_err(|error| invalid(format!("{error}")))?)
+            }
+            "failure-domain" => settings.failure_domain = Some(failure_domain(value).map_err(invalid)?),
+            "tier" => settings.tier = Some(value.trim().parse().map_err(|_| invalid("tier is 0 to 3".into()))?),
+            "chunk-size" => settings.chunk_size = Some(crate::size(value).map_err(invalid)?),
+            "iops-limit" => settings.iops_limit = Some(iops_limit(value).map_err(invalid)?),
+            "bandwidth-limit" => settings.bandwidth_limit = Some(bandwidth_limit(value).map_err(invalid)?),
+            "template" => change.template = Some(value.trim().to_owned()),
+            "encoding" => anyhow::bail!("erasure coding (encoding=M+N) is not available yet; use replicas=N"),
+            _ => {
+                return Err(usage(format!(
+                    "there is no attribute `{typed}`; choose one of replicas, failure-domain, tier, chunk-size, \
+                     iops-limit, bandwidth-limit, template, tag.KEY"
+                )));
+            }
+        }
+    }
+    Ok(change)
+}
+
+/// The settings that are present, as [`parse`] reads them.
+pub(crate) fn words(settings: &Settings) -> Vec<(&'static str, String)> {
+    let size = |bytes: u64| format_size(bytes).to_string().replace(' ', "");
+    let all = [
+        ("replicas", settings.redundancy.map(|redundancy| redundancy.to_string())),
+        ("failure-domain", settings.failure_domain.map(|domain| domain.to_string())),
+        ("tier", settings.tier.map(|tier| tier.to_string())),
+        ("chunk-size", settings.chunk_size.map(size)),
+        ("iops-limit", settings.iops_limit.map(|iops| iops.to_string())),
+        ("bandwidth-limit", settings.bandwidth_limit.map(size)),
+    ];
+    all.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_read_as_people_type_them() {
+        for (text, iops) in [("500", 500), ("20k", 20_000), (" 20 K ", 20_000), ("0", 0), ("Unlimited", 0)] {
+            assert_eq!(iops_limit(text), Ok(iops), "{text}");
+        }
+        for text in ["200M", "200MiB/s", "200 MB/s"] {
+            assert_eq!(bandwidth_limit(text), Ok(200 << 20), "{text}");
+        }
+        assert!(iops_limit("-5").unwrap_err().contains("cannot be negative"));
+        assert!(bandwidth_limit("-1M").unwrap_err().contains("cannot be negative"));
+        assert!(bandwidth_limit("200").unwrap_err().contains("give a unit"));
+    }
+
+    #[test]
+    fn an_empty_value_removes_a_tag() {
+        let change = parse(&["tag.Owner=a=b".into(), "tag.old=".into(), "IOPS_limit=5".into()]).unwrap();
+        assert_eq!(change.tags, [("Owner".into(), Some("a=b".into())), ("old".into(), None)]);
+        assert_eq!(change.settings.iops_limit, Some(5));
+    }
+}

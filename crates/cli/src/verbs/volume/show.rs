@@ -1,0 +1,183 @@
+//! Printing volumes: `volume info`, `volume list`, and the summary after a change.
+
+use crate::context::Context;
+use crate::quote::escape;
+use anyhow::Result;
+use cairn_export::Cluster;
+use cairn_layers::admin::{Space, Usage};
+use cairn_types::{ClusterId, Duration, GlobalId, VolumeId, format_size};
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::VolumeDetails;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// How long the space of a volume is counted, unless the user waits for it.
+const SPACE_PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Serialize)]
+struct VolumeJson<'a> {
+    id: u64,
+    global_id: String,
+    name: &'a str,
+    size: u64,
+    chunk_size: u64,
+    replicas: String,
+    failure_domain: &'static str,
+    tier: u8,
+    chunks: u64,
+    created_ns: u64,
+    holder: Option<Value>,
+    parent: &'a Option<String>,
+    template: &'a Option<String>,
+    iops_limit: u64,
+    bandwidth_limit: u64,
+    tags: &'a BTreeMap<String, String>,
+}
+
+fn to_json<'a>(cluster: ClusterId, info: &'a VolumeInfo, details: &'a VolumeDetails) -> VolumeJson<'a> {
+    VolumeJson {
+        id: info.volume.0,
+        global_id: GlobalId { cluster, id: info.volume.0 }.to_string(),
+        name: &info.name,
+        size: info.size,
+        chunk_size: info.chunk_size,
+        replicas: info.redundancy.to_string(),
+        failure_domain: info.failure_domain.name(),
+        tier: info.tier,
+        chunks: info.chunks,
+        created_ns: info.created_ns,
+        holder: info.holder.map(|(client, epoch)| json!({"client": client.0, "epoch": epoch.0})),
+        parent: &details.parent_name,
+        template: &details.template,
+        iops_limit: details.limits.iops,
+        bandwidth_limit: details.limits.bandwidth,
+        tags: &details.tags,
+    }
+}
+
+/// Counts the space of a volume. It is left out, with a note, when the chunk servers do not answer in time.
+pub(crate) async fn space(cluster: &Cluster, volume: VolumeId, wait: bool) -> Option<Space> {
+    let counted = if wait {
+        Some(cluster.space(volume).await)
+    } else {
+        cluster.within(SPACE_PATIENCE, cluster.space(volume)).await
+    };
+    match counted {
+        Some(Ok(space)) => return Some(space),
+        Some(Err(cairn_export::Error::NeedsUpgrade)) => {}
+        Some(Err(error)) => eprintln!("note: the space could not be counted: {error}"),
+        None => eprintln!("note: the space was not counted within {} s; --wait waits for it", SPACE_PATIENCE.as_secs()),
+    }
+    None
+}
+
+pub(crate) fn usage_json(usage: Option<&Usage>) -> Value {
+    usage.map_or(Value::Null, |usage| json!({"exclusive": usage.exclusive, "shared": usage.shared}))
+}
+
+pub(crate) fn usage_text(usage: &Usage) -> String {
+    format!("{} exclusive, {} shared", format_size(usage.exclusive), format_size(usage.shared))
+}
+
+/// Prints one volume. `count_space` adds its space and snapshots, and says whether to wait for the count.
+pub(super) async fn one(
+    context: &Context,
+    (cluster, cluster_id): (&Cluster, ClusterId),
+    volume: VolumeId,
+    count_space: Option<bool>,
+) -> Result<()> {
+    let info = cluster.volume(&volume.0.to_string()).await?;
+    let details = cluster.details(&[volume]).await?.remove(0);
+    let (snapshots, space) = match count_space {
+        Some(wait) => (cluster.snapshots(Some(volume)).await?, space(cluster, volume, wait).await),
+        None => (Vec::new(), None),
+    };
+    let usage_of = |layer| space.as_ref().and_then(|space| space.snapshots.get(layer));
+    if context.json() {
+        let mut json = serde_json::to_value(to_json(cluster_id, &info, &details))?;
+        if count_space.is_some() {
+            json["space"] = usage_json(space.as_ref().map(|space| &space.volume));
+            let entries =
+                snapshots.iter().map(|one| json!({"name": one.label.name, "space": usage_json(usage_of(&one.layer))}));
+            json["snapshots"] = entries.collect();
+        }
+        println!("{}", serde_json::to_string_pretty(&json)?);
+        return Ok(());
+    }
+    let row = |key: &str, value: &dyn std::fmt::Display| println!("{key:<16}{}", escape(&value.to_string()));
+    row("name", &info.name);
+    row("id", &volume.0);
+    row("global id", &GlobalId { cluster: cluster_id, id: volume.0 });
+    row("size", &format!("{} ({} bytes)", format_size(info.size), info.size));
+    row("replicas", &info.redundancy);
+    row("failure domain", &info.failure_domain);
+    row("tier", &info.tier);
+    row("chunks", &format!("{} of {} each", info.chunks, format_size(info.chunk_size)));
+    let tags: Vec<String> = details
+        .tags
+        .iter()
+        .map(|(key, value)| if value.is_empty() { key.clone() } else { format!("{key}={value}") })
+        .collect();
+    for (key, value) in [
+        ("parent", details.parent_name.clone()),
+        ("template", details.template.clone()),
+        ("IOPS limit", (details.limits.iops > 0).then(|| details.limits.iops.to_string())),
+        (
+            "bandwidth limit",
+            (details.limits.bandwidth > 0).then(|| format!("{}/s", format_size(details.limits.bandwidth))),
+        ),
+        ("tags", (!tags.is_empty()).then(|| tags.join(" "))),
+        ("space", space.as_ref().map(|space| usage_text(&space.volume))),
+    ] {
+        value.into_iter().for_each(|value| row(key, &value));
+    }
+    row("in use by", &info.holder.map_or("nobody".to_owned(), |(client, epoch)| format!("{client} ({epoch})")));
+    if !snapshots.is_empty() {
+        println!("\n{:<24} {:>10} {:>10}", "SNAPSHOT", "EXCLUSIVE", "SHARED");
+    }
+    for snapshot in &snapshots {
+        let size = |pick: fn(&Usage) -> u64| {
+            usage_of(&snapshot.layer).map_or("?".to_owned(), |usage| format_size(pick(usage)).to_string())
+        };
+        let (exclusive, shared) = (size(|usage| usage.exclusive), size(|usage| usage.shared));
+        println!("{:<24} {exclusive:>10} {shared:>10}", escape(&snapshot.label.name));
+    }
+    Ok(())
+}
+
+/// Prints the volumes that have all of `tags`.
+pub(super) async fn list(
+    context: &Context,
+    (cluster, cluster_id): (&Cluster, ClusterId),
+    tags: &[String],
+) -> Result<()> {
+    let volumes = cluster.volumes().await?;
+    let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+    let wanted: Vec<_> = tags.iter().map(|word| super::settings::tag(word)).collect();
+    let matches = |details: &VolumeDetails| {
+        wanted.iter().all(|(key, value)| {
+            details.tags.get(key).is_some_and(|found| value.as_ref().is_none_or(|value| value == found))
+        })
+    };
+    let listed = volumes.iter().zip(&details).filter(|(_, details)| matches(details));
+    if context.json() {
+        let all: Vec<_> = listed.map(|(info, details)| to_json(cluster_id, info, details)).collect();
+        println!("{}", serde_json::to_string_pretty(&all)?);
+        return Ok(());
+    }
+    let mut lines =
+        vec![format!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER")];
+    for (info, _) in listed {
+        let (size, replicas) = (format_size(info.size), info.redundancy.to_string());
+        let holder = info.holder.map_or("-".to_owned(), |(client, _)| client.to_string());
+        lines.push(format!(
+            "{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}",
+            escape(&info.name),
+            info.chunks,
+            info.tier
+        ));
+    }
+    println!("{}", lines.join("\n"));
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Opens volumes and snapshots for block front ends: `cairn-layers` over the real client.
+//!
+//! ```no_run
+//! # async fn example(client: cairn_client::LocalClient) -> Result<(), cairn_export::Error> {
+//! let cluster = cairn_export::attach(&client);
+//! let volume = cluster.open(cluster.resolve("vm1@monday").await?.chain_of(), true).await?;
+//! # Ok(()) }
+//! ```
+
+pub use cairn_layers::{Cluster, Error, Volume};
+
+use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule};
+use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
+use cairn_layers::{Backend, Lease, LeaseDone};
+use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::layers::Marker;
+use cairn_wire::mds::{LeaseMode, MdsRequest};
+use std::pin::Pin;
+
+/// The cluster as `client` sees it. Call it once for each client, inside a `tokio::task::LocalSet`, and open all
+/// volumes of that client through the result.
+pub fn attach(client: &LocalClient) -> Cluster {
+    Cluster::new(Real(client.clone()))
+}
+
+struct Real(LocalClient);
+
+impl Backend for Real {
+    fn call(&self, request: MdsRequest, done: CallDone) {
+        self.0.call_with(request, done);
+    }
+
+    fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone) {
+        let done = |opened: Result<LocalVolume, OpenError>| done(opened.map(|volume| Box::new(RealLease(volume)) as _));
+        match as_layer {
+            true => self.0.open_layer_with(data, mode, done),
+            false => self.0.open_with(data, mode, SizeRule::Fixed, done),
+        }
+    }
+
+    fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
+        self.0.read_frozen(read, done);
+    }
+
+    fn is_served(&self) -> bool {
+        self.0.is_served()
+    }
+
+    fn now(&self) -> Instant {
+        cairn_env_real::clock::monotonic()
+    }
+
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>) {
+        tokio::task::spawn_local(task);
+    }
+
+    fn random_marker(&self) -> Marker {
+        cairn_env_real::random_bytes()
+    }
+
+    fn log(&self, line: &str) {
+        cairn_env_real::log::write_line(line);
+    }
+}
+
+struct RealLease(LocalVolume);
+
+impl BlockDevice for RealLease {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn read_only(&self) -> bool {
+        self.0.read_only()
+    }
+
+    fn submit(&self, op: BlockOp, done: BlockDone) {
+        self.0.submit(op, done);
+    }
+}
+
+impl Lease for RealLease {
+    fn epoch(&self) -> Epoch {
+        self.0.epoch()
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.0.is_fenced()
+    }
+
+    fn set_rule(&self, rule: SizeRule) {
+        self.0.set_rule(rule);
+    }
+
+    fn on_recall(&self, mut hook: Box<dyn FnMut()>) {
+        self.0.on_recall(move |_| hook());
+    }
+
+    fn on_lost(&self, hook: Box<dyn FnOnce()>) {
+        self.0.on_lost(hook);
+    }
+
+    fn release(&self, done: Box<dyn FnOnce()>) {
+        self.0.clone().release_with(done);
+    }
+}

@@ -1,0 +1,150 @@
+//! Finding and listing volumes, snapshots, templates and jobs.
+
+use crate::{Cluster, Error};
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
+use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest};
+use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest, SnapshotInfo};
+use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
+
+/// What a name stands for.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A volume.
+    Volume(VolumeInfo),
+    /// A snapshot.
+    Snapshot(SnapshotInfo),
+}
+
+impl Target {
+    /// Where its chain starts.
+    pub fn chain_of(&self) -> ChainOf {
+        match self {
+            Self::Volume(info) => ChainOf::Volume(info.volume),
+            Self::Snapshot(info) => ChainOf::Layer(info.layer),
+        }
+    }
+}
+
+/// Every function fails with [`Error::Mds`] when the metadata servers refuse, and with [`Error::NeedsUpgrade`] if it is
+/// about something that the cluster does not have yet.
+impl Cluster {
+    /// The volume with this name, id or global id.
+    pub async fn volume(&self, name: &str) -> Result<VolumeInfo, Error> {
+        match self.call(MdsRequest::VolumeGet { name: name.to_owned() }).await? {
+            MdsReply::Volume(info) => Ok(info),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// The snapshot `VOLUME@NAME`.
+    pub async fn snapshot(&self, name: &str) -> Result<SnapshotInfo, Error> {
+        let malformed = || MdsError::Invalid(format!("`{name}` does not name a snapshot; write VOLUME@NAME"));
+        let (volume, name) = name.rsplit_once('@').ok_or_else(malformed)?;
+        self.snapshot_of(self.volume(volume).await?.volume, name).await
+    }
+
+    /// The snapshot of a volume with this name.
+    pub async fn snapshot_of(&self, volume: VolumeId, name: &str) -> Result<SnapshotInfo, Error> {
+        let (mut found, _) = self.snapshot_page(LayerRequest::SnapshotGet { volume, name: name.to_owned() }).await?;
+        found.pop().ok_or(Error::Stale)
+    }
+
+    /// A volume, or else a snapshot: the exact name of a volume wins over `VOLUME@NAME`.
+    pub async fn resolve(&self, name: &str) -> Result<Target, Error> {
+        match self.volume(name).await {
+            Err(error) if error.is_not_found() && name.contains('@') => match self.snapshot(name).await {
+                Err(Error::NeedsUpgrade) => Err(error),
+                other => other.map(Target::Snapshot),
+            },
+            other => other.map(Target::Volume),
+        }
+    }
+
+    async fn snapshot_page(&self, request: LayerRequest) -> Result<(Vec<SnapshotInfo>, bool), Error> {
+        self.ask(
+            request,
+            |reply| if let LayerReply::Snapshots(page, end) = reply { Ok((page, end)) } else { Err(reply) },
+        )
+        .await
+    }
+
+    /// The snapshots of one volume or of all, by volume name and age.
+    pub async fn snapshots(&self, volume: Option<VolumeId>) -> Result<Vec<SnapshotInfo>, Error> {
+        let (mut all, mut end): (Vec<SnapshotInfo>, _) = (Vec::new(), !self.has_layers().await?);
+        while !end {
+            let after = all.last().map(|last| (last.volume, last.label.name.clone()));
+            let page = self.snapshot_page(LayerRequest::SnapshotList { volume, after, limit: LIST_MAX as u32 }).await?;
+            all.extend(page.0);
+            end = page.1;
+        }
+        all.sort_by(|a, b| (&a.volume_name, a.layer).cmp(&(&b.volume_name, b.layer)));
+        Ok(all)
+    }
+
+    /// All volumes, by name.
+    pub async fn volumes(&self) -> Result<Vec<VolumeInfo>, Error> {
+        let mut all: Vec<VolumeInfo> = Vec::new();
+        loop {
+            let after = all.last().map_or(String::new(), |info| info.name.clone());
+            match self.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await? {
+                MdsReply::Volumes { volumes, end: false } => all.extend(volumes),
+                MdsReply::Volumes { volumes, end: true } => return Ok([all, volumes].concat()),
+                other => return Err(Error::unexpected(&other)),
+            }
+        }
+    }
+
+    /// The details of these volumes, in their order.
+    pub async fn details(&self, volumes: &[VolumeId]) -> Result<Vec<VolumeDetails>, Error> {
+        if !self.has_layers().await? {
+            return Ok(vec![VolumeDetails::default(); volumes.len()]);
+        }
+        let mut all = Vec::with_capacity(volumes.len());
+        while all.len() < volumes.len() {
+            let volumes = volumes[all.len()..].iter().take(LIST_MAX).copied().collect();
+            match self.call(MdsRequest::Catalog(CatalogRequest::Details { volumes })).await? {
+                MdsReply::Catalog(CatalogReply::Details(page)) if !page.is_empty() => {
+                    all.extend(page.into_iter().map(|(_, details)| details));
+                }
+                other => return Err(Error::unexpected(&other)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// All templates, by name.
+    pub async fn templates(&self) -> Result<Vec<(String, Settings)>, Error> {
+        match self.call(MdsRequest::Catalog(CatalogRequest::Templates)).await? {
+            MdsReply::Catalog(CatalogReply::Templates(templates)) => Ok(templates),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// Sends a request about jobs.
+    pub async fn job_call(&self, request: JobRequest) -> Result<Vec<JobInfo>, Error> {
+        match self.call(MdsRequest::Job(request)).await? {
+            MdsReply::Job(JobReply::Jobs(jobs)) => Ok(jobs),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// One job.
+    pub async fn job(&self, id: u64) -> Result<JobInfo, Error> {
+        self.job_call(JobRequest::Get { id }).await?.pop().ok_or(Error::Stale)
+    }
+
+    /// All jobs that are kept, or only the unfinished ones.
+    pub async fn jobs(&self, unfinished: bool) -> Result<Vec<JobInfo>, Error> {
+        let mut all: Vec<JobInfo> = Vec::new();
+        while self.has_layers().await? {
+            let page =
+                self.job_call(JobRequest::List { after: all.last().map_or(0, |job| job.id), unfinished }).await?;
+            if page.is_empty() {
+                break;
+            }
+            all.extend(page);
+        }
+        Ok(all)
+    }
+}

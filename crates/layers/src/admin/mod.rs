@@ -1,0 +1,10 @@
+//! What operators do with snapshots, clones, templates and jobs.
+
+mod catalog;
+mod diff;
+mod snapshots;
+mod space;
+
+pub use catalog::Target;
+pub use diff::Diff;
+pub use space::{Space, Usage};

@@ -1,0 +1,215 @@
+//! Creating and deleting snapshots, rollback and flattening.
+
+use crate::cluster::{Backoff, CallOnDrop};
+use crate::{Cluster, Error, Volume};
+use cairn_types::{Duration, LayerId, VolumeId};
+use cairn_wire::mds::layers::{ChainOf, CutStatus, LayerReply, LayerRequest, LayerState, SnapshotInfo};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use futures::FutureExt;
+use futures::future::{AbortHandle, abortable};
+use std::collections::BTreeMap;
+
+/// How long a cut may take. It outlasts the lease of a holder that died.
+const CUT_DEADLINE: Duration = Duration::from_secs(45);
+/// A cut that a holder aborted is tried so often.
+const CUT_ATTEMPTS_MAX: usize = 4;
+/// How long a change waits for a client that has closed the volume to give its lease back.
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
+
+/// Volumes that the requester of a cut opens itself because nobody holds them.
+#[derive(Default)]
+struct StandIns(BTreeMap<VolumeId, StandIn>);
+
+struct StandIn {
+    opening: AbortHandle,
+    opened: futures::channel::oneshot::Receiver<Volume>,
+}
+
+impl StandIns {
+    /// Opens in the background: another client may get the lease first and make the cut.
+    fn open(&mut self, cluster: &Cluster, volume: VolumeId) {
+        if self.0.get_mut(&volume).is_some_and(StandIn::is_alive) {
+            return;
+        }
+        let (sender, opened) = futures::channel::oneshot::channel();
+        let theirs = cluster.clone();
+        let (task, opening) = abortable(async move {
+            match theirs.open(ChainOf::Volume(volume), false).await {
+                Ok(open) => drop(sender.send(open)),
+                Err(error) => theirs.backend().log(&format!("{volume} could not be opened for a snapshot: {error}")),
+            }
+        });
+        cluster.backend().spawn(Box::pin(task.map(drop)));
+        self.0.insert(volume, StandIn { opening, opened });
+    }
+
+    async fn close(mut self) {
+        for mut stand_in in std::mem::take(&mut self.0).into_values() {
+            if let Ok(Some(volume)) = stand_in.opened.try_recv() {
+                // Nothing was written through it.
+                let _ = volume.close().await;
+            }
+        }
+    }
+}
+
+impl StandIn {
+    /// False when the open failed or its lease is lost.
+    fn is_alive(&mut self) -> bool {
+        match self.opened.try_recv() {
+            Ok(None) => true,
+            Ok(Some(volume)) if !volume.is_lost() => {
+                let (sender, opened) = futures::channel::oneshot::channel();
+                self.opened = opened;
+                sender.send(volume).is_ok()
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Drop for StandIn {
+    fn drop(&mut self) {
+        self.opening.abort();
+    }
+}
+
+/// Every function fails with [`Error::Mds`] when the metadata servers refuse, and then nothing was changed.
+impl Cluster {
+    /// Takes a snapshot of each volume at one instant, whoever holds them.
+    pub async fn create_snapshots(&self, volumes: &[VolumeId], name: &str) -> Result<Vec<SnapshotInfo>, Error> {
+        self.cut(volumes.iter().map(|volume| (*volume, Some(name.to_owned()))).collect()).await?;
+        futures::future::try_join_all(volumes.iter().map(|volume| self.snapshot_of(*volume, name))).await
+    }
+
+    /// Freezes the heads of volumes, and returns when they are frozen.
+    pub(crate) async fn cut(&self, members: Vec<(VolumeId, Option<String>)>) -> Result<(), Error> {
+        let (mut stand_ins, mut waiting, mut refusal) = (StandIns::default(), Vec::new(), String::new());
+        let attempts = async {
+            for _ in 0..CUT_ATTEMPTS_MAX {
+                let cut = self.begin_cut(&members).await?;
+                let end = CallOnDrop(self.clone(), Some(LayerRequest::CutEnd { cut }));
+                let aborted = self.await_cut(cut, &mut stand_ins, &mut waiting).await?;
+                end.finish().await;
+                match aborted {
+                    Some(reason) => refusal = reason,
+                    None => return Ok(()),
+                }
+            }
+            Err(Error::Failed(format!("no snapshot was taken: {refusal}")))
+        };
+        let outcome = self.within(CUT_DEADLINE, attempts).await;
+        if let Some(outcome) = outcome {
+            self.within(CUT_DEADLINE, stand_ins.close()).await;
+            return outcome;
+        }
+        let who = if waiting.is_empty() { "another snapshot".to_owned() } else { waiting.join(", ") };
+        Err(Error::Failed(format!(
+            "the snapshot was not finished within {} s; it waited for {who}. A holder must be connected and able to \
+             write, and must have opened the volume through cairn-export",
+            CUT_DEADLINE.as_secs()
+        )))
+    }
+
+    async fn begin_cut(&self, members: &[(VolumeId, Option<String>)]) -> Result<u64, Error> {
+        let mut backoff = Backoff::up_to(Duration::from_millis(200));
+        loop {
+            let request = LayerRequest::CutBegin { members: members.to_vec(), marker: self.backend().random_marker() };
+            let pick = |reply| match reply {
+                LayerReply::CutBegun(cut) => Ok(Some(cut)),
+                LayerReply::Busy => Ok(None),
+                other => Err(other),
+            };
+            match self.ask(request, pick).await? {
+                Some(cut) => return Ok(cut),
+                None => backoff.pause(self).await,
+            }
+        }
+    }
+
+    /// Returns the reason if the cut was aborted. `waiting` says in words whom it waits for.
+    async fn await_cut(
+        &self,
+        cut: u64,
+        stand_ins: &mut StandIns,
+        waiting: &mut Vec<String>,
+    ) -> Result<Option<String>, Error> {
+        let mut backoff = Backoff::up_to(Duration::from_millis(100));
+        loop {
+            let pick = |reply| if let LayerReply::Cut(status) = reply { Ok(status) } else { Err(reply) };
+            let members = match self.ask(LayerRequest::CutPoll { cut }, pick).await? {
+                CutStatus::Done(_) => return Ok(None),
+                CutStatus::Aborted(reason) => return Ok(Some(reason)),
+                CutStatus::Waiting(members) => members,
+            };
+            waiting.clear();
+            for (volume, holder) in members {
+                waiting.push(holder.map_or(volume.to_string(), |holder| format!("{holder}, which holds {volume}")));
+                if holder.is_none() {
+                    stand_ins.open(self, volume);
+                }
+            }
+            backoff.pause(self).await;
+        }
+    }
+
+    /// Opens and closes a volume that nobody holds. That finishes a snapshot whose holder died, reconciles the head,
+    /// and writes its header.
+    pub async fn settle(&self, volume: VolumeId) -> Result<(), Error> {
+        if self.chain(ChainOf::Volume(volume)).await?.layers[0].held {
+            return Ok(());
+        }
+        let open = self.open(ChainOf::Volume(volume), false).await?;
+        open.refresh().await.and(open.close().await)
+    }
+
+    /// Settles a volume if a snapshot of it was left unfinished.
+    pub async fn finish_closing(&self, volume: VolumeId) -> Result<(), Error> {
+        match self.chain(ChainOf::Volume(volume)).await?.layers.get(1) {
+            Some(below) if below.state == LayerState::Closing => self.settle(volume).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a new head its header now, so that a recovery of the metadata finds it. The first open does it otherwise.
+    pub async fn record_head(&self, volume: VolumeId) {
+        if let Some(Err(error)) = self.within(Duration::from_secs(5), self.settle(volume)).await {
+            self.backend().log(&format!("{volume}: its header was not written: {error}"));
+        }
+    }
+
+    /// Sends a request that is refused while the volume is open, and waits a moment for a lease that is on its way back.
+    pub async fn call_when_released(&self, request: MdsRequest) -> Result<MdsReply, Error> {
+        let (deadline, mut backoff) = (self.backend().now() + RELEASE_WAIT, Backoff::up_to(RELEASE_WAIT / 4));
+        loop {
+            match self.call(request.clone()).await {
+                Err(Error::Mds(MdsError::Held { .. })) if self.backend().now() < deadline => backoff.pause(self).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Renames a snapshot.
+    pub async fn rename_snapshot(&self, layer: LayerId, name: &str) -> Result<(), Error> {
+        self.change(LayerRequest::SnapshotRename { layer, name: name.to_owned() }).await
+    }
+
+    /// Deletes a snapshot. Its space returns when an agent has merged it.
+    pub async fn delete_snapshot(&self, layer: LayerId) -> Result<(), Error> {
+        self.change(LayerRequest::SnapshotDelete { layer }).await
+    }
+
+    /// Discards what was written to a volume since its last snapshot, and gives it the content of `snapshot`.
+    pub async fn rollback(&self, snapshot: &SnapshotInfo) -> Result<(), Error> {
+        self.finish_closing(snapshot.volume).await?;
+        self.call_when_released(MdsRequest::Layer(LayerRequest::Rollback { layer: snapshot.layer })).await?;
+        self.record_head(snapshot.volume).await;
+        Ok(())
+    }
+
+    /// Queues the jobs that make a clone independent and merge the unnamed layers of a volume; returns their ids.
+    pub async fn flatten(&self, volume: VolumeId) -> Result<Vec<u64>, Error> {
+        let pick = |reply| if let LayerReply::Jobs(jobs) = reply { Ok(jobs) } else { Err(reply) };
+        self.ask(LayerRequest::Flatten { volume }, pick).await
+    }
+}

@@ -1,0 +1,50 @@
+//! What this crate needs of the client and of its runtime.
+
+use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule};
+use cairn_env::block::BlockDevice;
+use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::layers::Marker;
+use cairn_wire::mds::{LeaseMode, MdsRequest};
+use futures::future::LocalBoxFuture;
+
+/// Called with the outcome of [`Backend::open`].
+pub type LeaseDone = Box<dyn FnOnce(Result<Box<dyn Lease>, OpenError>)>;
+
+/// A client and the single thread that drives it. Requests reach the client in the order in which they are made.
+pub trait Backend {
+    /// See [`cairn_client::ClientCore::call`].
+    fn call(&self, request: MdsRequest, done: CallDone);
+    /// Opens a data volume with [`SizeRule::Fixed`]: by [`cairn_client::ClientCore::open_layer`] if `as_layer`, else by
+    /// [`cairn_client::ClientCore::open`].
+    fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone);
+    /// See [`cairn_client::ClientCore::read_frozen`].
+    fn read_frozen(&self, read: FrozenRead, done: FrozenDone);
+    /// See [`cairn_client::ClientCore::is_served`].
+    fn is_served(&self) -> bool;
+    /// The monotonic clock.
+    fn now(&self) -> Instant;
+    /// Ends after `duration`.
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'static, ()>;
+    /// Runs a task on this thread. It is not polled before this returns.
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>);
+    /// Bytes that a guest cannot guess.
+    fn random_marker(&self) -> Marker;
+    /// A line for the operator.
+    fn log(&self, line: &str);
+}
+
+/// An open data volume.
+pub trait Lease: BlockDevice {
+    /// The epoch of the lease.
+    fn epoch(&self) -> Epoch;
+    /// True when the lease is lost or was given back.
+    fn is_fenced(&self) -> bool;
+    /// See [`cairn_client::ClientCore::set_rule`].
+    fn set_rule(&self, rule: SizeRule);
+    /// Calls `hook` whenever the metadata servers recall the lease.
+    fn on_recall(&self, hook: Box<dyn FnMut()>);
+    /// Calls `hook` when the lease is lost, before operations fail for it.
+    fn on_lost(&self, hook: Box<dyn FnOnce()>);
+    /// Flushes and gives the lease back; later operations fail as closed. It may be called more than once.
+    fn release(&self, done: Box<dyn FnOnce()>);
+}

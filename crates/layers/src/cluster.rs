@@ -1,0 +1,161 @@
+//! A handle to the cluster: the backend's callbacks as futures, and typed queries.
+
+use crate::volume::OpenVolumes;
+use crate::{Backend, Error};
+use cairn_env::block::BlockError;
+use cairn_types::{Duration, LayerId, Level};
+use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest};
+use cairn_wire::mds::{MdsReply, MdsRequest};
+use futures::FutureExt;
+use futures::channel::oneshot;
+use std::cell::Cell;
+use std::rc::Rc;
+
+struct Inner {
+    backend: Box<dyn Backend>,
+    /// The level of a cluster never falls, so it is asked for only until it is high enough.
+    has_layers: Cell<bool>,
+    open: OpenVolumes,
+}
+
+/// The cluster as one client sees it. A client has one of these; clones are handles to it.
+#[derive(Clone)]
+pub struct Cluster(Rc<Inner>);
+
+/// Starts an operation at once and returns a future of what its callback receives.
+pub(crate) fn callback<T: 'static>(
+    start: impl FnOnce(Box<dyn FnOnce(T)>),
+) -> futures::future::Map<oneshot::Receiver<T>, fn(Result<T, oneshot::Canceled>) -> Result<T, Error>> {
+    let (sender, receiver) = oneshot::channel();
+    start(Box::new(move |value| drop(sender.send(value))));
+    receiver.map(|result| result.map_err(|_| BlockError::Closed.into()))
+}
+
+/// Pauses that double, for polling and retrying.
+pub(crate) struct Backoff {
+    next: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn up_to(max: Duration) -> Self {
+        Self { next: Duration::from_millis(1), max }
+    }
+
+    pub(crate) async fn pause(&mut self, cluster: &Cluster) {
+        cluster.backend().sleep(self.next).await;
+        self.next = (self.next * 2).min(self.max);
+    }
+}
+
+/// Sends a request when it is dropped, so that a cancelled operation still cleans up.
+pub(crate) struct CallOnDrop(pub Cluster, pub Option<LayerRequest>);
+
+impl Drop for CallOnDrop {
+    fn drop(&mut self) {
+        if let Some(request) = self.1.take() {
+            self.0.backend().call(MdsRequest::Layer(request), Box::new(|_| ()));
+        }
+    }
+}
+
+impl CallOnDrop {
+    /// Sends the request now and waits. A failure is left to the end of the session, which has the same effect.
+    pub(crate) async fn finish(mut self) {
+        if let Some(request) = self.1.take() {
+            let _ = self.0.call(MdsRequest::Layer(request)).await;
+        }
+    }
+}
+
+impl Cluster {
+    /// Wraps a client.
+    pub fn new(backend: impl Backend + 'static) -> Self {
+        Self(Rc::new(Inner { backend: Box::new(backend), has_layers: Cell::new(false), open: OpenVolumes::default() }))
+    }
+
+    /// The client and its runtime.
+    pub fn backend(&self) -> &dyn Backend {
+        &*self.0.backend
+    }
+
+    pub(crate) fn open_volumes(&self) -> &OpenVolumes {
+        &self.0.open
+    }
+
+    /// The outcome of `work`, or none if it takes longer than `limit`.
+    pub async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        futures::select_biased! {
+            outcome = std::pin::pin!(work.fuse()) => Some(outcome),
+            () = self.backend().sleep(limit).fuse() => None,
+        }
+    }
+
+    /// Whether the cluster is at the level that has layers, jobs and templates.
+    ///
+    /// # Errors
+    /// [`Error::Mds`].
+    pub async fn has_layers(&self) -> Result<bool, Error> {
+        if !self.0.has_layers.get() {
+            match callback(|done| self.backend().call(MdsRequest::Levels, done)).await?? {
+                MdsReply::Levels { cluster, .. } => self.0.has_layers.set(cluster >= Level::SERVICES),
+                other => return Err(Error::unexpected(&other)),
+            }
+        }
+        Ok(self.0.has_layers.get())
+    }
+
+    /// Calls the metadata servers.
+    ///
+    /// # Errors
+    /// Theirs, or [`Error::NeedsUpgrade`] for a request that the cluster may not know yet.
+    pub async fn call(&self, request: MdsRequest) -> Result<MdsReply, Error> {
+        if request.level() >= Level::SERVICES && !self.has_layers().await? {
+            return Err(Error::NeedsUpgrade);
+        }
+        Ok(callback(|done| self.backend().call(request, done)).await??)
+    }
+
+    pub(crate) async fn change(&self, request: LayerRequest) -> Result<(), Error> {
+        self.call(MdsRequest::Layer(request)).await.map(drop)
+    }
+
+    pub(crate) async fn ask<T>(
+        &self,
+        request: LayerRequest,
+        pick: impl FnOnce(LayerReply) -> Result<T, LayerReply>,
+    ) -> Result<T, Error> {
+        match self.call(MdsRequest::Layer(request)).await? {
+            MdsReply::Layer(reply) => pick(reply).map_err(|reply| Error::unexpected(&MdsReply::Layer(reply))),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// A layer and its ancestors.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn chain(&self, of: ChainOf) -> Result<Chain, Error> {
+        let pick = |reply| match reply {
+            LayerReply::Chain(chain) if !chain.layers.is_empty() => Ok(*chain),
+            other => Err(other),
+        };
+        self.ask(LayerRequest::Chain(of), pick).await
+    }
+
+    pub(crate) async fn layers(&self, request: LayerRequest) -> Result<Vec<LayerInfo>, Error> {
+        self.ask(request, |reply| if let LayerReply::Layers(layers) = reply { Ok(layers) } else { Err(reply) }).await
+    }
+
+    pub(crate) async fn children(&self, layer: LayerId) -> Result<Vec<LayerInfo>, Error> {
+        let mut all: Vec<LayerInfo> = Vec::new();
+        loop {
+            let after = all.last().map_or(LayerId(0), |last| last.layer);
+            let page = self.layers(LayerRequest::Children { layer, after }).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+}

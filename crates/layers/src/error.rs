@@ -1,0 +1,63 @@
+//! Errors of this crate.
+
+use cairn_client::OpenError;
+use cairn_env::block::BlockError;
+use cairn_wire::mds::{MdsError, MdsReply};
+
+/// Why an operation on layers failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The metadata servers refused or did not answer.
+    #[error("{0}")]
+    Mds(#[from] MdsError),
+    /// A lease was not granted.
+    #[error("{0}")]
+    Open(#[from] OpenError),
+    /// Reading or writing failed.
+    #[error("{0}")]
+    Block(#[from] BlockError),
+    /// A job has rewritten or dropped a layer; the chain must be read again.
+    #[error("the layers changed during the operation; try again")]
+    Stale,
+    /// The cluster has not been raised to the level that has layers.
+    #[error("this needs an upgraded cluster: run the new release everywhere, then `cairn upgrade --finalize`")]
+    NeedsUpgrade,
+    /// A snapshot stream is damaged, incomplete or not one at all.
+    #[error("the stream was refused: {0}")]
+    Stream(String),
+    /// A stream could not be read or written.
+    #[error("{0}")]
+    Io(#[from] std::io::Error),
+    /// Anything else, in words.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Error {
+    pub(crate) fn unexpected(reply: &MdsReply) -> Self {
+        Self::Failed(format!("unexpected answer {reply:?}; do all nodes run the same release?"))
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        matches!(self, Self::Block(BlockError::Damaged { .. }))
+    }
+
+    /// True when the subject of the request does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Mds(MdsError::NotFound(_)) | Self::Open(OpenError::Mds(MdsError::NotFound(_))))
+    }
+
+    /// True when the metadata servers did not answer, so that the outcome of a change is unknown.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Mds(MdsError::Unavailable(_) | MdsError::Unknown))
+    }
+}
+
+impl From<Error> for BlockError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Block(error) => error,
+            other => Self::Other(other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The agent: it claims jobs from the metadata servers, runs them and reports their progress.
+//!
+//! A job can be stopped at any point and started again from the beginning: it writes only blocks that no reader sees,
+//! or that read the same afterwards, and one commit ends it.
+
+mod flatten;
+mod merge;
+
+use crate::blocks::{self, BlockSet, Blocks, PIECE};
+use crate::{Cluster, Error};
+use cairn_types::Duration;
+use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest, JobState};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Jobs that one agent runs at once.
+const JOBS_MAX: usize = 4;
+/// Pieces that one job copies at once.
+const PIECES_IN_FLIGHT_MAX: usize = 4;
+/// How often a job starts over because its layers were not ready or have changed.
+const ROUNDS_MAX: usize = 100;
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// A failed attempt is reported after this time, which spaces the attempts.
+const FAILURE_PAUSE: Duration = Duration::from_secs(3);
+
+/// Bytes copied and to copy.
+#[derive(Default)]
+struct Progress {
+    done: Cell<u64>,
+    total: Cell<u64>,
+}
+
+impl Progress {
+    fn begin(&self, total: u64) {
+        self.done.set(0);
+        self.total.set(total);
+    }
+
+    /// Runs `copy` for every piece of `set`.
+    async fn copy(&self, set: &BlockSet, copy: impl AsyncFn(Blocks) -> Result<(), Error>) -> Result<(), Error> {
+        let counted = async |piece: Blocks| {
+            copy(piece.clone()).await?;
+            self.done.set(self.done.get() + blocks::bytes(&piece));
+            Ok(())
+        };
+        let pieces = set.iter().flat_map(|run| blocks::split(run.clone(), PIECE));
+        futures::stream::iter(pieces).map(counted).buffer_unordered(PIECES_IN_FLIGHT_MAX).try_collect().await
+    }
+}
+
+/// Runs jobs for as long as it is polled.
+pub async fn run_agent(cluster: Cluster) {
+    let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
+    // Set while this session may own a job that it does not run.
+    let mut is_unsure = false;
+    loop {
+        let claimed = match running.clone() {
+            running if running.borrow().len() >= JOBS_MAX => Ok(None),
+            running if is_unsure => find_owned(&cluster, &running).await.inspect(|found| is_unsure = found.is_some()),
+            _ => claim(&cluster).await.inspect_err(|error| is_unsure = error.is_unavailable()),
+        };
+        let Ok(Some(job)) = claimed else {
+            cluster.backend().sleep(POLL_EVERY).await;
+            continue;
+        };
+        // It may still be running from an earlier session, and is about to stop.
+        while !running.borrow_mut().insert(job.id) {
+            cluster.backend().sleep(POLL_EVERY).await;
+        }
+        let (theirs, running) = (cluster.clone(), Rc::clone(&running));
+        cluster.backend().spawn(Box::pin(async move {
+            run_job(&theirs, &job).await;
+            running.borrow_mut().remove(&job.id);
+        }));
+    }
+}
+
+async fn claim(cluster: &Cluster) -> Result<Option<JobInfo>, Error> {
+    // Asked first without a commit, so that an idle agent writes nothing to the log.
+    if cluster.job_call(JobRequest::Peek).await?.is_empty() {
+        return Ok(None);
+    }
+    Ok(cluster.job_call(JobRequest::Claim).await?.pop())
+}
+
+/// Finds a job whose claim was not answered: only its owner can report progress.
+async fn find_owned(cluster: &Cluster, running: &RefCell<BTreeSet<u64>>) -> Result<Option<JobInfo>, Error> {
+    for JobInfo { id, owner, done, total, .. } in cluster.jobs(true).await? {
+        if owner.is_some() && !running.borrow().contains(&id) {
+            match cluster.job_call(JobRequest::Progress { id, done, total }).await {
+                Err(error) if !error.is_unavailable() => {}
+                owned => return Ok(owned?.pop()),
+            }
+        }
+    }
+    Ok(None)
+}
+
+async fn run_job(cluster: &Cluster, job: &JobInfo) {
+    let (id, progress) = (job.id, Progress::default());
+    let title = format!("job {id} ({} of {})", job.kind.name(), job.subject);
+    cluster.backend().log(&format!("{title} started"));
+    let report = async || {
+        let (done, total) = (progress.done.get(), progress.total.get());
+        cluster.job_call(JobRequest::Progress { id, done, total }).await
+    };
+    let work = async {
+        match job.kind {
+            _ if job.state == JobState::Cancelling => Err(Error::Failed("cancelled".into())),
+            JobKind::Merge { layer, may_freeze } => merge::run(cluster, id, layer, may_freeze, &progress).await,
+            JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
+        }
+    };
+    let work = async {
+        let outcome = work.await;
+        if outcome.is_err() {
+            cluster.backend().sleep(FAILURE_PAUSE).await;
+        }
+        outcome
+    };
+    let watch = async {
+        loop {
+            cluster.backend().sleep(POLL_EVERY).await;
+            match report().await {
+                Ok(jobs) if jobs.iter().any(|job| job.state == JobState::Cancelling) => {
+                    break Error::Failed("cancelled".into());
+                }
+                Err(error) if !error.is_unavailable() => break error,
+                _ => {}
+            }
+        }
+    };
+    let outcome = futures::select_biased! {
+        outcome = Box::pin(work).fuse() => outcome,
+        error = Box::pin(watch).fuse() => Err(error),
+    };
+    let error = outcome.err().map(|error| error.to_string());
+    cluster
+        .backend()
+        .log(&error.as_ref().map_or(format!("{title} finished"), |error| format!("{title} stopped: {error}")));
+    if progress.total.get() > 0 {
+        let _ = report().await;
+    }
+    while cluster
+        .job_call(JobRequest::Finish { id, error: error.clone() })
+        .await
+        .is_err_and(|error| error.is_unavailable())
+    {
+        cluster.backend().sleep(POLL_EVERY).await;
+    }
+}

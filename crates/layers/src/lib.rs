@@ -1,0 +1,25 @@
+//! Snapshots, clones and limits, built above the client. Design: `docs/design/layers.md`.
+//!
+//! A volume is a chain of *layers*, each stored in a volume of the core. Only the *head* takes writes. This crate does
+//! no I/O and reads no clock: everything goes through a [`Backend`], so that the simulator runs the same code as the
+//! front ends.
+//!
+//! Invariant I13: a frozen layer is a crash-consistent cut and always reads the same, whatever becomes of other layers.
+//!
+//! Start at [`Cluster::open`] for the data path, [`admin`] for what operators do, and [`jobs`] for what agents do.
+
+pub mod admin;
+mod backend;
+mod blocks;
+mod cluster;
+mod error;
+pub mod jobs;
+mod open_layer;
+mod read;
+pub mod stream;
+mod volume;
+
+pub use backend::{Backend, Lease, LeaseDone};
+pub use cluster::Cluster;
+pub use error::Error;
+pub use volume::Volume;

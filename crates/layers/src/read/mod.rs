@@ -1,0 +1,10 @@
+//! Reading through a chain of layers.
+
+mod cache;
+mod frozen_layer;
+mod frozen_stack;
+mod view;
+
+pub(crate) use frozen_layer::{Cancel, FrozenLayer};
+pub(crate) use frozen_stack::FrozenStack;
+pub(crate) use view::View;

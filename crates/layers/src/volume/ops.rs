@@ -1,0 +1,246 @@
+//! Operations on a layered volume: checked, ordered by range locks, and turned into whole blocks.
+
+use super::Shared;
+use crate::Error;
+use crate::blocks::{self, Blocks, HEADER_BLOCK, Stored, WINDOW};
+use crate::cluster::Backoff;
+use crate::read::View;
+use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
+use cairn_env::{Buf, BufMut};
+use cairn_stdx::{FixedMap, RangeLocks, planted};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration};
+use std::ops::Range;
+use std::rc::Rc;
+
+/// Longest compare-and-write, as in the client.
+const COMPARE_MAX: usize = 4 << 20;
+const RETRY_MAX: Duration = Duration::from_millis(200);
+
+/// The range locks, and the operations that wait for them.
+#[derive(Default)]
+pub(super) struct Locks {
+    locks: RangeLocks,
+    parked: FixedMap<u64, (BlockOp, BlockDone)>,
+    last_ticket: u64,
+}
+
+fn cover(bytes: &Range<u64>) -> Blocks {
+    bytes.start / BLOCK_SIZE_U64..bytes.end.div_ceil(BLOCK_SIZE_U64)
+}
+
+fn offset_and_len(op: &BlockOp) -> (u64, u64) {
+    match op {
+        BlockOp::Read { offset, len } => (*offset, u64::from(*len)),
+        BlockOp::Write { offset, data, .. } | BlockOp::CompareAndWrite { offset, data, .. } => {
+            (*offset, data.len() as u64)
+        }
+        BlockOp::Discard { offset, len }
+        | BlockOp::WriteZeroes { offset, len, .. }
+        | BlockOp::ZeroRest { offset, len }
+        | BlockOp::Extents { offset, len } => (*offset, *len),
+        BlockOp::Flush => (0, 0),
+    }
+}
+
+impl Shared {
+    /// Takes an operation that has passed the gate.
+    pub(super) fn start(self: &Rc<Self>, op: BlockOp, done: BlockDone) {
+        let ((offset, len), size) = (offset_and_len(&op), self.size.get());
+        let answer = match &op {
+            _ if offset > size || len > size - offset => Err(BlockError::OutOfRange { offset, len, size }),
+            BlockOp::CompareAndWrite { compare, data, .. }
+                if compare.len() != data.len() || data.len() > COMPARE_MAX =>
+            {
+                Err(BlockError::Other("compare-and-write needs two buffers of one length, at most 4 MiB".to_owned()))
+            }
+            BlockOp::Read { .. } if len == 0 => Ok(BlockReply::Data(Vec::new())),
+            BlockOp::Extents { .. } if len == 0 => Ok(BlockReply::Extents(Vec::new())),
+            _ if len == 0 => Ok(BlockReply::Done),
+            // An answer of a moment: it neither waits for writes nor holds them up.
+            BlockOp::Extents { .. } => return self.spawn(None, op, done),
+            _ => return self.lock(cover(&(offset..offset + len)), op, done),
+        };
+        self.leave_gate();
+        done(answer);
+    }
+
+    fn lock(self: &Rc<Self>, blocks: Blocks, op: BlockOp, done: BlockDone) {
+        let mut locks = self.locks.borrow_mut();
+        locks.last_ticket += 1;
+        let ticket = locks.last_ticket;
+        if locks.locks.acquire(ticket, blocks.start, blocks.end, !matches!(op, BlockOp::Read { .. })) {
+            self.spawn(Some(ticket), op, done);
+        } else {
+            locks.parked.insert(ticket, (op, done));
+        }
+    }
+
+    fn spawn(self: &Rc<Self>, ticket: Option<u64>, op: BlockOp, done: BlockDone) {
+        let shared = Rc::clone(self);
+        self.cluster.backend().spawn(Box::pin(async move {
+            let result = shared.run_until_settled(&op).await;
+            let mut ready = Vec::new();
+            ticket.into_iter().for_each(|ticket| shared.locks.borrow_mut().locks.release(ticket, &mut ready));
+            for ticket in ready {
+                let (op, done) = shared.locks.borrow_mut().parked.remove(&ticket).expect("a waiting ticket is parked");
+                shared.spawn(Some(ticket), op, done);
+            }
+            shared.leave_gate();
+            // Once the volume has ended, that is the cause of whatever failed.
+            done(result.map_err(|error| shared.ended().err().unwrap_or(error).into()));
+        }));
+    }
+
+    /// Runs an operation again for as long as it fails only because the chain has changed under it. That happens while
+    /// it reads, so nothing is written twice with another result.
+    async fn run_until_settled(self: &Rc<Self>, op: &BlockOp) -> Result<BlockReply, Error> {
+        let mut backoff = Backoff::up_to(RETRY_MAX);
+        loop {
+            self.ended()?;
+            let view = self.view();
+            match self.run(&view, op).await {
+                Err(Error::Stale) => match Box::pin(self.reload_unless_newer(&view)).await {
+                    Err(error) if !error.is_unavailable() => return Err(error),
+                    _ => {}
+                },
+                // The old head is being given back; it is about to be read as a frozen layer.
+                Err(Error::Block(BlockError::Closed)) if view.open.len() > 1 => {}
+                outcome => return outcome,
+            }
+            if Rc::ptr_eq(&view, &self.view()) {
+                Box::pin(backoff.pause(&self.cluster)).await;
+            }
+        }
+    }
+
+    async fn run(&self, view: &View, op: &BlockOp) -> Result<BlockReply, Error> {
+        let (offset, len) = offset_and_len(op);
+        let bytes = offset..offset + len;
+        // All but aligned reads and writes are boxed, to keep the task of these small.
+        match op {
+            BlockOp::Read { .. } => return Ok(BlockReply::Data(clip(self.read(view, cover(&bytes)).await?, &bytes))),
+            BlockOp::Extents { .. } => return Box::pin(extents(view, bytes)).await,
+            BlockOp::Write { data, fua, .. } if (offset | len).is_multiple_of(BLOCK_SIZE_U64) => {
+                write(view, offset / BLOCK_SIZE_U64, data.clone(), *fua).await?;
+            }
+            BlockOp::Write { data, fua, .. } => Box::pin(self.write_unaligned(view, offset, data, *fua)).await?,
+            BlockOp::CompareAndWrite { compare, data, fua, .. } => {
+                let mut held = blocks::concat(&Box::pin(self.read(view, cover(&bytes))).await?);
+                let within = &mut held[(offset % BLOCK_SIZE_U64) as usize..][..data.len()];
+                if let Some(at) = within.iter().zip(compare.iter()).position(|(a, b)| a != b) {
+                    return Err(BlockError::Miscompare { offset: at as u64 }.into());
+                }
+                within.copy_from_slice(data);
+                write(view, offset / BLOCK_SIZE_U64, held.freeze(), *fua).await?;
+            }
+            BlockOp::Discard { .. } => Box::pin(self.zero(view, bytes, false, true)).await?,
+            BlockOp::WriteZeroes { fua, .. } => Box::pin(self.zero(view, bytes, *fua, false)).await?,
+            BlockOp::ZeroRest { .. } => Box::pin(self.zero(view, bytes, false, false)).await?,
+            BlockOp::Flush => unreachable!("a flush does not pass the gate"),
+        }
+        Ok(BlockReply::Done)
+    }
+
+    async fn read(&self, view: &View, blocks: Blocks) -> Result<Vec<Buf>, Error> {
+        let data = view.read(blocks).await?;
+        // The read may have gone past the head by what is cached of it. That is right only while the lease is ours,
+        // and when the clock cannot tell, a read of the head has its servers confirm it.
+        let is_in_doubt = |head: &&Rc<_>| {
+            let head: &crate::open_layer::OpenLayer = head;
+            !self.cluster.backend().is_served() || head.lease.is_fenced()
+        };
+        if let Some(head) = view.open.first().filter(is_in_doubt).filter(|_| !planted!("read_below_head_unverified")) {
+            match Box::pin(head.read(HEADER_BLOCK..HEADER_BLOCK + 1)).await {
+                Err(error) if !error.is_damaged() => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(data)
+    }
+
+    async fn write_unaligned(&self, view: &View, offset: u64, data: &[u8], fua: bool) -> Result<(), Error> {
+        let end = offset + data.len() as u64;
+        let blocks = cover(&(offset..end));
+        let mut whole = BufMut::recycled(blocks::bytes(&blocks) as usize);
+        let mut edges: Vec<u64> = [offset, end]
+            .iter()
+            .filter(|at| !at.is_multiple_of(BLOCK_SIZE_U64))
+            .map(|at| at / BLOCK_SIZE_U64)
+            .collect();
+        edges.dedup();
+        for block in edges {
+            let old = self.read(view, block..block + 1).await?;
+            whole[(block - blocks.start) as usize * BLOCK_SIZE..][..BLOCK_SIZE].copy_from_slice(&old[0]);
+        }
+        whole[(offset % BLOCK_SIZE_U64) as usize..][..data.len()].copy_from_slice(data);
+        write(view, blocks.start, whole.freeze(), fua).await
+    }
+
+    async fn zero(&self, view: &View, bytes: Range<u64>, fua: bool, is_discard: bool) -> Result<(), Error> {
+        let start = bytes.start.next_multiple_of(BLOCK_SIZE_U64).min(bytes.end);
+        let end = (bytes.end / BLOCK_SIZE_U64 * BLOCK_SIZE_U64).max(start);
+        for edge in [bytes.start..start, end..bytes.end].into_iter().filter(|edge| !edge.is_empty()) {
+            self.write_unaligned(view, edge.start, &[0; BLOCK_SIZE][..(edge.end - edge.start) as usize], fua).await?;
+        }
+        if start < end {
+            view.open[0].zero(cover(&(start..end)), fua, is_discard).await?;
+        }
+        Ok(())
+    }
+
+    /// Flushes the head, and the old head for as long as it may have writes that are not durable.
+    pub(super) fn flush(self: &Rc<Self>, done: BlockDone) {
+        let view = self.view();
+        if let Err(error) = self.ended() {
+            return done(Err(error.into()));
+        }
+        if view.open.len() == 1 && !self.lost_writes.get() || planted!("flush_forgets_old_head") {
+            return view.open[0].lease.submit(BlockOp::Flush, done);
+        }
+        let shared = Rc::clone(self);
+        self.cluster.backend().spawn(Box::pin(async move {
+            let flushes = futures::future::join_all(view.open.iter().map(|layer| layer.run(BlockOp::Flush))).await;
+            // An old head is given back only after its flush.
+            let is_closed = |error: &Error| matches!(error, Error::Block(BlockError::Closed));
+            let errors = flushes.into_iter().map(Result::err).enumerate();
+            let error =
+                errors.filter_map(|(position, error)| error.filter(|error| position == 0 || !is_closed(error))).next();
+            let lost = shared.lost_writes.take().then_some(BlockError::LostWrites);
+            done(lost.or(error.map(Into::into)).map_or(Ok(BlockReply::Done), Err));
+        }));
+    }
+}
+
+async fn write(view: &View, first: u64, data: Buf, fua: bool) -> Result<(), Error> {
+    let is_marker = |block: &[u8]| blocks::classify(block, view.marker.as_ref()) == Stored::Zeroed;
+    if data.chunks_exact(BLOCK_SIZE).any(is_marker) {
+        return Err(Error::Failed("the data contain this volume's own zero marker, which cannot be stored".to_owned()));
+    }
+    view.open[0].write(first, data, fua).await
+}
+
+/// Cuts whole blocks down to the bytes that were asked for.
+fn clip(mut pieces: Vec<Buf>, bytes: &Range<u64>) -> Vec<Buf> {
+    let (front, back) = (bytes.start % BLOCK_SIZE_U64, bytes.end.next_multiple_of(BLOCK_SIZE_U64) - bytes.end);
+    if let Some(first) = pieces.first_mut().filter(|_| front > 0) {
+        *first = first.slice(front as usize, first.len() - front as usize);
+    }
+    if let Some(last) = pieces.last_mut().filter(|_| back > 0) {
+        *last = last.slice(0, last.len() - back as usize);
+    }
+    pieces
+}
+
+/// The extents of `bytes`, as far as the window of its start reaches.
+async fn extents(view: &View, bytes: Range<u64>) -> Result<BlockReply, Error> {
+    let blocks = blocks::split(cover(&bytes), WINDOW).next().expect("the range is not empty");
+    let allocated = view.allocated(blocks.clone()).await?;
+    let extent = |run: Blocks, data: bool| {
+        let offset = (run.start * BLOCK_SIZE_U64).max(bytes.start);
+        Extent { offset, len: (run.end * BLOCK_SIZE_U64).min(bytes.end) - offset, data }
+    };
+    let data = allocated.iter().map(|run| extent(run.clone(), true));
+    let mut extents: Vec<Extent> = data.chain(allocated.gaps(&blocks).map(|run| extent(run, false))).collect();
+    extents.sort_unstable_by_key(|extent| extent.offset);
+    Ok(BlockReply::Extents(extents))
+}
