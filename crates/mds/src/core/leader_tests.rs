@@ -304,6 +304,27 @@ fn metadata_servers_are_listed_in_the_directories_they_run_in() {
     assert_eq!(listed, ["/srv/mds", "/new"], "the first one was made without saying where");
 }
 
+#[test]
+fn reads_and_writes_above_the_level_of_the_cluster_say_to_finalize() {
+    let voters = vec![Member { id: MdsId(1), instance: 101 }];
+    let mut lone = Lone::new(server(true, &Initial::Bootstrap { voters }));
+    // The cluster is created at the first level, and then its server is upgraded.
+    lone.core.config.level = Level::FIRST;
+    lone.begin();
+    lone.core.config.level = Level::CURRENT;
+    let admin = lone.open_session(ADMIN);
+    let read = MdsRequest::VolumesGone { volumes: Vec::new() };
+    let write = MdsRequest::CsMissing { host: cairn_types::HostId([1; 16]), repository: "/cs".to_owned() };
+    for request in [&read, &write] {
+        let error = lone.call(ADMIN, admin, request.clone()).unwrap_err().to_string();
+        assert!(error.contains("needs level 2") && error.contains("cairn upgrade --finalize"), "{error}");
+    }
+    lone.call(ADMIN, admin, MdsRequest::LevelRaise { level: Level::BUSY }).unwrap();
+    for request in [read, write] {
+        lone.call(ADMIN, admin, request).unwrap();
+    }
+}
+
 /// Whoever reports takes an answer for a fault of its link.
 #[test]
 fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() {
