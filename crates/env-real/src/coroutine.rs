@@ -205,7 +205,7 @@ impl<P: Process + 'static> CoroutineProcess<P> {
             return;
         }
         if self.kept.len() >= KEPT_MAX {
-            effects.fatal = Some("the disk does not answer, and too much waits for it".to_owned());
+            effects.fatal = Some("the disk is not responding, and too many requests are waiting for it".to_owned());
             return;
         }
         self.kept.push_back(task);
@@ -289,7 +289,7 @@ async fn return_to_steps<P: Process + 'static>(reactor: Reactor<CoroutineProcess
             Err(_) => {
                 let waits = reactor.peek(|patient| patient.waits.then_some(patient.waited));
                 if waits.is_some() && std::mem::replace(&mut seen, waits) == waits {
-                    let why = format!("the disk has not answered for {} s", DEADLINE.as_secs());
+                    let why = format!("the disk has not responded for {} s", DEADLINE.as_secs());
                     reactor.with(|_, _, effects| effects.fatal = Some(why));
                 }
             }

@@ -67,7 +67,7 @@ pub enum OpenDiskError {
         path: PathBuf,
     },
     /// A block device that somebody uses: the kernel gives it to one user at a time.
-    #[error("{path} is in use: {by}; name another device, or end that use first")]
+    #[error("{path} is in use: {by}; choose another device, or release this one first")]
     DeviceInUse {
         /// The device.
         path: PathBuf,

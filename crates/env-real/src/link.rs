@@ -74,7 +74,7 @@ fn flush(socket: &WriteHalf, output: &mut Output) -> Flush {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = output.slices(&mut slices);
         match socket.try_write_vectored(&slices[..count]) {
-            Ok(0) => return Flush::Failed("the socket takes nothing".into()),
+            Ok(0) => return Flush::Failed("send: the socket accepted no data".into()),
             Ok(sent) => output.advance(sent),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Flush::Full,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -282,7 +282,7 @@ impl<P: Process + 'static> Inner<P> {
             };
             // A handshake takes two round trips: who has waited longest is the least likely to mean it.
             if self.handshakes.borrow().len() >= self.state().options.unauthenticated_max {
-                self.log_limited("too many peers in their handshake: the oldest is dropped");
+                self.log_limited("too many unfinished handshakes; closing the oldest");
                 let oldest = self.handshakes.borrow_mut().pop_first();
                 oldest.inspect(|(_, task)| task.abort());
             }
@@ -497,7 +497,11 @@ impl<P: Process + 'static> Inner<P> {
     fn check_output(&self, state: &mut State<P>, link: LinkId) {
         let max = state.options.output_max;
         if let Some(size) = state.links.table.get(&link).map(|entry| entry.output.len()).filter(|size| *size > max) {
-            self.fail_link(state, link, format!("the peer does not read: {size} bytes wait to be sent").into());
+            self.fail_link(
+                state,
+                link,
+                format!("the peer does not read its socket: {size} bytes are waiting to be sent").into(),
+            );
         }
     }
 
