@@ -298,7 +298,8 @@ impl File {
     }
 
     /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
-    /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of this file.
+    /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of
+    /// this file.
     pub fn known_attr(&self, now: AttrAge) -> Option<Attr> {
         if !self.is_exclusive() {
             return None;

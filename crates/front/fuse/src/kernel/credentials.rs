@@ -22,8 +22,8 @@ impl Credentials {
     /// Root, without a thread to inspect.
     pub const ROOT: Self = Self { uid: 0, thread: 0 };
 
-    /// True when the thread has `capability` in the mount's user namespace. This reads `/proc`, so call it only when the
-    /// answer matters. If the thread cannot be inspected, root has every capability and other users have none.
+    /// True when the thread has `capability` in the mount's user namespace. This reads `/proc`, so call it only when
+    /// the answer matters. If the thread cannot be inspected, root has every capability and other users have none.
     pub fn has(self, capability: Capability) -> bool {
         if self.thread == 0 {
             return self.uid == 0;

@@ -190,7 +190,7 @@ impl Core {
         })
     }
 
-    /// The file, if it is open here and longer than the kernel believes. One that is not open is replaced at its lookup.
+    /// The file, if it is open here and longer than the kernel believes. Otherwise a lookup replaces it.
     fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
         let known = self.kernel_inodes.get(attr.inode)?;
         let is_longer = attr.size > known.size && !known.is_refreshing && self.is_current(&known, attr);
@@ -224,8 +224,8 @@ impl Core {
         }
     }
 
-    /// Raises the kernel's size to that under the lease. An empty store would do on older kernels, but newer ones ignore
-    /// it. The byte enters the page cache, so it is read like any other page (F1).
+    /// Raises the kernel's size to that under the lease. An empty store would do on older kernels, but newer ones
+    /// ignore it. The byte enters the page cache, so it is read like any other page (F1).
     fn extend(self: &Rc<Self>, file: Rc<File>, then: Later) {
         self.with_volume(&Rc::clone(&file), LeaseMode::Shared, move |core, volume| {
             let size = file.size();
