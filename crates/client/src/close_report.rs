@@ -1,4 +1,5 @@
-//! What a client that had to end left behind: said honestly, because nobody else will.
+//! The report of a client that shut down with unfinished work: unreleased leases, unflushed writes and unanswered
+//! operations. No other component can report these.
 
 use crate::volume::Volume;
 use cairn_types::{ClientId, VolumeId, format_size};

@@ -1,12 +1,16 @@
-//! When the metadata servers hear how long the logs of chunk servers are, so that settled writes may leave the tails.
+//! Schedules the reports of chunk server log lengths to the metadata servers, after which settled writes may leave the
+//! tails.
 //!
-//! A write is settled on the word of its servers. One of them may come back without the end of its log: its disk lied,
-//! or it was started from an older copy. While the write is in the tails of the others, the next holder puts it back.
-//! Once it has left them, only somebody who knows how long that log was can tell, and the client may have died with the
-//! server. So a settled write is *reported* first: the metadata servers have heard of logs that contain it, and turn a
-//! shorter one away. Chunk servers are told of the reported mark only (`docs/design/chunk-server.md`, "Lineage").
+//! A write is settled when its servers confirm that it is durable. A server may later restart without the end of its
+//! log, because its disk acknowledged a flush that it did not perform, or because it was started from an older copy of
+//! its directory. While the write is in the tails of the other replicas, the next holder restores it. After that, the
+//! loss can be detected only from the earlier length of the log, and the client that knew it may have crashed with the
+//! server. So a settled write is first *reported*: the metadata servers record log lengths that include it, and reject
+//! a server with a shorter log. Chunk servers receive only the reported mark (`docs/design/chunk-server.md`,
+//! "Lineage").
 //!
-//! Nothing a user asks for waits for this but giving a lease back. One call at a time speaks for all volumes.
+//! The only user operation that waits for a report is releasing a lease. One call is in flight at a time, and it covers
+//! all volumes.
 
 use crate::timers::{Timer, Timers};
 use cairn_types::{Duration, Instant};

@@ -1,11 +1,11 @@
-//! Writes that were answered and not flushed when the lease of their volume was lost, or the last server that had them
-//! was given up.
+//! Tracks writes that were acknowledged but not flushed when their volume's lease was lost, or when the last server
+//! that had them was declared lost.
 //!
-//! After a lost lease the next opening finds them in the tails of the replicas, unless no copy has them any more: its
-//! server was restarted before they were durable there, or left the replica set while somebody else had the volume, and
-//! what it holds now was copied from another one. So it is remembered who had them. If no such copy has stayed when the
-//! volume is opened again, the next flush fails, once: whoever relies on it hears that something may be missing, as
-//! after a write-back that failed on a local disk. What went with a server that was given up is nowhere.
+//! After a lost lease, the next open finds these writes in the tails of the replicas, unless no replica still has them.
+//! A replica loses them if its server restarts before they are durable, or if it leaves the replica set while another
+//! client holds the volume and is then rebuilt from another replica. So the client remembers which replicas had them.
+//! If none of those is left when the volume is reopened, the next flush fails once, as after a failed writeback on a
+//! local disk. Writes that were only on a server that was declared lost always count as missing.
 
 use cairn_types::{CsId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

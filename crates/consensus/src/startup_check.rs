@@ -1,14 +1,16 @@
-//! What the others know of this node, asked at each start before it promises anything (C8).
+//! The startup check: a node compares its log with its peers' before it votes or acknowledges anything (C8).
 //!
-//! A disk that loses the newest groups of the log, or lied about their flush, leaves a log that is older and in perfect
-//! order. Its node may vote a second time in a term, or elect somebody who lacks what it once acknowledged. Nothing on
-//! that disk can tell. So a node that starts asks all voters for their term and for the last entry of their logs:
+//! A disk that loses the newest groups of the log, or acknowledges a flush that it did not perform, leaves a log that
+//! is valid but out of date. Its node could then vote twice in a term, or elect a candidate that lacks entries that the
+//! node once acknowledged. The disk alone cannot reveal this. So at every start a node asks all voters for their term
+//! and their last log entry:
 //!
-//! - until enough of them answered it takes no part: it hears nobody, votes for nobody, acknowledges nothing;
-//! - then it is in the highest term any of them knows, and gives no vote in it;
-//! - until its log reaches the furthest of theirs it votes only for a log that does, and does not stand for election.
+//! - Until enough of them have answered, it ignores Raft messages, casts no vote and acknowledges nothing.
+//! - It then enters the highest term that any of them knows, and does not vote in that term.
+//! - Until its log reaches the most advanced of their logs, it votes only for a candidate whose log does, and does not
+//!   stand for election.
 //!
-//! Why that is enough, and whom it waits for how long: docs/design/consensus.md, "A log that went back".
+//! For the safety argument and the timeouts, see docs/design/consensus.md, "A log that went back".
 
 use crate::members::MEMBERS_MAX;
 use crate::node::Node;

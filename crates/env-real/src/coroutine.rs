@@ -1,11 +1,11 @@
-//! A process whose steps may wait for files.
+//! Runs a process as a coroutine, so that its steps can wait for file I/O without blocking the reactor.
 //!
-//! What a core needs is nearly always in memory, but a page of the metadata image may have left the page cache.
-//! Reading it in a step would hold up the thread, and with it every link and timer. So the steps of a
-//! [`CoroutineProcess`] process run on a stack of their own. [`wait_for`] gives blocking work to another thread and
-//! leaves that stack as it stands; the reactor goes on, keeps what arrives for the process, and returns to the step
-//! once the work is done. To the core it is a call that took a while. A step that never waits costs two switches of
-//! stacks, some ten nanoseconds.
+//! A core nearly always finds its data in memory, but a page of the metadata image may have been evicted from the page
+//! cache. Reading it inside a step would block the thread, and with it every link and timer. So the steps of a
+//! [`CoroutineProcess`] run on a separate stack. [`wait_for`] hands blocking work to another thread and suspends that
+//! stack. The reactor keeps running, queues the events for the process, and resumes the step when the work is done. The
+//! core sees an ordinary blocking call. A step that never waits costs two stack switches, on the order of ten
+//! nanoseconds.
 
 use crate::reactor::{Reactor, ReactorConfig};
 use crate::sys;

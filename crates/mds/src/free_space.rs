@@ -1,6 +1,8 @@
-//! Full disks, and servers that fall behind: what each server sees of its own disk and tells the leader, and what the
-//! leader makes of it. It leaves leading to a server with room, and brings what ails a server into the state, which
-//! logs it and refuses growth when too few have room (`cairn-meta`, `ailing.rs`).
+//! Detects metadata servers that have a full disk or lag behind the leader.
+//!
+//! Each server checks its own disk and reports to the leader. A leader without free space transfers leadership to a
+//! server that has some. The leader also records each server's condition in the replicated state, which logs an event
+//! and refuses metadata growth while too few servers have free space (`cairn-meta`, `nodes/mds_health.rs`).
 
 use crate::base::{Base, Room};
 use crate::core::MdsCore;

@@ -3,7 +3,7 @@
 //! Frames of kind `Image`: pieces with a prefix go to the lagging server over the leader's link, and an empty frame
 //! with the piece's number comes back for each, so that only a window of pieces is ever under way. The receiver
 //! announces the image to its log first (`prepare_snapshot`), collects it beside its old state and swaps it in as a
-//! whole. The image moves on while it is sent (`sending.rs`); the last piece says where it stands then, which is
+//! whole. The image moves on while it is sent (`image_sender.rs`); the last piece says where it stands then, which is
 //! announced, too.
 
 use crate::base::{Base, ImageMark, ImageReader, Records};

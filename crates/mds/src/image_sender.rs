@@ -1,8 +1,8 @@
-//! A state image on its way to another server.
+//! Streams the state image to another metadata server.
 //!
-//! It does not stand still, however long it takes: with each checkpoint it moves on. What is still to be read is read
-//! from the new image, and what changed in the part that was sent goes again. So the receiver needs only the log since
-//! the last checkpoint, however large the state is.
+//! The transfer follows each checkpoint, however long it takes. The unsent part is read from the new image, and records
+//! that changed in the sent part are sent again. So the receiver needs only the log since the last checkpoint,
+//! regardless of the size of the state.
 
 use crate::base::{BaseError, ImageMark, ImageReader, Records};
 use crate::checkpoint::Flushing;

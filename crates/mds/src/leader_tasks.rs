@@ -1,6 +1,7 @@
-//! What a leader does by itself: ends silent sessions, notices silent chunk servers, moves members in and out, lets the
-//! background work of the state go on. What it knows for that is volatile; a new leader starts with everybody heard
-//! just now.
+//! The leader's periodic tasks: expiring sessions, detecting unreachable chunk servers, adding and removing members,
+//! and driving the state machine's background work.
+//!
+//! The state of these tasks is volatile. A new leader starts as if it had just heard from every session and server.
 
 use crate::base::Base;
 use crate::core::MdsCore;

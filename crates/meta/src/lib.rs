@@ -6,7 +6,7 @@
 //! `docs/formats/metadata.md`.
 //!
 //! Invariants, asserted where they could break:
-//! - a refused call changes nothing (told, and found by [`Meta::check`]: see `watch.rs`);
+//! - a refused call changes nothing (told, and found by [`Meta::check`]: see `monitor/health_events.rs`);
 //! - I6 an exclusive lease has one holder, and each exclusive grant a fresh epoch;
 //! - I7 a replica set changes only together with the version of its chunk;
 //! - rule 13: a chunk never loses its last current replica;

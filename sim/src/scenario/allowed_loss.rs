@@ -1,12 +1,12 @@
-//! What may be lost, and when: the rules by which eras of the shadow map end.
+//! The rules for when acknowledged writes may be lost. Each allowed loss ends an era of the shadow map.
 //!
-//! A client keeps its unsettled writes until they are settled and sends them again to servers that restarted. So while
-//! the client that wrote lives and holds its lease, nothing acknowledged may be missing, whatever loses power. When it
-//! dies, or loses its lease, acknowledged writes that were not flushed may be gone in two cases only:
+//! A client keeps its writes until they are settled, and resends them to servers that restarted. So while the writer is
+//! alive and holds its lease, no power failure may lose an acknowledged write. If the writer dies or loses its lease,
+//! acknowledged but unflushed writes may be lost in only two cases:
 //!
-//! - every current replica of a chunk lost power before they were durable there. Chunk servers flush by themselves
-//!   within a second, so losses far apart cannot have taken the same write;
-//! - some replicas lost power, and the next holder opened the volume while none of the others could be reached.
+//! - Every current replica of a chunk lost power before the writes were durable there. Chunk servers flush on their own
+//!   within a second, so power failures that are far apart cannot lose the same write.
+//! - Some replicas lost power, and the next holder opened the volume while none of the others was reachable.
 
 use super::{Scenario, Verdict};
 use crate::scenario::cluster::SimMds;

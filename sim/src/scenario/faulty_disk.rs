@@ -1,13 +1,12 @@
-//! Disks that do wrong and say nothing: writes that are lost or land elsewhere, reads that return what was there
-//! before, flushes that do nothing.
+//! Silent disk faults on a chunk server: lost writes, misdirected writes, stale reads and ignored flushes.
 //!
-//! One chunk server of a seed has such a disk. Whatever it holds may be wrong, so nothing else in the seed takes a copy
-//! away: every block has a good copy elsewhere, and the cluster has to serve that one and no other. The server is
-//! killed, or loses power, again and again, because only a start shows what its log and its trees lost. When it refuses
-//! to serve, an operator puts an empty server in its place, as with a disk that was lost.
+//! In these seeds one chunk server has a faulty disk. Any of its data may be wrong, so no other fault in the seed
+//! removes a replica. Every block has a good replica elsewhere, and the cluster must serve only that one. The server is
+//! repeatedly killed or loses power, because only a restart reveals what its log and its trees lost. If it refuses to
+//! serve, a simulated operator replaces it with an empty server, as for a failed disk.
 //!
-//! A log whose newest groups are missing is a good log, and only who heard how long it was can tell. So the clients
-//! often die with the server.
+//! A log that lacks its newest groups is still valid, and only a node that knew its earlier length can detect the loss.
+//! So the clients are often killed together with the server.
 
 use super::faults::Restore;
 use super::plan::FaultKind;

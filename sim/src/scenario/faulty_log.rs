@@ -1,12 +1,11 @@
-//! One metadata server whose log lies on a disk that does wrong and says nothing.
+//! Silent disk faults under the Raft log of one metadata server.
 //!
-//! Such a disk takes back votes and acknowledgements: what its server finds at its next start is a log in perfect order
-//! that ends too early. The group must lose nothing by it, and elect one leader a term (`docs/design/consensus.md`, "A
-//! log that went back"). A log with holes is refused by its server, which an operator then replaces.
+//! Such a disk loses votes and acknowledgements: at its next start the server finds a valid log that ends too early.
+//! The group must lose nothing and must elect at most one leader per term (`docs/design/consensus.md`, "A log that went
+//! back"). A server refuses a log with holes, and a simulated operator then replaces that server.
 //!
-//! What keeps a seed survivable: of three servers only one may fail. So nothing else happens to metadata servers until
-//! that one knows what the others know, and it is stopped only while these are there to be asked, or all are stopped at
-//! once and come back within a moment.
+//! Only one of three servers may fail. So no other metadata server is faulted until this one has caught up. It is
+//! stopped only while the others can answer its startup check, or when all are stopped together and restart promptly.
 
 use super::cluster::SimMds;
 use super::faults::Restore;

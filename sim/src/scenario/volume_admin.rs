@@ -1,11 +1,14 @@
-//! Volumes change while clients use them. One more client, the *keeper*, does what `cairn volume` does, one thing after
-//! the other: it makes a volume larger, cuts it short, or deletes it and makes another one of its name. It is killed,
-//! frozen and cut off like all others, and looks after each attempt what came of it.
+//! Resizes and recreates volumes while clients use them.
 //!
-//! To the shadow map what is cut off is a write of zeros. Whoever cuts has the lease, so nobody else writes meanwhile;
-//! what earlier holders had under way has taken effect by then, or never will (I5). A call without an answer may be
-//! carried out for as long as its session lives: only after that the keeper looks. When the faults are over each volume
-//! becomes as large as any was, so that whatever was cut off is read in the end.
+//! An extra client, the *keeper*, performs the operations of `cairn volume` one at a time: it grows a volume, shrinks
+//! it, or deletes it and creates another with the same name. It is killed, frozen and partitioned like any other
+//! client, and it checks the outcome after each attempt.
+//!
+//! The shadow map treats a truncated range as a write of zeros. The keeper holds the lease while it shrinks a volume,
+//! so no other client writes, and the in-flight writes of earlier holders have either taken effect or never will (I5).
+//! An unanswered call can take effect as long as its session is alive, so the keeper checks only after that session has
+//! ended. When the faults stop, every volume is grown to the largest size that any had, so that all truncated ranges
+//! are read.
 
 use super::cluster::SimMds;
 use super::load::{Kind, Load, Pending};

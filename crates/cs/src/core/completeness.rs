@@ -1,10 +1,11 @@
-//! Whether something acknowledged may be missing here: what a holder that takes over asks before it takes a write back.
+//! Tracks whether a replica may lack acknowledged writes. A holder asks this during a take-over, before it rolls back a
+//! write.
 //!
-//! A write is acknowledged only when every current replica has answered it. So a copy that never lost anything, and
-//! lacks a write, proves that nobody was told of it. A copy loses what was not flushed when its server loses power, and
-//! may be made from one that did. The server *vouches* for its copy of a chunk when neither can have happened since a
-//! holder knew that all was here, which the settled mark says (`docs/design/client.md`, "Taking over from a writer that
-//! found no room").
+//! A write is acknowledged only after every current replica has answered it. So if a replica has never lost data and
+//! lacks a write, that write was never acknowledged. A replica loses unflushed writes when its server loses power, and
+//! it may be rebuilt from a replica that did. The server *vouches* for its replica of a chunk if neither can have
+//! happened since a holder last confirmed, with the settled mark, that the replica was complete
+//! (`docs/design/client.md`, "Taking over from a writer that found no room").
 
 use cairn_stdx::planted;
 use cairn_types::ChunkId;

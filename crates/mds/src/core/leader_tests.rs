@@ -1,4 +1,4 @@
-//! What a server notes and does by itself, in virtual time; clients and chunk servers are played by hand.
+//! Tests of the leader's periodic tasks, in virtual time. The tests play the clients and chunk servers.
 
 use super::tests::{carry_out, server};
 use super::*;

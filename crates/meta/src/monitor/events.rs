@@ -1,4 +1,4 @@
-//! The log of events: numbered without gaps, bounded, the oldest go first.
+//! The event log. Events are numbered without gaps. The log is bounded and drops the oldest events first.
 
 use crate::command::MetaEffect;
 use crate::state::{Meta, decode_record};

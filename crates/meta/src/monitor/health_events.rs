@@ -1,7 +1,8 @@
-//! What the log of events says of the cluster as a whole and of its servers' disks, and of whom a call came from.
+//! Events about cluster health and server disks, and the descriptions of callers that events include.
 //!
-//! The log is for people and of bounded length, so nothing that sways may fill it: each change of health doubles the
-//! pause before the next is told, and a server that comes and goes is told of a few times and then counted.
+//! The event log is bounded and meant for operators, so events for flapping states are rate-limited. Each change of
+//! health doubles the delay before the next one is logged. A flapping server is logged a few times and then only
+//! counted.
 
 use crate::command::Answer;
 use crate::state::Meta;

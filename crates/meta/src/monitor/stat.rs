@@ -1,4 +1,5 @@
-//! Summaries: all from sums that are kept as things change; only the few servers are added up.
+//! Cluster statistics. They come from counters that are updated with each change; only the server list is summed on
+//! request.
 
 use crate::redundancy::placement;
 use crate::state::Meta;

@@ -1,7 +1,7 @@
-//! Attributes, extended attributes, open handles, and the end of an inode.
+//! Inode attributes, extended attributes, open handles and inode deletion.
 //!
-//! An inode without a name lives on while a session has it open, be it by [`MdsRequest::OpenHandle`] or by a lease on
-//! its content. When the last of them goes, its chunks and attributes are freed in the background.
+//! An unlinked inode exists as long as a session has it open, through [`MdsRequest::OpenHandle`] or a lease on its
+//! contents. After the last reference is dropped, its chunks and attributes are freed in the background.
 //!
 //! [`MdsRequest::OpenHandle`]: cairn_wire::mds::MdsRequest::OpenHandle
 

@@ -1,4 +1,4 @@
-//! Renaming, with every rule of POSIX rename(2) and Linux's `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
+//! Rename, following POSIX rename(2) and Linux's `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
 
 use crate::command::Answer;
 use crate::namespace::tree::check_name;

@@ -1,7 +1,7 @@
-//! The namespace tree: looking up, creating, linking, removing. Renaming is in [`crate::namespace::rename`].
+//! The namespace tree: lookup, create, link, remove and list. Rename is in [`crate::namespace::rename`].
 //!
-//! A directory's entries are keyed by a hash of the name, which makes a listing resumable at a stable cookie and a
-//! lookup one read. Permission is the front end's business; the rules here are those that hold for root too.
+//! Directory entries are keyed by a hash of the name, so a lookup is one read and a listing can resume at a stable
+//! cookie. Front ends check permissions. This module enforces only the rules that also apply to root.
 
 use crate::command::Answer;
 use crate::state::{Meta, decode_record, errno, posix};

@@ -1,8 +1,8 @@
-//! Which state of a chunk server's store the cluster last knew: an older or a second copy is turned away (I3, I7).
+//! Tracks the last known state of each chunk server's store, and rejects an older or duplicate copy of it (I3, I7).
 //!
-//! Versions of chunks cannot tell: they change with replica sets, not with writes. So each start of a server names the
-//! start before it, and what the store held is compared with what it once said was durable. What is found by this and
-//! what is not: `docs/design/chunk-server.md`.
+//! Chunk versions cannot detect such a copy, because they change with replica sets and not with writes. So each start
+//! of a server names the previous start, and the store's log length is compared with the length that it once reported
+//! as durable. `docs/design/chunk-server.md` says which cases this detects.
 
 use crate::command::Answer;
 use crate::state::Meta;

@@ -1,9 +1,9 @@
-//! Metadata servers that something ails: no room on their disk, or far behind the leader. What the leader sees of it
-//! becomes part of the state when it changes, so that each change is one event and every server knows.
+//! The health of metadata servers: a full disk, or a large lag behind the leader. The leader records each change in the
+//! replicated state, so every server knows of it and it produces one event.
 //!
-//! While fewer than a majority of those that vote have room, what would add to the metadata is refused. The others
-//! would stop following once their image finds no room and their log is full, and without a majority nothing at all
-//! could be done: no lease, no heartbeat, and no deleting, which is what helps.
+//! While fewer than a majority of the voters have free space, requests that grow the metadata are refused. Otherwise
+//! the full servers would stop following once their image cannot grow and their log fills up. Without a quorum nothing
+//! would work: no leases, no heartbeats, and none of the deletions that free space.
 
 use crate::state::Meta;
 use crate::storage::keys;

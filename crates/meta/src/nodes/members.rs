@@ -1,4 +1,4 @@
-//! The metadata servers themselves: ids are given once per joining nonce and never again.
+//! The registry of metadata servers. Each joining nonce gets one id, and ids are never reused.
 
 use crate::command::{Answer, MetaEffect};
 use crate::state::{Meta, short};

@@ -1,4 +1,5 @@
-//! Removal of chunk servers: draining, dropping, what would be lost by it, and a new store in place of a removed one.
+//! Removal of chunk servers: draining, dropping, checking which data would be lost, and replacing the store of a
+//! removed server.
 
 use crate::command::Answer;
 use crate::redundancy::placement::{self, PlacementRequest};

@@ -1,4 +1,4 @@
-//! Chunk servers: joining, heartbeats, reports of copies, silence, removal.
+//! Chunk server registration, heartbeats, replica reports and state changes.
 
 use crate::command::Answer;
 use crate::recover::NO_STORE;

@@ -1,7 +1,7 @@
-//! Sessions: who calls, and that each of its calls takes effect once (I18).
+//! Client sessions, which identify callers and make each call take effect once (I18).
 //!
-//! A session remembers the answers its client has not acknowledged. A call number seen before is answered from there;
-//! one that was acknowledged is refused, so that a packet from long ago does nothing.
+//! A session caches the replies that its client has not acknowledged. A repeated call number is answered from that
+//! cache. A call number that was already acknowledged is refused, so a delayed packet has no effect.
 
 use crate::command::{Answer, MetaEffect};
 use crate::state::{Meta, short};

@@ -1,7 +1,7 @@
-//! Background work, in bounded steps driven by ticks: looking again at the chunks of a server that changed its state,
-//! freeing what was deleted, giving volumes a new redundancy, clearing away ended sessions, repairing.
+//! Background work, done in bounded steps on each tick: re-evaluating the chunks of a server that changed state,
+//! freeing deleted data, applying a volume's new replica count, cleaning up ended sessions, and repair.
 //!
-//! Each job is a record and its progress is what is left to do, so that it goes on after any crash where it was.
+//! Each task is a record of the work that remains, so it resumes where it stopped after a crash.
 
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;

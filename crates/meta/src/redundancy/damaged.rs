@@ -1,18 +1,20 @@
-//! Torn chunks: those of which no copy in reach is whole, because each of them has a damaged block.
+//! Repair of *torn* chunks, in which every reachable replica has a damaged block.
 //!
-//! Nobody knows which blocks each of them has still, so three rules hold until one is whole again:
+//! The metadata does not record which blocks each replica can still read. So three rules apply until one replica is
+//! intact again:
 //!
-//! 1. **No copy goes that was ever complete**, for whatever reason, unless a current copy in reach was made of it. Only
-//!    a copy that was begun with nothing, is not complete and never left the set holds nothing of its own.
-//! 2. **All in reach are gathered in one**: a copy is made anew, of all of them. It has whatever any of them could
-//!    give, and so *covers* them ([`Chunk::gathered`], its server first). When another server with a copy comes back,
-//!    the next one is made. Old copies are brought up to date first, however many there are: they may have what is
-//!    missing.
-//! 3. **One copy more than wanted stays**: the one that covers the others. Beyond that covered ones go, and those on
-//!    servers that are to be emptied.
+//! 1. **A replica that was ever complete is not deleted**, for any reason, unless a reachable current replica was built
+//!    from it. The only replica with no data of its own is one that started empty, is incomplete and never left the
+//!    set.
+//! 2. **All reachable replicas are merged into one.** A new replica is built from all of them. It has every block that
+//!    any of them could read, so it *covers* them ([`Chunk::gathered`], with its server first). When another server
+//!    with a replica returns, another merged replica is built. All stale replicas are brought up to date first, because
+//!    they may have the missing blocks.
+//! 3. **One extra replica is kept**: the one that covers the others. Beyond that, covered replicas are deleted, as are
+//!    those on draining servers.
 //!
-//! Copies are read through once an hour. One that can give everything, since the blocks were written anew or are
-//! readable again, is whole, and the chunk is repaired like any other.
+//! The replicas are read in full once an hour. One that reads without error, because the blocks were overwritten or are
+//! readable again, is intact, and the chunk is then repaired like any other.
 
 use crate::redundancy::repair::SECOND_NS;
 use crate::state::Meta;

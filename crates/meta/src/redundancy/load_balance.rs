@@ -1,9 +1,10 @@
-//! Balance of load: a chunk server that is busy most of the time passes copies of its busiest chunks on to idle ones.
+//! Load balancing: moves replicas of the hottest chunks from a chunk server that is busy most of the time to idle
+//! servers.
 //!
-//! A busy server says once a minute which chunks keep it busy, and how much of its time each takes. One copy moves, as
-//! for balance of space (`rebalance.rs`): one more on the idle server, and when that is current one less, on the busy
-//! one. It moves only where both servers are less busy afterwards than the source was, so nothing moves back, and a
-//! chunk that alone keeps a server busy stays: elsewhere it would do the same.
+//! Once a minute a busy server reports its hottest chunks and the share of its time that each takes. A replica moves as
+//! in space balancing (`rebalance.rs`): one is added on the idle server, and once it is current, the one on the busy
+//! server is removed. A move starts only if both servers will be less busy than the source was. So replicas never move
+//! back, and a chunk that keeps a server busy on its own stays, because it would do the same elsewhere.
 
 use crate::command::Answer;
 use crate::redundancy::rebalance::GAP;

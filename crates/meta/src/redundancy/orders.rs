@@ -1,8 +1,8 @@
-//! Orders to chunk servers: which of those that are outstanding a server is told of.
+//! Selects which outstanding orders are sent to a chunk server.
 //!
-//! One server may have to delete hundreds of thousands of copies, and a few at a time is enough for that. Copies to be
-//! made, the most urgent first, and versions to be adopted come before them: chunks wait for these. Copies to be read
-//! through take their server long: only a few are named at a time, so that they hold up no deletes.
+//! A server may have hundreds of thousands of replicas to delete, and it is enough to send a few deletions at a time.
+//! Rebuilds, most urgent first, and version raises take precedence, because chunks wait for them. Orders to verify a
+//! replica take a long time, so only a few are sent at once and they do not delay deletions.
 
 use crate::redundancy::repair::priority_of;
 use crate::state::{Meta, decode_record};

@@ -1,8 +1,8 @@
-//! Space that runs out: which copies move away from a full server, and what the event log says of it.
+//! Moves replicas off full chunk servers, and logs events about space usage.
 //!
-//! New chunks go to servers below `mds.alloc.fill_margin` only, but chunks are thin: what is placed grows until its
-//! server has no room left. Then its holder asks for another place. A server keeps working space of its own beyond the
-//! capacity it reports, so that deleting, reading, and overwriting what is mapped never need any.
+//! New chunks are placed only on servers below `mds.alloc.fill_margin`. But chunks are thinly provisioned, so they can
+//! grow until their server is full. The lease holder then asks for another location. Each server reserves working space
+//! beyond the capacity that it reports, so deletions, reads and overwrites of mapped blocks never need free space.
 
 use crate::command::Answer;
 use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT};

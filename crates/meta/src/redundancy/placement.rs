@@ -1,10 +1,9 @@
-//! Placement: which servers get the copies of a chunk. Pure: a function of the wish and of what is known of the
-//! servers.
+//! Chooses the servers for a chunk's replicas, as a pure function of the request and the known state of the servers.
 //!
-//! Servers are drawn pseudo-randomly by chunk id, weighted by free space, by how short their queue is and by how busy
-//! they are; whole numbers only, so that every metadata server draws the same. Copies differ on the level of the
-//! failure domain. When the wished tier has no room, the next lower ones are tried, then the higher ones, unless tiers
-//! are strict. When domains are advisory, copies that find no domain of their own share one, but never a server.
+//! The choice is pseudo-random, seeded by the chunk id and weighted by free space, queue length and load. It uses only
+//! integer arithmetic, so all metadata servers get the same result. Replicas go to different failure domains. If the
+//! requested tier is full, lower tiers are tried and then higher ones, unless tiers are strict. If failure domains are
+//! advisory and there are too few, replicas may share a domain but never a server.
 
 use crate::storage::record::{Server, Standing};
 use cairn_types::{ChunkId, CsId, FailureDomain};

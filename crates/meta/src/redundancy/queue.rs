@@ -1,8 +1,8 @@
-//! The repair queue: one line for each priority, in which chunks stand by when they are to be looked at.
+//! The repair queue: one list per priority, ordered by the time at which each chunk is due.
 //!
-//! A chunk that cannot be helped now, for want of room or because all servers are busy, comes up again and again. With
-//! tens of thousands of them these looks would be all that is done; so each line has looks of its own, and the more
-//! chunks wait, the later each of them is looked at again.
+//! A chunk that cannot be repaired yet, because space is short or all servers are busy, is retried repeatedly. Tens of
+//! thousands of such chunks could starve all other work. So each priority has its own share of a tick's budget, and the
+//! retry delay grows with the number of waiting chunks.
 
 use crate::redundancy::placement;
 use crate::redundancy::repair::{

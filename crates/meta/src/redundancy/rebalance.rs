@@ -1,8 +1,8 @@
-//! Balance of space: while nothing needs repair, copies move from the fullest chunk servers of a tier to the emptiest.
+//! Space balancing: while nothing needs repair, replicas move from the fullest chunk servers of a tier to the emptiest.
 //!
-//! A move is a repair in miniature: the chunk gets one copy more, on the empty server, and when that is current the
-//! copies beyond the wanted number go, the one on the fullest server first (`repair.rs`). So a chunk never has less
-//! than its redundancy on the way, and a move that is cut short costs nothing but its copy.
+//! A move works like a repair. The chunk gets an extra replica on the emptier server. Once that is current, surplus
+//! replicas are removed, starting with the one on the fullest server (`repair.rs`). So a move never reduces redundancy,
+//! and an interrupted move wastes only the copying.
 
 use crate::redundancy::placement::{self, REPAIR_FILL_PER_CENT};
 use crate::state::{Meta, decode_record};

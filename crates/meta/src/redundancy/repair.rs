@@ -1,9 +1,10 @@
-//! Repair: what state a chunk is in, what is to be done about it, and the orders that do it.
+//! Repair: evaluates the state of a chunk, plans the next step and issues the orders for it.
 //!
-//! A chunk that needs work stands in the repair queue, blocked before urgent before degraded before tidying. A copy is
-//! made by a version change that adds a rebuilding replica, which gets all writes from then on; when its server reports
-//! that the rest is copied, a second version change promotes it. Servers that came back are freshened before new ones
-//! are filled. Copies beyond the wanted number go only once the others are current, and so do damaged ones.
+//! A chunk that needs work is in the repair queue. The priorities are blocked, urgent, degraded and cleanup, in that
+//! order. A rebuild starts with a version change that adds a rebuilding replica, which receives all writes from then
+//! on. When its server reports that the remaining data is copied, a second version change promotes it. Stale replicas
+//! on returning servers are resynchronized in preference to building new ones. Surplus and damaged replicas are removed
+//! only after the others are current.
 
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::state::{Meta, short};

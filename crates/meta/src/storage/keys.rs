@@ -1,5 +1,5 @@
-//! Keys of the ordered store: one letter for the table, then big-endian numbers, so that order of bytes is order of
-//! numbers. The table of tables: `docs/formats/metadata.md`.
+//! Keys of the ordered store: one letter for the table, followed by big-endian numbers, so that byte order equals
+//! numeric order. `docs/formats/metadata.md` lists the tables.
 
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
 

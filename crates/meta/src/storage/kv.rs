@@ -1,8 +1,9 @@
-//! The ordered store under the state machine: [`MemKv`] for tests and simulations, [`Overlay`] over a base on disk.
+//! The ordered key-value store under the state machine: [`MemKv`] for tests and simulation, and [`Overlay`] over an
+//! on-disk base.
 //!
-//! Writes of an [`Overlay`] go to a memtable only; the Raft log makes them durable. From time to time the shell freezes
-//! the memtable and lets it be written to the base in the background while a new one takes writes. A crash loses the
-//! memtables, and the log from the base's index on is replayed.
+//! An [`Overlay`] writes only to a memtable; the Raft log provides durability. Periodically the shell freezes the
+//! memtable and flushes it to the base in the background, while a new memtable takes writes. A crash loses the
+//! memtables, and the log is replayed from the base's index.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! The records of the state: what stands behind the keys of [`crate::storage::keys`]. Encoded with postcard.
+//! The records of the metadata state, stored under the keys of [`crate::storage::keys`] and encoded with postcard.
 
 use cairn_types::{
     ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, FailureDomain, HostId, InodeId, Level, MdsId, Redundancy,

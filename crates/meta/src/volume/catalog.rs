@@ -1,7 +1,7 @@
-//! Block volumes, and the attributes that say how content is stored.
+//! The catalog of block volumes, and the storage attributes of volumes and files.
 //!
-//! A block volume is an inode outside the tree, found by a name of its own. Attributes are inherited by copying: a new
-//! inode takes those of its directory, a new volume those of the root, so reading them needs no walk.
+//! A block volume is a named inode outside the namespace tree. Attributes are copied at creation: a new inode takes
+//! those of its directory, and a new volume those of the root. So reading them needs no path walk.
 
 use crate::command::Answer;
 use crate::state::{Meta, decode_record, short};

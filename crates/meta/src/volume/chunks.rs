@@ -1,8 +1,8 @@
-//! Chunk maps: allocating, dropping, and every change of a replica set.
+//! Chunk maps: allocating and dropping chunks, and changing replica sets.
 //!
-//! All changes of a chunk go through [`Meta::set_chunk`]: it keeps the counts, the repair queue, the indexes by server
-//! and the outstanding orders in step with the record. A version change is a record with a higher version; the set of a
-//! version never changes.
+//! Every change to a chunk goes through [`Meta::set_chunk`], which keeps the counters, the repair queue, the per-server
+//! indexes and the outstanding orders consistent with the record. A version change writes a record with a higher
+//! version. The replica set of a given version never changes.
 
 use crate::command::Answer;
 use crate::redundancy::background::step_chunks;

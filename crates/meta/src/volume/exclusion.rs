@@ -1,12 +1,13 @@
-//! Servers that the holder of a lease does not reach: they are taken out of the replica sets of its volume.
+//! Removes servers that a lease holder cannot reach from the replica sets of its volume.
 //!
-//! The holder opens a volume without having fenced such a server, so it may go on only when none of the copies there
-//! counts any more. They may be hundreds of thousands, too many for one command: then the holder is told to come again,
-//! ticks go on with it, and the call is answered when all is done.
+//! The holder could not fence such a server when it opened the volume, so it may proceed only after none of that
+//! server's replicas counts any more. There may be hundreds of thousands, too many for one command. In that case the
+//! holder is told to retry, ticks continue the work, and the call succeeds once it is done.
 //!
-//! A copy leaves only while another one is known to be there: the holder names the servers that still answer it. When
-//! a power cut takes all servers of a chunk, or the holder itself is cut off, none of them leaves. Taken out one after
-//! the other, the last would be the only one that counts, and all would depend on its return.
+//! A replica is removed only while another one is known to be available: the holder lists the servers that still answer
+//! it. If a power failure takes down all servers of a chunk, or the holder itself is partitioned, none is removed.
+//! Removing them one by one would leave the last as the only current replica, and the chunk would depend on that
+//! server's return.
 
 use crate::command::Answer;
 use crate::state::{Meta, decode_record};

@@ -1,8 +1,8 @@
-//! Leases: one exclusive holder or any number of shared ones per volume, told apart by epochs.
+//! Leases: each volume has one exclusive holder or any number of shared holders. Epochs distinguish the grants.
 //!
-//! An exclusive grant always takes a fresh epoch. Shared holders share one, the first of them taking a fresh one, so
-//! that a further reader does not fence the others. A volume that was not released cleanly has tails to reconcile,
-//! which needs writing: whoever comes first gets it exclusively, even when only a shared lease was asked for.
+//! An exclusive grant always gets a new epoch. The first shared holder gets a new epoch and later ones share it, so a
+//! new reader does not fence the others. A volume that was not released cleanly has tails to reconcile, which requires
+//! writing. So its next grant is exclusive, even if a shared lease was requested.
 
 use crate::command::{Answer, Recipient};
 use crate::state::{Meta, decode_record, errno, posix};

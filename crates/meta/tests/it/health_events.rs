@@ -1,4 +1,4 @@
-//! What the log of events says of the cluster as a whole, of disks, and of who asked for what.
+//! Tests of the events about cluster health and disks, and of how events name the caller.
 
 use crate::repair::{Cluster, Server, filled};
 use crate::support::{SECOND, World, addr};

@@ -1,4 +1,4 @@
-//! Metadata servers without room, or far behind: what is refused, and what the log of events says.
+//! Tests of the refusals and events for metadata servers that have a full disk or lag behind.
 
 use crate::support::{World, addr};
 use cairn_meta::Command;

@@ -1,4 +1,5 @@
-//! Sizes and times on their way to the metadata servers, one change per file at a time (F2 in [`crate::file::table`]).
+//! Sends file sizes and timestamps to the metadata servers, one update per file at a time (F2 in
+//! [`crate::file::table`]).
 
 use crate::core::{Core, Done, Later};
 use crate::file::table::{AttrAge, File};

@@ -1,4 +1,4 @@
-//! One buffer out of several.
+//! Concatenates buffers.
 
 use cairn_env::{Buf, BufMut};
 

@@ -1,4 +1,4 @@
-//! The end of a file: changes of content wait for truncations, and for what lies past it to be zeroed (F6 in
+//! Delays changes to a file's contents until truncations have finished and stale data past EOF has been zeroed (F6 in
 //! [`crate::file::table`]).
 
 use crate::core::{Core, Done};

@@ -1,4 +1,4 @@
-//! Data operations on open files, and what happens when the lease under them is lost.
+//! Submits data operations on open files, and handles the loss of their lease.
 
 use crate::backend::Volume;
 use crate::core::{Core, Done};

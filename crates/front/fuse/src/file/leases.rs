@@ -1,5 +1,5 @@
-//! How the lease of an open file comes and goes; the states and the invariants F1 to F6 stand in
-//! [`crate::file::table`].
+//! Acquires and releases the leases of open files. [`crate::file::table`] defines the states and the invariants F1 to
+//! F6.
 
 use crate::backend::{OpenFailure, Volume};
 use crate::core::{Core, Later};

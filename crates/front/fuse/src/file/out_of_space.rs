@@ -1,8 +1,8 @@
-//! Writes that wait because the cluster is full.
+//! Retries writes while the cluster is full.
 //!
-//! The client fails what nobody has room for, and leaves equal copies and the old content. Waiting is done here, where
-//! it is known who waits: the write is tried again every second, holding nothing in between, and ends with `EINTR` when
-//! its caller is being killed (see [`crate::kernel::interrupts`]).
+//! The client fails a write for which no server has space, and leaves the replicas identical, with the old contents.
+//! The mount does the waiting because it knows which process waits. It retries the write every second and holds nothing
+//! between attempts. The write fails with `EINTR` if its caller is being killed (see [`crate::kernel::interrupts`]).
 
 use crate::core::Core;
 use crate::file::table::File;

@@ -1,34 +1,37 @@
-//! Open files and their leases.
+//! The table of open files and their leases.
 //!
-//! There is one [`File`] per inode in use; all its handles share one volume. The lease is exclusive as soon as one
-//! handle may write, shared otherwise, and stays for a while after the last close, so that the next open costs nothing
-//! and the kernel's cached pages stay valid. Life of a lease:
+//! There is one [`File`] per inode in use, and all its handles share one volume. The lease is exclusive if any handle
+//! is writable, and shared otherwise. It is kept for a while after the last close, so that the next open needs no call
+//! and the kernel's cached pages stay valid. A lease moves through these states:
 //!
 //! ```text
 //! None --open--> Opening --granted--> Held --recalled, upgraded, idle--> Leaving --released--> None
 //! ```
 //!
 //! Invariants:
-//! - F1: cached pages of an inode in the kernel were read under the present lease of its file, or under no other holder
-//!   since. So before a lease is given away the kernel forgets the pages. Whether it has is decided when the lease goes
-//!   and nothing is under way any more: pages are left unless every answer that could have filled one came before the
-//!   last forgetting began. Where pages are left, the next open waits until they are forgotten under the next lease.
-//! - F2: while the lease is exclusive this mount owns size and modification time. They reach the metadata servers with
-//!   fsync and close, at the latest after a second, always before the lease goes, and never reordered with a
-//!   truncation.
-//! - F3: `Exclusive` is asked for whenever a handle may write. So a write, for which the kernel holds pages locked,
-//!   never waits for the kernel to forget those pages.
-//! - F4: pages are forgotten only while nobody has the file open for writing. The kernel puts what is written into the
-//!   cache before it sends it; forgotten in between and read anew, the page would hold what was there before the write.
-//!   So no open makes the kernel forget pages, and a writer's open waits for a lease that is on its way out to be gone.
-//! - F5: what was written to pages before their lease was lost never reaches the file. What an old handle writes to
-//!   them later may, while a newer one is open for writing: nothing tells whose it is. The kernel writes pages back
-//!   when it likes, through any handle open for writing. So this is taken only while one is open that was opened since
-//!   the last loss: its open was answered when the kernel had forgotten all older pages. Before Linux 6.16 their writes
-//!   may come later than that, so there it is taken only through such a handle.
-//! - F6: past the end of a file lie only zeros, so it grows without a write. A writer that is gone may have left more
-//!   than it told the size for: these *remains* are zeroed before the next change, so that nobody waits for it who only
-//!   reads. Where the end of the file is lost or damaged the change goes on without, and the next lease tries again.
+//! - F1: the kernel's cached pages of an inode were read under the file's current lease, or no other client has held
+//!   the lease since. So the pages are invalidated before a lease is released. Whether any remain is decided at the
+//!   release, when no request is in flight: pages may remain unless every reply that could have filled one preceded the
+//!   start of the last invalidation. If pages may remain, the next open waits until they are invalidated under the next
+//!   lease.
+//! - F2: while the lease is exclusive, this mount owns the size and the modification time. It sends them to the
+//!   metadata servers on fsync and close, within one second otherwise, and always before it releases the lease. These
+//!   updates are never reordered with a truncation.
+//! - F3: the mount requests `Exclusive` whenever a handle is writable. So a write, during which the kernel holds page
+//!   locks, never waits for the kernel to invalidate those pages.
+//! - F4: pages are invalidated only while the file is not open for writing. The kernel copies written data into the
+//!   cache before it sends the write. A page that was invalidated and read again in between would hold the old data. So
+//!   no open invalidates pages, and an open for writing waits until a release in progress has finished.
+//! - F5: data written to cached pages before their lease was lost never reaches the file. Data that an old handle
+//!   writes to them later may reach it while a newer handle is open for writing, because a page does not record its
+//!   writer. The kernel writes pages back at any time, through any writable handle. So writeback is accepted only while
+//!   a writable handle exists that was opened after the last loss: that open was answered after the kernel had
+//!   invalidated all older pages. Before Linux 6.16 the writeback of those pages can arrive even later, so there it is
+//!   accepted only through such a handle.
+//! - F6: everything past EOF is zero, so a file can grow without a write. A dead writer may have written beyond the
+//!   size that it reported. This stale data past EOF (`remains`) is zeroed before the next change, so readers never
+//!   wait for it. If the end of the file is lost or damaged, the change proceeds without zeroing and the next lease
+//!   tries again.
 
 use crate::backend::Volume;
 use crate::core::{Core, Later};

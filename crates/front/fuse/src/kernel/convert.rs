@@ -1,4 +1,4 @@
-//! Translation between Cairn's attributes, times and errors and those of the kernel.
+//! Converts attributes, timestamps and errors between Cairn's types and the kernel's.
 
 use cairn_env::block::BlockError;
 use cairn_wire::mds::{Attr, InodeKind, MdsError};

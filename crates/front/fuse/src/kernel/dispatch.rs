@@ -1,6 +1,7 @@
-//! The kernel's side: every FUSE request becomes a job on the client's thread, its reply goes out from the completion.
+//! Dispatches each FUSE request as a job on the client's thread. The job's completion sends the reply.
 //!
-//! Nothing is decided here. Requests of all session threads run side by side; none waits for another.
+//! This module holds no file system logic. Requests from all session threads run concurrently, and none waits for
+//! another.
 
 use crate::backend::Runner;
 use crate::core::{Core, Done, Stat, with_core};

@@ -1,10 +1,10 @@
-//! Who waits for an answer, and whether that is over because it is being killed.
+//! Tracks the callers of pending requests, and interrupts those that are being killed.
 //!
-//! A process with a request here cannot die before it is answered: the kernel asks for an end with `FUSE_INTERRUPT`,
-//! and that request does not get through to us. So the process table is asked, once a second, about everybody who has
-//! waited for longer than that, whatever for: room, a majority of metadata servers, enough copies, another client's
-//! lease. Who is being killed gets `EINTR`. What it asked for goes on and may take effect, as on any file system
-//! reached over a network; nothing else is ordered differently by it.
+//! A process cannot exit while its FUSE request is unanswered. The kernel cancels a request with `FUSE_INTERRUPT`, but
+//! that message does not reach this crate. So once a second the mount looks in `/proc` at each caller that has waited
+//! for over a second, whether for free space, a metadata quorum, enough replicas or another client's lease. A caller
+//! that is being killed gets `EINTR`. Its operation continues and may still take effect, as on any network file system.
+//! The order of other operations does not change.
 
 use crate::core::{Core, Done};
 use crate::kernel::convert::of_inode;

@@ -1,7 +1,8 @@
-//! Invalidations, sent to the kernel by threads of their own.
+//! Sends cache invalidations to the kernel from a pool of threads.
 //!
-//! The kernel acts on a notice when reads of that file under way are answered, which may take as long as a chunk or a
-//! lease is away. So the notices of one file follow one another, and no file waits for another.
+//! The kernel completes an invalidation only after the file's pending reads are answered, which can take as long as a
+//! chunk or a lease is unavailable. So the invalidations of one file are sent in order, and files do not wait for each
+//! other.
 
 use crate::core::Notice;
 use cairn_types::InodeId;

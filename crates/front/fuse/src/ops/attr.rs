@@ -1,4 +1,4 @@
-//! Attributes, extended attributes, figures of the file system.
+//! Operations on attributes and extended attributes, truncation, and `statfs`.
 
 use crate::core::{Core, Done, Stat};
 use crate::file::table::{File, Waiter};

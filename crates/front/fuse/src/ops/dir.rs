@@ -1,7 +1,8 @@
-//! Reading directories.
+//! Directory listings.
 //!
-//! The kernel asks in pieces of its own size, so a handle keeps what one listing call brought and serves from it. The
-//! position the kernel carries is the cookie of the last entry seen plus two; 1 and 2 stand after `.` and `..`.
+//! The kernel chooses how many entries it reads at a time, so each handle caches the result of one listing call and
+//! serves from it. The directory offset is the cookie of the last entry returned, plus two. Offsets 1 and 2 follow `.`
+//! and `..`.
 
 use crate::core::{Core, Done, Stat};
 use cairn_types::InodeId;

@@ -1,4 +1,4 @@
-//! Open files: open, read, write, flush, fsync, release.
+//! Operations on open files: open, read, write, flush, fsync and release.
 
 use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};

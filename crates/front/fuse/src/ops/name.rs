@@ -1,4 +1,4 @@
-//! Operations on names: lookup, create, links, renames, removal.
+//! Namespace operations: lookup, create, link, symlink, rename, unlink and rmdir.
 
 use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::File;

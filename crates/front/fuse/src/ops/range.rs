@@ -1,4 +1,4 @@
-//! Ranges of files: allocation, holes, copies.
+//! Operations on byte ranges: `fallocate`, seeking data and holes, and `copy_file_range`.
 
 use crate::core::{Core, Done};
 use crate::file::concat::join;

@@ -1,6 +1,7 @@
-//! Directories removed through this mount of which the kernel still knows: whoever stands in one, or has it open, may
-//! ask for its attributes although no metadata server has them any more. Removed files need none of this, because
-//! those that are open are kept (see [`crate::file::table`]).
+//! Caches the attributes of directories that were removed through this mount while the kernel still references them.
+//!
+//! A process can stat its working directory, or an open directory, after the metadata servers have deleted it. Unlinked
+//! files need no such cache, because the metadata servers keep them while they are open (see [`crate::file::table`]).
 
 use cairn_stdx::FixedMap;
 use fuser::{FileAttr, INodeNo};

@@ -1,11 +1,11 @@
-//! Names that another mount replaces between the kernel's look at them and its use of what it found.
+//! Handles names that another mount replaces between the kernel's lookup and its use of the inode.
 //!
-//! The use is answered with `ESTALE`. Linux then walks the path once more, and only once (`do_filp_open` and
-//! `retry_estale` in its `fs/namei.c`), so what that walk finds has to stay, also where the name is replaced all the
-//! time. The walk asks for the name more than once: whether what it knows still holds, and then what there is instead.
-//! It uses the last answer. So for each thread that was told `ESTALE` the file it last found under that name is kept by
-//! a handle, for a few seconds. Threads outside the mount's namespace of process ids cannot be told apart, and may take
-//! that place from each other.
+//! The operation on the old inode fails with `ESTALE`. Linux then walks the path again, but only once (`do_filp_open`
+//! and `retry_estale` in its `fs/namei.c`). So the file that the second walk finds must stay available, even if the
+//! name is replaced continuously. That walk looks the name up more than once, first to revalidate its cached entry and
+//! then to find the new one, and it uses the last answer. For each thread that got `ESTALE`, the mount therefore pins
+//! the file that the thread last found under that name, with a handle, for a few seconds. Threads outside the mount's
+//! PID namespace cannot be told apart and may displace each other's pinned file.
 
 use crate::core::{Core, Done, Stat};
 use crate::file::table::File;

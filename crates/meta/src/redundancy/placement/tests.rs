@@ -1,4 +1,4 @@
-//! Properties of placement.
+//! Unit and property tests of placement.
 
 use super::*;
 use proptest::prelude::*;

@@ -1,8 +1,8 @@
-//! A model of what the copies of one chunk can give, block by block, against repair.
+//! Tests repair against a block-level model of the replicas of one chunk.
 //!
-//! The chunk servers here know of every block which value they have and whether it is readable, and copy as real ones
-//! do. So two things are seen at once: a copy that is deleted although it was the last that could give a block, and a
-//! chunk that stays torn, or with too many copies, though nothing is in the way.
+//! The model's chunk servers track each block's value and whether it is readable, and they rebuild as real servers do.
+//! The test detects two failures: deleting the last replica that could read a block, and a chunk that stays torn or
+//! over-replicated although nothing prevents its repair.
 
 use crate::support::{SECOND, World};
 use cairn_meta::Command;
