@@ -28,10 +28,22 @@ pub fn built(name: &str) -> PathBuf {
     xtask.ancestors().nth(2).expect("xtask is in TARGET/PROFILE").join(PROFILE).join(name)
 }
 
+/// Cargo without the variables that describe xtask's own package. The build script of `ring` watches them, so it would
+/// run again, and everything above it would be recompiled, in each checkout and after each direct call of Cargo.
+fn plain_cargo() -> Command {
+    let mut command = Command::new("cargo");
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// A Cargo command on the whole workspace. Selecting packages with `-p` would change the features of dependencies and
 /// compile them again.
 pub fn cargo(root: &Path, subcommand: &str) -> Command {
-    let mut command = Command::new("cargo");
+    let mut command = plain_cargo();
     command.args([subcommand, "--profile", PROFILE, "--workspace"]).current_dir(root);
     command
 }
@@ -113,7 +125,7 @@ pub fn require_nextest() -> Outcome {
 /// `cargo nextest run` on what [`build`] has built, with a profile of `.config/nextest.toml`.
 pub fn nextest(root: &Path, profile: &str) -> Command {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) + WAITING_TESTS;
-    let mut command = Command::new("cargo");
+    let mut command = plain_cargo();
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
     command.args(["--profile", profile]).current_dir(root);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {

@@ -29,10 +29,10 @@ fn the_mount_unit_does_not_put_its_escaped_instance_in_a_glob() {
 
 #[test]
 fn the_nbd_socket_gets_its_mode_and_group() {
-    let mut cluster = Cluster::start_sized(HANGS, "512M");
-    cluster.cairn(&["volume", "create", "v", "16M"]).must_succeed("volume create");
+    let mut cluster = Cluster::shared();
+    cluster.cairn(&["volume", "create", "socket-mode", "16M"]).must_succeed("volume create");
     let socket = cluster.beside("v.sock");
-    let serve = ["nbd", "serve", "v", "--no-tcp", "--unix", socket.to_str().expect("UTF-8")];
+    let serve = ["nbd", "serve", "socket-mode", "--no-tcp", "--unix", socket.to_str().expect("UTF-8")];
     let own_group = std::fs::metadata(cluster.dir()).expect("stat").gid();
     let group = if process::is_root() { 4321 } else { own_group };
     for (option, expected) in
