@@ -15,6 +15,9 @@ use std::path::{Path, PathBuf};
 /// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it.
 const NOT_POSTCARD: &[&str] = &["Instant", "Problem", "RecoveredVolume", "Report"];
 
+/// Crates that define postcard types without depending on postcard.
+const INDIRECT_USERS: &[&str] = &["layers", "types"];
+
 /// Traces messages and enums. Structs within them are found by themselves; each enum must be named.
 fn trace_all(schema: &mut Schema) {
     macro_rules! trace {
@@ -197,9 +200,10 @@ fn the_schema_lock_covers_every_serialized_type() {
     let traced = Schema::of(trace_all);
     let traced: BTreeSet<&str> = traced.iter().filter_map(|line| line.split(' ').nth(1)).collect();
     let read = |path: &PathBuf| std::fs::read_to_string(path).expect("read a source file");
+    let is_indirect = |path: &Path| INDIRECT_USERS.iter().any(|name| path.ends_with(format!("{name}/Cargo.toml")));
     let files = source_files(&workspace().join("crates"));
     let manifests = files.iter().filter(|path| path.ends_with("Cargo.toml"));
-    let manifests = manifests.filter(|path| read(path).contains("\npostcard") || path.ends_with("types/Cargo.toml"));
+    let manifests = manifests.filter(|path| read(path).contains("\npostcard") || is_indirect(path));
     let sources = manifests.flat_map(|path| source_files(&path.with_file_name("src")));
     let sources = sources.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
     let names: Vec<String> = sources.flat_map(|path| serialized_types(&read(&path))).collect();
