@@ -178,7 +178,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a request that is refused while the volume is open, and waits a moment for a lease that is on its way back.
+    /// Sends a request that is refused while the volume is open, and waits a moment for a lease that is on its way
+    /// back.
     pub async fn call_when_released(&self, request: MdsRequest) -> Result<MdsReply, Error> {
         let (deadline, mut backoff) = (self.backend().now() + RELEASE_WAIT, Backoff::up_to(RELEASE_WAIT / 4));
         loop {
