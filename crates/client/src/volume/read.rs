@@ -548,7 +548,19 @@ impl Volume {
             }
             Err(CsError::StaleEpoch { .. }) => self.taken_over(ctx),
             Err(error) => {
+                let entry = self.chunks[&index].entry.as_ref();
+                let (version, since) =
+                    (entry.map(|entry| entry.version), entry.and_then(|entry| Some(entry.rep(slot)?.since)));
                 match error {
+                    CsError::VersionMismatch { current, .. } if Some(current) < since => {
+                        tried.push((slot, DataStatus::VersionMismatch));
+                    }
+                    // The replicas of an idle chunk are raised to its version only when it is next used.
+                    CsError::VersionMismatch { current, .. } if Some(current) < version => {
+                        let chunk = self.chunk(index);
+                        chunk.raise = true;
+                        chunk.ready = false;
+                    }
                     CsError::VersionMismatch { .. } => {
                         let chunk = self.chunk(index);
                         chunk.fetch = true;
