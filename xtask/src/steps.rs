@@ -81,7 +81,7 @@ pub fn finish(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
     }
 }
 
-/// Formatting, style, the requirements map, shellcheck and clippy.
+/// Formatting, style, the requirements map, shellcheck, flake8 and clippy.
 pub fn lint(root: &Path) -> Outcome {
     timed("format", || run(Command::new("cargo").args(["fmt", "--all", "--check"]).current_dir(root)))?;
     timed("style and requirements", || {
@@ -89,12 +89,28 @@ pub fn lint(root: &Path) -> Outcome {
         if problems.is_empty() { Ok(()) } else { Err(format!("\n{}", problems.join("\n"))) }
     })?;
     timed("shellcheck", || shellcheck(root))?;
+    timed("flake8", || flake8(root))?;
     timed("clippy", || run(cargo(root, "clippy").args(["--all-targets", "--quiet", "--", "-D", "warnings"])))
 }
 
+/// True when a linter is missing, which only CI treats as a failure.
+fn is_skipped(linter: &str) -> bool {
+    let skipped = Command::new(linter).arg("--version").output().is_err() && !cairn_testkit::is_ci();
+    if skipped {
+        println!("skipped: {linter} is not installed");
+    }
+    skipped
+}
+
+fn flake8(root: &Path) -> Outcome {
+    if is_skipped("flake8") {
+        return Ok(());
+    }
+    run(Command::new("flake8").arg("--").args(crate::tracked(root, ".py")).current_dir(root))
+}
+
 fn shellcheck(root: &Path) -> Outcome {
-    if Command::new("shellcheck").arg("--version").output().is_err() && !cairn_testkit::is_ci() {
-        println!("skipped: shellcheck is not installed");
+    if is_skipped("shellcheck") {
         return Ok(());
     }
     let scripts = crate::tracked(root, "").into_iter().filter(|path| is_shell_script(&root.join(path)));
