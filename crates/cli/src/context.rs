@@ -35,7 +35,7 @@ pub struct Context {
 impl Context {
     /// From the command line.
     pub fn new(cli: &Cli) -> Self {
-        let given = cli.cluster.clone().or_else(|| std::env::var("CAIRN_CLUSTER").ok().filter(|name| !name.is_empty()));
+        let given = cli.cluster.clone().or_else(|| std::env::var("CAIRN_CLUSTER").ok());
         let (mds_addr, root) = (cli.mds_addr.clone(), cluster::config_dir());
         let only = || <[String; 1]>::try_from(cluster::known_clusters(&root)).ok().map(|[name]| name);
         let (named, cluster) = (given.is_some(), given.or_else(only));
