@@ -22,10 +22,10 @@ struct Inner {
 #[derive(Clone)]
 pub struct Cluster(Rc<Inner>);
 
+type Answered<T> = futures::future::Map<oneshot::Receiver<T>, fn(Result<T, oneshot::Canceled>) -> Result<T, Error>>;
+
 /// Starts an operation at once and returns a future of what its callback receives.
-pub(crate) fn callback<T: 'static>(
-    start: impl FnOnce(Box<dyn FnOnce(T)>),
-) -> futures::future::Map<oneshot::Receiver<T>, fn(Result<T, oneshot::Canceled>) -> Result<T, Error>> {
+pub(crate) fn callback<T: 'static>(start: impl FnOnce(Box<dyn FnOnce(T)>)) -> Answered<T> {
     let (sender, receiver) = oneshot::channel();
     start(Box::new(move |value| drop(sender.send(value))));
     receiver.map(|result| result.map_err(|_| BlockError::Closed.into()))

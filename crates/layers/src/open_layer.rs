@@ -31,6 +31,9 @@ struct Presence {
     loading: Mutex<()>,
 }
 
+/// The cached regions, and the order in which they were added.
+type Regions = (FixedMap<u64, Rc<Presence>>, VecDeque<u64>);
+
 impl Presence {
     fn set(&self, blocks: Blocks) {
         let mut bits = self.bits.borrow_mut();
@@ -51,7 +54,7 @@ pub(crate) struct OpenLayer {
     marker: RefCell<Option<Buf>>,
     /// False for a plain volume, whose ranges the client checks against its size.
     is_unbounded: Cell<bool>,
-    presence: RefCell<(FixedMap<u64, Rc<Presence>>, VecDeque<u64>)>,
+    presence: RefCell<Regions>,
     whiteouts: RefCell<FixedMap<u64, WhiteoutPage>>,
     /// Held while a page of the bitmap is loaded or changed.
     whiteout_lock: Mutex<()>,

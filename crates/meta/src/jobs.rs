@@ -144,10 +144,23 @@ impl<K: Kv> Meta<K> {
                 job.info.state = if job.info.owner.is_some() { JobState::Cancelling } else { JobState::Cancelled };
                 job
             }
+            JobRequest::Retry { id } => return self.retry_job(id),
             JobRequest::Get { .. } | JobRequest::List { .. } | JobRequest::Peek => return self.job_query(&request),
         };
         self.put_job(&job);
         reply([job.info])
+    }
+
+    fn retry_job(&mut self, id: u64) -> Answer {
+        let JobInfo { kind, state, .. } = self.job(id)?.info;
+        if !matches!(state, JobState::Failed | JobState::Cancelled) {
+            return Err(MdsError::Refused(format!("job {id} is {}, not failed or cancelled", state.name())));
+        }
+        let ids = match kind {
+            JobKind::Merge { layer, .. } => self.queue_merge_of(layer).into_iter().collect(),
+            JobKind::Flatten { volume } => self.flatten(volume)?,
+        };
+        reply(ids.into_iter().filter_map(|id| Some(self.job(id).ok()?.info)))
     }
 
     fn end_attempt(&mut self, mut job: Job, error: Option<String>) -> Job {
@@ -163,7 +176,14 @@ impl<K: Kv> Meta<K> {
         job.info.error = error.filter(|_| job.info.state != JobState::Cancelled).map(|error| short(&error));
         if let (JobState::Failed, Some(error)) = (job.info.state, &job.info.error) {
             let JobInfo { id, kind, subject, .. } = &job.info;
-            self.event(Severity::Error, "MDS-6010", format!("job {id} ({} of {subject}) failed: {error}", kind.name()));
+            self.event(
+                Severity::Error,
+                "MDS-6010",
+                format!(
+                    "job {id} ({} of {subject}) failed: {error}; `cairn job retry {id}` runs it again",
+                    kind.name()
+                ),
+            );
         }
         job
     }

@@ -11,7 +11,7 @@ use cairn_env::{Buf, BufMut};
 use cairn_export::{Cluster, Volume};
 use cairn_stdx::Rng;
 use cairn_types::VolumeId;
-use cairn_wire::mds::catalog::{CatalogRequest, VolumeSource};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
 use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, ChainOf};
 use cairn_wire::mds::{MdsRequest, SessionKind};
 use futures::{StreamExt, TryStreamExt};
@@ -41,9 +41,14 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     let mut lines = context.with_cluster(async |client, cluster| {
         let mut lines = plain_lines(client, cluster).await?;
         lines.extend(layered_lines(cluster).await?);
-        for (size, name) in [(SPAN, "512 MiB"), (1 << 44, "16 TiB")] {
-            lines.push(stall_line(context, cluster, size, name).await?);
+        for (size, direction, name) in [
+            (SPAN, Direction::Write, "512 MiB: longest write"),
+            (1 << 44, Direction::Write, "16 TiB: longest write"),
+            (SPAN, Direction::Read, "512 MiB: longest read"),
+        ] {
+            lines.push(stall_line(context, cluster, size, direction, name).await?);
         }
+        lines.extend(limit_lines(cluster).await?);
         populate(cluster).await?;
         Ok(lines)
     })?;
@@ -130,12 +135,12 @@ async fn layered_lines(cluster: &Cluster) -> Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// The longest write while another client takes a snapshot.
-async fn stall_line(context: &Context, cluster: &Cluster, size: u64, name: &str) -> Result<Line> {
+/// The longest operation while another client takes a snapshot.
+async fn stall_line(context: &Context, cluster: &Cluster, size: u64, direction: Direction, name: &str) -> Result<Line> {
     let (id, volume) = filled(cluster, name, size).await?;
     let other = LocalClient::connect(context.client_config(SessionKind::Client, "benchmark")?).await?;
     let requester = cairn_export::attach(&other);
-    let shape = Shape { duration: Duration::from_secs(60), ..Shape::random(Direction::Write, DEPTH) };
+    let shape = Shape { duration: Duration::from_secs(60), ..Shape::random(direction, DEPTH) };
     let (mut with, mut without) = (Vec::new(), Vec::new());
     for round in 0..2 * CUTS {
         let over = Rc::new(Cell::new(false));
@@ -163,7 +168,27 @@ async fn stall_line(context: &Context, cluster: &Cluster, size: u64, name: &str)
         without[CUTS / 2],
         without[CUTS - 1]
     );
-    Ok(Line::new(&format!("snapshot of {name}: longest write"), with[CUTS / 2], "ms", Goal::AtMost, 20.0, note))
+    Ok(Line::new(&format!("snapshot of {name}"), with[CUTS / 2], "ms", Goal::AtMost, 20.0, note))
+}
+
+/// How far the rate of a volume is from a limit that is set while it is in use.
+async fn limit_lines(cluster: &Cluster) -> Result<Vec<Line>> {
+    const RATE: u64 = 5_000;
+    let (id, volume) = filled(cluster, "limited", SPAN).await?;
+    let mut lines = Vec::new();
+    for (name, iops, bandwidth) in [("IOPS limit", RATE, 0), ("bandwidth limit", 0, RATE * 4096)] {
+        let settings = Settings { iops_limit: Some(iops), bandwidth_limit: Some(bandwidth), ..Settings::default() };
+        let change = VolumeChange { settings, ..VolumeChange::default() };
+        cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume: id, change })).await?;
+        let shape = Shape { duration: 5 * ROUND_TIME, ..Shape::random(Direction::Read, DEPTH) };
+        self::iops(&volume, Direction::Read).await?;
+        let reached = load::drive(&volume, &shape, SPAN).await?.iops;
+        let (deviation, note) =
+            ((reached / RATE as f64 - 1.0).abs(), format!("{reached:.0} of {RATE} 4K reads per second"));
+        lines.push(Line::new(&format!("{name}: deviation"), 100.0 * deviation, "%", Goal::AtMost, 5.0, note));
+    }
+    volume.close().await?;
+    Ok(lines)
 }
 
 async fn populate(cluster: &Cluster) -> Result<()> {

@@ -238,7 +238,7 @@ mod tests {
             text: text.to_string(),
         };
         let (events, offline_after_ns) = (events.iter().map(event).collect(), Some(300 * SECOND_NS));
-        Details { now_ns: 1000 * SECOND_NS, events, offline_after_ns, shortfalls: Vec::new() }
+        Details { now_ns: 1000 * SECOND_NS, events, offline_after_ns, shortfalls: Vec::new(), missing_agent: None }
     }
 
     fn server(state: CsState) -> CsInfo {

@@ -37,8 +37,13 @@ pub enum JobVerb {
         #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
         timeout: Option<u64>,
     },
-    /// Cancels a job. No data is lost; `cairn volume flatten` queues it again.
+    /// Cancels a job. No data is lost.
     Cancel {
+        /// Id of the job.
+        id: u64,
+    },
+    /// Queues the work of a failed or cancelled job again, as a new job.
+    Retry {
         /// Id of the job.
         id: u64,
     },
@@ -58,6 +63,14 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
         JobVerb::Cancel { id } => {
             cluster.job_call(JobRequest::Cancel { id: *id }).await?.iter().for_each(|job| print_one(context, job));
             Ok(())
+        }
+        JobVerb::Retry { id } => {
+            let jobs = cluster.job_call(JobRequest::Retry { id: *id }).await?;
+            if jobs.is_empty() {
+                eprintln!("the work of job {id} is no longer needed");
+            }
+            warn_without_agent(client, cluster).await?;
+            conclude(context, &jobs)
         }
         JobVerb::Wait { ids, timeout } => {
             warn_without_agent(client, cluster).await?;
@@ -125,7 +138,9 @@ fn conclude(context: &Context, jobs: &[JobInfo]) -> Result<()> {
         print_many(context, jobs);
     }
     match jobs.iter().find(|job| matches!(job.state, JobState::Failed | JobState::Cancelled)) {
-        Some(JobInfo { id, error: Some(error), state: JobState::Failed, .. }) => bail!("job {id} failed: {error}"),
+        Some(JobInfo { id, error: Some(error), state: JobState::Failed, .. }) => {
+            bail!("job {id} failed: {error}; `cairn job retry {id}` runs it again")
+        }
         Some(job) => bail!("job {} was cancelled", job.id),
         None => Ok(()),
     }

@@ -95,8 +95,12 @@ impl Cluster {
                     Some(reason) => refusal = reason,
                     None => return Ok(()),
                 }
+                // A reader that stepped aside waits for its lease.
+                std::mem::take(&mut stand_ins).close().await;
             }
-            Err(Error::Failed(format!("no snapshot was taken: {refusal}")))
+            let who =
+                if waiting.is_empty() { String::new() } else { format!("; it waited for {}", waiting.join(", ")) };
+            Err(Error::Failed(format!("no snapshot was taken: {refusal}{who}")))
         };
         let outcome = self.within(CUT_DEADLINE, attempts).await;
         if let Some(outcome) = outcome {
@@ -106,7 +110,8 @@ impl Cluster {
         let who = if waiting.is_empty() { "another snapshot".to_owned() } else { waiting.join(", ") };
         Err(Error::Failed(format!(
             "the snapshot was not finished within {} s; it waited for {who}. A holder must be connected and able to \
-             write, and must have opened the volume through cairn-export",
+             write, and must have opened the volume through cairn-export. If `cairn snapshot list` shows the snapshot as \
+             `creating`, it is finished when the volume can be written again",
             CUT_DEADLINE.as_secs()
         )))
     }

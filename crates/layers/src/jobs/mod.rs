@@ -106,19 +106,20 @@ async fn run_job(cluster: &Cluster, job: &JobInfo) {
         let (done, total) = (progress.done.get(), progress.total.get());
         cluster.job_call(JobRequest::Progress { id, done, total }).await
     };
-    let work = async {
-        match job.kind {
-            _ if job.state == JobState::Cancelling => Err(Error::Failed("cancelled".into())),
-            JobKind::Merge { layer, may_freeze } => merge::run(cluster, id, layer, may_freeze, &progress).await,
-            JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
-        }
+    let attempt = async || match job.kind {
+        _ if job.state == JobState::Cancelling => Err(Error::Failed("cancelled".into())),
+        JobKind::Merge { layer, may_freeze } => merge::run(cluster, id, layer, may_freeze, &progress).await,
+        JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
     };
     let work = async {
-        let outcome = work.await;
-        if outcome.is_err() {
+        loop {
+            let Err(error) = attempt().await else { return Ok(()) };
             cluster.backend().sleep(FAILURE_PAUSE).await;
+            // An outage of the metadata servers is no failure of the job.
+            if !error.is_unavailable() {
+                return Err(error);
+            }
         }
-        outcome
     };
     let watch = async {
         loop {

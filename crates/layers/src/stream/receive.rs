@@ -7,6 +7,7 @@ use crate::{Cluster, Error, Volume};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_types::{Epoch, LayerId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::{ChainOf, LayerRequest, SnapshotInfo};
 use cairn_wire::mds::{MdsError, MdsRequest};
 use futures::{AsyncRead, TryStreamExt};
@@ -78,7 +79,7 @@ impl Cluster {
     ) -> Result<Option<Destination>, Error> {
         let refused = |why: String| Error::Mds(MdsError::Refused(why));
         let (volume, base) = match (self.volume(name).await, &begin.base) {
-            (Err(error), None) if error.is_not_found() => return Ok(None),
+            (Err(error), None) if error.is_not_found() => return Ok(check_name(name).map(|()| None)?),
             (Ok(_), None) => {
                 return Err(refused(format!("volume `{name}` exists, and a full stream creates its volume")));
             }

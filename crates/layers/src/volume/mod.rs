@@ -51,6 +51,8 @@ pub(crate) struct Shared {
     lost_writes: Cell<bool>,
     /// Calls of `open` that were not closed or dropped.
     opens: Cell<usize>,
+    /// A `close` waits for the round of upkeep to end.
+    is_closing: Cell<bool>,
 }
 
 impl Shared {
@@ -165,7 +167,9 @@ impl Volume {
     /// Those of the flush.
     pub async fn close(self) -> Result<(), Error> {
         let shared = &self.0.shared;
+        shared.is_closing.set(true);
         let _working = shared.working.lock().await;
+        shared.is_closing.set(false);
         let flushed = self.run(BlockOp::Flush).await.map(drop);
         if self.0.leave() {
             shared.finish(BlockError::Closed);

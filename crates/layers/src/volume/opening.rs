@@ -78,6 +78,7 @@ impl Cluster {
             lost_hooks: RefCell::default(),
             lost_writes: Cell::new(false),
             opens: Cell::new(0),
+            is_closing: Cell::new(false),
         });
         match mode {
             Some(mode) => shared.acquire(mode).await?,

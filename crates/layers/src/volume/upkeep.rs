@@ -22,18 +22,21 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a holder keeps operations back for a cut before it aborts the cut.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The same for a reader, whose pause lasts for the whole cut.
+const STEP_ASIDE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(cluster: Cluster, volume: Weak<Shared>, mut woken: mpsc::Receiver<()>) {
     let mut logged = String::new();
     while let Some(shared) = volume.upgrade().filter(|shared| !shared.cancel.get()) {
-        let failure = shared.upkeep().await.err().filter(|error| !shared.cancel.get() && !error.is_unavailable());
+        let outcome = shared.upkeep().await;
+        let pause = if outcome.is_ok() { LOOK_EVERY } else { RETRY_AFTER };
+        let failure = outcome.err().filter(|error| !shared.cancel.get() && !error.is_unavailable());
         let failure = failure.map(|error| error.to_string());
         if let Some(failure) = failure.as_ref().filter(|failure| **failure != logged) {
             let (ChainOf::Volume(VolumeId(id)) | ChainOf::Layer(LayerId(id))) = shared.of;
             cluster.backend().log(&format!("vol#{id}: cannot update its layers: {failure}"));
         }
         drop(shared);
-        let pause = if failure.is_some() { RETRY_AFTER } else { LOOK_EVERY };
         logged = failure.unwrap_or_default();
         cluster.within(pause, woken.next()).await;
     }
@@ -53,7 +56,7 @@ impl Shared {
             match (&view.open[..], &chain.cut, chain.marker) {
                 ([_, old], _, Some(marker)) => self.freeze(old, LayerHeader::of(&chain.layers[1], marker)).await?,
                 ([head], Some(cut), _) if is_writer => self.cut(head, &chain, cut).await?,
-                ([_], Some(_), _) => self.step_aside().await?,
+                ([_], Some(cut), _) => self.step_aside(cut).await?,
                 ([head], None, Some(marker)) if is_writer && chain.layers[0].state == LayerState::Head => {
                     return head.write_header(LayerHeader::of(&chain.layers[0], marker)).await;
                 }
@@ -97,7 +100,7 @@ impl Shared {
                 let outcome = match voted.await {
                     Some(Ok(is_switched)) => Ok(is_switched),
                     Some(Err(error)) => self.abort(cut, &error.to_string()).await,
-                    None => self.abort(cut, "a volume did not drain its operations in time").await,
+                    None => self.abort(cut, &format!("{volume} was paused for too long")).await,
                 };
                 // Without the outcome nobody knows which head takes writes.
                 let is_switched = outcome.inspect_err(|_| self.finish(BlockError::Fenced))?;
@@ -121,7 +124,29 @@ impl Shared {
         let next = OpenLayer::open(&self.cluster, cut.next, LeaseMode::Exclusive).await?;
         next.join_chain(Some(&marker_block(&cut.marker)));
         next.write_header(LayerHeader { layer: LayerId(cut.next.0), parent: Some(cut.layer), ..header }).await?;
+        if cut.is_preparing {
+            self.await_group(chain.layers[0].volume, cut).await?;
+        }
         Ok(next)
+    }
+
+    /// Waits, with operations going on, until the other holders of a group are prepared too or the cut has ended.
+    async fn await_group(&self, volume: VolumeId, cut: &PendingCut) -> Result<(), Error> {
+        self.cluster.change(LayerRequest::CutPrepared { volume, next: cut.next }).await?;
+        let begun = self.cluster.backend().now();
+        while self.cluster.chain(self.of).await?.cut.is_some_and(|now| now.cut == cut.cut && now.is_preparing) {
+            self.ended()?;
+            if self.is_closing.get() {
+                return Err(Error::Failed(format!("{volume} was closed")));
+            }
+            // The others pause for as long as this one takes to notice, so it looks often at first.
+            let waited = self.cluster.backend().now().saturating_since(begun);
+            self.cluster
+                .backend()
+                .sleep((waited / 32).clamp(Duration::from_millis(1), Duration::from_millis(50)))
+                .await;
+        }
+        Ok(())
     }
 
     /// Says that this volume is ready until the cut is decided. True when the heads were switched.
@@ -166,14 +191,20 @@ impl Shared {
     }
 
     /// A reader cannot make a cut. It gives its lease back until the requester has made it, and then takes the new one.
-    async fn step_aside(self: &Rc<Self>) -> Result<(), Error> {
+    async fn step_aside(self: &Rc<Self>, cut: &PendingCut) -> Result<(), Error> {
         let gate = self.close_gate();
         self.cluster.within(PAUSE_MAX, gate.drained()).await.ok_or(Error::Stale)?;
         self.view().open[0].release().await;
         let returned = async {
-            let mut backoff = Backoff::up_to(Duration::from_millis(50));
-            while self.cluster.chain(self.of).await?.cut.is_some() {
-                backoff.pause(&self.cluster).await;
+            let ended = async {
+                let mut backoff = Backoff::up_to(Duration::from_millis(50));
+                let is_pending = |chain: Chain| chain.cut.is_some_and(|now| now.cut == cut.cut);
+                while self.cluster.chain(self.of).await.map_or_else(|error| error.is_unavailable(), is_pending) {
+                    backoff.pause(&self.cluster).await;
+                }
+            };
+            if self.cluster.within(STEP_ASIDE_MAX, ended).await.is_none() {
+                self.abort(cut, "a read-only client was paused for too long").await?;
             }
             self.acquire(LeaseMode::Shared).await
         };

@@ -32,7 +32,9 @@ impl<K: Kv> Meta<K> {
 
     pub(super) fn pending_cut(&self, volume: VolumeId) -> Option<PendingCut> {
         let (cut, CutMember { layer, next, marker, .. }) = self.cut_member(volume)?;
-        Some(PendingCut { cut, layer, next, marker })
+        let members = self.cut(cut)?.members;
+        let is_preparing = members.len() > 1 && members.iter().any(|member| !member.prepared);
+        Some(PendingCut { cut, layer, next, marker, is_preparing })
     }
 
     pub(super) fn cut_begin(
@@ -71,7 +73,7 @@ impl<K: Kv> Meta<K> {
             self.put_row(&keys::one(keys::DATA_ROLE, next.0), &DataRole::NextHead(volume));
             self.change_extras(volume, |extras| extras.cut = Some(id));
             self.notify_holders(volume);
-            members.push(CutMember { volume, name, layer, next, marker, ready: None });
+            members.push(CutMember { volume, name, layer, next, marker, prepared: false, ready: None });
         }
         self.put_row(&keys::one(keys::CUT, id), &Cut { requester, stage: CutStage::Pending, members });
         reply(LayerReply::CutBegun(id))
@@ -84,7 +86,9 @@ impl<K: Kv> Meta<K> {
 
     pub(super) fn cut_poll(&mut self, id: u64) -> Answer {
         let cut = self.cut(id).ok_or_else(|| MdsError::NotFound(format!("cut {id}")))?;
+        let is_preparing = cut.members.len() > 1 && cut.members.iter().any(|member| !member.prepared);
         let is_open = |member: &&CutMember| match cut.stage {
+            CutStage::Pending if is_preparing => !member.prepared,
             CutStage::Pending => !self.is_ready(member) || self.exclusive_holder(member.volume).is_none(),
             _ => self.layer(member.layer).is_ok_and(|layer| layer.state == LayerState::Closing),
         };
@@ -105,6 +109,16 @@ impl<K: Kv> Meta<K> {
 
     fn exclusive_holder(&self, volume: VolumeId) -> Option<ClientId> {
         self.data_inode(self.head_data(volume)).lease.exclusive
+    }
+
+    /// Only spares the other members a long pause; safety rests on [`Self::cut_ready`].
+    pub(super) fn cut_prepared(&mut self, volume: VolumeId, next: VolumeId) -> Answer {
+        if let Some((id, _)) = self.cut_member(volume).filter(|(_, member)| member.next == next) {
+            let mut cut = self.cut(id).expect("found above");
+            cut.members.iter_mut().filter(|member| member.volume == volume).for_each(|member| member.prepared = true);
+            self.put_row(&keys::one(keys::CUT, id), &cut);
+        }
+        Ok(MdsReply::Done)
     }
 
     pub(super) fn cut_ready(&mut self, client: ClientId, volume: VolumeId, next: VolumeId, epoch: Epoch) -> Answer {

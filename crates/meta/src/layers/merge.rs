@@ -1,6 +1,5 @@
 //! The metadata side of the jobs that copy between layers: merge and flatten.
 
-use super::reply;
 use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::kv::Kv;
@@ -8,7 +7,7 @@ use crate::storage::versioned::Layer;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Epoch, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
-use cairn_wire::mds::layers::{LayerReply, LayerState};
+use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::{MdsError, MdsReply};
 
 fn changed() -> MdsError {
@@ -35,7 +34,7 @@ impl<K: Kv> Meta<K> {
         own.last().filter(|(_, layer)| layer.parent.is_some())
     }
 
-    pub(super) fn flatten(&mut self, volume: VolumeId) -> Answer {
+    pub(crate) fn flatten(&mut self, volume: VolumeId) -> Result<Vec<u64>, MdsError> {
         let name = String::from_utf8_lossy(&self.block_volume(volume)?.text).into_owned();
         let mut jobs = Vec::new();
         if let Some((_, root)) = self.clone_root(volume) {
@@ -44,10 +43,15 @@ impl<K: Kv> Meta<K> {
             jobs.push(queued.unwrap_or_else(|| self.queue_job(kind, name, root.marker)));
         }
         for (id, _) in self.layers_of(volume).collect::<Vec<_>>() {
-            self.reconsider(Some(id), true);
-            jobs.extend(self.layer(id).ok().and_then(|layer| layer.job).filter(|job| self.is_unfinished(*job)));
+            jobs.extend(self.queue_merge_of(id));
         }
-        reply(LayerReply::Jobs(jobs))
+        Ok(jobs)
+    }
+
+    /// The job that merges a layer, if it needs one.
+    pub(crate) fn queue_merge_of(&mut self, id: LayerId) -> Option<u64> {
+        self.reconsider(Some(id), true);
+        self.layer(id).ok()?.job.filter(|job| self.is_unfinished(*job))
     }
 
     /// The only child of an unnamed frozen layer.

@@ -110,8 +110,10 @@ impl Recovery<'_> {
                 _ => {}
             }
             // Renaming and deleting do not rewrite the header.
-            let known = old.get(&id).filter(|known| known.state != LayerState::Head && layer.snapshot.is_some());
-            if let Some(known) = known.filter(|known| known.state != LayerState::Receiving) {
+            // A holder that stopped during a cut has left it the header of a head.
+            let is_outdated = layer.snapshot.is_some() || (header.is_head && header.merged_from.is_none());
+            let is_cut = |known: &&Layer| matches!(known.state, LayerState::Closing | LayerState::Frozen);
+            if let Some(known) = old.get(&id).filter(is_cut).filter(|_| is_outdated) {
                 layer.snapshot = known.snapshot.clone();
             }
             if header.is_head && *data == volume && is_there {
@@ -136,11 +138,15 @@ impl Recovery<'_> {
             let is_head = layer.state == LayerState::Head && !parents.contains(id);
             // The next holder of the head reconciles what was being written here.
             let is_closing = was_open && below_heads.contains(&(*id, layer.volume));
+            // It was cut under a name that neither its header nor the old state has.
+            let lost_name =
+                layer.state == LayerState::Head && old.get(id).is_none_or(|old| old.state == LayerState::Head);
             layer.state = if is_closing { LayerState::Closing } else { LayerState::Frozen };
             if is_head && *heads.entry(layer.volume).or_insert(*id) == *id {
                 layer.state = LayerState::Head;
                 below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));
-            } else if layer.snapshot.is_none() && !parents.contains(id) && self.chunks_of(layer.data) > 0 {
+            } else if layer.snapshot.is_none() && (lost_name || !parents.contains(id)) && self.chunks_of(layer.data) > 0
+            {
                 // Nothing is thrown away.
                 let (name, created_ns) = (format!("recovered-{}", id.0), self.options.wall_ns);
                 layer.snapshot = Some(SnapshotLabel { name, id: self.meta.global_id(id.0), created_ns });

@@ -112,7 +112,11 @@ impl<K: Kv> Meta<K> {
                 let strict_tier = usual.strict_tier || !shares(*source);
                 let request =
                     PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
-                placement::choose(&request, self.slots()).pop()
+                // Where domains may be shared, a replica that shares one already can still change its tier.
+                let may_share = !usual.strict_domain && shares(*source) && self.is_off_tier(*source, &policy);
+                let sharing = PlacementRequest { strict_domain: false, strict_tier: true, ..request };
+                let choose = |request| placement::choose(request, self.slots()).pop();
+                choose(&request).or_else(|| may_share.then(|| choose(&sharing))?)
             })
         };
         match target(&unavailable) {

@@ -418,8 +418,8 @@ impl<K: Kv> Meta<K> {
             let fill = (used * 10_000 / u128::from(server.stats.capacity.max(1))) as u64;
             (
                 shares,
-                self.is_off_tier(*cs, policy),
                 self.standing(*cs) == Standing::Silent,
+                self.is_off_tier(*cs, policy),
                 fill / slack,
                 server.busy,
                 fill,

@@ -74,6 +74,8 @@ pub struct CutMember {
     pub next: VolumeId,
     /// The marker of its chain.
     pub marker: Marker,
+    /// Whether a holder has opened its next head.
+    pub prepared: bool,
     /// The epoch of the holder that has drained its writes.
     pub ready: Option<cairn_types::Epoch>,
 }

@@ -10,31 +10,14 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::VolumeExtras;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, VolumeId, parse_size};
+use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
 
-/// Longest name of a volume, in bytes.
-pub const VOLUME_NAME_MAX: usize = 200;
 /// Smallest chunk size.
 pub const CHUNK_SIZE_MIN: u64 = 1 << 20;
 /// Largest chunk size.
 pub const CHUNK_SIZE_MAX: u64 = 256 << 20;
-
-fn check_name(name: &str) -> Result<(), MdsError> {
-    let digits = name.bytes().all(|byte| byte.is_ascii_digit());
-    if name.is_empty()
-        || name.len() > VOLUME_NAME_MAX
-        || digits
-        || matches!(name, "." | "..")
-        || name.chars().any(|c| c.is_control() || c == '/')
-        || name.trim() != name
-    {
-        return Err(MdsError::Invalid(format!(
-            "a volume name has 1 to {VOLUME_NAME_MAX} bytes, no `/`, no control characters, no space at either end, and is not `.`, `..` or a number"
-        )));
-    }
-    Ok(())
-}
 
 pub(crate) fn check_size(size: u64) -> Result<(), MdsError> {
     if size == 0 || !size.is_multiple_of(BLOCK_SIZE_U64) {

@@ -1,15 +1,38 @@
 //! Tags, limits, templates and clones of block volumes.
 
+use super::MdsError;
 use cairn_types::{FailureDomain, LayerId, Redundancy, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// Longest name of a volume, in bytes.
+pub const VOLUME_NAME_MAX: usize = 200;
 /// Most tags on one volume.
 pub const TAGS_MAX: usize = 32;
 /// Longest key or value of a tag, in bytes.
 pub const TAG_SIZE_MAX: usize = 128;
 /// Most templates in a cluster.
 pub const TEMPLATES_MAX: usize = 1024;
+
+/// Checks the form of a volume name. The metadata state applies it, so the rule must not change.
+///
+/// # Errors
+/// [`MdsError::Invalid`] with the rule.
+pub fn check_name(name: &str) -> Result<(), MdsError> {
+    let digits = name.bytes().all(|byte| byte.is_ascii_digit());
+    if name.is_empty()
+        || name.len() > VOLUME_NAME_MAX
+        || digits
+        || matches!(name, "." | "..")
+        || name.chars().any(|c| c.is_control() || c == '/')
+        || name.trim() != name
+    {
+        return Err(MdsError::Invalid(format!(
+            "a volume name has 1 to {VOLUME_NAME_MAX} bytes, no `/`, no control characters, no space at either end, and is not `.`, `..` or a number"
+        )));
+    }
+    Ok(())
+}
 
 /// Rate limits of a volume; zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -110,6 +110,8 @@ pub enum JobRequest {
     Finish { id: u64, error: Option<String> },
     /// Cancels a job.
     Cancel { id: u64 },
+    /// Queues the work of a failed or cancelled job again; answered by the new jobs, if any is still needed.
+    Retry { id: u64 },
 }
 
 /// Replies to [`JobRequest`]. New variants go at the end.

@@ -79,6 +79,8 @@ pub struct PendingCut {
     pub next: VolumeId,
     /// The marker of the chain.
     pub marker: Marker,
+    /// It is of a group in which a holder has not sent [`LayerRequest::CutPrepared`] yet, so nobody pauses.
+    pub is_preparing: bool,
 }
 
 /// A layer and its ancestors, with all else that is needed to serve them.
@@ -189,6 +191,8 @@ pub enum LayerRequest {
     },
     /// Drops that layer.
     ReceiveAbort { layer: LayerId },
+    /// The holder of a volume in a group has opened the next head, and could pause now.
+    CutPrepared { volume: VolumeId, next: VolumeId },
 }
 
 /// Replies to [`LayerRequest`]. New variants go at the end.
