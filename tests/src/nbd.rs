@@ -9,6 +9,8 @@ use std::net::TcpStream;
 const COMMAND_READ: u16 = 0;
 const COMMAND_WRITE: u16 = 1;
 const COMMAND_FLUSH: u16 = 3;
+const COMMAND_TRIM: u16 = 4;
+const COMMAND_WRITE_ZEROES: u16 = 6;
 const FLAG_DURABLE: u16 = 1;
 const FLAGS_FIXED_NO_ZEROES: u32 = 3;
 const OPTION_EXPORT_NAME: u32 = 1;
@@ -82,6 +84,16 @@ impl NbdClient {
     /// Writes at a place; durable when it returns.
     pub fn write_durable_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.request_with(FLAG_DURABLE, COMMAND_WRITE, offset, bytes.len() as u32, bytes)
+    }
+
+    /// Discards a range.
+    pub fn discard(&mut self, offset: u64, length: u32) -> io::Result<()> {
+        self.request(COMMAND_TRIM, offset, length, &[])
+    }
+
+    /// Zeroes a range without sending the zeros.
+    pub fn write_zeroes(&mut self, offset: u64, length: u32) -> io::Result<()> {
+        self.request(COMMAND_WRITE_ZEROES, offset, length, &[])
     }
 
     /// The connection once more, to shut it down from elsewhere.

@@ -21,6 +21,7 @@ mod nbd;
 mod raft_log;
 mod raft_message;
 mod repository;
+mod snapshot_stream;
 mod store_disk;
 mod tls_files;
 
@@ -52,4 +53,5 @@ pub static TARGETS: &[Target] = &[
     tls_files::TARGET,
     listings::TARGET,
     backup::TARGET,
+    snapshot_stream::TARGET,
 ];

@@ -29,6 +29,7 @@ mod resize;
 mod revoked;
 mod scrub;
 mod simulator;
+mod snapshots;
 mod stopped;
 mod tools;
 mod units;

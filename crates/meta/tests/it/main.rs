@@ -9,6 +9,7 @@ mod misc;
 mod namespace;
 mod rebalance;
 mod recover;
+mod relocate;
 mod rename;
 mod repair;
 mod replace;

@@ -127,6 +127,10 @@ impl<K: Kv> World<K> {
     }
 
     pub fn server_in(&mut self, rack: &str, host: u8, capacity: u64) -> CsId {
+        self.server_on_tier(rack, host, capacity, 0)
+    }
+
+    pub fn server_on_tier(&mut self, rack: &str, host: u8, capacity: u64, tier: u8) -> CsId {
         let number = 40 + self.meta.servers().count() as u8;
         let location = Location {
             host: HostId([host; 16]),
@@ -139,7 +143,7 @@ impl<K: Kv> World<K> {
             store: [number; 16],
             addr: addr(u16::from(number)),
             location,
-            tier: 0,
+            tier,
             capacity,
             repository: "/c".into(),
         };

@@ -1,8 +1,8 @@
-//! Clusters that release 0.1.0 left on disk open with all their content, take writes, and can be upgraded.
+//! Clusters that a release left on disk open with all their content, take writes, and can be upgraded.
 //!
 //! `tests/fixtures/make.py` made the archives. Each has an `expected.json` that says what it contains.
 
-use super::{assert_none, released};
+use super::{assert_none, released, workspace};
 use crate::by_hand::{Node, active, free_addrs, voters};
 use crate::{needs, needs_fuse};
 use cairn_tests::cluster::scratch;
@@ -47,11 +47,11 @@ impl Drop for Fixture {
 }
 
 impl Fixture {
-    fn unpack(name: &str) -> Self {
+    fn unpack(archive: &Path) -> Self {
         let (scratch, addrs) = (scratch(), free_addrs(7));
         let root = scratch.path();
         let mut tar = Command::new("tar");
-        process::run(tar.arg("-xJf").arg(released(name)).current_dir(root), HANGS).must_succeed("tar");
+        process::run(tar.arg("-xJf").arg(archive).current_dir(root), HANGS).must_succeed("tar");
         let read = |name: &str| -> Value { fs::read_to_string(root.join(name)).expect(name).parse().expect(name) };
         let write = |name: &str, text: String| fs::write(root.join(name), text).expect(name);
         let list = addrs[..3].join("\n") + "\n";
@@ -238,7 +238,7 @@ fn describe(path: &Path) -> Value {
 fn opens(name: &str, level: u32) {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack(name);
+    let mut fixture = Fixture::unpack(&released(name));
     assert_eq!(fixture.expected["level"], level);
     fixture.start();
     fixture.check_and_upgrade();
@@ -263,11 +263,39 @@ fn a_cluster_that_0_1_0_left_at_level_1_opens_and_is_upgraded() {
 fn a_metadata_backup_and_a_scan_file_of_0_1_0_restore_the_cluster() {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack("clean.tar.xz");
+    let mut fixture = Fixture::unpack(&released("clean.tar.xz"));
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
     fixture.start();
     fixture.node.done(&["set-config", "mds.recovery.hold=0"]);
     fixture.check_and_upgrade();
+}
+
+#[test]
+fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
+    needs!("tar", "xz");
+    needs_fuse!();
+    let mut fixture = Fixture::unpack(&workspace().join("tests/fixtures/0.2.0/layers.tar.xz"));
+    fixture.start();
+    fixture.check_static_content();
+    for stream in ["full.stream", "incremental.stream"] {
+        fixture.node.done(&["snapshot", "receive", "received", "--file", stream]);
+    }
+    let mut digests = fixture.expected["layers"].as_object().expect("digests").clone();
+    digests.insert("received".into(), digests["layered@zeroed"].clone());
+    digests.insert("received@base".into(), digests["layered@base"].clone());
+    fixture.node.stop("nbd");
+    let names: Vec<&str> = digests.keys().map(String::as_str).collect();
+    fixture.node.start("nbd", &[&["nbd", "serve", "--listen", &fixture.addrs[6]], &names[..]].concat());
+    let compare = |fixture: &Fixture| {
+        digests
+            .iter()
+            .for_each(|(name, digest)| assert_eq!(hex(&Sha256::digest(fixture.read_volume(name))), *digest, "{name}"));
+    };
+    compare(&fixture);
+    assert_eq!(fixture.node.json(&["job", "list"])[0]["state"], "queued");
+    fixture.node.start("agent", &["agent"]);
+    fixture.node.done(&["job", "wait"]);
+    compare(&fixture);
 }
