@@ -26,6 +26,10 @@ use std::time::Duration;
 
 /// How long `stat` waits for an extension, which needs the lease. Another mount may hold that for a long time.
 const GETATTR_WAIT_TICKS: u64 = 2;
+/// How long the second lookup of a replacement is awaited. None comes if the first was not a revalidation.
+const REPLACE_WAIT_TICKS: u64 = 2;
+/// Every page size is a multiple of this.
+const PAGE_SIZE_MIN: u64 = 4096;
 
 /// The kernel's view of one regular file.
 #[derive(Clone, Copy, Default)]
@@ -46,6 +50,9 @@ struct KernelInode {
     is_refreshing: bool,
     /// The size is wrong and cannot be corrected in place; the next lookup replaces the inode.
     must_replace: bool,
+    /// Until this tick, or the next entry reply, the kernel may still use the inode of the previous generation. A
+    /// lookup that revalidates a name only drops the name; the inode is discarded by the lookup that follows.
+    replacing_until: u64,
 }
 
 /// The regular files that the kernel has an inode for. Empty unless the mount has `writeback`.
@@ -134,7 +141,9 @@ impl Core {
         let has_writer = file.as_ref().is_some_and(|file| file.new_writers.get() > 0);
         let differs = (stat.attr.size, stat.attr.mtime_ns) != (known.size, known.mtime_ns);
         let is_outdated = differs && self.is_current(&known, &stat.attr);
-        if may_replace && !has_writer && (known.must_replace || (is_outdated && !is_open)) {
+        // A replacement is completed before the next begins, or a file that keeps changing could not be opened.
+        let is_busy = is_open || self.is_replacing(&known);
+        if may_replace && !has_writer && (known.must_replace || (is_outdated && !is_busy)) {
             return Entry { stat, generation: known.generation + 1 };
         }
         if is_outdated && stat.attr.size > known.size {
@@ -153,13 +162,19 @@ impl Core {
         }
         let mut inodes = self.kernel_inodes.inodes.borrow_mut();
         let known = inodes.entry(attr.inode).or_default();
-        if known.lookups == 0 || known.generation != *generation {
+        let replaces = known.lookups > 0 && known.generation != *generation;
+        known.replacing_until = if replaces { self.now_tick.get() + REPLACE_WAIT_TICKS } else { 0 };
+        if known.lookups == 0 || replaces {
             // An extension in flight may reach the new inode.
             known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
             (known.mtime_ns, known.ctime_ns) = (attr.mtime_ns, attr.ctime_ns);
             (known.generation, known.must_replace) = (*generation, false);
         }
         known.lookups += 1;
+    }
+
+    fn is_replacing(&self, known: &KernelInode) -> bool {
+        self.now_tick.get() < known.replacing_until
     }
 
     /// True when a difference between `attr` and the kernel's view cannot come from this mount's own changes.
@@ -211,6 +226,9 @@ impl Core {
         if writer && !file.is_exclusive() {
             // The lease was lost while the open waited, so the size is not known.
             then(self, Err(Errno::ESTALE))
+        } else if self.is_replacing(&known) {
+            // This may be an open of the old inode, which has the old size. The retry's lookup ends the replacement.
+            then(self, Err(Errno::ESTALE))
         } else if known.must_replace || known.size > file.size() {
             self.kernel_inodes.invalidate(inode);
             then(self, Err(Errno::ESTALE))
@@ -255,7 +273,13 @@ impl Core {
             core.kernel_inodes.update(inode, |known| known.extensions = known.extensions.saturating_sub(1));
             then(core);
         };
-        self.store_byte(inode, size - 1, byte, Box::new(stored));
+        if size % PAGE_SIZE_MIN != 1 {
+            return self.store_byte(inode, size - 1, byte, Box::new(stored));
+        }
+        // The byte starts a page. Kernels without the fix for CVE-2024-44947 mark that page up to date without zeroing
+        // the rest, so it is dropped at once. Writers wait for the extension, so F4 holds.
+        self.store_byte(inode, size - 1, byte, Box::new(|_| ()));
+        self.forget(inode, Some((size - 1, 1)), Box::new(stored));
     }
 
     /// True when the kernel would fill the page cache with zeros between the end of the file and `end`.

@@ -109,6 +109,26 @@ fn an_open_reader_sees_growth_and_never_reads_zeros_after_a_truncation() {
 }
 
 #[test]
+fn an_open_file_grows_to_one_byte_past_a_page() {
+    let Some(file) = shared("x") else { return };
+    let reader = File::open(&file.cached).expect("open");
+    append(&file.other, &"y".repeat(4096));
+    append(&file.cached, "end");
+    let expected = format!("x{}end", "y".repeat(4096));
+    assert!(std::io::read_to_string(&reader).expect("read") == expected && text(&file.other) == expected);
+}
+
+#[test]
+fn a_file_that_is_replaced_through_a_new_name_can_be_opened_at_once() {
+    let Some(file) = shared("one\n") else { return };
+    append(&file.other, "two\n");
+    fs::hard_link(&file.other, file.other.with_file_name("g")).expect("link");
+    // The kernel has the inode but not this name, so one lookup replaces the inode and no second one follows.
+    append(&file.cached.with_file_name("g"), "three\n");
+    assert_eq!(text(&file.other), "one\ntwo\nthree\n");
+}
+
+#[test]
 fn stat_does_not_wait_for_a_writer_on_another_mount() {
     let Some(file) = shared("one\n") else { return };
     let reader = File::open(&file.cached).expect("open");
