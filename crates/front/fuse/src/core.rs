@@ -314,11 +314,11 @@ impl Core {
     }
 
     /// Puts what this mount knows better over `attr`, remembers it as told, and says how long it holds.
-    pub fn stat(&self, mut attr: Attr) -> Stat {
+    pub fn stat(self: &Rc<Self>, mut attr: Attr) -> Stat {
         let file = if attr.kind == InodeKind::File { self.files.borrow().get(&attr.inode).cloned() } else { None };
         let mut ttl = TTL_SHARED;
         if let Some(file) = file {
-            file.observe(&attr);
+            self.observe(&file, &attr);
             let stored_ctime_ns = attr.ctime_ns;
             file.overlay(&mut attr);
             if attr.ctime_ns != stored_ctime_ns && !self.writeback {

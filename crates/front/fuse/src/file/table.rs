@@ -125,6 +125,8 @@ pub(crate) struct File {
     pub(crate) writers: Cell<u32>,
     /// Open handles that may write and were opened since a lease was lost last (F5).
     pub(crate) new_writers: Cell<u32>,
+    /// Open handles that may write and have `O_DIRECT`.
+    pub(crate) direct_writers: Cell<u32>,
     pub(crate) idle_listed: Cell<bool>,
     pub(crate) idle_since: Cell<u64>,
     pub(crate) in_flight: Cell<u32>,
@@ -199,6 +201,7 @@ impl File {
             handles: Cell::new(0),
             writers: Cell::new(0),
             new_writers: Cell::new(0),
+            direct_writers: Cell::new(0),
             idle_listed: Cell::new(false),
             idle_since: Cell::new(0),
             in_flight: Cell::new(0),
@@ -275,17 +278,6 @@ impl File {
             self.mtime_ns.set(attr.mtime_ns);
         }
         *self.attr.borrow_mut() = Some((attr.clone(), age));
-    }
-
-    /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
-    pub fn observe(&self, attr: &Attr) {
-        let cached_ctime_ns = self.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
-        if cached_ctime_ns != Some(attr.ctime_ns) {
-            self.capabilities.set(None);
-            if cached_ctime_ns.is_some() {
-                self.attr_changing();
-            }
-        }
     }
 
     /// Puts what this mount knows better over `attr` (F2).
@@ -407,6 +399,18 @@ impl Core {
     /// The file of an inode in use.
     pub fn file_if_known(&self, inode: InodeId) -> Option<Rc<File>> {
         self.files.borrow().get(&inode).cloned()
+    }
+
+    /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
+    pub fn observe(self: &Rc<Self>, file: &File, attr: &Attr) {
+        let cached_ctime_ns = file.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
+        if cached_ctime_ns != Some(attr.ctime_ns) {
+            file.capabilities.set(None);
+            if cached_ctime_ns.is_some() {
+                file.attr_changing();
+            }
+            self.prefetch_capabilities(file);
+        }
     }
 
     /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).

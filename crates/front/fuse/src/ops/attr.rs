@@ -53,7 +53,7 @@ impl Core {
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
             done(result.map_err(of_inode).map(|attr| {
                 if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
-                    file.observe(&attr);
+                    core.observe(&file, &attr);
                     file.learn(&attr, now);
                 }
                 core.stat(attr)

@@ -129,7 +129,7 @@ impl Core {
         });
     }
 
-    fn lines(&self, kept: &Directory) -> Lines {
+    fn lines(self: &Rc<Self>, kept: &Directory) -> Lines {
         let line = |entry: &DirEntry| Line {
             inode: entry.inode,
             kind: entry.kind,

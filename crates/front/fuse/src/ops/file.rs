@@ -4,7 +4,7 @@ use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
 use crate::kernel::convert::{FILE_SIZE_MAX, of_inode};
 use crate::kernel::interrupts::Caller;
-use crate::ops::privileges::{CAPABILITY, SetIdBits};
+use crate::ops::privileges::SetIdBits;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
@@ -97,10 +97,7 @@ impl Core {
     fn opened_file(self: &Rc<Self>, file: &Rc<File>, flags: i32, done: Done<Opened>) {
         let handle = self.enter_handle(file, flags);
         let answer = Opened { handle, flags: open_flags(flags) };
-        if flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY {
-            // Ask now, so that the first write need not wait for the metadata servers.
-            self.getxattr(file.inode, CAPABILITY.to_vec(), Box::new(|_| ()));
-        }
+        self.prefetch_capabilities(file);
         // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
         let outdated = self.told(file.inode).is_some_and(|told| told.size != file.size());
         if outdated {
@@ -343,6 +340,7 @@ impl Core {
             if handle.writer && handle.opened_after == file.fences.get() {
                 file.new_writers.set(file.new_writers.get() - 1);
             }
+            file.direct_writers.set(file.direct_writers.get() - u32::from(handle.writer && handle.direct));
             self.drop_handle(&handle.file, handle.writer);
         }
     }

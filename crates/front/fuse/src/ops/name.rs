@@ -103,6 +103,7 @@ impl Core {
         let handle =
             Handle { file: Rc::clone(file), writer, direct, fences, opened_after, losses, used, opener, generation };
         file.new_writers.set(file.new_writers.get() + u32::from(writer));
+        file.direct_writers.set(file.direct_writers.get() + u32::from(writer && direct));
         self.handles.borrow_mut().insert(number, Rc::new(handle));
         number
     }

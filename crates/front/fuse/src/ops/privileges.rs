@@ -88,6 +88,14 @@ impl Core {
         self.set_attributes(inode, set, Box::new(changed));
     }
 
+    /// Asks for the capabilities of a file with a direct writer, so that its next write need not wait for the metadata
+    /// servers.
+    pub fn prefetch_capabilities(self: &Rc<Self>, file: &File) {
+        if file.direct_writers.get() > 0 {
+            self.getxattr(file.inode, CAPABILITY.to_vec(), Box::new(|_| ()));
+        }
+    }
+
     /// Concurrent changes share one query and continue in the order in which they arrived.
     fn remove_capabilities(
         self: &Rc<Self>,

@@ -322,6 +322,26 @@ fn removed_names_do_not_come_back_with_a_listing_begun_before() {
 struct Block([u8; 4096]);
 
 #[test]
+fn a_direct_overwrite_after_fstat_does_not_call_the_metadata_servers() {
+    let cluster = Cluster::start(44);
+    let (Some(mount), Some(other)) = (TestMount::new(&cluster, ""), TestMount::new(&cluster, "")) else { return };
+    let calls_of_overwrite = |name: &str| {
+        fs::write(other.path().join(name), [1; 4096]).expect("write");
+        let path = mount.path().join(name);
+        let direct = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
+        crate::writeback::let_caches_expire();
+        direct.metadata().expect("fstat");
+        // This is answered after any call that the fstat started.
+        fs::metadata(mount.path().join(format!("{name}-absent"))).expect_err("no such file");
+        let before = cluster.calls();
+        direct.write_all_at(&Block([2; 4096]).0, 0).expect("write");
+        cluster.calls() - before
+    };
+    // The periodic report of the modification time may fall into one attempt.
+    assert!(["f", "g", "h"].into_iter().any(|name| calls_of_overwrite(name) == 0));
+}
+
+#[test]
 fn a_direct_write_leaves_nothing_older_in_the_page_cache() {
     let cluster = Cluster::start(32);
     let Some(mount) = TestMount::new(&cluster, "") else { return };
