@@ -42,6 +42,9 @@ each_source 'vstorage://quickstart fuse.cairn _netdev'
 fstab cairn://quickstart fuse.cairn allow-suid,allow-dev
 mount -T fstab -a
 flags rw
+# A second mount fails if it asks for a restriction that the first lacks.
+fails 'without .nosuid,nodev,noexec' mount -t fuse.cairn -o noexec,nosuid cairn://quickstart "$dir"
+fails 'with .allow_other' mount -t fuse.cairn -o allow-suid,allow-dev,noallow_other cairn://quickstart "$dir"
 umount m
 
 # -f mounts nothing, and -s tolerates unknown options.
@@ -80,4 +83,14 @@ each_source 'cairn#quickstart fuse _netdev'
 mount -T fstab "$dir"
 mount -T fstab -o remount,ro "$dir"
 flags ro,nosuid,nodev
+umount m
+
+# The dev and suid that mount.fuse adds have no effect.
+fstab cairn://quickstart fuse.cairn defaults
+mount -T fstab -a
+flags rw,nosuid,nodev
+umount m
+fstab cairn://quickstart fuse.cairn allow-suid
+mount -T fstab -a
+flags rw,nodev
 umount m

@@ -7,7 +7,7 @@ use super::{FOREGROUND, remount, start};
 use crate::context::Context;
 use crate::exit;
 use anyhow::{Result, bail};
-use cairn_fuse::{MountArgs, MountEntry};
+use cairn_fuse::{MountArgs, MountEntry, MountOptions};
 use std::path::Path;
 
 /// How long a mount by mount(8) waits for the metadata servers by default. At boot they may still be starting.
@@ -18,10 +18,14 @@ pub fn run_as_mount_helper() -> Option<i32> {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let (program, arguments) = arguments.split_first()?;
     let own_name = Path::new(program).file_name()?.to_string_lossy();
-    if !own_name.starts_with("mount.") && !is_from_mount_fuse(arguments) {
+    let arguments = if own_name.starts_with("mount.") {
+        arguments.to_vec()
+    } else if is_from_mount_fuse(arguments) {
+        without_dev_and_suid(arguments)
+    } else {
         return None;
-    }
-    match run(&own_name, arguments) {
+    };
+    match run(&own_name, &arguments) {
         Ok(()) => Some(exit::DONE),
         Err(error) => {
             eprintln!("{own_name}: {}", exit::in_words(&error));
@@ -37,6 +41,32 @@ fn is_from_mount_fuse(arguments: &[String]) -> bool {
     let ([source, _, "-o", list] | [source, _, "-o", list, FOREGROUND]) = words[..] else { return false };
     let has = |flag: &str| list.split(',').any(|option| option.strip_prefix("no").unwrap_or(option) == flag);
     source != "mount" && !source.starts_with('-') && has("dev") && has("suid")
+}
+
+/// Removes the `dev` and `suid` that `mount.fuse` adds by default. As with the link, only `allow-dev` and `allow-suid`
+/// enable them.
+fn without_dev_and_suid(arguments: &[String]) -> Vec<String> {
+    let mut arguments = arguments.to_vec();
+    if let [_, _, _, list, ..] = &mut arguments[..] {
+        *list = list.split(',').filter(|option| !matches!(*option, "dev" | "suid")).collect::<Vec<_>>().join(",");
+    }
+    arguments
+}
+
+/// Fails if the existing mount `entry` lacks a restriction that `options` has.
+fn check_restrictions(entry: &MountEntry, options: &MountOptions) -> Result<()> {
+    let dir = options.mountpoint.display();
+    if !options.allow_other && entry.has("allow_other") {
+        bail!("{dir} is already mounted with `allow_other`; unmount it first");
+    }
+    let flags =
+        [("ro", options.read_only), ("nosuid", !options.suid), ("nodev", !options.dev), ("noexec", !options.exec)];
+    let missing = flags.into_iter().filter_map(|(flag, is_wanted)| (is_wanted && !entry.has(flag)).then_some(flag));
+    let missing = missing.collect::<Vec<_>>().join(",");
+    if !missing.is_empty() {
+        bail!("{dir} is already mounted without `{missing}`; use `-o remount,{missing}`");
+    }
+    Ok(())
 }
 
 fn run(own_name: &str, arguments: &[String]) -> Result<()> {
@@ -57,9 +87,7 @@ fn run(own_name: &str, arguments: &[String]) -> Result<()> {
     let dir = options.mountpoint.display();
     let mounted = MountEntry::at(&options.mountpoint).filter(|_| options.mountpoint.is_dir());
     if let Some(entry) = mounted.filter(|entry| entry.cluster(&entry.mountpoint).as_ref() == Some(&cluster)) {
-        if options.read_only && !entry.has("ro") {
-            bail!("{dir} is already mounted read-write; use `-o remount,ro`");
-        }
+        check_restrictions(&entry, &options)?;
         eprintln!("{own_name}: cluster {cluster} is already mounted on {dir}; its options are unchanged");
         return Ok(());
     }
