@@ -6,9 +6,9 @@ use crate::many::run_many;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
     SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
-    SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LOG_LIES,
-    SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW,
-    SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LAYERS,
+    SEEDS_LAYERS_OF, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY,
+    SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use cairn_stdx::planted;
 
@@ -81,6 +81,8 @@ const UPGRADES: (u64, u64) = (SEEDS_SKEW, SEEDS_SKEW_OF);
 const CHANGING_VOLUMES: (u64, u64) = (SEEDS_KEEPER[0], SEEDS_KEEPER_OF);
 /// The log of a metadata server lies on a disk whose flushes do nothing.
 const LYING_LOGS: (u64, u64) = (SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF);
+/// Clients work with snapshots and clones.
+const LAYERS: (u64, u64) = (SEEDS_LAYERS, SEEDS_LAYERS_OF);
 
 /// The planted bugs.
 pub const PLANTED: &[Planted] = &[
@@ -148,6 +150,12 @@ pub const PLANTED: &[Planted] = &[
     among(DISASTERS, bug("recover_trusts_incomplete_copies", Invariant::I21, RARE)),
     exactly(on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10))),
     on_files(bug("remains_stay_past_the_end", Invariant::Files, 40)),
+    exactly(among(LAYERS, bug("zeros_stored_as_holes", Invariant::I13, 100))),
+    exactly(among(LAYERS, bug("discard_without_whiteout", Invariant::I13, 100))),
+    exactly(among(LAYERS, bug("merge_drops_whiteouts", Invariant::I13, 100))),
+    among(LAYERS, bug("merge_ignores_second_child", Invariant::I17, 100)),
+    exactly(among(LAYERS, bug("frozen_read_ignores_fence", Invariant::I7, 100))),
+    among(LAYERS, bug("group_member_does_not_wait", Invariant::I17, 200)),
     exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
 ];
 
@@ -271,7 +279,7 @@ mod tests {
     #[test]
     fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
         use Invariant::*;
-        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I10, I11, I12, I15, I16, I17, I18, I20, I21];
+        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I10, I11, I12, I13, I15, I16, I17, I18, I20, I21];
         for invariant in numbered.into_iter().chain([Files, Volumes, Names, Accounting, Assertion]) {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }

@@ -142,6 +142,19 @@ mod tests {
     }
 
     #[test]
+    fn snapshots_and_clones_keep_their_content() {
+        use crate::scenario::{SEEDS_LAYERS, SEEDS_LAYERS_OF};
+        for seed in (SEEDS_LAYERS..).step_by(SEEDS_LAYERS_OF as usize).take(2) {
+            for faultless in [true, false] {
+                let outcome = run(seed, &Options { faultless, ..Options::default() });
+                assert!(!outcome.is_broken(), "{outcome}");
+                assert!(outcome.plan.contains(" snapshots"), "{outcome}");
+                assert!(!faultless || (outcome.work.0 > 200 && !outcome.plan.contains(" 0 snapshots")), "{outcome}");
+            }
+        }
+    }
+
+    #[test]
     fn metadata_lost_with_all_its_servers_are_found_at_the_chunk_servers() {
         use crate::scenario::{SEEDS_DISASTER, SEEDS_DISASTER_OF};
         for seed in (SEEDS_DISASTER[0]..).step_by(SEEDS_DISASTER_OF as usize).take(8) {

@@ -2,6 +2,7 @@
 
 pub mod file;
 pub mod holders;
+pub mod layers;
 pub mod names;
 pub mod sent;
 pub mod shadow;

@@ -34,6 +34,8 @@ pub struct Sent {
     pub level_max: Option<Level>,
     /// Who sent one, and what.
     pub above_level_max: Option<String>,
+    /// The node that runs jobs.
+    pub agent: Option<NodeIndex>,
     /// The start of a node of which a flush failed: what that process holds is not to be trusted any more.
     untrusted: BTreeMap<NodeIndex, u32>,
     versions: Versions,
@@ -70,6 +72,9 @@ impl Sent {
         if kind == FrameKind::Data {
             if let (Some(conn), Ok(request)) = (conn, DataRequest::decode(prefix, payload_len)) {
                 self.versions.sent(conn, id, &request);
+                if self.agent == Some(node) {
+                    self.versions.sent_by_agent(conn, id);
+                }
             }
             return;
         }
@@ -85,8 +90,10 @@ impl Sent {
         }
         if let Some(Ok(reply)) = reply {
             if let Some(conn) = conn {
-                let held = |chunk| held(process, chunk);
-                if let Err(what) = self.versions.answered(conn, id, reply.status == DataStatus::Ok, held) {
+                let ok = reply.status == DataStatus::Ok;
+                let fence = |volume| process.as_mut()?.as_any().downcast_mut::<CsCore>()?.store().fence(volume);
+                let fenced = if ok { self.versions.check_fence(conn, id, fence) } else { Ok(()) };
+                if let Err(what) = fenced.and(self.versions.answered(conn, id, ok, |chunk| held(process, chunk))) {
                     self.found.get_or_insert((Invariant::I7, format!("{node:?}: {what}")));
                 }
             }

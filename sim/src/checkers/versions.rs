@@ -5,9 +5,14 @@
 //! and what a client asks for is not older than the version under which any copy had taken a write by then. A client
 //! whose lease has passed on without its knowledge may ask a server that was cut off with it: it uses no answer before
 //! the other copies have confirmed that its epoch is the highest.
+//!
+//! A frozen layer has no holder to raise its replicas, so a read of it names a range of versions: from the one at which
+//! the replica joined its set to the current one. It has no lease either, and must be refused by a server whose fence
+//! is above the epoch in the request, which is at most one above that of the layer. Its map may predate the writes
+//! of the job that has the layer's epoch: the job writes only blocks that read the same either way.
 
-use cairn_types::{ChunkId, ChunkVersion, Epoch};
-use cairn_wire::data::{DataOp, DataRequest, FLAG_REPAIR};
+use cairn_types::{ChunkId, ChunkVersion, Epoch, VolumeId};
+use cairn_wire::data::{DataOp, DataRequest, FLAG_FROZEN, FLAG_REPAIR};
 use std::collections::BTreeMap;
 
 /// A copy as its server has it: the version, and whether it is whole.
@@ -17,8 +22,13 @@ pub type Held = Option<(ChunkVersion, bool)>;
 struct Asked {
     chunk: ChunkId,
     version: ChunkVersion,
+    /// The oldest version that may answer.
+    oldest: ChunkVersion,
     epoch: Epoch,
+    /// The data volume, for a read of a frozen layer.
+    frozen: Option<VolumeId>,
     reads: bool,
+    is_agents: bool,
     /// The newest version under which a write was taken when this was sent; not for rebuilds, whose source takes part
     /// in a change of version like any other and may be a moment behind.
     newest: ChunkVersion,
@@ -26,11 +36,18 @@ struct Asked {
     at_first: Held,
 }
 
+/// The first write under the newest version of a chunk.
+#[derive(Clone, Copy)]
+struct Newest {
+    version: ChunkVersion,
+    epoch: Epoch,
+    is_agents: bool,
+}
+
 /// See the module.
 #[derive(Default)]
 pub struct Versions {
-    /// With the epoch of the first write under that version.
-    newest: BTreeMap<ChunkId, (ChunkVersion, Epoch)>,
+    newest: BTreeMap<ChunkId, Newest>,
     /// By connection and number.
     under_way: BTreeMap<(u64, u64), Asked>,
 }
@@ -43,9 +60,21 @@ impl Versions {
         }
         let (chunk, version, reads) = (request.chunk, request.version, request.op == DataOp::Read);
         let epoch = request.epoch;
-        let counts = |newest: &(ChunkVersion, Epoch)| request.flags & FLAG_REPAIR == 0 && newest.1 <= epoch;
-        let newest = self.newest.get(&chunk).copied().filter(counts).map_or(ChunkVersion(0), |newest| newest.0);
-        self.under_way.insert((conn, id), Asked { chunk, version, epoch, reads, newest, at_first: None });
+        let frozen = (request.flags & FLAG_FROZEN != 0).then_some(request.volume);
+        let may_be_missed = |newest: &Newest| frozen.is_some() && newest.is_agents && newest.epoch.0 + 1 == epoch.0;
+        let counts =
+            |newest: &Newest| request.flags & FLAG_REPAIR == 0 && newest.epoch <= epoch && !may_be_missed(newest);
+        let newest = self.newest.get(&chunk).copied().filter(counts).map_or(ChunkVersion(0), |newest| newest.version);
+        let oldest = if frozen.is_some() { ChunkVersion(request.sequence.0) } else { version };
+        self.under_way.insert(
+            (conn, id),
+            Asked { chunk, version, oldest, epoch, frozen, reads, is_agents: false, newest, at_first: None },
+        );
+    }
+
+    /// The request that was just sent is that of an agent.
+    pub fn sent_by_agent(&mut self, conn: u64, id: u64) {
+        self.under_way.entry((conn, id)).and_modify(|asked| asked.is_agents = true);
     }
 
     /// A request arrives where `held` tells what is there of a chunk.
@@ -55,17 +84,34 @@ impl Versions {
         }
     }
 
+    /// A request is about to be answered with success by a server with this `fence` for a volume.
+    ///
+    /// # Errors
+    /// In words, when it reads a frozen layer that may have been rewritten.
+    pub fn check_fence(&self, conn: u64, id: u64, fence: impl FnOnce(VolumeId) -> Option<Epoch>) -> Result<(), String> {
+        let Some(Asked { chunk, epoch, frozen: Some(volume), .. }) = self.under_way.get(&(conn, id)) else {
+            return Ok(());
+        };
+        match fence(*volume) {
+            Some(fence) if fence > *epoch => {
+                Err(format!("{chunk} was read as frozen at {epoch}, behind a fence at {fence}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// A request is answered; `ok` when it was carried out.
     ///
     /// # Errors
     /// In words, when the copy it was read from is not current.
     pub fn answered(&mut self, conn: u64, id: u64, ok: bool, held: impl FnOnce(ChunkId) -> Held) -> Result<(), String> {
         let Some(asked) = self.under_way.remove(&(conn, id)).filter(|_| ok) else { return Ok(()) };
-        let Asked { chunk, version, epoch, reads, newest, at_first } = asked;
+        let Asked { chunk, version, oldest, epoch, reads, is_agents, newest, at_first, .. } = asked;
         if !reads {
-            let known = self.newest.entry(chunk).or_insert((version, epoch));
-            if version > known.0 {
-                *known = (version, epoch);
+            let write = Newest { version, epoch, is_agents };
+            let known = self.newest.entry(chunk).or_insert(write);
+            if version > known.version {
+                *known = write;
             }
             return Ok(());
         }
@@ -74,7 +120,7 @@ impl Versions {
         }
         // The version may have risen, and the copy become whole or been deleted, while the read was under way.
         let (Some(first), Some(last)) = (at_first, held(chunk)) else { return Ok(()) };
-        if first.0 > version || last.0 < version || !(first.1 || last.1) {
+        if first.0 > version || last.0 < oldest || !(first.1 || last.1) {
             return Err(format!("{chunk} was read at {version} from a copy that was {first:?}, then {last:?}"));
         }
         Ok(())
@@ -84,7 +130,7 @@ impl Versions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cairn_types::{Sequence, VolumeId};
+    use cairn_types::Sequence;
 
     fn request(op: DataOp, version: u64, flags: u8) -> DataRequest {
         DataRequest {
@@ -117,6 +163,33 @@ mod tests {
         read(&mut versions, 3, 0, [(2, true), (2, true)]).unwrap_err();
         read(&mut versions, 3, 0, [(4, true), (4, true)]).unwrap_err();
         read(&mut versions, 3, FLAG_REPAIR, [(3, false), (3, false)]).unwrap_err();
+    }
+
+    #[test]
+    fn a_frozen_read_takes_versions_since_the_replica_joined_and_respects_the_fence() {
+        let mut versions = Versions::default();
+        let frozen = DataRequest { sequence: Sequence(2), ..request(DataOp::Read, 3, FLAG_FROZEN) };
+        for (version, is_allowed) in [(1, false), (2, true), (3, true), (4, false)] {
+            versions.sent(1, 2, &frozen);
+            versions.arrived(1, 2, |_| Some((ChunkVersion(version), true)));
+            versions.check_fence(1, 2, |_| Some(Epoch(1))).unwrap();
+            versions.check_fence(1, 2, |_| Some(Epoch(2))).unwrap_err();
+            assert_eq!(versions.answered(1, 2, true, |_| Some((ChunkVersion(version), true))).is_ok(), is_allowed);
+        }
+    }
+
+    #[test]
+    fn a_frozen_read_may_miss_only_the_job_with_the_epoch_of_its_layer() {
+        for (is_agents, epoch, is_allowed) in [(true, 2, true), (true, 3, false), (false, 2, false)] {
+            let mut versions = Versions::default();
+            versions.sent(7, 1, &request(DataOp::Write, 4, 0));
+            if is_agents {
+                versions.sent_by_agent(7, 1);
+            }
+            versions.answered(7, 1, true, |_| None).unwrap();
+            versions.sent(1, 2, &DataRequest { epoch: Epoch(epoch), ..request(DataOp::Read, 3, FLAG_FROZEN) });
+            assert_eq!(versions.answered(1, 2, true, |_| None).is_ok(), is_allowed);
+        }
     }
 
     #[test]

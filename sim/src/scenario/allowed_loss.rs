@@ -8,6 +8,7 @@
 //!   within a second, so power failures that are far apart cannot lose the same write.
 //! - Some replicas lost power, and the next holder opened the volume while none of the others was reachable.
 
+use super::layers::Layers;
 use super::{Scenario, Verdict};
 use crate::scenario::cluster::SimMds;
 use crate::world::SECOND;
@@ -111,6 +112,7 @@ impl AllowedLoss {
 impl Scenario {
     /// Some chunk servers lose power now.
     pub(super) fn power_is_lost(&mut self, which: &[usize]) -> Verdict {
+        self.layers.iter().for_each(Layers::power_is_lost);
         let now = self.now();
         let eras = &mut self.allowed_loss;
         for &index in which {

@@ -39,7 +39,7 @@ pub(super) struct Disaster {
 
 impl Scenario {
     pub(super) fn has_disaster(&self) -> bool {
-        self.fsx.is_none() && is_disaster(self.seed)
+        self.fsx.is_none() && !self.plan.layers && is_disaster(self.seed)
     }
 
     /// Half of the disasters find a backup: the image of the leader amid the faults, which is what a backup reads.

@@ -215,7 +215,7 @@ impl Scenario {
         Ok(())
     }
 
-    fn pause(&mut self, node: NodeIndex) {
+    pub(super) fn pause(&mut self, node: NodeIndex) {
         if self.cluster.is_running(node) && !self.cluster.world.nodes[node.0].paused {
             self.disturb(node);
             self.cluster.world.pause(node, true);
@@ -711,7 +711,7 @@ impl Scenario {
         }
     }
 
-    fn cut_power(&mut self, which: &[usize]) -> Verdict {
+    pub(super) fn cut_power(&mut self, which: &[usize]) -> Verdict {
         self.power_is_lost(which)?;
         for &index in which {
             let node = self.cluster.cs[index].node;

@@ -823,6 +823,7 @@ impl Scenario {
         self.loads[client].died();
         self.keeper.died(self.now(), client);
         self.mount_died(client);
+        self.layers.iter_mut().for_each(|layers| layers.client_died(client));
         (0..self.volumes.len()).try_for_each(|volume| self.holder_left(client, volume))
     }
 

@@ -12,6 +12,7 @@ mod faults;
 mod faulty_disk;
 mod faulty_log;
 mod fsx;
+mod layers;
 mod load;
 mod logs;
 mod members;
@@ -44,14 +45,15 @@ pub(crate) use faulty_disk::{SEEDS_MISDIRECTED, SEEDS_STALE, SEEDS_WRONG_OF};
 use faulty_log::FaultyLog;
 pub(crate) use faulty_log::{SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF};
 use fsx::Fsx;
+use layers::Layers;
 use load::{Load, Pending};
 use members::Members;
 pub(crate) use members::{SEEDS_DRAINED, SEEDS_REPLACED_OF};
 use plan::Plan;
 pub(crate) use plan::{
     SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FRESH_COUNT, SEEDS_FRESH_FROM, SEEDS_FULL, SEEDS_FULL_MDS,
-    SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_MEMBERS, SEEDS_NO_WITNESS, SEEDS_OF,
-    SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
+    SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LAYERS, SEEDS_LAYERS_OF, SEEDS_MEMBERS,
+    SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
 };
 use skew::Skew;
 use std::cell::RefCell;
@@ -70,6 +72,9 @@ const LOOK_EVERY: u64 = 50 * MS;
 const TOKEN_LOOK: u64 = 0;
 const TOKEN_FAULT: u64 = 1;
 const TOKEN_SKEW: u64 = 2;
+/// A timer of the tasks in seeds with layers, and a fault that is aimed at one of their clients.
+const TOKEN_TASKS: u64 = 3;
+const TOKEN_AIMED: u64 = 4;
 const TOKEN_CLIENT: u64 = 16;
 const TOKEN_NAMES: u64 = 512;
 const TOKEN_RESTORE: u64 = 1024;
@@ -137,6 +142,8 @@ pub(crate) struct Scenario {
     keeper: VolumeAdmin,
     /// Files that clients work on, in runs of that kind.
     fsx: Option<Fsx>,
+    /// The work with snapshots and clones, in runs of that kind.
+    layers: Option<Layers>,
     chaos: bool,
     /// The faults are over, and clients make room.
     draining: bool,
@@ -151,6 +158,7 @@ impl Scenario {
         let rng = Rng::new(seed);
         let plan = match options.fsx {
             true => Plan::draw_files(seed, &mut rng.split(16), options.faultless),
+            false if plan::has_layers(seed) => Plan::draw_layers(seed, &mut rng.split(23), options.faultless),
             false => Plan::draw(seed, &mut rng.split(11), options.faultless),
         };
         let mut cluster = Cluster::new(seed, plan.shape.clone(), rng.split(12));
@@ -190,6 +198,7 @@ impl Scenario {
             disaster: Disaster::default(),
             keeper,
             fsx: options.fsx.then(|| Fsx::new(rng.split(17))),
+            layers: None,
             chaos: false,
             draining: false,
             digests: BTreeMap::new(),
@@ -207,6 +216,8 @@ impl Scenario {
         self.begin_to_keep();
         if self.fsx.is_some() {
             self.start_files();
+        } else if self.plan.layers {
+            self.start_layers();
         } else {
             // The keeper, which is the last one, does something else.
             let clients = self.loads.len() - usize::from(self.plan.keeper);
@@ -244,15 +255,18 @@ impl Scenario {
     pub fn outcome(self, broken: Option<Broken>) -> Outcome {
         let world = &self.cluster.world;
         let recent = if broken.is_some() { world.recent.iter().cloned().collect() } else { Vec::new() };
+        let on_volumes = (self.shadow.writes_acknowledged, self.shadow.blocks_read);
+        let on_volumes = self.layers.as_ref().map_or(on_volumes, Layers::work);
+        let layers = self.layers.as_ref().map_or(String::new(), |layers| format!(", {}", layers.describe()));
         Outcome {
             seed: self.seed,
             virtual_ns: world.now() - 1_000 * SECOND,
             steps: world.steps,
             trace: world.trace_hash(),
-            work: self.fsx.as_ref().map_or((self.shadow.writes_acknowledged, self.shadow.blocks_read), Fsx::work),
+            work: self.fsx.as_ref().map_or(on_volumes, Fsx::work),
             fsx: self.fsx.is_some(),
             names_not_judged: self.names_not_judged,
-            plan: self.plan.describe(),
+            plan: self.plan.describe() + &layers,
             broken,
             recent,
         }
@@ -304,6 +318,9 @@ impl Scenario {
             TOKEN_LOOK => self.look(),
             TOKEN_FAULT => self.next_fault(),
             TOKEN_SKEW => self.next_of_skew(),
+            // The tasks have run by now.
+            TOKEN_TASKS => Ok(()),
+            TOKEN_AIMED..TOKEN_CLIENT => self.aim_at((token - TOKEN_AIMED) as usize),
             TOKEN_NAMES..TOKEN_RESTORE if self.fsx.is_some() => {
                 self.tick_mount((token - TOKEN_NAMES) as usize);
                 Ok(())
@@ -352,6 +369,7 @@ impl Scenario {
             }
         }
         self.follow_heirs();
+        self.check_layer_metadata();
         self.check_levels()?;
         self.tend_members()?;
         self.tend_volumes()?;
@@ -376,6 +394,9 @@ impl Scenario {
     /// Takes what the clients finished.
     fn collect(&mut self) -> Verdict {
         for client in 0..=self.cluster.clients.len() {
+            if self.run_tasks(client)? {
+                continue;
+            }
             let Some(node) = self.cluster.clients.get(client).copied().or(self.cluster.operator) else { continue };
             let completions = self.cluster.world.inspect::<ClientCore, _>(node, ClientCore::take_completions);
             for completion in completions.into_iter().flatten() {

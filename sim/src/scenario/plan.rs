@@ -79,6 +79,33 @@ pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
 pub(crate) const SEEDS_FRESH_COUNT: u64 = 1 << 48;
 const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh seeds must run the current level");
 
+/// From this seed on, every eleventh works with snapshots and clones, whatever its other remainders are.
+pub(crate) const SEEDS_LAYERS: u64 = LEVELS[1].0;
+pub(crate) const SEEDS_LAYERS_OF: u64 = 11;
+
+/// The faults of those seeds. None of them destroys flushed data.
+const WITH_LAYERS: [FaultKind; 19] = [
+    FaultKind::KillCs,
+    FaultKind::KillMds,
+    FaultKind::KillClient,
+    FaultKind::CutCs,
+    FaultKind::CutMds,
+    FaultKind::CutAll,
+    FaultKind::CutHost,
+    FaultKind::Partition,
+    FaultKind::OneWay,
+    FaultKind::PartialPartition,
+    FaultKind::Island,
+    FaultKind::Reset,
+    FaultKind::Pause,
+    FaultKind::SleepClient,
+    FaultKind::Revoke,
+    FaultKind::Clock,
+    FaultKind::SlowDisk,
+    FaultKind::LateLink,
+    FaultKind::Members,
+];
+
 /// Seeds with these remainders have hosts that lose power, islands, flushes that fail before a cut, old copies of
 /// disks, small disks, or changes of membership. No draw decides it, so that the seeds of the regression list that have
 /// no such remainder stay what they were.
@@ -229,6 +256,8 @@ pub(super) struct Plan {
     pub witnesses_die: bool,
     /// Servers come and go beside faults that leave no disk to spare: none is wiped.
     pub keeps_disks: bool,
+    /// Clients work with snapshots and clones.
+    pub layers: bool,
 }
 
 /// The files of a seed.
@@ -251,6 +280,11 @@ fn cache_bytes(seed: u64) -> u64 {
 fn levels(seed: u64) -> (Level, Level) {
     let (_, older, newer) = LEVELS.into_iter().rfind(|(from, ..)| seed >= *from).expect("the first range starts at 0");
     (older, newer)
+}
+
+/// True when the clients of a seed work with snapshots and clones.
+pub(super) fn has_layers(seed: u64) -> bool {
+    seed.checked_sub(SEEDS_LAYERS).is_some_and(|nth| nth.is_multiple_of(SEEDS_LAYERS_OF))
 }
 
 /// Virtual time for which files are worked on.
@@ -278,6 +312,31 @@ impl Plan {
         plan.chaos_ns = FILES_NS;
         plan.fault_every = *rng.choose(&[2 * SECOND, 6 * SECOND, 20 * SECOND]).expect("not empty");
         plan.think = *rng.choose(&[20 * MS, 60 * MS, 100 * MS]).expect("not empty");
+        plan
+    }
+
+    /// Two small volumes for the workload of [`crate::layers`]. Clients die in most seeds.
+    pub fn draw_layers(seed: u64, rng: &mut Rng, faultless: bool) -> Self {
+        let mut plan = Self::draw(seed, &mut rng.split(1), true);
+        (plan.layers, plan.keeper, plan.keeps_disks) = (true, false, true);
+        (plan.shape.clients, plan.shape.level) = (crate::layers::CLIENTS, plan.shape.newer);
+        plan.shape.mds = plan.shape.mds.min(3);
+        let size = *rng.choose(&crate::layers::SIZES).expect("not empty");
+        plan.volumes = vec![VolumePlan { size, unit: 512, ..plan.volumes[0] }; 2];
+        // Without faults no operation may fail, which faults would excuse.
+        if !faultless && rng.chance(7, 8) {
+            plan.faults = WITH_LAYERS.to_vec();
+            rng.shuffle(&mut plan.faults);
+            plan.faults.truncate(rng.range(1, 6) as usize);
+            plan.faults.extend(rng.chance(1, 2).then_some(FaultKind::KillClient));
+            plan.faults.extend(rng.chance(1, 3).then_some(FaultKind::CutHost));
+        }
+        plan.chaos_ns = rng.range(25 * SECOND, 50 * SECOND);
+        // A cluster that is mostly down takes few snapshots.
+        if rng.chance(4, 5) {
+            plan.down_max = plan.down_max.min(3 * SECOND);
+        }
+        plan.fault_every = *rng.choose(&[2 * SECOND, 6 * SECOND, 12 * SECOND]).expect("not empty");
         plan
     }
 
@@ -346,6 +405,7 @@ impl Plan {
             keeper: false,
             witnesses_die: false,
             keeps_disks: false,
+            layers: false,
         };
         if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {

@@ -23,6 +23,10 @@ const TOLD_WITHIN: u64 = 60 * SECOND;
 
 impl Scenario {
     pub(super) fn verify(&mut self) -> Verdict {
+        if self.plan.layers {
+            let reader = self.finish_layers()?;
+            return self.verify_at_rest(reader);
+        }
         self.send_clients_home()?;
         let reader = self.add_load();
         if self.fsx.is_some() {
@@ -255,7 +259,7 @@ impl Scenario {
         None
     }
 
-    fn map_entries(&mut self, node: NodeIndex) -> Vec<ChunkEntry> {
+    pub(super) fn map_entries(&mut self, node: NodeIndex) -> Vec<ChunkEntry> {
         let mut all = Vec::new();
         for volume in &self.volumes {
             let request = MdsRequest::ChunkMap { volume: volume.info.volume, index: 0, limit: 64 };
