@@ -156,6 +156,8 @@ pub const PLANTED: &[Planted] = &[
     among(LAYERS, bug("merge_ignores_second_child", Invariant::I17, 100)),
     exactly(among(LAYERS, bug("frozen_read_ignores_fence", Invariant::I7, 100))),
     among(LAYERS, bug("group_member_does_not_wait", Invariant::I17, 200)),
+    among(LAYERS, bug("cut_does_not_drain", Invariant::I17, 400)),
+    among(LAYERS, bug("snapshot_frozen_before_flush", Invariant::Accounting, 600)),
     exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
 ];
 

@@ -7,7 +7,7 @@ use crate::cluster::Backoff;
 use crate::read::View;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
 use cairn_env::{Buf, BufMut};
-use cairn_stdx::{FixedMap, RangeLocks, planted};
+use cairn_stdx::{FixedMap, RangeLocks};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration};
 use std::ops::Range;
 use std::rc::Rc;
@@ -149,7 +149,7 @@ impl Shared {
             let head: &crate::open_layer::OpenLayer = head;
             !self.cluster.backend().is_served() || head.lease.is_fenced()
         };
-        if let Some(head) = view.open.first().filter(is_in_doubt).filter(|_| !planted!("read_below_head_unverified")) {
+        if let Some(head) = view.open.first().filter(is_in_doubt) {
             match Box::pin(head.read(HEADER_BLOCK..HEADER_BLOCK + 1)).await {
                 Err(error) if !error.is_damaged() => return Err(error),
                 _ => {}
@@ -194,7 +194,7 @@ impl Shared {
         if let Err(error) = self.ended() {
             return done(Err(error.into()));
         }
-        if view.open.len() == 1 && !self.lost_writes.get() || planted!("flush_forgets_old_head") {
+        if view.open.len() == 1 && !self.lost_writes.get() {
             return view.open[0].lease.submit(BlockOp::Flush, done);
         }
         let shared = Rc::clone(self);
