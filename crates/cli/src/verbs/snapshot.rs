@@ -150,7 +150,10 @@ fn create(context: &Context, words: &[String], group: bool) -> Result<()> {
             }
         }
         let snapshots = cluster.create_snapshots(&volumes, name).await?;
-        if group { list::print_many(context, &snapshots) } else { list::print_one(context, &snapshots[0]) }
+        if group && context.json() {
+            return list::print_many(context, &snapshots);
+        }
+        snapshots.iter().try_for_each(|snapshot| list::print_one(context, snapshot))
     })
 }
 

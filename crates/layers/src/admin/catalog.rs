@@ -31,9 +31,13 @@ impl Target {
 impl Cluster {
     /// The volume with this name, id or global id.
     pub async fn volume(&self, name: &str) -> Result<VolumeInfo, Error> {
-        match self.call(MdsRequest::VolumeGet { name: name.to_owned() }).await? {
-            MdsReply::Volume(info) => Ok(info),
-            other => Err(Error::unexpected(&other)),
+        match self.call(MdsRequest::VolumeGet { name: name.to_owned() }).await {
+            Ok(MdsReply::Volume(info)) => Ok(info),
+            Ok(other) => Err(Error::unexpected(&other)),
+            Err(error) if error.is_not_found() && name.contains('@') => {
+                Err(MdsError::NotFound(format!("volume `{name}` (as opposed to a snapshot of that name)")).into())
+            }
+            Err(error) => Err(error),
         }
     }
 

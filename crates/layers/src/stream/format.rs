@@ -106,7 +106,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     pub async fn begin(input: R) -> Result<(Self, Begin), Error> {
         let (mut reader, mut magic, mut version) =
             (Self { input, checksum: 0, position: 0, rest: 0..0 }, [0; 8], [0; 4]);
-        match reader.fill(&mut magic).await {
+        if reader.input.read(&mut magic[..1]).await? == 0 {
+            return Err(refused("it is empty"));
+        }
+        reader.position = 1;
+        match reader.fill(&mut magic[1..]).await {
             Ok(()) if magic == MAGIC => reader.fill(&mut version).await?,
             Ok(()) | Err(Error::Stream(_)) => return Err(refused("it was not written by `cairn snapshot send`")),
             Err(error) => return Err(error),

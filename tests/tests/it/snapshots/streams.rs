@@ -26,6 +26,7 @@ fn full_and_incremental_streams_reproduce_snapshots_and_bad_ones_leave_nothing()
             (&good[..good.len() / 2], "truncated"),
             (&good[..good.len() - 32], "truncated"),
             (&flipped[..], "damaged"),
+            (&[][..], "empty"),
             (&b"QFI\xfb and the rest of a qcow2 image"[..], "not written by"),
         ];
         for (bytes, why) in cases {

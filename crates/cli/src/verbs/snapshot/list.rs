@@ -64,7 +64,8 @@ pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Resul
         snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
     let mut lines = vec![format!("{:<32} {:>10}  {:<20}  {:<8}  PARENT", "SNAPSHOT", "SIZE", "CREATED", "STATE")];
     for snapshot in snapshots {
-        let parent = snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(not listed)", String::as_str));
+        let parent =
+            snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
         let (size, created) = (format_size(snapshot.size), format_time(snapshot.label.created_ns));
         lines.push(format!(
             "{:<32} {size:>10}  {created:<20}  {:<8}  {parent}",
