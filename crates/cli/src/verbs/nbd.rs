@@ -122,6 +122,11 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
     }
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
     let server = NbdServer::with_config(exports, config);
+    // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
+    let mut stop = std::pin::pin!(stop_signal());
+    if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
+        return stopped;
+    }
     for addr in addrs {
         let listener = tokio::net::TcpListener::bind(addr)
             .await
@@ -140,8 +145,8 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
     }
     let revoked = tokio::select! {
         biased;
-        stop = stop_signal() => {
-            stop?;
+        stopped = stop => {
+            stopped?;
             // The client flushes and gives the leases back as it closes, and knows when to give up: nobody else waits
             // here for a cluster that may be gone.
             keepers.abort_all();

@@ -185,7 +185,7 @@ fn silent_peers_cannot_keep_others_out() {
         Host::client(identity(CLIENT)).link(server.addr).await;
         silent[0].closed().await;
         assert!(
-            server.log.borrow().iter().any(|line| line.contains("the oldest is dropped")),
+            server.log.borrow().iter().any(|line| line.contains("closing the oldest")),
             "{:?}",
             server.log.borrow()
         );
