@@ -34,9 +34,9 @@ const LISTED_SNAPSHOTS: usize = 5_000;
 /// Runs the suite, always in a quickstart cluster of its own: it leaves 100,000 volumes behind.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     if !suite::is_in_own_quickstart() {
-        return suite::run_in_quickstart(context, args, &["--no-mount"], &["bench", "--suite", "snapshots"]);
+        let options = ["--no-mount", "--cs-size", "6G"];
+        return suite::run_in_quickstart(context, args, &options, &["bench", "--suite", "snapshots"]);
     }
-    suite::wait_until_settled();
     super::awake::hold();
     let mut lines = context.with_cluster(async |client, cluster| {
         let mut lines = plain_lines(client, cluster).await?;
