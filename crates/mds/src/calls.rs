@@ -6,6 +6,7 @@ use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::FixedMap;
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
+use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 use std::collections::{BTreeMap, VecDeque};
@@ -173,6 +174,9 @@ impl<B: Base> MdsCore<B> {
                 let answer = self.state_page(now, token, page);
                 send_answer(asked, &answer, effects);
             }
+            MdsRequest::Service(
+                ServiceRequest::Changes { .. } | ServiceRequest::Report { .. } | ServiceRequest::Reports { .. },
+            ) => self.unlogged_service_call(now, asked, call.request, effects),
             MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
             request if request.is_read() && self.state_lost => {
@@ -195,6 +199,26 @@ impl<B: Base> MdsCore<B> {
             }
             _ => self.propose_call(now, asked, call, effects),
         }
+    }
+
+    /// The leader answers these from its memory. They need no read index: a stale answer is only a late one.
+    fn unlogged_service_call(&mut self, now: Now, asked: Asked, request: MdsRequest, effects: &mut Effects) {
+        let answer = match request {
+            _ if !self.leading => Err(self.not_leader()),
+            request if let Some(why) = self.needs_finalize(&request) => Err(MdsError::Refused(why)),
+            MdsRequest::Service(ServiceRequest::Changes { after }) => {
+                let at = (self.applied, self.consensus.status().last);
+                return self.feed.subscribe(now.mono, asked, after, at, effects);
+            }
+            MdsRequest::Service(ServiceRequest::Report { source, body }) => {
+                self.reports.put(now.mono, self.consensus.status().term, source, body).map(|()| MdsReply::Done)
+            }
+            MdsRequest::Service(ServiceRequest::Reports { after }) => {
+                Ok(MdsReply::Service(self.reports.page(now.mono, after)))
+            }
+            _ => unreachable!("only unlogged requests come here"),
+        };
+        send_answer(asked, &answer, effects);
     }
 
     /// Refuses removals that would cost the majority. A refusal tells the operator that the server stays, but the call

@@ -4,11 +4,13 @@ use crate::backup::Backups;
 use crate::base::{Base, BaseError};
 use crate::calls::Calls;
 use crate::checkpoint::{Checkpoint, decode_members};
+use crate::feed::Feed;
 use crate::free_space::FreeSpace;
 use crate::group::Group;
 use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
 use crate::probe::Probes;
+use crate::reports::Reports;
 use cairn_consensus::{Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
 use cairn_meta::{Command, CommandError, Meta, MetaEffect};
@@ -65,6 +67,8 @@ pub struct MdsCore<B: Base> {
     pub(crate) backups: Backups,
     pub(crate) rooms: FreeSpace,
     pub(crate) probes: Probes,
+    pub(crate) feed: Feed,
+    pub(crate) reports: Reports,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
@@ -92,6 +96,8 @@ impl<B: Base> MdsCore<B> {
             backups: Backups::default(),
             rooms: FreeSpace::default(),
             probes: Probes::default(),
+            feed: Feed::starting_at(applied),
+            reports: Reports::default(),
             leading: false,
             state_lost: false,
             applied,
@@ -206,6 +212,7 @@ impl<B: Base> MdsCore<B> {
             self.image_prepared(&meta, effects);
         }
         self.answer_reads(now, effects);
+        self.feed.wake(now.mono, self.applied, effects);
         self.out = out;
     }
 
@@ -309,6 +316,7 @@ impl<B: Base> MdsCore<B> {
                 let (level, command) = command.expect("decoded above");
                 let moves = matches!(command, Command::MdsMoved { .. });
                 let applied = self.meta.apply(committed.index, level, command);
+                self.feed.record(committed.index, self.meta.take_changes());
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
                     self.refresh_group();
@@ -417,6 +425,7 @@ impl<B: Base> MdsCore<B> {
         }
         if self.leader_tasks.due(now.mono, DUTY_PERIOD) {
             self.backups.look(now.mono);
+            self.reports.expire(now.mono);
             self.probes.look(now.mono, effects);
             self.look_at_checkpoint(effects);
             self.look_at_images(effects);

@@ -333,6 +333,7 @@ impl<B: Base> MdsCore<B> {
                     return self.cannot_go_on();
                 }
                 self.applied = receiving.meta.index;
+                self.feed.skip_to(self.applied);
                 self.state_lost = false;
                 effects.log.push(format!("the metadata image at index {} is installed", receiving.meta.index));
                 self.refresh_group();

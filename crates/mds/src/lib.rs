@@ -16,6 +16,7 @@ mod calls;
 mod checkpoint;
 pub mod core;
 pub mod disaster;
+mod feed;
 mod free_space;
 mod group;
 mod image;
@@ -25,6 +26,7 @@ mod leader_tasks;
 mod levels;
 mod probe;
 pub mod redb_base;
+mod reports;
 pub mod repository;
 pub mod shell;
 

@@ -29,6 +29,7 @@ mod namespace;
 mod nodes;
 pub mod recover;
 mod redundancy;
+mod services;
 mod state;
 mod storage;
 mod userkv;

@@ -12,6 +12,7 @@ use crate::storage::schema::Record;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
+use cairn_wire::mds::services::{Change, ServiceRequest};
 use cairn_wire::mds::{Call, CsState, MdsCondition, MdsError, MdsReply, MdsRequest, Push};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -73,6 +74,8 @@ pub struct Meta<K> {
     /// Where the orders to chunk servers are.
     pub(crate) orders: OrderIndex,
     effects: Vec<MetaEffect>,
+    /// What the last command changed.
+    pub(crate) changes: BTreeSet<Change>,
     map_pushes: BTreeSet<(ClientId, VolumeId)>,
     order_pushes: BTreeSet<CsId>,
     /// Changes made by the command being applied: a refused call makes none.
@@ -116,6 +119,7 @@ impl<K: Kv> Meta<K> {
             queue_heads: QueueHeads::default(),
             orders: OrderIndex::default(),
             effects: Vec::new(),
+            changes: BTreeSet::new(),
             map_pushes: BTreeSet::new(),
             order_pushes: BTreeSet::new(),
             writes: 0,
@@ -174,6 +178,7 @@ impl<K: Kv> Meta<K> {
         assert!(index > self.globals.applied, "index {index} after {}", self.globals.applied);
         self.globals.applied = index;
         self.writes = 0;
+        self.changes.clear();
         let reply = self.dispatch(level, command);
         if std::mem::take(&mut self.swept) {
             self.run_sweeps(sweep_inline());
@@ -306,7 +311,7 @@ impl<K: Kv> Meta<K> {
             AttributesSet { inode, pairs } => self.attributes_set(inode, &pairs, now_ns),
             VolumeCreate { name, size, options } => self.volume_create(name, size, &options, now_ns),
             VolumeResize { volume, size, shrink } => self.volume_resize(client, volume, size, shrink, now_ns),
-            VolumeDelete { volume } => self.volume_delete(volume),
+            VolumeDelete { volume } => self.volume_delete(volume).inspect(|_| self.note(Change::Volume(volume))),
             VolumeRename { volume, name } => self.volume_rename(volume, name, now_ns),
             LeaseAcquire { volume, mode } => {
                 self.refuse_if_layered(volume)?;
@@ -315,6 +320,7 @@ impl<K: Kv> Meta<K> {
             Layer(request) => self.layer_call(client, request),
             Catalog(request) => self.catalog_call(request, now_ns),
             Job(request) => self.job_call(client, request),
+            Service(ServiceRequest::Commit(transaction)) => self.service_commit(client, transaction),
             LeaseRelease { leases } => self.lease_release(client, &leases),
             ChunkAllocate { volume, epoch, indexes } => self.chunk_allocate(client, volume, epoch, &indexes),
             ReplicaFailed { volume, epoch, cs, chunks, answering } => {
@@ -337,7 +343,7 @@ impl<K: Kv> Meta<K> {
             }
             CsReport { cs, after, chunks, last } => self.cs_report(cs, after, &chunks, last),
             CsRemove { cs, force, cancel } => self.cs_remove(cs, force, cancel),
-            ConfigSet { pairs } => self.config_set(client, &pairs),
+            ConfigSet { pairs } => self.config_set(client, &pairs).inspect(|_| self.note(Change::Config)),
             MdsAdd { addr, repository, nonce } => self.mds_add(addr, repository, nonce),
             MdsRemove { mds } => self.mds_remove(mds),
             KvPut { key, value, expected } => self.user_put(&key, value, expected),
@@ -372,6 +378,7 @@ impl<K: Kv> Meta<K> {
             Layer(request) => self.layer_query(request),
             Catalog(request) => self.catalog_query(request),
             Job(request) => self.job_query(request),
+            Service(request) => self.service_query(request),
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
             Topology => Ok(self.topology()),
@@ -465,6 +472,7 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) {
         self.writes += 1;
         self.globals.digest = mix(mix(self.globals.digest, crc64(key)), crc64(&value));
+        self.note_row(key);
         self.kv.put(key, value);
     }
 
@@ -476,6 +484,7 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn delete(&mut self, key: &[u8]) {
         self.writes += 1;
         self.globals.digest = mix(self.globals.digest, crc64(key));
+        self.note_row(key);
         self.kv.delete(key);
     }
 
@@ -509,6 +518,7 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn put_inode(&mut self, inode: InodeId, record: &Inode) {
+        self.note_inode(inode, record);
         self.put_record(&keys::inode(inode), record);
     }
 
@@ -537,6 +547,7 @@ impl<K: Kv> Meta<K> {
         self.domains.take();
         self.slots.take();
         self.globals.topology_revision += 1;
+        self.note(Change::Servers);
         let effect = MetaEffect::Push { to: Recipient::Everyone, push: Push::TopologyChanged };
         if !self.effects.contains(&effect) {
             self.effects.push(effect);

@@ -14,6 +14,7 @@ pub mod jobs;
 pub mod layers;
 mod reply;
 mod request;
+pub mod services;
 mod types;
 
 pub use error::MdsError;

@@ -20,6 +20,7 @@ use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, Layer, VolumeExtras};
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{LayerReply, LayerRequest, LayerState};
+use cairn_wire::mds::services::Change;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
 
 fn reply(reply: LayerReply) -> Answer {
@@ -136,6 +137,12 @@ impl<K: Kv> Meta<K> {
         let (before, after) = (old.as_ref().map_or(Vec::new(), entries), new.map_or(Vec::new(), entries));
         before.iter().filter(|key| !after.contains(key)).for_each(|key| self.delete(key));
         after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_row(key, &id));
+        for layer in old.iter().chain(new) {
+            self.note(Change::Volume(layer.volume));
+            if layer.snapshot.is_some() {
+                self.note(Change::Snapshots(layer.volume));
+            }
+        }
         let (old_data, new_data) = (old.map(|layer| layer.data), new.map(|layer| layer.data));
         if old_data != new_data {
             old_data.into_iter().for_each(|data| self.delete(&keys::one(keys::DATA_ROLE, data.0)));

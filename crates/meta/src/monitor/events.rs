@@ -4,6 +4,7 @@ use crate::command::MetaEffect;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use cairn_wire::mds::services::Change;
 use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 
 impl<K: Kv> Meta<K> {
@@ -22,6 +23,7 @@ impl<K: Kv> Meta<K> {
                 }
             }
         });
+        self.note(Change::Event(number));
         self.effect(MetaEffect::Event(event));
     }
 

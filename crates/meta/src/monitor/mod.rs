@@ -1,5 +1,6 @@
 //! What operators see: the event log and the cluster summary.
 
+mod changes;
 pub(crate) mod events;
 pub(crate) mod health_events;
 pub(crate) mod stat;

@@ -10,6 +10,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Session, SessionState};
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, HostId, InodeId, VolumeId};
+use cairn_wire::mds::services::Change;
 use cairn_wire::mds::{CALL_WINDOW, Call, MdsError, MdsReply, MdsRequest, SESSION_TERM, SessionKind, Severity};
 use std::collections::BTreeMap;
 
@@ -57,6 +58,7 @@ impl<K: Kv> Meta<K> {
                     dirty: true,
                 };
                 self.sessions.insert(client, session);
+                self.note(Change::Clients);
                 self.changed();
                 self.digest(&client.0.to_le_bytes());
                 client
@@ -180,12 +182,13 @@ impl<K: Kv> Meta<K> {
         session.state = state;
         session.replies.clear();
         session.dirty = true;
+        self.note(Change::Clients);
         self.changed();
         self.digest(&client.0.to_le_bytes());
     }
 
-    /// Clears away at most `limit` leases and handles of a session whose leases are void, and the session itself when
-    /// nothing is left. Returns how many.
+    /// Clears away at most `limit` leases, handles and ephemeral keys of a session whose leases are void, and the
+    /// session itself when nothing is left. Returns how many.
     pub(crate) fn session_clear(&mut self, client: ClientId, limit: usize) -> usize {
         let prefix = keys::one(keys::LEASE, client.0);
         let leases = self.kv.scan(&prefix, &keys::after(&prefix), limit);
@@ -205,12 +208,14 @@ impl<K: Kv> Meta<K> {
         for (key, _) in &handles {
             self.drop_handles(client, InodeId(keys::number(key, 9)));
         }
-        if leases.len() + handles.len() < limit {
+        let mut cleared = leases.len() + handles.len();
+        cleared += self.clear_ephemeral_keys(client, limit - cleared);
+        if cleared < limit {
             self.sessions.remove(&client);
             self.changed();
             self.kv.delete(&keys::one(keys::SESSION, client.0));
         }
-        leases.len() + handles.len()
+        cleared
     }
 
     /// True while a session may call; the shell renews it without a log entry.

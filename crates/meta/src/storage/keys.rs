@@ -97,6 +97,10 @@ pub const UNFINISHED_JOB: u8 = b'q';
 pub const TEMPLATE: u8 = b'm';
 /// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is.
 pub const RELOCATE: u8 = b'g';
+/// Key of the services' table: key.
+pub const SERVICE: u8 = b'y';
+/// Ephemeral key of the services' table: session, key.
+pub const EPHEMERAL: u8 = b'z';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! The list of all types that are stored as records. The schema lock walks it: see `docs/design/upgrades.md`.
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
-use super::versioned::{Cut, DataRole, Job, Layer, VolumeExtras};
+use super::versioned::{Cut, DataRole, Job, Layer, ServiceValue, VolumeExtras};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::nodes::{lineage::Known, removal::Survey};
 use crate::redundancy::out_of_space::Usage;
@@ -72,6 +72,7 @@ records! {
     Job,
     Layer,
     LayerId,
+    ServiceValue,
     Settings,
     VolumeExtras,
     // The cursor of a relocation.

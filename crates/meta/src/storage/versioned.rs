@@ -115,6 +115,17 @@ pub struct Job {
     pub again: bool,
 }
 
+/// The value of a key of the services' table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceValue {
+    /// The bytes that the service stored.
+    pub value: Vec<u8>,
+    /// The log index of the transaction that wrote it.
+    pub revision: u64,
+    /// The session with which an ephemeral key disappears.
+    pub owner: Option<ClientId>,
+}
+
 /// Decodes a record that [`Meta::put_row`] wrote.
 pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> T {
     let (version, body) = bytes.split_first().expect("a record of the metadata state is damaged");

@@ -200,4 +200,6 @@ pub enum MdsReply {
     Catalog(catalog::CatalogReply),
     /// About jobs.
     Job(jobs::JobReply),
+    /// About the key-value table of the services, changes and metric reports.
+    Service(services::ServiceReply),
 }

@@ -552,6 +552,8 @@ pub enum MdsRequest {
     Catalog(catalog::CatalogRequest),
     /// Jobs of agents. Of [`Level::SERVICES`].
     Job(jobs::JobRequest),
+    /// The key-value table of the services, the change feed and metric reports. Of [`Level::SERVICES`].
+    Service(services::ServiceRequest),
 }
 
 impl MdsRequest {
@@ -566,7 +568,7 @@ impl MdsRequest {
             | Self::VolumesGone { .. }
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
-            Self::Layer(_) | Self::Catalog(_) | Self::Job(_) => Level::SERVICES,
+            Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) => Level::SERVICES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -661,6 +663,7 @@ impl MdsRequest {
             Layer(request) => return request.is_read(),
             Catalog(request) => return request.is_read(),
             Job(request) => return request.is_read(),
+            Service(request) => return request.is_read(),
             _ => {}
         }
         matches!(

@@ -43,6 +43,10 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::layers::LayerReply,
         cairn_wire::mds::layers::LayerRequest,
         cairn_wire::mds::layers::LayerState,
+        cairn_wire::mds::services::Change,
+        cairn_wire::mds::services::ServiceReply,
+        cairn_wire::mds::services::ServiceRequest,
+        cairn_wire::mds::services::Write,
 
         auth::AuthError,
         auth::Challenge,

@@ -1,0 +1,98 @@
+//! The latest metric report of each process, in the leader's memory. Reports never enter the log.
+
+use cairn_types::{Duration, Instant};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::services::{KEY_SIZE_MAX, REPORT_SIZE_MAX, Report, ServiceReply};
+use std::collections::BTreeMap;
+
+/// A report that is not replaced within this time is dropped.
+const AGE_MAX: Duration = Duration::from_secs(5);
+/// Bytes of all reports together; the oldest are dropped first.
+const SIZE_MAX: usize = 64 << 20;
+/// What a report is charged beyond its bytes.
+const OVERHEAD: usize = 256;
+/// A reply ends once it holds this many bytes.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+#[derive(Default)]
+pub(crate) struct Reports {
+    /// By cursor, which is the order of arrival.
+    reports: BTreeMap<u64, (Instant, String, Vec<u8>)>,
+    cursors: BTreeMap<String, u64>,
+    last: u64,
+    size: usize,
+}
+
+impl Reports {
+    /// Cursors begin with the leader's term, so that they keep growing when another server leads.
+    pub fn put(&mut self, now: Instant, term: u64, source: String, body: Vec<u8>) -> Result<(), MdsError> {
+        if source.len() > KEY_SIZE_MAX || body.len() > REPORT_SIZE_MAX {
+            return Err(MdsError::Invalid(format!("a metric report has at most {REPORT_SIZE_MAX} bytes")));
+        }
+        if let Some(old) = self.cursors.get(&source) {
+            self.remove(*old);
+        }
+        self.last = self.last.max(term << 40) + 1;
+        self.size += OVERHEAD + source.len() + body.len();
+        self.cursors.insert(source.clone(), self.last);
+        self.reports.insert(self.last, (now, source, body));
+        self.expire(now);
+        Ok(())
+    }
+
+    pub fn page(&mut self, now: Instant, after: u64) -> ServiceReply {
+        self.expire(now);
+        // A cursor from the future belongs to a cluster that was recovered since.
+        let mut cursor = if after > self.last { 0 } else { after };
+        let (mut reports, mut size) = (Vec::new(), 0);
+        for (at, (received, source, body)) in self.reports.range(cursor + 1..) {
+            if size >= PAGE_BYTES_MAX {
+                return ServiceReply::Reports { reports, cursor, end: false };
+            }
+            (cursor, size) = (*at, size + source.len() + body.len());
+            let age_ms = now.saturating_since(*received).as_millis() as u32;
+            reports.push(Report { source: source.clone(), age_ms, body: body.clone() });
+        }
+        ServiceReply::Reports { reports, cursor, end: true }
+    }
+
+    pub fn expire(&mut self, now: Instant) {
+        while let Some((cursor, (received, ..))) = self.reports.first_key_value()
+            && (self.size > SIZE_MAX || now.saturating_since(*received) > AGE_MAX)
+        {
+            self.remove(*cursor);
+        }
+    }
+
+    fn remove(&mut self, cursor: u64) {
+        if let Some((_, source, body)) = self.reports.remove(&cursor) {
+            self.size -= OVERHEAD + source.len() + body.len();
+            self.cursors.remove(&source);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(reports: &mut Reports, now: Instant, after: u64) -> (Vec<(String, Vec<u8>)>, u64) {
+        let ServiceReply::Reports { reports, cursor, .. } = reports.page(now, after) else { unreachable!() };
+        (reports.into_iter().map(|report| (report.source, report.body)).collect(), cursor)
+    }
+
+    #[test]
+    fn a_reader_gets_only_the_latest_report_of_each_live_source() {
+        let (mut reports, start) = (Reports::default(), Instant(0));
+        reports.put(start, 1, "a".into(), vec![1]).unwrap();
+        reports.put(start, 1, "b".into(), vec![2]).unwrap();
+        let (first, cursor) = page(&mut reports, start, 0);
+        assert_eq!(first.len(), 2);
+        let later = start + Duration::from_secs(4);
+        reports.put(later, 1, "a".into(), vec![3]).unwrap();
+        let only_a = vec![("a".to_owned(), vec![3])];
+        assert_eq!(page(&mut reports, later, cursor).0, only_a);
+        assert_eq!(page(&mut reports, later + Duration::from_secs(2), 0).0, only_a);
+        assert!(reports.put(later, 1, "c".into(), vec![0; REPORT_SIZE_MAX + 1]).is_err());
+    }
+}

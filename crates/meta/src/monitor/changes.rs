@@ -1,0 +1,48 @@
+//! Notes what each command changes, for the change feed. The notes are not part of the state.
+
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::Inode;
+use crate::storage::versioned::DataRole;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::services::Change;
+use std::collections::BTreeSet;
+
+impl<K: Kv> Meta<K> {
+    /// What the last command changed.
+    pub fn take_changes(&mut self) -> BTreeSet<Change> {
+        std::mem::take(&mut self.changes)
+    }
+
+    pub(crate) fn note(&mut self, change: Change) {
+        self.changes.insert(change);
+    }
+
+    /// A row was written or deleted.
+    pub(crate) fn note_row(&mut self, key: &[u8]) {
+        let change = match key[0] {
+            keys::EXTRAS => Change::Volume(VolumeId(keys::number(key, 1))),
+            keys::JOB if keys::number(key, 1) != 0 => Change::Job(keys::number(key, 1)),
+            keys::TEMPLATE => Change::Templates,
+            keys::SERVICE => Change::Key(String::from_utf8_lossy(&key[1..]).into_owned()),
+            _ => return,
+        };
+        self.note(change);
+    }
+
+    /// An inode was written. A change to the data volume of a layer is a change to the layer's volume.
+    pub(crate) fn note_inode(&mut self, id: InodeId, inode: &Inode) {
+        if inode.kind != InodeKind::Volume {
+            return;
+        }
+        if !inode.is_hidden() {
+            self.note(Change::Volume(VolumeId(id.0)));
+        } else if let Some(DataRole::Layer(layer)) = self.role(VolumeId(id.0))
+            && let Ok(layer) = self.layer(layer)
+        {
+            self.note(Change::Volume(layer.volume));
+        }
+    }
+}

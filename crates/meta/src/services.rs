@@ -1,0 +1,148 @@
+//! The key-value table of the services: transactions, and ephemeral keys that end with a session.
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::SessionState;
+use crate::storage::versioned::{ServiceValue, decode_row};
+use cairn_types::ClientId;
+use cairn_wire::mds::services::{
+    EVENT_TEXT_MAX, Entry, KEY_SIZE_MAX, ServiceReply, ServiceRequest, TRANSACTION_ITEMS_MAX, TRANSACTION_SIZE_MAX,
+    Transaction, Write,
+};
+use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
+
+/// A listing stops once it holds this many bytes.
+const LIST_BYTES_MAX: usize = 2 << 20;
+/// Rows fetched at a time while listing: each may be large.
+const LIST_PAGE: usize = 16;
+const EVENT_CODE_MAX: usize = 16;
+
+fn reply(reply: ServiceReply) -> Answer {
+    Ok(MdsReply::Service(reply))
+}
+
+fn row_key(key: &str) -> Vec<u8> {
+    keys::bytes(keys::SERVICE, key.as_bytes())
+}
+
+fn owner_key(owner: ClientId, key: &str) -> Vec<u8> {
+    [&keys::one(keys::EPHEMERAL, owner.0), key.as_bytes()].concat()
+}
+
+fn check(transaction: &Transaction) -> Result<(), MdsError> {
+    let Transaction { conditions, writes, events } = transaction;
+    let invalid = |text: String| Err(MdsError::Invalid(text));
+    if conditions.len().max(writes.len()).max(events.len()) > TRANSACTION_ITEMS_MAX {
+        return invalid(format!("a transaction has at most {TRANSACTION_ITEMS_MAX} conditions, writes and events"));
+    }
+    let keys = || conditions.iter().map(|(key, _)| key.as_str()).chain(writes.iter().map(Write::key));
+    if keys().any(|key| key.is_empty() || key.len() > KEY_SIZE_MAX) {
+        return invalid(format!("a key has 1 to {KEY_SIZE_MAX} bytes"));
+    }
+    let values = writes.iter().map(|write| if let Write::Put { value, .. } = write { value.len() } else { 0 });
+    let size: usize = keys().map(str::len).chain(values).chain(events.iter().map(|event| event.text.len())).sum();
+    if size > TRANSACTION_SIZE_MAX {
+        return invalid(format!("a transaction holds at most {TRANSACTION_SIZE_MAX} bytes"));
+    }
+    let is_code = |code: &str| (1..=EVENT_CODE_MAX).contains(&code.len()) && code.bytes().all(|b| b.is_ascii_graphic());
+    if !events.iter().all(|event| is_code(&event.code)) {
+        return invalid(format!("an event code has 1 to {EVENT_CODE_MAX} printable characters"));
+    }
+    Ok(())
+}
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn service_query(&self, request: &ServiceRequest) -> Answer {
+        match request {
+            ServiceRequest::Get { key } => {
+                let entry = self.row(&row_key(key)).and_then(|row| self.service_entry(key.clone(), row));
+                reply(ServiceReply::Entries { entries: entry.into_iter().collect(), end: true })
+            }
+            ServiceRequest::List { prefix, after, limit } => reply(self.service_list(prefix, after, *limit)),
+            _ => Err(MdsError::Invalid("the metadata state does not answer this request".into())),
+        }
+    }
+
+    /// An ephemeral key is gone as soon as the leases of its session are void, though it is cleared away in steps.
+    fn service_entry(&self, key: String, row: ServiceValue) -> Option<Entry> {
+        let holds = |owner| self.sessions.get(&owner).is_some_and(|session| session.state != SessionState::Freeing);
+        let ServiceValue { value, revision, owner } = row;
+        owner.is_none_or(holds).then_some(Entry { key, value, revision, owner })
+    }
+
+    fn service_revision(&self, key: &str) -> u64 {
+        let entry = self.row(&row_key(key)).and_then(|row| self.service_entry(String::new(), row));
+        entry.map_or(0, |entry| entry.revision)
+    }
+
+    fn service_list(&self, prefix: &str, after: &str, limit: u32) -> ServiceReply {
+        let (first, end) = (row_key(prefix), keys::after(&row_key(prefix)));
+        let mut from = [row_key(after), vec![0]].concat().max(first);
+        let limit = (limit as usize).clamp(1, LIST_MAX);
+        let (mut entries, mut size) = (Vec::new(), 0);
+        while from < end {
+            let page = self.kv.scan(&from, &end, LIST_PAGE);
+            let Some((last, _)) = page.last() else { break };
+            from = [last, &[0][..]].concat();
+            for (key, row) in page {
+                if entries.len() == limit || size >= LIST_BYTES_MAX {
+                    return ServiceReply::Entries { entries, end: false };
+                }
+                size += key.len() + row.len();
+                entries.extend(self.service_entry(String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(&row)));
+            }
+        }
+        ServiceReply::Entries { entries, end: true }
+    }
+
+    /// True when the transaction adds a key that outlives its session.
+    pub(crate) fn service_grows(&self, transaction: &Transaction) -> bool {
+        let is_new = |key: &str| self.kv.get(&row_key(key)).is_none();
+        transaction.writes.iter().any(|write| matches!(write, Write::Put { key, ephemeral: false, .. } if is_new(key)))
+    }
+
+    pub(crate) fn service_commit(&mut self, client: ClientId, transaction: Transaction) -> Answer {
+        check(&transaction)?;
+        for (key, expected) in transaction.conditions {
+            let revision = self.service_revision(&key);
+            if revision != expected {
+                return reply(ServiceReply::Conflict { key, revision });
+            }
+        }
+        let revision = self.globals.applied;
+        for write in transaction.writes {
+            self.service_delete(write.key());
+            if let Write::Put { key, value, ephemeral } = write {
+                let owner = ephemeral.then_some(client);
+                self.put_row(&row_key(&key), &ServiceValue { value, revision, owner });
+                if ephemeral {
+                    self.put_row(&owner_key(client, &key), &client);
+                }
+            }
+        }
+        for event in transaction.events {
+            let text = event.text.chars().take(EVENT_TEXT_MAX).map(|c| if c.is_control() { '\u{fffd}' } else { c });
+            self.event(event.severity, &event.code, text.collect());
+        }
+        reply(ServiceReply::Committed { revision })
+    }
+
+    fn service_delete(&mut self, key: &str) {
+        if let Some(ServiceValue { owner, .. }) = self.row(&row_key(key)) {
+            self.delete(&row_key(key));
+            owner.into_iter().for_each(|owner| self.delete(&owner_key(owner, key)));
+        }
+    }
+
+    /// Deletes at most `limit` ephemeral keys of a session, and returns how many.
+    pub(crate) fn clear_ephemeral_keys(&mut self, client: ClientId, limit: usize) -> usize {
+        let prefix = keys::one(keys::EPHEMERAL, client.0);
+        let rows = self.kv.scan(&prefix, &keys::after(&prefix), limit);
+        for (key, _) in &rows {
+            self.service_delete(&String::from_utf8_lossy(&key[prefix.len()..]));
+        }
+        rows.len()
+    }
+}
