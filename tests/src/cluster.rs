@@ -2,6 +2,8 @@
 
 use crate::nbd::NbdClient;
 use crate::process::{self, HANGS, Outcome, poll};
+use cairn_client::cluster::{ClusterFiles, host_id_under, host_name};
+use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -152,6 +154,25 @@ impl Cluster {
         let dir = self.mount().join(self.scratch.file_name().expect("a scratch directory has a name"));
         std::fs::create_dir_all(&dir).expect("create a directory on the mount");
         dir
+    }
+
+    /// The configuration of a client of this cluster in the test's own process.
+    pub fn client_config(&self) -> ClientConfig {
+        let config_dir = self.dir().join("etc");
+        let files = ClusterFiles::under(&config_dir, "quickstart").expect("the files of the cluster");
+        ClientConfig {
+            cluster_name: "quickstart".to_owned(),
+            key: files.key().expect("the key"),
+            cluster: None,
+            mds: files.all_servers().expect("the addresses"),
+            host: host_id_under(&config_dir).expect("the host id"),
+            host_name: host_name(),
+            purpose: "test".to_owned(),
+            kind: cairn_wire::mds::SessionKind::Client,
+            on_no_space: OnNoSpace::Fail,
+            patience: PATIENCE_MAX,
+            keep_servers: None,
+        }
     }
 
     /// URI of the exported volume.

@@ -117,6 +117,21 @@ pub enum Verb {
     /// Serves volumes over NBD.
     #[command(subcommand)]
     Nbd(verbs::nbd::NbdVerb),
+    /// Commands for the management service, its users and its tokens.
+    #[command(flatten)]
+    Manage(verbs::manage::ManageCommand),
+    /// Commands for live figures and their history.
+    #[command(flatten)]
+    Monitor(verbs::monitor::MonitorCommand),
+    /// Commands for alerts and explanations.
+    #[command(flatten)]
+    Diagnose(verbs::diagnose::DiagnoseCommand),
+    /// Commands for iSCSI targets.
+    #[command(flatten)]
+    Iscsi(verbs::iscsi::IscsiCommand),
+    /// Commands for NVMe/TCP subsystems.
+    #[command(flatten)]
+    Nvme(verbs::nvme::NvmeCommand),
     /// Benchmarks a volume and compares it with the raw disk and the loopback network.
     Bench(bench::BenchArgs),
     /// Runs the simulator.
@@ -184,6 +199,11 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Agent => verbs::job::agent(&context)?,
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,
         Verb::Nbd(verb) => verbs::nbd::run(&context, verb)?,
+        Verb::Manage(command) => verbs::manage::run(&context, command)?,
+        Verb::Monitor(command) => verbs::monitor::run(&context, command)?,
+        Verb::Diagnose(command) => verbs::diagnose::run(&context, command)?,
+        Verb::Iscsi(command) => verbs::iscsi::run(&context, command)?,
+        Verb::Nvme(command) => verbs::nvme::run(&context, command)?,
         Verb::Bench(args) => bench::run(&context, args)?,
         Verb::Completions(args) => verbs::manual::completions(args),
         Verb::ManPages(args) => verbs::manual::man_pages(args)?,

@@ -3,9 +3,12 @@
 //! Run them with `cargo xtask test -E 'package(cairn-tests)'`. `docs/testing.md` describes the sizes, the soak-only
 //! tests and the environment variables.
 
+mod alerts;
+mod api;
 mod by_hand;
 mod chaos;
 mod compat;
+mod console;
 mod crash;
 mod disaster;
 mod ending;
@@ -17,10 +20,14 @@ mod full;
 mod full_mds;
 mod guards;
 mod io_uring;
+mod iscsi;
 mod memory;
+mod metrics;
 mod mount_helper;
 mod mounting;
+mod multipath;
 mod nbd;
+mod nvme;
 mod old_copy;
 mod postgres;
 mod quickstart;
@@ -28,6 +35,7 @@ mod replaced;
 mod resize;
 mod revoked;
 mod scrub;
+mod services;
 mod simulator;
 mod snapshots;
 mod stopped;

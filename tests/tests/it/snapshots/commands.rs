@@ -1,12 +1,11 @@
 //! Snapshots, clones, rollback and flattening on a healthy cluster.
 
 use super::{Disk, KIB, MIB, check, done, json, refused, snapshot_names};
-use cairn_client::cluster::{self, ClusterFiles};
-use cairn_client::{ClientConfig, LocalClient, OnNoSpace, PATIENCE_MAX, SizeRule};
+use cairn_client::{LocalClient, SizeRule};
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, poll};
 use cairn_types::VolumeId;
-use cairn_wire::mds::{LeaseMode, SessionKind};
+use cairn_wire::mds::LeaseMode;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
@@ -145,21 +144,7 @@ fn a_group_snapshot_cuts_the_volumes_of_different_clients_at_one_instant() {
 /// Opens a volume as a program does that uses only the client library.
 fn open_without_layers(cluster: &Cluster, name: &str) -> Result<(), String> {
     let volume = VolumeId(json(cluster, &format!("volume info {name}"))["id"].as_u64().expect("an id"));
-    let config_dir = cluster.dir().join("etc");
-    let files = ClusterFiles::under(&config_dir, "quickstart").expect("the files of the cluster");
-    let config = ClientConfig {
-        cluster_name: "quickstart".to_owned(),
-        key: files.key().expect("the key"),
-        cluster: None,
-        mds: files.all_servers().expect("the addresses"),
-        host: cluster::host_id_under(&config_dir).expect("the host id"),
-        host_name: cluster::host_name(),
-        purpose: "test".to_owned(),
-        kind: SessionKind::Client,
-        on_no_space: OnNoSpace::Fail,
-        patience: PATIENCE_MAX,
-        keep_servers: None,
-    };
+    let config = cluster.client_config();
     let open = async {
         let client = LocalClient::connect(config).await.expect("connect");
         let opened = client.open(volume, LeaseMode::Exclusive, SizeRule::Fixed).await.map(drop);

@@ -1,0 +1,1 @@
+//! Administrative operations that the command line and the REST API share.

@@ -1,0 +1,1 @@
+//! Alert rules, their delivery and explanations.

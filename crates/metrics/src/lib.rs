@@ -1,0 +1,1 @@
+//! Counters, latency histograms and the reports that carry them.

@@ -1,0 +1,1 @@
+//! The management service: REST API, metrics and web console.

@@ -1,0 +1,1 @@
+//! The iSCSI and SCSI protocols without sockets.

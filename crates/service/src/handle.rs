@@ -1,0 +1,141 @@
+//! A handle through which any thread runs asynchronous work on a client's thread.
+
+use crate::feed::Hub;
+use crate::{Error, Store};
+use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
+use cairn_export::Cluster;
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+use cairn_wire::mds::{MdsReply, MdsRequest};
+use std::sync::Arc;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+/// Pieces of work in progress at a time; further callers wait.
+const WORK_MAX: usize = 4096;
+
+type Job = Box<dyn FnOnce(&Local) + Send>;
+
+/// The client as work sees it on the client's thread.
+#[derive(Clone)]
+pub struct Local {
+    /// The session.
+    pub client: LocalClient,
+    /// Volumes, snapshots and jobs.
+    pub cluster: Cluster,
+}
+
+struct Shared {
+    jobs: mpsc::UnboundedSender<Job>,
+    permits: Arc<Semaphore>,
+    hub: Hub,
+    /// The thread, if [`Handle::spawn`] started it.
+    thread: Option<Client>,
+}
+
+/// A client that any thread and any runtime may use. Clones are handles to the same client.
+#[derive(Clone)]
+pub struct Handle(Arc<Shared>);
+
+impl std::fmt::Debug for Handle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Handle").finish_non_exhaustive()
+    }
+}
+
+fn serve(local: Local, mut jobs: mpsc::UnboundedReceiver<Job>) {
+    tokio::task::spawn_local(async move {
+        while let Some(job) = jobs.recv().await {
+            job(&local);
+        }
+    });
+}
+
+impl Handle {
+    /// Connects a client on a thread of its own, and blocks until it is connected. It runs until [`Handle::shutdown`].
+    ///
+    /// # Errors
+    /// [`ConnectError`].
+    pub fn spawn(config: ClientConfig) -> Result<Self, ConnectError> {
+        let thread = Client::spawn(config)?;
+        let (sender, jobs) = mpsc::unbounded_channel();
+        thread.run(|client| serve(Local { client: client.clone(), cluster: cairn_export::attach(client) }, jobs));
+        Ok(Self::new(sender, Some(thread)))
+    }
+
+    /// A handle to a client of this thread, whose owner also closes it. Call it inside the client's `LocalSet`.
+    pub fn attach(client: &LocalClient, cluster: &Cluster) -> Self {
+        let (sender, jobs) = mpsc::unbounded_channel();
+        serve(Local { client: client.clone(), cluster: cluster.clone() }, jobs);
+        Self::new(sender, None)
+    }
+
+    fn new(jobs: mpsc::UnboundedSender<Job>, thread: Option<Client>) -> Self {
+        Self(Arc::new(Shared { jobs, permits: Arc::new(Semaphore::new(WORK_MAX)), hub: Hub::default(), thread }))
+    }
+
+    /// Runs `work` on the client's thread. Once it has begun it runs to its end, even if the caller stops waiting.
+    ///
+    /// # Errors
+    /// Those of `work`, or [`Error::Stopped`].
+    pub fn run<T, E, W>(&self, work: W) -> impl Future<Output = Result<T, E>> + Send + use<T, E, W>
+    where
+        T: Send + 'static,
+        E: From<Error> + Send + 'static,
+        W: AsyncFnOnce(Local) -> Result<T, E> + Send + 'static,
+    {
+        let (sender, outcome) = oneshot::channel();
+        let start: Box<dyn FnOnce(Local, tokio::sync::OwnedSemaphorePermit) + Send> = Box::new(|local, permit| {
+            tokio::task::spawn_local(async move {
+                let _ = sender.send(work(local).await);
+                drop(permit);
+            });
+        });
+        let handle = self.clone();
+        async move {
+            let permit = Arc::clone(&handle.0.permits).acquire_owned().await.map_err(|_| Error::Stopped)?;
+            handle.post(move |local| start(local.clone(), permit));
+            outcome.await.map_err(|_| Error::Stopped)?
+        }
+    }
+
+    /// Runs `job` on the client's thread without waiting for it. It is dropped if the client has stopped.
+    pub(crate) fn post(&self, job: impl FnOnce(&Local) + Send + 'static) {
+        let _ = self.0.jobs.send(Box::new(job));
+    }
+
+    /// Calls the metadata servers.
+    ///
+    /// # Errors
+    /// [`Error::Cluster`] or [`Error::Stopped`].
+    pub async fn call(&self, request: MdsRequest) -> Result<MdsReply, Error> {
+        self.run(async move |local: Local| Ok(local.cluster.call(request).await?)).await
+    }
+
+    /// Sends a request of the services that has a reply of its own.
+    ///
+    /// # Errors
+    /// As [`Handle::call`].
+    pub async fn service_call(&self, request: ServiceRequest) -> Result<ServiceReply, Error> {
+        match self.call(MdsRequest::Service(request)).await? {
+            MdsReply::Service(reply) => Ok(reply),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// The services' key-value table.
+    pub fn store(&self) -> Store {
+        Store::new(self.clone())
+    }
+
+    pub(crate) fn hub(&self) -> &Hub {
+        &self.0.hub
+    }
+
+    /// Closes a client that [`Handle::spawn`] started, and blocks until its thread has ended.
+    ///
+    /// # Errors
+    /// As [`LocalClient::close`].
+    pub fn shutdown(&self) -> Result<(), CloseError> {
+        self.0.permits.close();
+        self.0.thread.clone().map_or(Ok(()), Client::shutdown)
+    }
+}

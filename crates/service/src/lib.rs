@@ -1,0 +1,21 @@
+//! What services build on. Design: `docs/design/services.md`.
+//!
+//! - [`Handle`] reaches a client from any thread, and [`SharedVolume`] an open volume.
+//! - [`Store`] keeps a service's records in the cluster, as versioned JSON with transactions.
+//! - [`Subscription`] follows the changes of the metadata.
+//! - [`Leadership`] picks one instance of a service for work that must not run twice.
+
+mod error;
+mod feed;
+mod handle;
+mod leadership;
+mod store;
+mod volume;
+
+pub use cairn_wire::mds::services::Change;
+pub use error::Error;
+pub use feed::{Changes, Subscription};
+pub use handle::{Handle, Local};
+pub use leadership::Leadership;
+pub use store::{Batch, Record, Store, Stored};
+pub use volume::SharedVolume;

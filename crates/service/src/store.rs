@@ -1,0 +1,206 @@
+//! The records of services: versioned JSON in the services' key-value table. Format: `docs/formats/services.md`.
+
+use crate::{Error, Handle};
+use cairn_types::ClientId;
+use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
+use cairn_wire::mds::{LIST_MAX, MdsReply, Severity};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// How often [`Store::update`] starts over after a conflict.
+const ATTEMPTS_MAX: usize = 64;
+
+/// A type that is stored in the table. A new field with a default needs no new version.
+pub trait Record: Serialize + DeserializeOwned {
+    /// The version that is written. Records of this and all earlier versions must deserialize.
+    const VERSION: u32 = 1;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<T> {
+    version: u32,
+    data: T,
+}
+
+/// A record as it was read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored<T> {
+    /// Its key.
+    pub key: String,
+    /// The record.
+    pub value: T,
+    /// For [`Batch::expect`].
+    pub revision: u64,
+    /// The session with which an ephemeral record disappears.
+    pub owner: Option<ClientId>,
+}
+
+fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
+    let unreadable = |reason: String| Error::Record { key: key.clone(), reason };
+    let envelope: Envelope<serde_json::Value> =
+        serde_json::from_slice(&value).map_err(|e| unreadable(e.to_string()))?;
+    if envelope.version > T::VERSION {
+        return Err(unreadable(format!("a later release wrote it in version {}", envelope.version)));
+    }
+    let value = T::deserialize(envelope.data).map_err(|error| unreadable(error.to_string()))?;
+    Ok(Stored { key, value, revision, owner })
+}
+
+/// Writes and events that take effect together, and only if all conditions hold.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Batch(Transaction);
+
+impl Batch {
+    /// An empty batch.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Requires that a key has this revision; zero requires that it does not exist.
+    pub fn expect(mut self, key: impl Into<String>, revision: u64) -> Self {
+        self.0.conditions.push((key.into(), revision));
+        self
+    }
+
+    /// Writes a record.
+    pub fn put<T: Record>(self, key: impl Into<String>, record: &T) -> Self {
+        self.write(key.into(), record, false)
+    }
+
+    /// Writes a record that disappears when the leases of this client's session pass on.
+    pub fn put_ephemeral<T: Record>(self, key: impl Into<String>, record: &T) -> Self {
+        self.write(key.into(), record, true)
+    }
+
+    fn write<T: Record>(mut self, key: String, data: &T, ephemeral: bool) -> Self {
+        let value = serde_json::to_vec(&Envelope { version: T::VERSION, data }).expect("a record is JSON");
+        self.0.writes.push(Write::Put { key, value, ephemeral });
+        self
+    }
+
+    /// Deletes a record, if it exists.
+    pub fn delete(mut self, key: impl Into<String>) -> Self {
+        self.0.writes.push(Write::Delete { key: key.into() });
+        self
+    }
+
+    /// Adds an event to the cluster's event log.
+    pub fn event(mut self, severity: Severity, code: &str, text: impl Into<String>) -> Self {
+        self.0.events.push(NewEvent { severity, code: code.to_owned(), text: text.into() });
+        self
+    }
+}
+
+/// The services' key-value table. Reads are linearizable. Every method fails as [`Handle::call`] does, and reads also
+/// with [`Error::Record`].
+#[derive(Clone, Debug)]
+pub struct Store(Handle);
+
+impl Store {
+    pub(crate) fn new(handle: Handle) -> Self {
+        Self(handle)
+    }
+
+    async fn entries(&self, request: ServiceRequest) -> Result<(Vec<Entry>, bool), Error> {
+        match self.0.service_call(request).await? {
+            ServiceReply::Entries { entries, end } => Ok((entries, end)),
+            other => Err(Error::unexpected(&MdsReply::Service(other))),
+        }
+    }
+
+    /// One record.
+    pub async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, Error> {
+        let (mut entries, _) = self.entries(ServiceRequest::Get { key: key.to_owned() }).await?;
+        entries.pop().map(decode).transpose()
+    }
+
+    /// At most `limit` records with a prefix whose keys sort after `after`, and whether they are the last.
+    pub async fn page<T: Record>(
+        &self,
+        prefix: &str,
+        after: &str,
+        limit: u32,
+    ) -> Result<(Vec<Stored<T>>, bool), Error> {
+        let request = ServiceRequest::List { prefix: prefix.to_owned(), after: after.to_owned(), limit };
+        let (entries, end) = self.entries(request).await?;
+        Ok((entries.into_iter().map(decode).collect::<Result<_, _>>()?, end))
+    }
+
+    /// All records with a prefix, by key. A long listing is read in pages, and so not at one instant.
+    pub async fn list<T: Record>(&self, prefix: &str) -> Result<Vec<Stored<T>>, Error> {
+        let (mut all, mut after) = (Vec::new(), String::new());
+        loop {
+            let (page, end) = self.page::<T>(prefix, &after, LIST_MAX as u32).await?;
+            after = page.last().map_or(after, |last| last.key.clone());
+            all.extend(page);
+            if end {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Commits a batch and returns the revision of the records that it wrote. Fails with [`Error::Conflict`] when a
+    /// condition does not hold.
+    pub async fn commit(&self, batch: Batch) -> Result<u64, Error> {
+        match self.0.service_call(ServiceRequest::Commit(batch.0)).await? {
+            ServiceReply::Committed { revision } => Ok(revision),
+            ServiceReply::Conflict { key, revision } => Err(Error::Conflict { key, revision }),
+            other => Err(Error::unexpected(&MdsReply::Service(other))),
+        }
+    }
+
+    /// Replaces a record by what `change` makes of it, or deletes it for `None`, and returns the result. After a
+    /// conflict `change` is called again with the newer record.
+    pub async fn update<T: Record, E: From<Error>>(
+        &self,
+        key: &str,
+        mut change: impl FnMut(Option<T>) -> Result<Option<T>, E>,
+    ) -> Result<Option<T>, E> {
+        let mut attempts = 0;
+        loop {
+            let old = self.get::<T>(key).await?;
+            let batch = Batch::new().expect(key, old.as_ref().map_or(0, |old| old.revision));
+            let new = change(old.map(|old| old.value))?;
+            let batch = match &new {
+                Some(record) => batch.put(key, record),
+                None => batch.delete(key),
+            };
+            attempts += 1;
+            match self.commit(batch).await {
+                Err(Error::Conflict { .. }) if attempts < ATTEMPTS_MAX => {}
+                outcome => return Ok(outcome.map(|_| new)?),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Note {
+        text: String,
+    }
+
+    impl Record for Note {}
+
+    fn read(json: &str) -> Result<Note, Error> {
+        decode(Entry { key: "k".into(), value: json.into(), revision: 7, owner: None }).map(|stored| stored.value)
+    }
+
+    #[test]
+    fn a_record_is_stored_in_its_documented_form() {
+        let (stored, note) = (r#"{"version":1,"data":{"text":"a"}}"#, Note { text: "a".into() });
+        let written = Write::Put { key: "k".into(), value: stored.into(), ephemeral: false };
+        assert_eq!(Batch::new().put("k", &note).0.writes, [written]);
+        assert_eq!(read(stored).unwrap(), note);
+    }
+
+    #[test]
+    fn a_record_of_a_later_version_is_refused_by_name() {
+        let error = read(r#"{"version":2,"data":{"text":"a"}}"#).unwrap_err().to_string();
+        assert_eq!(error, "the record `k` cannot be read: a later release wrote it in version 2");
+    }
+}

@@ -1,0 +1,1 @@
+//! Collects metrics from the cluster, keeps their history and exposes them to Prometheus.

@@ -1,0 +1,1 @@
+//! Alerts, their delivery and `cairn explain`.

@@ -1,0 +1,1 @@
+//! Metrics, their history and `cairn top`.
