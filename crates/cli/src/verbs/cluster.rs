@@ -1,20 +1,20 @@
-//! Verbs about the cluster as a whole: services, health, configuration, events, fencing.
+//! Verbs about the cluster as a whole: services, health, configuration, fencing.
 
-use super::alerts::{self, Details};
-use super::placement;
+pub use super::events::{GetEventArgs, get_event};
+pub use super::stat::stat;
+
+use super::{alerts, placement};
 use crate::context::{Context, topology, unexpected};
 use crate::exit::usage;
 use crate::quote::escape;
 use anyhow::{Result, bail};
 use cairn_client::LocalClient;
-use cairn_types::{ClientId, Duration, HostId, InodeId, format_size};
+use cairn_types::{ClientId, Duration, HostId, InodeId};
 use cairn_wire::mds::{
-    ClusterEvent, ClusterHealth, ClusterStat, CsFlags, CsInfo, CsState, MdsCondition, MdsError, MdsInfo, MdsLag,
-    MdsReply, MdsRequest, Severity,
+    ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsError, MdsInfo, MdsLag, MdsReply, MdsRequest,
 };
 use clap::Args;
 use serde_json::json;
-use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpListener};
 
 /// Options of `list-services`.
@@ -34,20 +34,6 @@ pub struct SetConfigArgs {
     /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
     #[arg(required = true)]
     pairs: Vec<String>,
-}
-
-/// Options of `get-event`.
-#[derive(Args, Debug)]
-pub struct GetEventArgs {
-    /// Shows only events after this event number.
-    #[arg(long, default_value_t = 0)]
-    after: u64,
-    /// Shows at most this many of the newest events.
-    #[arg(short = 'n', long, default_value_t = 100)]
-    count: u32,
-    /// Shows only events with this code. MDS-3005, for example, is the history of space usage.
-    #[arg(long)]
-    code: Option<String>,
 }
 
 /// How often `revoke` looks whether it is over, and how many times: as long as a chunk server may take to answer, and a
@@ -79,20 +65,12 @@ pub fn state_word(state: CsState) -> &'static str {
     }
 }
 
-/// Site, room, row and rack of a chunk server, the widest first; empty when the operator gave none.
-fn place_word(cs: &CsInfo) -> String {
-    let place = &cs.location;
-    let named = [("site", &place.site), ("room", &place.room), ("row", &place.row), ("rack", &place.rack)];
-    let given = named.iter().filter(|(_, name)| !name.is_empty());
-    given.map(|(level, name)| format!("{level} {}", escape(name))).collect::<Vec<_>>().join(", ")
-}
-
-fn mds_condition(stat: &ClusterStat, server: &MdsInfo) -> MdsCondition {
+pub(super) fn mds_condition(stat: &ClusterStat, server: &MdsInfo) -> MdsCondition {
     let found = stat.mds_ill.iter().find(|(mds, _)| *mds == server.mds);
     found.map(|(_, condition)| *condition).unwrap_or_default()
 }
 
-fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
+pub(super) fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     match mds_condition(stat, server).lag {
         _ if stat.leader == Some(server.mds) => "leader",
         lag if lag != MdsLag::Stopped && stat.mds_silent.contains(&server.mds) => "silent",
@@ -105,16 +83,11 @@ fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
 }
 
 /// As [`mds_word`], for people. JSON keeps the value `silent`.
-fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
+pub(super) fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     match mds_word(stat, server) {
         "silent" => "unreachable",
         word => word,
     }
-}
-
-/// A word more when its disk has no room.
-fn room_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
-    if mds_condition(stat, server).no_room { ", low on disk space" } else { "" }
 }
 
 /// Word for the health of the cluster. One without chunk servers cannot store data, so it is not healthy.
@@ -128,7 +101,7 @@ pub fn health_word(stat: &ClusterStat) -> &'static str {
     }
 }
 
-fn cs_json(cs: &CsInfo) -> serde_json::Value {
+pub(super) fn cs_json(cs: &CsInfo) -> serde_json::Value {
     json!({
         "id": cs.cs.0, "addr": cs.addr, "host": cs.location.host_name, "host_id": cs.location.host.to_string(),
         "rack": cs.location.rack, "row": cs.location.row, "room": cs.location.room, "site": cs.location.site,
@@ -177,153 +150,6 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `stat`.
-pub fn stat(context: &Context) -> Result<()> {
-    let (details, stat) = context.block_on(async |client| {
-        let stat = crate::context::stat(&client).await?;
-        Ok((Details::fetch(&client, &stat).await, stat))
-    })?;
-    if context.json() {
-        return stat_json(&stat, &details);
-    }
-    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(&stat));
-    if let Some(reason) = &stat.brake {
-        println!("Automatic repair is suspended: {}", escape(reason));
-    }
-    details.alerts(&stat).iter().for_each(|line| println!("{}", escape(line)));
-    let free = stat.capacity.saturating_sub(stat.used);
-    let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
-    println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
-    if let Some(line) = full_line(&stat) {
-        println!("{line}");
-    }
-    println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
-    println!("{}", chunks_line(&stat));
-    println!("\n{:<6} {:<22} STATE", "MDS", "ADDRESS");
-    for server in &stat.mds {
-        let state = mds_label(&stat, server);
-        println!("{:<6} {:<22} {state}{}", server.mds.0, server.addr, room_word(&stat, server));
-    }
-    let place_title = if stat.cs.iter().all(|cs| place_word(cs).is_empty()) { "" } else { "  LOCATION" };
-    println!(
-        "\n{:<6} {:<22} {:<16} {:<9} {:>4} {:>10} {:>10} {:>7} {:>6} {:<5}{place_title}",
-        "CS", "ADDRESS", "HOST", "STATE", "TIER", "SPACE", "USED", "CHUNKS", "QUEUE", "FLAGS"
-    );
-    for cs in &stat.cs {
-        let (space, used) = (format_size(cs.stats.capacity), format_size(cs.stats.used));
-        let line = format!(
-            "{:<6} {:<22} {:<16} {:<9} {:>4} {space:>10} {used:>10} {:>7} {:>6} {:<5}  {}",
-            cs.cs.0,
-            cs.addr,
-            escape(&cs.location.host_name),
-            state_word(cs.state),
-            cs.tier,
-            cs.stats.chunks,
-            cs.stats.queue_depth,
-            cs.stats.flags,
-            place_word(cs)
-        );
-        println!("{}", line.trim_end());
-    }
-    for (flag, letter, what) in CsFlags::ALL {
-        if stat.cs.iter().any(|cs| cs.state != CsState::Dropped && cs.stats.flags.has(flag)) {
-            println!("{letter}: {what}");
-        }
-    }
-    println!("\n{:<8} {:<16} {:>7}  PURPOSE", "CLIENT", "HOST", "LEASES");
-    for client in &stat.clients {
-        let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));
-        println!("{:<8} {host:<16} {:>7}  {purpose}", client.client.0, client.leases);
-    }
-    Ok(())
-}
-
-/// Used per cent, rounded down: 100 means full.
-fn per_cent(used: u64, capacity: u64) -> u64 {
-    (u128::from(used) * 100 / u128::from(capacity.max(1))) as u64
-}
-
-/// A line about servers that are filling up; the same limits as the events MDS-3002 and MDS-3003.
-fn full_line(stat: &ClusterStat) -> Option<String> {
-    let in_use = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped);
-    let fills: Vec<u64> = in_use.map(|cs| per_cent(cs.stats.used, cs.stats.capacity)).collect();
-    let (full, filling) =
-        (fills.iter().filter(|fill| **fill >= 95).count(), fills.iter().filter(|f| **f >= 80).count());
-    let of = fills.len();
-    if full > 0 {
-        Some(format!("FULL: {full} of {of} chunk servers are 95 % full or more; add servers or delete data"))
-    } else {
-        (filling > 0).then(|| format!("Filling up: {filling} of {of} chunk servers are 80 % full or more"))
-    }
-}
-
-/// Chunks by state, with what some in this state mean.
-fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
-    let c = &stat.chunks;
-    let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
-    [
-        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
-        ("standby", c.standby, verdict(c.standby, "WARN")),
-        ("degraded", c.degraded, verdict(c.degraded, "WARN")),
-        ("urgent", c.urgent, verdict(c.urgent, "WARN")),
-        ("blocked", c.blocked, verdict(c.blocked, "ERR")),
-        ("pending", c.pending, verdict(c.pending, "ERR")),
-        ("offline", c.offline, verdict(c.offline, "ERR")),
-        ("damaged", stat.damaged, verdict(stat.damaged, "WARN")),
-        ("replicating", c.replicating, "OK"),
-        ("overcommitted", c.overcommitted, "OK"),
-        ("deleting", c.deleting, "OK"),
-        ("void", c.void, "OK"),
-    ]
-}
-
-fn chunks_line(stat: &ClusterStat) -> String {
-    let total = stat.chunks.total;
-    let shown = |(name, count, verdict): (&str, u64, &str)| match (name, per_cent(count, total)) {
-        _ if count == 0 && (name != "healthy" || total == 0) => None,
-        // These two count replicas, and a chunk has several.
-        ("damaged" | "deleting", _) => Some(format!("{name} {count} replicas [{verdict}]")),
-        (_, 0) if count > 0 => Some(format!("{name} {count} (<1 %) [{verdict}]")),
-        (_, percent) => Some(format!("{name} {count} ({percent} %) [{verdict}]")),
-    };
-    let states: Vec<String> = chunk_states(stat).into_iter().filter_map(shown).collect();
-    format!("Chunks: {total} total{}{}", if states.is_empty() { "" } else { "; " }, states.join(", "))
-}
-
-fn stat_json(stat: &ClusterStat, details: &Details) -> Result<()> {
-    let c = &stat.chunks;
-    let states = chunk_states(stat);
-    let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
-    let counts: serde_json::Map<_, _> = counts.chain([("total".to_owned(), json!(c.total))]).collect();
-    let verdicts: serde_json::Map<_, _> =
-        states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
-    let mds: Vec<_> = stat
-        .mds
-        .iter()
-        .map(|m| json!({"id": m.mds.0, "addr": m.addr, "state": mds_word(stat, m), "leader": stat.leader == Some(m.mds), "voter": m.voter, "no_room": mds_condition(stat, m).no_room}))
-        .collect();
-    let clients: Vec<_> = stat
-        .clients
-        .iter()
-        .map(|s| json!({"id": s.client.0, "host": s.host_name, "purpose": s.purpose, "leases": s.leases}))
-        .collect();
-    let with_times = |cs: &CsInfo| {
-        let mut value = cs_json(cs);
-        value["down_since_ns"] = json!(details.down_since_ns(cs));
-        value["rebuild_at_ns"] = json!(details.rebuild_at_ns(cs));
-        value
-    };
-    let value = json!({
-        "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
-        "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
-        "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
-        "chunks": counts, "chunk_verdicts": verdicts,
-        "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
-    });
-    println!("{}", serde_json::to_string_pretty(&value)?);
-    Ok(())
-}
-
 /// Runs `get-config`.
 pub fn get_config(context: &Context) -> Result<()> {
     let pairs = match context.call(MdsRequest::ConfigList)? {
@@ -365,46 +191,6 @@ fn parameter_value(key: &str, value: &str) -> String {
         "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
         "mds.alloc.fill_margin" | "mds.rebalance.gap" => value.trim_end_matches('%').trim_end().to_owned(),
         _ => value.to_owned(),
-    }
-}
-
-/// Runs `get-event`.
-pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
-    let events = context.block_on(async |client| newest_events(&client, args).await)?;
-    if !context.json() {
-        println!("{:<19} {:<3} {:<7} {:<8} MESSAGE", "TIME", "SYS", "SEV", "CODE");
-    }
-    for event in events {
-        let sys = event.code.split('-').next().unwrap_or_default();
-        let severity = match event.severity {
-            Severity::Info => "info",
-            Severity::Warning => "warning",
-            Severity::Error => "error",
-        };
-        if context.json() {
-            let line = json!({"number": event.number, "wall_ns": event.wall_ns, "sys": sys, "severity": severity, "code": event.code, "text": event.text});
-            println!("{line}");
-        } else {
-            println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
-        }
-    }
-    Ok(())
-}
-
-/// The newest of the events asked for.
-async fn newest_events(client: &LocalClient, args: &GetEventArgs) -> Result<VecDeque<ClusterEvent>> {
-    let is_wanted =
-        |event: &ClusterEvent| args.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code));
-    let (mut after, mut newest) = (args.after, VecDeque::new());
-    loop {
-        let page = match client.call(MdsRequest::Events { after, limit: 1000 }).await? {
-            MdsReply::Events(page) => page,
-            other => return Err(unexpected(&other)),
-        };
-        let Some(last) = page.last() else { return Ok(newest) };
-        after = last.number;
-        newest.extend(page.into_iter().filter(is_wanted));
-        newest.drain(..newest.len().saturating_sub(args.count as usize));
     }
 }
 
@@ -491,18 +277,6 @@ mod tests {
         assert_eq!(shown(true, false), (vec![1], vec![]));
         assert_eq!(shown(false, true), (vec![], vec![1025, 1026]));
         assert_eq!(shown(true, true), (vec![1], vec![1025, 1026]));
-    }
-
-    #[test]
-    fn a_cluster_is_not_called_healthy_without_servers_or_healthy_chunks() {
-        let mut stat = cluster(vec![mds(1, HERE)], Vec::new());
-        assert_eq!((health_word(&stat), chunks_line(&stat).as_str()), ("degraded", "Chunks: 0 total"));
-        stat.cs.push(cs(1025, HERE, HostId([1; 16])));
-        assert_eq!(health_word(&stat), "healthy");
-        (stat.chunks.total, stat.chunks.blocked) = (2, 2);
-        assert_eq!(chunks_line(&stat), "Chunks: 2 total; healthy 0 (0 %) [WARN], blocked 2 (100 %) [ERR]");
-        (stat.chunks.total, stat.chunks.healthy) = (1000, 998);
-        assert_eq!(chunks_line(&stat), "Chunks: 1000 total; healthy 998 (99 %) [WARN], blocked 2 (<1 %) [ERR]");
     }
 
     #[test]

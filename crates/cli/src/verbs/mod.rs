@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod cs;
 pub mod diagnose;
 pub mod doctor;
+mod events;
 #[cfg(test)]
 mod fixtures;
 mod holder;
@@ -27,6 +28,7 @@ pub mod recover;
 pub mod removal;
 pub mod sim;
 pub mod snapshot;
+mod stat;
 pub mod template;
 pub mod upgrade;
 pub mod volume;

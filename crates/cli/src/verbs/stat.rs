@@ -1,0 +1,189 @@
+//! `cairn stat`: health, space, servers and clients, once.
+
+use super::alerts::Details;
+use super::cluster::{cs_json, health_word, mds_condition, mds_label, mds_word, state_word};
+use crate::context::Context;
+use crate::quote::escape;
+use anyhow::Result;
+use cairn_types::format_size;
+use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo};
+use serde_json::json;
+
+/// Runs `stat`.
+pub fn stat(context: &Context) -> Result<()> {
+    let (details, stat) = context.block_on(async |client| {
+        let stat = crate::context::stat(&client).await?;
+        Ok((Details::fetch(&client, &stat).await, stat))
+    })?;
+    if context.json() {
+        return stat_json(&stat, &details);
+    }
+    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(&stat));
+    if let Some(reason) = &stat.brake {
+        println!("Automatic repair is suspended: {}", escape(reason));
+    }
+    details.alerts(&stat).iter().for_each(|line| println!("{}", escape(line)));
+    let free = stat.capacity.saturating_sub(stat.used);
+    let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
+    println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
+    if let Some(line) = full_line(&stat) {
+        println!("{line}");
+    }
+    println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
+    println!("{}", chunks_line(&stat));
+    println!("\n{:<6} {:<22} STATE", "MDS", "ADDRESS");
+    for server in &stat.mds {
+        let state = mds_label(&stat, server);
+        println!("{:<6} {:<22} {state}{}", server.mds.0, server.addr, room_word(&stat, server));
+    }
+    let place_title = if stat.cs.iter().all(|cs| place_word(cs).is_empty()) { "" } else { "  LOCATION" };
+    println!(
+        "\n{:<6} {:<22} {:<16} {:<9} {:>4} {:>10} {:>10} {:>7} {:>6} {:<5}{place_title}",
+        "CS", "ADDRESS", "HOST", "STATE", "TIER", "SPACE", "USED", "CHUNKS", "QUEUE", "FLAGS"
+    );
+    for cs in &stat.cs {
+        let (space, used) = (format_size(cs.stats.capacity), format_size(cs.stats.used));
+        let line = format!(
+            "{:<6} {:<22} {:<16} {:<9} {:>4} {space:>10} {used:>10} {:>7} {:>6} {:<5}  {}",
+            cs.cs.0,
+            cs.addr,
+            escape(&cs.location.host_name),
+            state_word(cs.state),
+            cs.tier,
+            cs.stats.chunks,
+            cs.stats.queue_depth,
+            cs.stats.flags,
+            place_word(cs)
+        );
+        println!("{}", line.trim_end());
+    }
+    for (flag, letter, what) in CsFlags::ALL {
+        if stat.cs.iter().any(|cs| cs.state != CsState::Dropped && cs.stats.flags.has(flag)) {
+            println!("{letter}: {what}");
+        }
+    }
+    println!("\n{:<8} {:<16} {:>7}  PURPOSE", "CLIENT", "HOST", "LEASES");
+    for client in &stat.clients {
+        let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));
+        println!("{:<8} {host:<16} {:>7}  {purpose}", client.client.0, client.leases);
+    }
+    Ok(())
+}
+
+/// Used per cent, rounded down: 100 means full.
+fn per_cent(used: u64, capacity: u64) -> u64 {
+    (u128::from(used) * 100 / u128::from(capacity.max(1))) as u64
+}
+
+/// A line about servers that are filling up; the same limits as the events MDS-3002 and MDS-3003.
+fn full_line(stat: &ClusterStat) -> Option<String> {
+    let in_use = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped);
+    let fills: Vec<u64> = in_use.map(|cs| per_cent(cs.stats.used, cs.stats.capacity)).collect();
+    let (full, filling) =
+        (fills.iter().filter(|fill| **fill >= 95).count(), fills.iter().filter(|f| **f >= 80).count());
+    let of = fills.len();
+    if full > 0 {
+        Some(format!("FULL: {full} of {of} chunk servers are 95 % full or more; add servers or delete data"))
+    } else {
+        (filling > 0).then(|| format!("Filling up: {filling} of {of} chunk servers are 80 % full or more"))
+    }
+}
+
+/// Chunks by state, with what some in this state mean.
+fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
+    let c = &stat.chunks;
+    let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
+    [
+        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
+        ("standby", c.standby, verdict(c.standby, "WARN")),
+        ("degraded", c.degraded, verdict(c.degraded, "WARN")),
+        ("urgent", c.urgent, verdict(c.urgent, "WARN")),
+        ("blocked", c.blocked, verdict(c.blocked, "ERR")),
+        ("pending", c.pending, verdict(c.pending, "ERR")),
+        ("offline", c.offline, verdict(c.offline, "ERR")),
+        ("damaged", stat.damaged, verdict(stat.damaged, "WARN")),
+        ("replicating", c.replicating, "OK"),
+        ("overcommitted", c.overcommitted, "OK"),
+        ("deleting", c.deleting, "OK"),
+        ("void", c.void, "OK"),
+    ]
+}
+
+fn chunks_line(stat: &ClusterStat) -> String {
+    let total = stat.chunks.total;
+    let shown = |(name, count, verdict): (&str, u64, &str)| match (name, per_cent(count, total)) {
+        _ if count == 0 && (name != "healthy" || total == 0) => None,
+        // These two count replicas, and a chunk has several.
+        ("damaged" | "deleting", _) => Some(format!("{name} {count} replicas [{verdict}]")),
+        (_, 0) if count > 0 => Some(format!("{name} {count} (<1 %) [{verdict}]")),
+        (_, percent) => Some(format!("{name} {count} ({percent} %) [{verdict}]")),
+    };
+    let states: Vec<String> = chunk_states(stat).into_iter().filter_map(shown).collect();
+    format!("Chunks: {total} total{}{}", if states.is_empty() { "" } else { "; " }, states.join(", "))
+}
+
+fn stat_json(stat: &ClusterStat, details: &Details) -> Result<()> {
+    let c = &stat.chunks;
+    let states = chunk_states(stat);
+    let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
+    let counts: serde_json::Map<_, _> = counts.chain([("total".to_owned(), json!(c.total))]).collect();
+    let verdicts: serde_json::Map<_, _> =
+        states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
+    let mds: Vec<_> = stat
+        .mds
+        .iter()
+        .map(|m| json!({"id": m.mds.0, "addr": m.addr, "state": mds_word(stat, m), "leader": stat.leader == Some(m.mds), "voter": m.voter, "no_room": mds_condition(stat, m).no_room}))
+        .collect();
+    let clients: Vec<_> = stat
+        .clients
+        .iter()
+        .map(|s| json!({"id": s.client.0, "host": s.host_name, "purpose": s.purpose, "leases": s.leases}))
+        .collect();
+    let with_times = |cs: &CsInfo| {
+        let mut value = cs_json(cs);
+        value["down_since_ns"] = json!(details.down_since_ns(cs));
+        value["rebuild_at_ns"] = json!(details.rebuild_at_ns(cs));
+        value
+    };
+    let value = json!({
+        "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
+        "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
+        "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
+        "chunks": counts, "chunk_verdicts": verdicts,
+        "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
+    });
+    println!("{}", serde_json::to_string_pretty(&value)?);
+    Ok(())
+}
+
+/// Site, room, row and rack of a chunk server, the widest first; empty when the operator gave none.
+fn place_word(cs: &CsInfo) -> String {
+    let place = &cs.location;
+    let named = [("site", &place.site), ("room", &place.room), ("row", &place.row), ("rack", &place.rack)];
+    let given = named.iter().filter(|(_, name)| !name.is_empty());
+    given.map(|(level, name)| format!("{level} {}", escape(name))).collect::<Vec<_>>().join(", ")
+}
+
+/// A word more when its disk has no room.
+fn room_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
+    if mds_condition(stat, server).no_room { ", low on disk space" } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verbs::fixtures::{cluster, cs};
+    use cairn_types::HostId;
+
+    #[test]
+    fn a_cluster_is_not_called_healthy_without_servers_or_healthy_chunks() {
+        let mut stat = cluster(Vec::new(), Vec::new());
+        assert_eq!((health_word(&stat), chunks_line(&stat).as_str()), ("degraded", "Chunks: 0 total"));
+        stat.cs.push(cs(1025, "127.0.0.1", HostId([1; 16])));
+        assert_eq!(health_word(&stat), "healthy");
+        (stat.chunks.total, stat.chunks.blocked) = (2, 2);
+        assert_eq!(chunks_line(&stat), "Chunks: 2 total; healthy 0 (0 %) [WARN], blocked 2 (100 %) [ERR]");
+        (stat.chunks.total, stat.chunks.healthy) = (1000, 998);
+        assert_eq!(chunks_line(&stat), "Chunks: 1000 total; healthy 998 (99 %) [WARN], blocked 2 (<1 %) [ERR]");
+    }
+}
