@@ -147,6 +147,13 @@ pub enum Verb {
 
 /// The whole program; gives the exit code.
 pub fn main() -> i32 {
+    cairn_env_real::log::init();
+    let code = run();
+    cairn_env_real::log::drain();
+    code
+}
+
+fn run() -> i32 {
     // `mount -t fuse.cairn` runs us as a mount helper with its own way of giving arguments.
     if let Some(code) = verbs::mount::run_as_mount_helper() {
         return code;

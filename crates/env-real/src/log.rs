@@ -1,4 +1,4 @@
-//! The log of a daemon: lines on standard error.
+//! The log of a daemon: `tracing` events as lines on standard error. A program calls [`init`] first.
 //!
 //! Under systemd (`JOURNAL_STREAM` is set) a line carries a priority prefix and the journal adds the time; elsewhere it
 //! starts with the time in UTC.
@@ -7,11 +7,16 @@
 //! counted and left out.
 
 use crate::clock;
+use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 /// Lines that wait to be written.
 const WAITING_MAX: usize = 4096;
@@ -109,10 +114,70 @@ pub fn stderr_sink() -> LogSink {
     Box::new(write_line)
 }
 
-/// Writes one line to standard error.
+/// Logs one line at the level `info`. Without [`init`] it goes straight to standard error.
 pub fn write_line(line: &str) {
+    if INSTALLED.get().is_some() {
+        tracing::info!("{line}");
+    } else {
+        emit(Level::INFO, line);
+    }
+}
+
+fn emit(level: Level, line: &str) {
     static JOURNAL: LazyLock<bool> = LazyLock::new(|| std::env::var_os("JOURNAL_STREAM").is_some());
-    say(if *JOURNAL { format!("<6>{line}\n") } else { format!("{} {line}\n", utc(clock::wall_ns())) });
+    say(format_line(level, line, (!*JOURNAL).then(clock::wall_ns)));
+}
+
+/// A line with its time, or for the journal with its syslog priority.
+fn format_line(level: Level, line: &str, wall_ns: Option<u64>) -> String {
+    let (priority, word) = match level {
+        Level::ERROR => (3, "error: "),
+        Level::WARN => (4, "warning: "),
+        Level::INFO => (6, ""),
+        _ => (7, "debug: "),
+    };
+    match wall_ns {
+        Some(wall_ns) => format!("{} {word}{line}\n", utc(wall_ns)),
+        None => format!("<{priority}>{line}\n"),
+    }
+}
+
+static INSTALLED: OnceLock<()> = OnceLock::new();
+
+/// Sends the `tracing` events of this process to standard error. `CAIRN_LOG` selects them, as in `debug` or
+/// `warn,cairn_mgmt=debug`; the default is `info`. It does nothing if the process has a subscriber already.
+pub fn init() {
+    let wanted = std::env::var("CAIRN_LOG").ok().filter(|text| !text.is_empty()).map(|text| text.parse::<Targets>());
+    let filter = match wanted {
+        // A bare word is the name of a target, so a misspelled level must not silence everything else.
+        Some(Ok(filter)) if filter.default_level().is_some() => filter,
+        Some(Ok(filter)) => filter.with_default(Level::INFO),
+        Some(Err(error)) => {
+            emit(Level::WARN, &format!("CAIRN_LOG is ignored: {error}"));
+            Targets::new().with_default(Level::INFO)
+        }
+        None => Targets::new().with_default(Level::INFO),
+    };
+    if tracing::subscriber::set_global_default(tracing_subscriber::registry().with(AsLines(emit)).with(filter)).is_ok()
+    {
+        let _ = INSTALLED.set(());
+    }
+}
+
+/// Hands each event to a function as its message followed by `name=value` for its other fields.
+struct AsLines<F>(F);
+
+impl<S: Subscriber, F: Fn(Level, &str) + 'static> Layer<S> for AsLines<F> {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let (mut message, mut fields) = (String::new(), String::new());
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(message, "{value:?}"),
+                name => write!(fields, " {name}={value:?}"),
+            };
+        });
+        (self.0)(*event.metadata().level(), &(message + &fields));
+    }
 }
 
 /// RFC 3339 in UTC with milliseconds.
@@ -216,6 +281,22 @@ mod tests {
         let lines = Lines::to(Held(mpsc::channel().1, written)).expect("a thread");
         lines.push("open a\n<0>forged\x1b[2J\n".to_owned());
         assert_eq!(read.recv().as_deref(), Ok("open a\\n<0>forged\\x1b[2J\n"));
+    }
+
+    #[test]
+    fn an_event_becomes_one_line_with_its_fields() {
+        let (written, read) = mpsc::channel();
+        let layer = AsLines(move |level: Level, line: &str| {
+            written.send([Some(0), None].map(|wall_ns| format_line(level, line, wall_ns))).expect("the test listens");
+        });
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            tracing::info!("started");
+            tracing::warn!(volume = "a b", count = 2, "slow {}", "disk");
+        });
+        let lines: Vec<String> = read.try_iter().flatten().collect();
+        assert_eq!(lines[..2], ["1970-01-01T00:00:00.000Z started\n", "<6>started\n"]);
+        assert_eq!(lines[2], "1970-01-01T00:00:00.000Z warning: slow disk volume=\"a b\" count=2\n");
+        assert!(lines[3].starts_with("<4>slow disk"));
     }
 
     #[test]
