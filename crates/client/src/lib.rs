@@ -20,6 +20,7 @@ mod frozen;
 mod handle;
 mod io;
 mod log_reports;
+mod reporting;
 mod servers;
 mod session;
 mod shell;

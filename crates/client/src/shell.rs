@@ -8,6 +8,7 @@ use crate::cluster::ClusterFiles;
 use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
 use crate::core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 use crate::frozen::{FrozenDone, FrozenRead};
+use crate::reporting::Reporting;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
 use cairn_stdx::Rng;
@@ -47,6 +48,7 @@ struct Inner {
     end_hooks: RefCell<Vec<EndHook>>,
     connecting: RefCell<Option<Connecting>>,
     keep: Option<Keep>,
+    reporting: Option<Rc<Reporting>>,
     /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
     /// a drop may happen anywhere.
     dropped: RefCell<Vec<(VolumeHandle, bool)>>,
@@ -102,6 +104,14 @@ pub struct LocalClient(Rc<Inner>);
 /// Called when somebody else wants the lease.
 type RecallHook = Box<dyn FnMut(LeaseMode)>;
 
+/// What the operations of an open count for in the metrics.
+#[derive(Clone, Copy)]
+enum Measure {
+    Nothing,
+    Client,
+    ClientAndVolume,
+}
+
 struct VolumeInner {
     client: LocalClient,
     handle: VolumeHandle,
@@ -109,6 +119,7 @@ struct VolumeInner {
     size: Cell<u64>,
     read_only: bool,
     has_remains: bool,
+    measure: Cell<Measure>,
     fenced: Cell<bool>,
     closed: Cell<bool>,
     recall_hooks: RefCell<Vec<RecallHook>>,
@@ -162,6 +173,7 @@ impl LocalClient {
                 kept: RefCell::default(),
                 background: RefCell::default(),
             }),
+            reporting: Reporting::start(),
             dropped: RefCell::default(),
         }));
         let weak = Rc::downgrade(&client.0);
@@ -174,6 +186,12 @@ impl LocalClient {
         if let Err(error) = outcome.unwrap_or_else(|| Err(client.unreachable(config.cluster_name))) {
             client.0.reactor.stop();
             return Err(error);
+        }
+        if let Some(reporting) = client.0.reporting.as_ref().map(Rc::downgrade) {
+            client
+                .0
+                .reactor
+                .report_each_second(move |reactor| reporting.upgrade().iter().for_each(|it| it.tick(reactor)));
         }
         Ok(client)
     }
@@ -366,7 +384,7 @@ impl LocalClient {
         rule: SizeRule,
         done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
     ) {
-        let done = self.attaching(done);
+        let done = self.attaching(rule, done);
         self.0.reactor.with(|core, now, out| core.open(now, volume, mode, rule, done, out));
     }
 
@@ -377,7 +395,7 @@ impl LocalClient {
         mode: LeaseMode,
         done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
     ) {
-        let done = self.attaching(done);
+        let done = self.attaching(SizeRule::Fixed, done);
         self.0.reactor.with(|core, now, out| core.open_layer(now, data, mode, done, out));
     }
 
@@ -386,11 +404,11 @@ impl LocalClient {
         self.0.reactor.with(|core, now, out| core.read_frozen(now, read, done, out));
     }
 
-    fn attaching(&self, done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static) -> OpenDone {
+    fn attaching(&self, rule: SizeRule, done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static) -> OpenDone {
         let weak = Rc::downgrade(&self.0);
         Box::new(move |result: Result<VolumeHandle, OpenError>| {
             done(match (result, weak.upgrade()) {
-                (Ok(handle), Some(inner)) => Ok(Self(inner).attach(handle)),
+                (Ok(handle), Some(inner)) => Ok(Self(inner).attach(handle, rule)),
                 (Ok(_), None) => Err(OpenError::Closed),
                 (Err(error), _) => Err(error),
             });
@@ -410,10 +428,10 @@ impl LocalClient {
     /// Takes over a lease that came with another call.
     pub fn adopt(&self, grant: LeaseGrant, rule: SizeRule) -> LocalVolume {
         let handle = self.0.reactor.with(|core, now, out| core.adopt(now, grant, rule, out));
-        self.attach(handle)
+        self.attach(handle, rule)
     }
 
-    fn attach(&self, handle: VolumeHandle) -> LocalVolume {
+    fn attach(&self, handle: VolumeHandle, rule: SizeRule) -> LocalVolume {
         let (known, read_only) = self.0.reactor.peek(|core| (core.volume(handle), core.is_read_only(handle)));
         let (id, _, size) = known.unwrap_or_default();
         let volume = LocalVolume(Rc::new(VolumeInner {
@@ -423,6 +441,7 @@ impl LocalClient {
             size: Cell::new(size),
             read_only,
             has_remains: self.0.reactor.peek(|core| core.has_remains(handle)),
+            measure: Cell::new(if rule == SizeRule::File { Measure::Client } else { Measure::ClientAndVolume }),
             fenced: Cell::new(false),
             closed: Cell::new(false),
             recall_hooks: RefCell::default(),
@@ -430,6 +449,15 @@ impl LocalClient {
         }));
         self.0.volumes.borrow_mut().add(handle, &volume.0);
         volume
+    }
+
+    /// Counts an operation in the metrics of this client, and of `volume`, until the returned callback is called. It is
+    /// for wrappers whose own opens are [`LocalVolume::unmeasured`].
+    pub fn measure(&self, volume: Option<VolumeId>, op: &BlockOp, done: BlockDone) -> BlockDone {
+        match &self.0.reporting {
+            Some(reporting) => reporting.measure(volume, op, done),
+            None => done,
+        }
     }
 
     /// Calls `hook` with everything the metadata servers push.
@@ -465,6 +493,13 @@ impl LocalVolume {
     /// See [`ClientCore::has_remains`].
     pub fn has_remains(&self) -> bool {
         self.0.has_remains
+    }
+
+    /// Leaves the operations of this open out of the metrics.
+    #[must_use]
+    pub fn unmeasured(self) -> Self {
+        self.0.measure.set(Measure::Nothing);
+        self
     }
 
     /// The volume's id.
@@ -556,6 +591,11 @@ impl BlockDevice for LocalVolume {
             done(Err(BlockError::Closed));
             return;
         }
+        let done = match self.0.measure.get() {
+            Measure::Nothing => done,
+            Measure::Client => self.0.client.measure(None, &op, done),
+            Measure::ClientAndVolume => self.0.client.measure(Some(self.0.id), &op, done),
+        };
         self.0.client.0.reactor.with(|core, now, out| core.submit(now, self.0.handle, op, done, out));
     }
 }

@@ -219,6 +219,8 @@ pub struct CsCore {
     mds: mds::MdsLink,
     scrub: scrub::Scrub,
     counters: CsStats,
+    /// Bytes read for rebuilds on other servers, and bytes written by rebuilds here.
+    repair_bytes: (u64, u64),
     armed: Option<Instant>,
 }
 
@@ -260,6 +262,7 @@ impl CsCore {
             peers: peers::Peers::default(),
             scrub: scrub::Scrub::default(),
             counters: CsStats::default(),
+            repair_bytes: (0, 0),
             armed: None,
             config,
             rng,
@@ -333,6 +336,11 @@ impl CsCore {
             queue_depth: self.client_depth + self.repairs_waiting.len() as u32,
             ..self.counters
         }
+    }
+
+    /// Bytes read for rebuilds on other servers, and bytes written by rebuilds here.
+    pub fn repair_bytes(&self) -> (u64, u64) {
+        self.repair_bytes
     }
 
     /// Begins a planned stop: leaves a checkpoint behind, so that the next start has nothing to replay.

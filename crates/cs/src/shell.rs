@@ -2,9 +2,11 @@
 
 use crate::core::{CsConfig, CsCore};
 use crate::repository::{Repository, RepositoryError};
+use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     Disk, DiskOptions, Identity, InBackground, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
 };
+use cairn_metrics::{Counter, Source, gauge};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreOptions};
 use cairn_types::{CsId, Duration, HostId, NodeId};
@@ -125,6 +127,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     let options =
         StoreOptions { cluster: Some(identity.cluster), store_uuid: Some(identity.store), ..StoreOptions::default() };
     let store = Store::new(disk.size(), options);
+    let is_direct = disk.warning().is_none();
     let [rack, row, room, site] = config.place.clone();
     let core = CsConfig {
         cs: identity.cs,
@@ -155,7 +158,24 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     };
     let reactor = Reactor::start(reactor_config, core).map_err(CsRunError::Reactor)?;
     keep_what_is_told(&reactor, repository);
+    report_metrics(&reactor, is_direct);
     Ok(RunningCs { reactor, addr })
+}
+
+fn report_metrics(reactor: &Reactor<CsCore>, is_direct: bool) {
+    let reporter = Reporter::start();
+    reactor.report_each_second(move |reactor| {
+        let (cs, (read, written)) = reactor.peek(|core| (core.id(), core.repair_bytes()));
+        let report = reactor.with_disk_meter(|meter| {
+            meter.counters_mut().set(Counter::RepairReadBytes, read);
+            meter.counters_mut().set(Counter::RepairWriteBytes, written);
+            reporter.report(cairn_env_real::clock::monotonic(), meter)
+        });
+        if let (Some(cs), Some(mut report)) = (cs, report) {
+            report.gauges.insert(gauge::DIRECT_IO.to_owned(), is_direct.into());
+            reactor.with(|core, now, out| core.send_metrics(now, Source::Cs(cs).to_string(), report.encode(), out));
+        }
+    });
 }
 
 /// The disk may have been moved here from another machine, or this one got a new identity with its system disk. Copies

@@ -22,6 +22,7 @@ mod fill;
 mod level;
 mod link;
 pub mod log;
+pub mod metrics;
 pub mod offline;
 pub mod reactor;
 mod ring;

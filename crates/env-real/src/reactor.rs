@@ -10,6 +10,7 @@ use crate::clock;
 use crate::disk::Disk;
 use crate::link::{Closing, Handshakes, Links};
 use crate::log::{LogLimiter, LogSink, stderr_sink};
+use crate::metrics::DiskMeter;
 use crate::ring::Ring;
 use crate::socket::Listener;
 use crate::sys;
@@ -170,6 +171,7 @@ pub(crate) struct State<P> {
     /// Events that arose while effects were carried out; stepped at the start of the next turn.
     pub(crate) deferred: VecDeque<Event>,
     ring: Option<Ring>,
+    disk_meter: Option<DiskMeter>,
     completions: Vec<(DiskIndex, DiskDone)>,
     awake: Awake,
     wake_at: Option<Instant>,
@@ -234,6 +236,7 @@ impl<P: Process + 'static> Reactor<P> {
                 repeats: Repeats::default(),
                 deferred: VecDeque::new(),
                 ring: None,
+                disk_meter: DiskMeter::start(),
                 completions: Vec::new(),
                 awake: Awake::default(),
                 wake_at: None,
@@ -336,6 +339,24 @@ impl<P: Process + 'static> Reactor<P> {
     /// Counters since the start.
     pub fn stats(&self) -> Stats {
         self.0.state.borrow().stats
+    }
+
+    /// Runs `f` on the meter of the disk requests; none when metrics are off.
+    pub fn with_disk_meter<R>(&self, f: impl FnOnce(&mut cairn_metrics::Meter) -> R) -> Option<R> {
+        self.0.state.borrow_mut().disk_meter.as_mut().map(|disks| f(&mut disks.meter))
+    }
+
+    /// Runs `tick` at each whole second of the wall clock until the reactor stops, unless metrics are off.
+    pub fn report_each_second(&self, mut tick: impl FnMut(&Reactor<P>) + 'static) {
+        if crate::metrics::is_enabled() && !self.0.state.borrow().is_stopped() {
+            let reactor = self.clone();
+            self.0.spawn(async move {
+                loop {
+                    crate::metrics::next_second(Duration::ZERO).await;
+                    tick(&reactor);
+                }
+            });
+        }
     }
 
     /// Runs `hook` after every turn, outside of any borrow: it may call [`Reactor::with`].
@@ -472,6 +493,9 @@ impl<P: Process + 'static> Inner<P> {
         ring.drain(&mut completions);
         state.stats.disk_completions += completions.len() as u64;
         for (disk, done) in completions.drain(..) {
+            if let Some(meter) = &mut state.disk_meter {
+                meter.end(now.mono, disk, &done);
+            }
             state.step(now, Event::Disk(disk, done));
         }
         state.completions = completions;
@@ -492,6 +516,9 @@ impl<P: Process + 'static> Inner<P> {
         state.stats.disk_requests += disk.len() as u64;
         for (index, request) in disk.drain(..) {
             let ring = state.ring.as_mut().expect("a process with disk requests was started with disks");
+            if let Some(meter) = &mut state.disk_meter {
+                meter.begin(now.mono, index, &request);
+            }
             ring.enqueue(now.mono, index, request);
         }
         state.effects.disk = disk;

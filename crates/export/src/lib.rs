@@ -31,7 +31,9 @@ impl Backend for Real {
     }
 
     fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone) {
-        let done = |opened: Result<LocalVolume, OpenError>| done(opened.map(|volume| Box::new(RealLease(volume)) as _));
+        let done = |opened: Result<LocalVolume, OpenError>| {
+            done(opened.map(|volume| Box::new(RealLease(volume.unmeasured())) as _))
+        };
         match as_layer {
             true => self.0.open_layer_with(data, mode, done),
             false => self.0.open_with(data, mode, SizeRule::Fixed, done),
@@ -64,6 +66,10 @@ impl Backend for Real {
 
     fn log(&self, line: &str) {
         cairn_env_real::log::write_line(line);
+    }
+
+    fn measure(&self, volume: Option<VolumeId>, op: &BlockOp, done: BlockDone) -> BlockDone {
+        self.0.measure(volume, op, done)
     }
 }
 

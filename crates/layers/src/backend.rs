@@ -1,7 +1,7 @@
 //! What this crate needs of the client and of its runtime.
 
 use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule};
-use cairn_env::block::BlockDevice;
+use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -31,6 +31,10 @@ pub trait Backend {
     fn random_marker(&self) -> Marker;
     /// A line for the operator.
     fn log(&self, line: &str);
+    /// Counts a user's operation in the metrics until the returned callback is called. A snapshot has no `volume`.
+    fn measure(&self, _volume: Option<VolumeId>, _op: &BlockOp, done: BlockDone) -> BlockDone {
+        done
+    }
 }
 
 /// An open data volume.

@@ -159,6 +159,11 @@ impl<B: Base> MdsCore<B> {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
             return self.room_reported(link, mds, report, effects);
         }
+        if matches!(self.calls.peer(link), Some(NodeId::Mds(_)))
+            && let MdsRequest::Service(ServiceRequest::Report { source, body }) = call.request
+        {
+            return self.member_metrics(now, source, body);
+        }
         if self.calls.writes.len() + self.calls.reads.len() + self.calls.removals.len() >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);

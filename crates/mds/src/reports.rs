@@ -1,8 +1,11 @@
 //! The latest metric report of each process, in the leader's memory. Reports never enter the log.
 
-use cairn_types::{Duration, Instant};
-use cairn_wire::mds::MdsError;
-use cairn_wire::mds::services::{KEY_SIZE_MAX, REPORT_SIZE_MAX, Report, ServiceReply};
+use crate::base::Base;
+use crate::core::MdsCore;
+use cairn_types::{ClientId, Duration, Instant, Level};
+use cairn_wire::mds::services::{KEY_SIZE_MAX, REPORT_SIZE_MAX, Report, ServiceReply, ServiceRequest};
+use cairn_wire::mds::{Call, MdsError, MdsRequest};
+use cairn_wire::{Effects, FrameKind, Now};
 use std::collections::BTreeMap;
 
 /// A report that is not replaced within this time is dropped.
@@ -68,6 +71,29 @@ impl Reports {
         if let Some((_, source, body)) = self.reports.remove(&cursor) {
             self.size -= OVERHEAD + source.len() + body.len();
             self.cursors.remove(&source);
+        }
+    }
+}
+
+impl<B: Base> MdsCore<B> {
+    /// Keeps the report of a metadata server. It is never answered.
+    pub(crate) fn member_metrics(&mut self, now: Now, source: String, body: Vec<u8>) {
+        if self.leading {
+            let _ = self.reports.put(now.mono, self.consensus.status().term, source, body);
+        }
+    }
+
+    /// Hands this server's own report to the leader, if the cluster takes reports.
+    pub(crate) fn send_metrics(&mut self, now: Now, source: String, body: Vec<u8>, effects: &mut Effects) {
+        if self.meta.level() < Level::SERVICES {
+            return;
+        }
+        if self.leading {
+            self.member_metrics(now, source, body);
+        } else if let Some(link) = self.consensus.status().leader.and_then(|leader| self.group.link(leader)) {
+            let request = MdsRequest::Service(ServiceRequest::Report { source, body });
+            let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
+            effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
         }
     }
 }

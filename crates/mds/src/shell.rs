@@ -4,9 +4,11 @@ use crate::base::BaseError;
 use crate::core::{MdsConfig, MdsCore};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
+use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     CoroutineProcess, Disk, DiskOptions, Identity, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
 };
+use cairn_metrics::{Source, gauge};
 use cairn_stdx::Rng;
 use cairn_types::{ClusterId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::auth::ClusterKey;
@@ -193,6 +195,7 @@ fn run_core(
             on_ready(addr);
         }
         stop_on_signal(&reactor)?;
+        report_metrics(&reactor, id);
         Ok::<_, std::io::Error>(reactor.stopped().await)
     });
     let stopped = stopped.and_then(|inner| inner).map_err(RunError::Start)?;
@@ -240,6 +243,30 @@ impl Watched {
         let servers: Vec<(u64, SocketAddr)> = core.meta().members().map(|info| (info.mds.0, info.addr)).collect();
         self.repository.borrow_mut().remember_servers(servers);
     }
+}
+
+fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
+    let reporter = Reporter::start();
+    let mut elected: Option<(u64, Instant)> = None;
+    reactor.report_each_second(move |reactor| {
+        let now = cairn_env_real::clock::monotonic();
+        let Some(mut report) = reactor.with_disk_meter(|meter| reporter.report(now, meter)) else { return };
+        let leading_term = |watched: &Watched| {
+            watched.core.as_ref().filter(|core| core.is_leader()).map(|core| core.consensus().status().term)
+        };
+        // While a step waits for the disk, reports would only pile up behind it.
+        let Some(term) = reactor.peek(|process| process.look(leading_term)) else { return };
+        elected = term.map(|term| elected.filter(|(known, _)| *known == term).unwrap_or((term, now)));
+        if let Some((_, since)) = elected {
+            report.gauges.insert(gauge::LEADER_MS.to_owned(), now.saturating_since(since).as_millis() as u64);
+        }
+        let send = move |watched: &mut Watched, now: Now, effects: &mut Effects| {
+            if let Some(core) = &mut watched.core {
+                core.send_metrics(now, Source::Mds(id).to_string(), report.encode(), effects);
+            }
+        };
+        reactor.with(|process, now, effects| process.call(now, effects, send));
+    });
 }
 
 /// Has the cluster know that this server stops, if it can be told in a moment.

@@ -1,1 +1,39 @@
-//! Metrics, their history and `cairn top`.
+//! Metrics: the reports of all processes.
+
+use cairn_metrics::{Counter, Report, Source, gauge};
+use cairn_service::Handle;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{HANGS, poll};
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+use std::collections::BTreeMap;
+
+fn reports(handle: &Handle) -> BTreeMap<Source, Report> {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    let reply = runtime.block_on(handle.service_call(ServiceRequest::Reports { after: 0 }));
+    let Ok(ServiceReply::Reports { reports, .. }) = reply else { panic!("{reply:?}") };
+    let decode =
+        |it: &cairn_wire::mds::services::Report| Some((Source::parse(&it.source)?, Report::decode(&it.body).ok()?));
+    reports.iter().map(|it| decode(it).expect("a report of this release")).collect()
+}
+
+#[test]
+fn every_process_reports_and_a_users_write_counts_once_across_a_snapshot() {
+    let cluster = Cluster::start(HANGS);
+    let handle = Handle::spawn(cluster.client_config()).expect("connect");
+    let demo = cluster.json(&["volume", "info", "demo"]).expect("info")["id"].as_u64().expect("an id");
+    let mut nbd = cluster.nbd();
+    nbd.write_at(&[1; 8192], 0).expect("write");
+    cluster.cairn(&["snapshot", "create", "demo", "s"]).must_succeed("snapshot");
+    nbd.write_at(&[2; 512], 512).expect("write");
+    poll("all servers and the export report", HANGS, || {
+        let reports = reports(&handle);
+        let servers = reports.iter().filter(|(source, _)| !matches!(source, Source::Client(_)));
+        let leaders = reports.values().filter(|report| report.gauges.contains_key(gauge::LEADER_MS)).count();
+        let (_, volume) = reports.values().flat_map(|report| &report.volumes).find(|(id, _)| id.0 == demo)?;
+        let counted = [Counter::Writes, Counter::WriteBytes, Counter::UnalignedWrites, Counter::Reads];
+        let have_written = servers.filter(|(_, report)| report.figures.total.counters[Counter::WriteBytes] > 0).count();
+        (counted.map(|it| volume.total.counters[it]) == [2, 8704, 1, 0] && (have_written, leaders) == (7, 1))
+            .then_some(())
+    });
+    handle.shutdown().expect("close");
+}

@@ -454,6 +454,7 @@ impl CsCore {
         }
         match result {
             Ok(StoreReply::Data(data)) => {
+                self.repair_bytes.0 += if repair { u64::from(block_count) * BLOCK_SIZE as u64 } else { 0 };
                 self.counters.reads += 1;
                 self.counters.read_bytes += u64::from(block_count) * BLOCK_SIZE as u64;
                 let mut reply = self.reply_of(volume, DataStatus::Ok, 0);

@@ -13,6 +13,7 @@ use crate::lineage::Lineage;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Duration, Instant, Level, VolumeId};
 use cairn_wire::auth::AuthError;
+use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{
     Call, ChunkReport, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, OrderKind, Push,
 };
@@ -391,6 +392,16 @@ impl CsCore {
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: now.wall_ns, request };
         out.send(link, FrameKind::MdsCall, id, cairn_wire::encode(&call));
         id
+    }
+
+    /// Sends a metric report, if this server is registered with a cluster that takes them. The answer is ignored.
+    pub fn send_metrics(&mut self, now: Now, source: String, body: Vec<u8>, out: &mut Effects) {
+        if let Phase::Up { link } = self.mds.phase
+            && self.mds.registered
+            && self.may_say(Level::SERVICES)
+        {
+            self.mds_send(now, link, MdsRequest::Service(ServiceRequest::Report { source, body }), out);
+        }
     }
 
     fn mark(&self, cs: CsId, stopping: bool) -> (Asked, MdsRequest) {

@@ -197,6 +197,8 @@ impl BlockDevice for Volume {
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let shared = &self.0.shared;
+        let volume = if let ChainOf::Volume(volume) = shared.of { Some(volume) } else { None };
+        let done = shared.cluster.backend().measure(volume, &op, done);
         match op {
             _ if self.0.is_closed.get() => done(Err(BlockError::Closed)),
             BlockOp::Flush if self.0.read_only => done(shared.ended().map(|()| BlockReply::Done).map_err(Into::into)),

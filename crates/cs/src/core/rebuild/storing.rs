@@ -122,6 +122,7 @@ impl CsCore {
         let idle = volume.writes == 0 && !volume.waiting.is_empty();
         match result {
             Ok(StoreReply::Written { lsn }) => {
+                self.repair_bytes.1 += u64::from(blocks.1) * cairn_types::BLOCK_SIZE_U64;
                 // The flush that ends the rebuild covers it; the timer covers an abandoned one.
                 self.flushes.answered(now.mono, lsn);
                 self.note_kept(chunk, blocks.0);
