@@ -1,0 +1,84 @@
+//! How much history is kept: a record in the cluster, so that all instances agree.
+
+use super::archive::{INDEX_SLOTS, Limit, RING_SIZE};
+use super::segment::Tier;
+use cairn_service::{Error, Record, Store};
+use cairn_types::format_size;
+use serde::{Deserialize, Serialize};
+
+const DAY: u64 = 86_400;
+const SPACE_MIN: u64 = 16 << 20;
+/// The part of the space that is set aside for the indexes and for rounding.
+const OVERHEAD: u64 = 7 << 20;
+/// The default space, as a percentage of the cluster's allocatable capacity.
+const SPACE_DEFAULT_PERCENT: u64 = 2;
+/// The percentage of the space that each tier gets.
+const SHARES: [u64; 3] = [40, 55, 5];
+
+/// The stored settings. An absent field has its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// Bytes that history may take, before replication; zero stops the writing.
+    pub space_bytes: Option<u64>,
+    /// How long samples of a second are kept.
+    pub per_second_seconds: Option<u64>,
+    /// How long samples of a minute and of an hour are kept.
+    pub per_minute_seconds: Option<u64>,
+}
+
+impl Record for Settings {}
+
+impl Settings {
+    /// Its key in the services' table.
+    pub const KEY: &str = "metrics/history";
+
+    /// Reads the settings of the cluster.
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub async fn load(store: &Store) -> Result<Self, Error> {
+        Ok(store.get(Self::KEY).await?.map(|stored| stored.value).unwrap_or_default())
+    }
+
+    /// The space in force. With `CAIRN_METRICS_HISTORY=off` the default is zero.
+    pub fn space(&self, allocatable_capacity: u64) -> u64 {
+        match self.space_bytes {
+            Some(space) => space.min(RING_SIZE),
+            None if std::env::var_os("CAIRN_METRICS_HISTORY").is_some_and(|value| value == "off") => 0,
+            None => (allocatable_capacity / 100 * SPACE_DEFAULT_PERCENT).clamp(SPACE_MIN, RING_SIZE),
+        }
+    }
+
+    /// The retention in force for samples of a second and of a minute, in seconds.
+    pub fn retention(&self) -> (u64, u64) {
+        (self.per_second_seconds.unwrap_or(7 * DAY), self.per_minute_seconds.unwrap_or(731 * DAY))
+    }
+
+    /// Checks the ranges.
+    ///
+    /// # Errors
+    /// The rule that is broken.
+    pub fn validate(&self) -> Result<(), String> {
+        if self.space_bytes.is_some_and(|space| space != 0 && !(SPACE_MIN..=RING_SIZE).contains(&space)) {
+            return Err(format!("history takes {} to {}, or 0", format_size(SPACE_MIN), format_size(RING_SIZE)));
+        }
+        match self.retention() {
+            (seconds, _) if !(2 * 3600..=45 * DAY).contains(&seconds) => {
+                Err("per-second history is kept for 2 hours to 45 days".to_owned())
+            }
+            (_, minutes) if !(2 * DAY..=2600 * DAY).contains(&minutes) => {
+                Err("per-minute history is kept for 2 to 2600 days".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn limits(&self, space: u64) -> [Limit; 3] {
+        let (seconds, minutes) = self.retention();
+        Tier::ALL.map(|tier| Limit {
+            bytes: space.saturating_sub(OVERHEAD) / 100 * SHARES[tier as usize],
+            segments: (if tier == Tier::Seconds { seconds } else { minutes }).div_ceil(tier.span()).min(INDEX_SLOTS),
+        })
+    }
+}

@@ -1,0 +1,168 @@
+//! The figures of the whole cluster at one moment.
+
+use crate::{Collector, Rates};
+use cairn_metrics::Totals;
+use cairn_service::{Error, Handle};
+use cairn_types::{ClientId, CsId, MdsId, VolumeId};
+use cairn_wire::mds::ClusterStat;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// What figures are about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = MetricScope)]
+pub enum Scope {
+    /// Users' operations on all clients.
+    #[default]
+    Cluster,
+    /// The requests to all disks of a host.
+    Host,
+    /// The requests of a chunk server to its disk.
+    Disk,
+    /// Users' operations on a block volume.
+    Volume,
+    /// Users' operations on a client.
+    Client,
+    /// The requests of a metadata server to its log.
+    Mds,
+}
+
+/// What a process says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Process {
+    /// The version of its program.
+    pub build: String,
+    /// Time since it started.
+    pub uptime_ms: u64,
+    /// Resident memory.
+    pub memory_bytes: u64,
+    /// A chunk server bypasses the page cache.
+    pub direct_io: bool,
+    /// Time since a metadata server was elected, if it leads.
+    pub leader_ms: Option<u64>,
+}
+
+/// The figures of one thing.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Item {
+    /// Its kind.
+    pub scope: Scope,
+    /// The name of a host, the id of anything else, and empty for the cluster.
+    pub id: String,
+    /// For people: the host of a disk, the purpose of a client, the address of a metadata server.
+    pub name: String,
+    /// Age of the newest report behind these figures. None when there is no recent one; then the rates are zero.
+    pub age_ms: Option<u32>,
+    /// Over the last second.
+    pub second: Rates,
+    /// Over the last 20 seconds.
+    pub window: Rates,
+    /// Cumulative counters. Those of volumes are in [`Snapshot::volume_totals`].
+    pub totals: Option<Arc<Totals>>,
+    /// Raw bytes in use; of a volume, the size of its allocated chunks.
+    pub used_bytes: Option<u64>,
+    /// Raw capacity; of a volume, its size.
+    pub capacity_bytes: Option<u64>,
+    /// Of a disk, a client or a metadata server that reports.
+    pub process: Option<Box<Process>>,
+}
+
+impl Item {
+    /// An item without figures.
+    pub fn new(scope: Scope, id: impl ToString, name: impl Into<String>) -> Self {
+        Self { scope, id: id.to_string(), name: name.into(), ..Self::default() }
+    }
+
+    pub(crate) fn add(&mut self, age_ms: Option<u32>, second: Rates, window: Rates) {
+        self.age_ms = self.age_ms.into_iter().chain(age_ms).min();
+        self.second += second;
+        self.window += window;
+    }
+}
+
+/// The counters of a volume in one client.
+#[derive(Clone, Debug)]
+pub struct VolumeTotals {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The client.
+    pub client: ClientId,
+    /// Since the volume was last idle there for two minutes.
+    pub totals: Arc<Totals>,
+    /// Average over the last second.
+    pub queue_depth: f64,
+}
+
+/// All figures at one moment. Servers and clients are in the order of the [`ClusterStat`], without removed servers.
+#[derive(Clone, Debug, Default)]
+#[expect(missing_docs, reason = "a list for each scope")]
+pub struct Snapshot {
+    /// Unix time in seconds.
+    pub time: u64,
+    pub cluster: Item,
+    pub hosts: Vec<Item>,
+    pub disks: Vec<Item>,
+    pub clients: Vec<Item>,
+    pub mds: Vec<Item>,
+    /// The volumes that were used lately, the busiest first. Their names and sizes are for the caller to fill in.
+    pub volumes: Vec<Item>,
+    /// The busiest first.
+    pub volume_totals: Vec<VolumeTotals>,
+}
+
+impl Snapshot {
+    /// The present figures. A cluster that takes no reports yet gives items without figures.
+    ///
+    /// # Errors
+    /// As [`Handle::call`].
+    pub async fn fetch(handle: &Handle, stat: &ClusterStat) -> Result<Self, Error> {
+        let mut collector = Collector::default();
+        collector.poll(handle).await?;
+        Ok(collector.snapshot(stat))
+    }
+
+    /// The items of a scope.
+    pub fn items(&self, scope: Scope) -> &[Item] {
+        match scope {
+            Scope::Cluster => std::slice::from_ref(&self.cluster),
+            Scope::Host => &self.hosts,
+            Scope::Disk => &self.disks,
+            Scope::Volume => &self.volumes,
+            Scope::Client => &self.clients,
+            Scope::Mds => &self.mds,
+        }
+    }
+
+    /// One item.
+    pub fn find(&self, scope: Scope, id: &str) -> Option<&Item> {
+        self.items(scope).iter().find(|item| item.id == id)
+    }
+
+    /// The disk of a chunk server.
+    pub fn disk(&self, cs: CsId) -> Option<&Item> {
+        self.find(Scope::Disk, &cs.0.to_string())
+    }
+
+    /// A client.
+    pub fn client(&self, client: ClientId) -> Option<&Item> {
+        self.find(Scope::Client, &client.0.to_string())
+    }
+
+    /// A metadata server.
+    pub fn metadata_server(&self, mds: MdsId) -> Option<&Item> {
+        self.find(Scope::Mds, &mds.0.to_string())
+    }
+
+    /// A volume, if it was used lately.
+    pub fn volume(&self, volume: VolumeId) -> Option<&Item> {
+        self.find(Scope::Volume, &volume.0.to_string())
+    }
+
+    /// The sum of all disks over the last 20 seconds.
+    pub fn all_disks(&self) -> Rates {
+        let mut sum = Rates::default();
+        self.disks.iter().for_each(|disk| sum += disk.window);
+        sum
+    }
+}

@@ -1,0 +1,38 @@
+//! Allocatable space: how much user data fits, given replicas and failure domains.
+
+use cairn_export::{Cluster, Error};
+use cairn_types::{InodeId, Redundancy};
+use cairn_wire::mds::{MdsReply, MdsRequest};
+
+/// Space for user data with the attributes of the root directory, which new files and volumes inherit. Replicas need
+/// separate failure domains, so a domain that is much larger than the others counts only in part. The fill margin of
+/// each chunk server does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allocatable {
+    /// Bytes that would fit into an empty cluster.
+    pub capacity: u64,
+    /// Bytes that still fit.
+    pub free: u64,
+    /// The redundancy of the root directory.
+    pub redundancy: Redundancy,
+}
+
+/// Asks the metadata servers, so that the figures are those of `df` on a mount.
+///
+/// # Errors
+/// [`Error::Mds`].
+pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
+    let attributes = cluster.call(MdsRequest::AttributesGet { inode: InodeId::ROOT });
+    if let (MdsReply::StatFs { capacity, free, .. }, MdsReply::Pairs(pairs)) =
+        futures::try_join!(cluster.call(MdsRequest::StatFs), attributes)?
+        && let Some((_, replicas)) = pairs.iter().find(|(key, _)| key == "replicas")
+        && let Ok(redundancy) = replicas.parse()
+    {
+        return Ok(Allocatable { capacity, free, redundancy });
+    }
+    Err(unexpected())
+}
+
+pub(crate) fn unexpected() -> Error {
+    Error::Failed("unexpected answer of the metadata servers; do all nodes run the same release?".to_owned())
+}
