@@ -172,6 +172,11 @@ impl RebuildOrder {
 }
 
 impl Job {
+    /// True when more blocks are to be listed, and nothing is asked for or being stored.
+    fn awaits_nothing(&self) -> bool {
+        self.list_from.is_some() && !self.listing && self.work.is_empty() && self.reads == 0 && self.writes == 0
+    }
+
     /// How long a source may give nothing.
     fn patience(&self) -> Duration {
         if self.again { SOURCE_PATIENCE * LAST_TIMES } else { SOURCE_PATIENCE }
@@ -505,6 +510,9 @@ impl CsCore {
         // Holes cost no read; they may have been the last of the work.
         if self.finish_copying(chunk) {
             self.source_done(now, chunk, out);
+        } else if self.rebuilds.jobs.get(&chunk).is_some_and(Job::awaits_nothing) {
+            // Every block of this page was here already, so no answer would lead to the next page.
+            self.advance(now, chunk, out);
         }
     }
 

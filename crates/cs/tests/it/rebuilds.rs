@@ -263,6 +263,35 @@ pub fn a_stale_source_is_no_source_and_the_next_one_is_tried() {
     same(&mut world, 3);
 }
 
+/// The second source is needed for one late block, so the first pages of its list name only blocks that are here.
+#[test]
+fn a_source_is_listed_on_after_a_page_that_needed_no_copying() {
+    const LARGE: u32 = 16_384;
+    let mut world = World::new(53, 3);
+    let clients = [0, 2].map(|node| world.client(node, 1, 1));
+    for (client, blocks) in clients.into_iter().zip([&[0, 5_000][..], &[0, 5_000, LARGE - 1]]) {
+        world.fence(client, 5).unwrap();
+        let mut request = create(CHUNK, 1, 5);
+        if let CsRequest::Create { block_count, .. } = &mut request {
+            *block_count = LARGE;
+        }
+        assert_eq!(world.call(client, request), Ok(CsReply::Done));
+        for (sequence, block) in (1..).zip(blocks) {
+            let (request, data) = write(1, 5, sequence, *block, 1, sequence);
+            assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+        }
+        raise(&mut world, client, 1, 2);
+    }
+    let mut order = rebuild(1, 2, 2, &[0, 2]);
+    if let CsOrder::Rebuild { block_count, .. } = &mut order {
+        *block_count = LARGE;
+    }
+    world.order(1, order);
+    world.pass(Duration::from_secs(2));
+    assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
+    assert_eq!(world.core(1).store().tail_latest(CHUNK, LARGE - 1), Some((Epoch(5), Sequence(3))));
+}
+
 /// Each of two sources lacks writes that the other has, as when they lost power and their writer is gone.
 #[test]
 pub fn a_copy_has_the_highest_unsettled_writes_of_all_its_sources() {
