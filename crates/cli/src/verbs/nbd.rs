@@ -1,14 +1,17 @@
 //! `cairn nbd serve`: volumes over the Network Block Device protocol.
 
+mod shared;
+
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use crate::quote;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{LocalClient, OpenError, PATIENCE_MAX};
+use cairn_client::{ClientConfig, LocalClient, OpenError, PATIENCE_MAX};
 use cairn_env::block::BlockDevice;
 use cairn_export::{Cluster, Error, Volume};
 use cairn_layers::admin::Target;
 use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, SocketAccess, Tls};
+use cairn_service::Local;
 use cairn_types::{ClientId, Epoch, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind};
@@ -56,6 +59,9 @@ pub enum NbdVerb {
         /// Serve read-only.
         #[arg(long)]
         read_only: bool,
+        /// Serve the volumes together with other `--shared` servers, as live migration needs. Every write is durable.
+        #[arg(long)]
+        shared: bool,
         /// Certificate for TLS, PEM.
         #[arg(long, requires = "tls_key")]
         tls_cert: Option<PathBuf>,
@@ -89,7 +95,7 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, &purpose)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
-    block_on_config(config, async |client| serve(&client, verb, &addrs).await)
+    block_on_config(config.clone(), async |client| serve(context, &config, &client, verb, &addrs).await)
 }
 
 /// NBD itself knows no users: beyond this machine only certificates tell who may have a volume.
@@ -106,15 +112,33 @@ fn refuse_open_port(verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
     }
 }
 
-async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
-    let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, .. } = verb;
+async fn serve(
+    context: &Context,
+    config: &ClientConfig,
+    client: &LocalClient,
+    verb: &NbdVerb,
+    addrs: &[SocketAddr],
+) -> Result<()> {
+    let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, shared, .. } = verb;
     let exports = Exports::new();
     let mut keepers = JoinSet::new();
     let cluster = cairn_export::attach(client);
+    let local = Local { client: client.clone(), cluster: cluster.clone() };
+    let gateway = if *shared { Some(shared::start(&local, config, context.own_ip()?).await?) } else { None };
     for name in volumes {
-        let (of, volume) =
-            open_export(client, &cluster, name, *read_only).await.with_context(|| format!("open volume {name}"))?;
+        let opening = || format!("open volume {name}");
+        let target = cluster.resolve(name).await.with_context(opening)?;
         let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
+        if let (Some(gateway), Target::Volume(info)) = (&gateway, &target) {
+            exports.insert(
+                name,
+                shared::open(gateway, info.volume, *read_only).await.with_context(opening)?,
+                options,
+            )?;
+            keepers.spawn_local(shared::revoked(client.clone()));
+            continue;
+        }
+        let (of, volume) = open_export(client, &cluster, target, *read_only).await.with_context(opening)?;
         exports.insert(name, Rc::new(volume.clone()), options.clone())?;
         let (client, exports, name) = (client.clone(), exports.clone(), name.clone());
         let keeper = Keeper { client, cluster: cluster.clone(), exports, name, of, options };
@@ -156,6 +180,9 @@ async fn serve(client: &LocalClient, verb: &NbdVerb, addrs: &[SocketAddr]) -> Re
         Some(Ok(session)) = keepers.join_next() => Some(session),
     };
     server.shutdown(STOP_GRACE).await;
+    if let Some(gateway) = gateway {
+        gateway.stop().await;
+    }
     if let Some(path) = unix.as_ref().filter(|path| is_socket(path)) {
         let _ = std::fs::remove_file(path);
     }
@@ -348,10 +375,9 @@ fn tls_of(verb: &NbdVerb) -> Result<Option<Tls>> {
 async fn open_export(
     client: &LocalClient,
     cluster: &Cluster,
-    name: &str,
+    target: Target,
     read_only: bool,
 ) -> Result<(ChainOf, Volume)> {
-    let target = cluster.resolve(name).await?;
     let volume = match &target {
         Target::Volume(info) => super::holder::open_or_wait(client, cluster, info, read_only).await?,
         Target::Snapshot(snapshot) => {

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it.
-const NOT_POSTCARD: &[&str] = &["Instant", "Problem", "RecoveredVolume", "Report"];
+const NOT_POSTCARD: &[&str] = &["HolderRecord", "Instant", "PortRecord", "Problem", "RecoveredVolume", "Report"];
 
 /// Crates that define postcard types without depending on postcard.
-const INDIRECT_USERS: &[&str] = &["layers", "types"];
+const INDIRECT_USERS: &[&str] = &["layers", "target", "types"];
 
 /// Traces messages and enums. Structs within them are found by themselves; each enum must be named.
 fn trace_all(schema: &mut Schema) {
@@ -31,6 +31,15 @@ fn trace_all(schema: &mut Schema) {
         cairn_layers::stream::format::Begin,
         cairn_meta::recover::FoundHeader,
         cairn_meta::versioned::CutStage,
+        cairn_target::message::ForwardAction,
+        cairn_target::message::ForwardAnswer,
+        cairn_target::message::ForwardError,
+        cairn_target::message::ForwardReply,
+        cairn_target::message::ForwardRequest,
+        cairn_target::reservations::Attention,
+        cairn_target::reservations::Command,
+        cairn_target::reservations::Kind,
+        cairn_target::reservations::Refusal,
         cairn_wire::mds::catalog::CatalogReply,
         cairn_wire::mds::catalog::CatalogRequest,
         cairn_wire::mds::catalog::VolumeSource,
