@@ -1,0 +1,253 @@
+//! A gateway: one process that exports volumes through one protocol.
+
+use crate::holder::holder_key;
+use crate::links::Links;
+use crate::message::ForwardRequest;
+use crate::path::{Path, PathUnit};
+use crate::ports::{OwnPort, prefix};
+use crate::{Port, Unit};
+use cairn_client::ClientConfig;
+use cairn_env_real::clock::monotonic;
+use cairn_service::{Change, Error, Handle, Local, Store, Subscription};
+use cairn_types::{ClusterId, Duration, Instant, VolumeId};
+use cairn_wire::{Frame, LinkId, NetEvent};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::{Rc, Weak};
+use tokio::task::JoinSet;
+
+const TICK: Duration = Duration::from_millis(500);
+/// An initiator may have left a gateway that did not run for this long.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// After such a pause, commands that were waiting in sockets have been read within this time.
+const BACKLOG_MAX: Duration = Duration::from_secs(1);
+/// How long a command waits for a route. It is less than the 30 s after which initiators abort it.
+const WAIT_MAX: Duration = Duration::from_secs(25);
+/// The same for NBD, whose clients do not retry.
+const NBD_WAIT_MAX: Duration = Duration::from_secs(300);
+const STOP_MAX: Duration = Duration::from_secs(5);
+
+/// What a gateway is.
+#[derive(Clone, Debug)]
+pub struct GatewayOptions {
+    /// `iscsi`, `nvme` or `nbd`.
+    pub protocol: &'static str,
+    /// The addresses at which it listens for initiators.
+    pub portals: Vec<SocketAddr>,
+    /// The address at which other gateways reach this host.
+    pub link_ip: IpAddr,
+}
+
+pub(crate) struct Shared {
+    pub local: Local,
+    pub store: Store,
+    pub links: Links,
+    pub cluster: ClusterId,
+    pub protocol: &'static str,
+    /// Random for each process.
+    pub id: u64,
+    pub wait_max: Duration,
+    /// None for NBD, which has no ports.
+    own_port: Option<OwnPort>,
+    ports: RefCell<Vec<Port>>,
+    paths: RefCell<BTreeMap<VolumeId, Rc<Path>>>,
+    /// The path of each link; none for an accepted link that has yet to attach.
+    routes: RefCell<BTreeMap<LinkId, Option<Weak<Path>>>>,
+    last_run: Cell<Instant>,
+    /// Commands that arrived before this time may have been given up by their initiators.
+    doubtful_before: Cell<Instant>,
+    is_stopping: Cell<bool>,
+}
+
+impl Shared {
+    pub fn port(&self) -> u16 {
+        self.own_port.as_ref().map_or(0, OwnPort::id)
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
+
+    /// True when initiators may have a path through another gateway.
+    pub fn is_multipath(&self) -> bool {
+        self.ports.borrow().len() != 1
+    }
+
+    /// The time. Asking for it also notices a pause of this process.
+    pub fn now(&self) -> Instant {
+        let now = monotonic();
+        if now.saturating_since(self.last_run.replace(now)) > PAUSE_MAX {
+            self.doubtful_before.set(now + BACKLOG_MAX);
+        }
+        now
+    }
+
+    /// True when the initiator of a command may have repeated it on another path, and written newer data since.
+    pub fn may_be_superseded(&self, arrived: Instant) -> bool {
+        self.now();
+        arrived < self.doubtful_before.get() && self.is_multipath()
+    }
+
+    pub fn route(&self, link: LinkId, path: &Rc<Path>) {
+        self.routes.borrow_mut().insert(link, Some(Rc::downgrade(path)));
+    }
+
+    pub fn close(&self, link: LinkId) {
+        self.routes.borrow_mut().remove(&link);
+        self.links.close(link);
+    }
+
+    pub fn forget(&self, volume: VolumeId) {
+        self.paths.borrow_mut().remove(&volume);
+    }
+
+    fn all_paths(&self) -> Vec<Rc<Path>> {
+        self.paths.borrow().values().cloned().collect()
+    }
+
+    fn link_event(&self, event: NetEvent) {
+        let link = event.link();
+        let route = self.routes.borrow().get(&link).cloned();
+        let is_kept = match (event, route.map(|path| path.and_then(|path| path.upgrade()))) {
+            (event, Some(Some(path))) if !link.is_accepted() => return path.link_event(event),
+            (NetEvent::Up { .. }, None) if link.is_accepted() => self.routes.borrow_mut().insert(link, None).is_none(),
+            (NetEvent::Frame { frame, .. }, Some(None)) => self.attach(link, &frame),
+            (NetEvent::Frame { frame, .. }, Some(Some(path))) => {
+                // A holder that is resigning closes the link itself, after its last answer.
+                path.holder().is_none_or(|holder| holder.receive(link, frame))
+            }
+            _ => false,
+        };
+        if !is_kept {
+            self.close(link);
+        }
+    }
+
+    fn attach(&self, link: LinkId, frame: &Frame) -> bool {
+        let Ok(ForwardRequest::Attach { volume, term, gateway, generation }) =
+            cairn_wire::decode("attach", &frame.prefix)
+        else {
+            return false;
+        };
+        let Some(path) = self.paths.borrow().get(&volume).cloned() else { return false };
+        self.route(link, &path);
+        path.holder().is_some_and(|holder| holder.attach(link, term, gateway, generation))
+    }
+
+    async fn read_ports(&self) -> Result<(), Error> {
+        let Some(own) = &self.own_port else { return Ok(()) };
+        let ports = crate::ports(&self.store, self.protocol).await?;
+        let is_listed = ports.iter().any(|port| port.id == own.id() && port.is_up);
+        self.ports.replace(ports);
+        if is_listed { Ok(()) } else { own.renew(&self.store).await }
+    }
+
+    async fn follow(self: Rc<Self>, mut changes: Subscription) {
+        while let Ok(changes) = changes.next().await {
+            let ports_changed = changes.touches(&prefix(self.protocol));
+            while ports_changed && self.read_ports().await.is_err() {
+                tokio::time::sleep(TICK).await;
+            }
+            for path in self.all_paths() {
+                let (key, volume) = (Change::Key(holder_key(path.volume)), Change::Volume(path.volume));
+                if ports_changed || changes.changes.iter().any(|(_, change)| *change == key || *change == volume) {
+                    path.wake.notify_one();
+                }
+            }
+        }
+    }
+
+    async fn tick(self: Rc<Self>) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let now = self.now();
+            if !self.local.client.is_served() {
+                self.doubtful_before.set(now.max(self.doubtful_before.get()));
+            }
+            self.all_paths().iter().for_each(|path| path.tick(now));
+        }
+    }
+}
+
+/// Opens volumes as [`Unit`]s that other gateways serve too. It lives on the client's thread, inside its `LocalSet`.
+#[derive(Clone)]
+pub struct Gateway {
+    shared: Rc<Shared>,
+    _tasks: Rc<JoinSet<()>>,
+}
+
+impl Gateway {
+    /// Registers the gateway and listens for the others.
+    ///
+    /// # Errors
+    /// When the cluster cannot be reached or is not upgraded, or `link_ip` is not an address of this host.
+    pub async fn start(local: &Local, config: &ClientConfig, options: GatewayOptions) -> Result<Self, Error> {
+        let GatewayOptions { protocol, portals, link_ip } = options;
+        let handle = Handle::attach(&local.client, &local.cluster);
+        let (store, changes) = (handle.store(), handle.subscribe().await?);
+        let id = u64::from_le_bytes(cairn_env_real::random_bytes());
+        let cluster = local.client.cluster().ok_or(Error::Stopped)?;
+        let links = Links::listen(config, cluster, id, SocketAddr::new(link_ip, 0)).map_err(cairn_export::Error::Io)?;
+        let is_nbd = protocol == "nbd";
+        let shared = Rc::new(Shared {
+            own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },
+            wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
+            cluster,
+            local: local.clone(),
+            store,
+            links,
+            protocol,
+            id,
+            ports: RefCell::default(),
+            paths: RefCell::default(),
+            routes: RefCell::default(),
+            last_run: Cell::new(monotonic()),
+            doubtful_before: Cell::new(Instant(0)),
+            is_stopping: Cell::new(false),
+        });
+        shared.read_ports().await?;
+        let weak = Rc::downgrade(&shared);
+        shared.links.on_event(move |event| weak.upgrade().map_or((), |shared| shared.link_event(event)));
+        let mut tasks = JoinSet::new();
+        tasks.spawn_local(Rc::clone(&shared).follow(changes));
+        tasks.spawn_local(Rc::clone(&shared).tick());
+        Ok(Self { shared, _tasks: Rc::new(tasks) })
+    }
+
+    /// The id of this gateway's port, from 1.
+    pub fn port(&self) -> u16 {
+        self.shared.port()
+    }
+
+    /// All gateways of this protocol.
+    pub fn ports(&self) -> Vec<Port> {
+        self.shared.ports.borrow().clone()
+    }
+
+    /// Opens a volume. Commands wait until this gateway holds its lease or has reached the one that does.
+    ///
+    /// # Errors
+    /// When there is no such volume, or the metadata servers do not answer.
+    pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
+        let size = self.shared.local.cluster.volume(&volume.0.to_string()).await?.size;
+        let start = || {
+            let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size));
+            tokio::task::spawn_local(crate::roles::run(Rc::clone(&path)));
+            path
+        };
+        let path = Rc::clone(self.shared.paths.borrow_mut().entry(volume).or_insert_with(start));
+        Ok(Rc::new(PathUnit::new(path, read_only)))
+    }
+
+    /// Flushes and hands the leases over to the other gateways. It takes five seconds at most.
+    pub async fn stop(&self) {
+        self.shared.is_stopping.set(true);
+        self.shared.all_paths().iter().for_each(|path| path.wake.notify_one());
+        let deadline = monotonic() + STOP_MAX;
+        while !self.shared.paths.borrow().is_empty() && monotonic() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        self.shared.links.stop();
+    }
+}

@@ -1,0 +1,275 @@
+//! The gateway that holds a volume's lease. It checks reservations and carries out the commands of all gateways.
+
+use crate::gateway::Shared;
+use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, Output};
+use crate::reservations::{Attention, Command, Refusal, Reservations};
+use crate::unit::is_write;
+use crate::{Nexus, UnitError};
+use cairn_env::Buf;
+use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
+use cairn_env_real::clock::monotonic;
+use cairn_export::Volume;
+use cairn_service::{Batch, Record};
+use cairn_types::{Duration, VolumeId};
+use cairn_wire::{Frame, LinkId};
+use futures::channel::oneshot;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// A forwarded command that took longer than this to arrive is not carried out: its initiator may have moved on.
+pub(crate) const TRANSIT_MAX: Duration = Duration::from_secs(3);
+
+impl Record for Reservations {}
+
+pub(crate) fn holder_key(volume: VolumeId) -> String {
+    format!("holders/{}", volume.0)
+}
+
+pub(crate) fn reservations_key(volume: VolumeId) -> String {
+    format!("reservations/{}", volume.0)
+}
+
+/// The outcome of a command, or none when the lease was lost and the outcome is unknown.
+pub(crate) type Attempt = Option<Result<Output, UnitError>>;
+
+/// Every command in progress holds the batch in which it began, and every batch holds the next one. So a batch is
+/// dropped when all commands that began in it or before it have ended.
+#[derive(Default)]
+struct InFlight(Cell<Option<(oneshot::Sender<()>, Rc<InFlight>)>>);
+
+/// What the holder tells the path of its own gateway.
+pub(crate) trait HolderEvents {
+    fn attention(&self, nexus: Nexus, attention: Attention);
+    fn lost(&self);
+}
+
+pub(crate) struct Holder {
+    gateway: Rc<Shared>,
+    events: Rc<dyn HolderEvents>,
+    id: VolumeId,
+    /// The revision of the holder's record.
+    term: u64,
+    volume: Volume,
+    reservations: RefCell<Reservations>,
+    /// Held during a reservation command.
+    reserving: futures::lock::Mutex<()>,
+    in_flight: RefCell<Rc<InFlight>>,
+    /// The latest generation and link of each gateway that has attached in this term.
+    forwarders: RefCell<BTreeMap<u64, (u64, LinkId)>>,
+    /// Writes were acknowledged that are not durable.
+    is_dirty: Cell<bool>,
+    is_serving: Cell<bool>,
+}
+
+impl Holder {
+    pub fn new(
+        gateway: Rc<Shared>,
+        events: Rc<dyn HolderEvents>,
+        (id, term): (VolumeId, u64),
+        volume: Volume,
+        reservations: Reservations,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            gateway,
+            events,
+            id,
+            term,
+            volume,
+            reservations: RefCell::new(reservations),
+            reserving: futures::lock::Mutex::new(()),
+            in_flight: RefCell::default(),
+            forwarders: RefCell::default(),
+            is_dirty: Cell::new(false),
+            is_serving: Cell::new(true),
+        })
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.is_serving.get() && !self.volume.is_lost()
+    }
+
+    fn give_up(&self) {
+        self.is_serving.set(false);
+        self.events.lost();
+    }
+
+    /// Waits until the commands that have begun by now have ended.
+    async fn drain(&self) {
+        let (sender, drained) = oneshot::channel();
+        let next = Rc::<InFlight>::default();
+        self.in_flight.replace(Rc::clone(&next)).0.set(Some((sender, next)));
+        let _ = drained.await;
+    }
+
+    /// A successor cannot know what this holder left unflushed, so where there may be one nothing is left unflushed.
+    fn writes_through(&self) -> bool {
+        self.gateway.is_multipath() || !self.forwarders.borrow().is_empty()
+    }
+
+    /// Flushes what was written while this gateway was the only one.
+    pub async fn flush_if_shared(&self) -> Result<(), cairn_export::Error> {
+        if self.is_dirty.get() && self.writes_through() {
+            self.drain().await;
+            self.volume.run(BlockOp::Flush).await?;
+            self.is_dirty.set(false);
+        }
+        Ok(())
+    }
+
+    pub fn run(self: &Rc<Self>, nexus: &Nexus, action: Action, done: impl FnOnce(Attempt) + 'static) {
+        match action {
+            Action::Block(op) if !self.reservations.borrow().allows(nexus, is_write(&op)) => {
+                done(Some(Err(Refusal::Conflict.into())));
+            }
+            Action::Block(op) => self.submit(op, done),
+            Action::ReadReservations => {
+                let state = self.reservations.borrow().clone();
+                done(Some(Ok(Output::Reservations(state))));
+            }
+            Action::Reserve(command) => {
+                let (holder, nexus) = (Rc::clone(self), nexus.clone());
+                tokio::task::spawn_local(async move { done(holder.reserve(&nexus, command).await) });
+            }
+        }
+    }
+
+    fn submit(self: &Rc<Self>, mut op: BlockOp, done: impl FnOnce(Attempt) + 'static) {
+        let writes_through = self.writes_through();
+        // A discard has no FUA flag.
+        let needs_flush = writes_through && matches!(op, BlockOp::Discard { .. });
+        if let BlockOp::Write { fua, .. } | BlockOp::WriteZeroes { fua, .. } | BlockOp::CompareAndWrite { fua, .. } =
+            &mut op
+        {
+            *fua |= writes_through;
+        }
+        self.is_dirty.set(self.is_dirty.get() || (!writes_through && is_write(&op)));
+        let (holder, batch) = (Rc::clone(self), Rc::clone(&self.in_flight.borrow()));
+        let finish = move |result: BlockResult| {
+            let attempt = match result {
+                Err(BlockError::Fenced | BlockError::Closed) => None,
+                result => Some(result.map(Output::Block).map_err(Into::into)),
+            };
+            if attempt.is_none() {
+                holder.give_up();
+            }
+            done(attempt);
+            drop(batch);
+        };
+        if !needs_flush {
+            return self.volume.submit(op, Box::new(finish));
+        }
+        let volume = self.volume.clone();
+        let flush = move |result: BlockResult| match result {
+            Ok(_) => volume.submit(BlockOp::Flush, Box::new(finish)),
+            failed => finish(failed),
+        };
+        self.volume.submit(op, Box::new(flush));
+    }
+
+    async fn reserve(&self, nexus: &Nexus, command: Command) -> Attempt {
+        let _reserving = self.reserving.lock().await;
+        if !self.is_serving() {
+            return None;
+        }
+        let mut state = self.reservations.borrow().clone();
+        let attentions = match state.apply(nexus, command) {
+            Ok(attentions) => attentions,
+            Err(refusal) => return Some(Err(refusal.into())),
+        };
+        if state != *self.reservations.borrow() {
+            let (key, batch) = (reservations_key(self.id), Batch::new().expect(holder_key(self.id), self.term));
+            let is_empty = state.registrations.is_empty() && state.legacy_holder.is_none();
+            let batch = if is_empty { batch.delete(key) } else { batch.put(key, &state) };
+            if self.gateway.store.commit(batch).await.is_err() {
+                // It may have been stored. The next holder, perhaps this gateway, reads what is there.
+                self.give_up();
+                return None;
+            }
+            self.reservations.replace(state.clone());
+            self.drain().await;
+        }
+        for (nexus, attention) in attentions {
+            for (_, link) in self.forwarders.borrow().values() {
+                self.reply(*link, 0, ForwardAnswer::Attention(nexus.clone(), attention), Buf::default());
+            }
+            self.events.attention(nexus, attention);
+        }
+        Some(Ok(Output::Reservations(state)))
+    }
+
+    fn reply(&self, link: LinkId, id: u64, answer: ForwardAnswer, payload: Buf) {
+        self.gateway.links.send(link, id, &ForwardReply { now_ns: monotonic().0, answer }, payload);
+    }
+
+    /// Admits the link of another gateway in place of its earlier one. False when the link is to be closed.
+    pub fn attach(self: &Rc<Self>, link: LinkId, term: u64, gateway: u64, generation: u64) -> bool {
+        let earlier = self.forwarders.borrow().get(&gateway).copied();
+        if term != self.term || !self.is_serving() || earlier.is_some_and(|(latest, _)| latest >= generation) {
+            return false;
+        }
+        earlier.into_iter().for_each(|(_, link)| self.gateway.close(link));
+        self.forwarders.borrow_mut().insert(gateway, (generation, link));
+        let holder = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            match holder.flush_if_shared().await {
+                Ok(()) => holder.reply(link, 0, ForwardAnswer::Attached, Buf::default()),
+                Err(_) => holder.gateway.close(link),
+            }
+        });
+        true
+    }
+
+    /// Handles a frame of an attached link. False when the link is to be closed.
+    pub fn receive(self: &Rc<Self>, link: LinkId, frame: Frame) -> bool {
+        let (nexus, sent_ns, action, checksum) = match cairn_wire::decode("forwarded command", &frame.prefix) {
+            Ok(ForwardRequest::Run { nexus, sent_ns, action, checksum }) => (nexus, sent_ns, action, checksum),
+            Ok(ForwardRequest::Ping) => {
+                self.reply(link, 0, ForwardAnswer::Pong, Buf::default());
+                return true;
+            }
+            Ok(ForwardRequest::Attach { .. }) | Err(_) => return false,
+        };
+        if !self.is_serving() {
+            // The link is closed once the commands in progress are answered, and this one goes to the next holder.
+            return true;
+        }
+        let is_late = monotonic().saturating_since(cairn_types::Instant(sent_ns)) > TRANSIT_MAX;
+        let Some(action) = Action::decode(action, frame.payload, checksum).filter(|_| !is_late) else { return false };
+        let (holder, id) = (Rc::clone(self), frame.id);
+        self.run(&nexus, action, move |attempt| {
+            if let Some((answer, payload)) = attempt.map(ForwardAnswer::encode) {
+                holder.reply(link, id, answer, payload);
+            }
+        });
+        true
+    }
+
+    /// Ends the commands in progress, flushes, gives the lease back and closes the links.
+    pub async fn resign(&self) {
+        self.is_serving.set(false);
+        drop(self.reserving.lock().await);
+        self.drain().await;
+        if let Err(error) = self.volume.clone().close().await {
+            tracing::warn!("{}: {error}", self.id);
+        }
+        self.forwarders.take().into_values().for_each(|(_, link)| self.gateway.close(link));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_reservations_of_version_1_are_read() {
+        let nexus = r#"{"initiator":"iqn.2026-01.example:a,i,0x00023d000001","port":1}"#;
+        let json = format!(
+            r#"{{"generation":3,"registrations":[{{"nexus":{nexus},"key":7}}],
+                "reservation":{{"kind":"WriteExclusive","holder":{nexus}}},"legacy_holder":null}}"#
+        );
+        let state: Reservations = serde_json::from_str(&json).unwrap();
+        let (holder, other) = (serde_json::from_str(nexus).unwrap(), Nexus { initiator: "b".into(), port: 1 });
+        assert_eq!([state.allows(&holder, true), state.allows(&other, true)], [true, false]);
+    }
+}

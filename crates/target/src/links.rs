@@ -1,0 +1,80 @@
+//! Links between gateways, authenticated with the cluster key.
+
+use cairn_client::ClientConfig;
+use cairn_env::Buf;
+use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
+use cairn_types::{ClientId, ClusterId, NodeId};
+use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
+use serde::Serialize;
+use std::cell::Cell;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+
+/// Collects events, so that they are handled outside the reactor's step.
+#[derive(Default)]
+struct Inbox(Vec<NetEvent>);
+
+impl Process for Inbox {
+    fn step(&mut self, _: Now, event: Event, _: &mut Effects) {
+        if let Event::Net(event) = event {
+            self.0.push(event);
+        }
+    }
+}
+
+pub(crate) struct Links {
+    reactor: Reactor<Inbox>,
+    last: Cell<u64>,
+    /// Where other gateways connect.
+    pub addr: SocketAddr,
+}
+
+/// How a gateway introduces itself on a link.
+pub(crate) fn node_of(gateway: u64) -> NodeId {
+    NodeId::Client(ClientId(gateway))
+}
+
+impl Links {
+    pub fn listen(config: &ClientConfig, cluster: ClusterId, gateway: u64, addr: SocketAddr) -> io::Result<Self> {
+        let listener = TcpListener::bind(addr)
+            .map_err(|error| io::Error::new(error.kind(), format!("listen for other gateways on {addr}: {error}")))?;
+        let addr = listener.local_addr()?;
+        let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
+        let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };
+        let options = ReactorOptions::default();
+        let config = ReactorConfig { identity, listen: vec![listener], disks: Vec::new(), options };
+        Ok(Self { reactor: Reactor::start(config, Inbox::default())?, last: Cell::new(0), addr })
+    }
+
+    /// Calls `handle` with every event. Events that were collected before a link was closed may still come.
+    pub fn on_event(&self, mut handle: impl FnMut(NetEvent) + 'static) {
+        self.reactor.after_turn(move |reactor| {
+            reactor.peek_mut(|inbox| std::mem::take(&mut inbox.0)).into_iter().for_each(&mut handle);
+        });
+    }
+
+    fn effect(&self, effect: NetEffect) {
+        self.reactor.with(|_, _, out| out.net.push(effect));
+    }
+
+    /// Each link has a higher id than those before it.
+    pub fn connect(&self, addr: SocketAddr) -> LinkId {
+        self.last.set(self.last.get() + 1);
+        let link = LinkId(self.last.get());
+        self.effect(NetEffect::Connect { link, addr });
+        link
+    }
+
+    pub fn send(&self, link: LinkId, id: u64, message: &impl Serialize, payload: Buf) {
+        let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
+        self.effect(NetEffect::Send { link, kind: FrameKind::Data, id, prefix: cairn_wire::encode(message), payload });
+    }
+
+    pub fn close(&self, link: LinkId) {
+        self.effect(NetEffect::Close { link });
+    }
+
+    pub fn stop(&self) {
+        self.reactor.stop();
+    }
+}

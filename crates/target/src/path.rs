@@ -1,0 +1,268 @@
+//! The path from one gateway to one volume: commands wait here until they can be carried out or forwarded.
+
+use crate::forwarder::Forwarder;
+use crate::gateway::Shared;
+use crate::holder::{Holder, HolderEvents, TRANSIT_MAX};
+use crate::message::Action;
+use crate::pending::{Pending, Waiter};
+use crate::reservations::{Attention, Command, Reservations};
+use crate::unit::Watchers;
+use crate::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
+use cairn_env::block::{BlockError, BlockOp};
+use cairn_types::{Instant, VolumeId};
+use cairn_wire::NetEvent;
+use cairn_wire::frame::FRAME_PAYLOAD_MAX;
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::LocalBoxFuture;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::Notify;
+
+#[derive(Clone)]
+pub(crate) enum Route {
+    Local(Rc<Holder>),
+    Remote(Rc<Forwarder>),
+}
+
+pub(crate) struct Path {
+    pub gateway: Rc<Shared>,
+    pub volume: VolumeId,
+    pub route: RefCell<Option<Route>>,
+    /// Why there is no route.
+    pub obstacle: RefCell<String>,
+    /// Wakes the task that finds the route.
+    pub wake: Notify,
+    size: Cell<u64>,
+    optimized_port: Cell<Option<u16>>,
+    /// Open units.
+    users: Cell<usize>,
+    waiting: RefCell<BTreeMap<u64, Pending>>,
+    last_id: Cell<u64>,
+    watchers: Watchers,
+}
+
+impl Path {
+    pub fn new(gateway: Rc<Shared>, volume: VolumeId, size: u64) -> Self {
+        Self {
+            gateway,
+            volume,
+            route: RefCell::default(),
+            obstacle: RefCell::default(),
+            wake: Notify::new(),
+            size: Cell::new(size),
+            optimized_port: Cell::new(None),
+            users: Cell::new(0),
+            waiting: RefCell::default(),
+            last_id: Cell::new(0),
+            watchers: Watchers::default(),
+        }
+    }
+
+    pub fn is_wanted(&self) -> bool {
+        self.users.get() > 0 && !self.gateway.is_stopping()
+    }
+
+    pub fn set_size(&self, size: u64) {
+        if self.size.replace(size) != size {
+            self.watchers.tell(&Notice::Resized);
+        }
+    }
+
+    pub fn set_optimized_port(&self, port: Option<u16>) {
+        if self.optimized_port.replace(port) != port {
+            self.watchers.tell(&Notice::PathsChanged);
+        }
+    }
+
+    pub fn holder(&self) -> Option<Rc<Holder>> {
+        if let Some(Route::Local(holder)) = &*self.route.borrow() { Some(Rc::clone(holder)) } else { None }
+    }
+
+    fn forwarder(&self) -> Option<Rc<Forwarder>> {
+        if let Some(Route::Remote(forwarder)) = &*self.route.borrow() { Some(Rc::clone(forwarder)) } else { None }
+    }
+
+    fn add(self: &Rc<Self>, nexus: &Rc<Nexus>, action: Action, abort: Abort, waiter: Waiter) {
+        self.last_id.set(self.last_id.get() + 1);
+        let (id, nexus, arrived) = (self.last_id.get(), Rc::clone(nexus), self.gateway.now());
+        let pending = Pending { id, nexus, action, abort, arrived, interrupted: None, waiter };
+        match self.open_route().filter(|_| self.waiting.borrow().is_empty()) {
+            Some(route) => self.start(route, pending),
+            None => drop(self.waiting.borrow_mut().insert(id, pending)),
+        }
+    }
+
+    fn open_route(&self) -> Option<Route> {
+        self.route.borrow().clone().filter(|route| match route {
+            Route::Local(holder) => holder.is_serving(),
+            Route::Remote(forwarder) => forwarder.has_room(),
+        })
+    }
+
+    /// Starts waiting commands, in order, as far as the route takes them.
+    pub fn start_waiting(self: &Rc<Self>) {
+        while let Some(route) = self.open_route() {
+            let Some((_, pending)) = self.waiting.borrow_mut().pop_first() else { return };
+            self.start(route, pending);
+        }
+    }
+
+    /// With an open route no earlier attempt can still begin: its link is replaced, or its holder fenced.
+    fn start(self: &Rc<Self>, route: Route, mut pending: Pending) {
+        if let Some(error) = self.reason_to_drop(&pending) {
+            return pending.finish(Err(error));
+        }
+        match route {
+            Route::Remote(forwarder) => forwarder.send(pending),
+            Route::Local(holder) => {
+                let (path, nexus) = (Rc::clone(self), Rc::clone(&pending.nexus));
+                holder.run(&nexus, pending.action.clone(), move |attempt| match attempt {
+                    Some(outcome) => pending.finish(outcome),
+                    None => {
+                        pending.interrupted = Some(path.gateway.now());
+                        path.waiting.borrow_mut().insert(pending.id, pending);
+                    }
+                });
+            }
+        }
+    }
+
+    fn reason_to_drop(&self, pending: &Pending) -> Option<UnitError> {
+        let unavailable = |why: &str| Some(UnitError::Unavailable(why.to_owned()));
+        if pending.abort.is_aborted() {
+            Some(UnitError::Aborted)
+        } else if pending.interrupted.is_some() && !pending.action.is_repeatable() {
+            unavailable("a failover interrupted the command, and its outcome is unknown")
+        } else if pending.action.changes() && self.gateway.may_be_superseded(pending.arrived) {
+            unavailable("this gateway was paused or cut off while the command waited")
+        } else {
+            None
+        }
+    }
+
+    /// An event of a link that this path opened.
+    pub fn link_event(self: &Rc<Self>, event: NetEvent) {
+        let Some(forwarder) = self.forwarder().filter(|forwarder| forwarder.link == event.link()) else { return };
+        match forwarder.handle(event) {
+            Ok(Some((nexus, attention))) => self.attention(nexus, attention),
+            Ok(None) => self.start_waiting(),
+            Err(why) => self.stop_forwarding(&why),
+        }
+    }
+
+    pub fn stop_forwarding(&self, why: &str) {
+        let Some(forwarder) = self.forwarder() else { return };
+        self.route.take();
+        self.obstacle.replace(format!("the link to the gateway that holds it failed: {why}"));
+        let (mut unanswered, now) = (forwarder.close(), self.gateway.now());
+        unanswered.values_mut().for_each(|pending| pending.interrupted = Some(now));
+        self.waiting.borrow_mut().append(&mut unanswered);
+        self.wake.notify_one();
+    }
+
+    /// Gives up a silent holder, and fails the commands that were aborted or have waited too long.
+    pub fn tick(self: &Rc<Self>, now: Instant) {
+        if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
+            self.stop_forwarding("it does not answer");
+        }
+        let is_over = |_: &u64, pending: &mut Pending| {
+            let may_still_begin = pending.interrupted.is_some_and(|at| now.saturating_since(at) <= TRANSIT_MAX);
+            let is_overdue = now.saturating_since(pending.arrived) > self.gateway.wait_max;
+            !may_still_begin && (is_overdue || pending.abort.is_aborted())
+        };
+        let over: Vec<_> = self.waiting.borrow_mut().extract_if(.., is_over).collect();
+        over.into_iter().for_each(|(_, pending)| self.fail(pending));
+    }
+
+    fn fail(&self, pending: Pending) {
+        let unavailable = UnitError::Unavailable(self.obstacle.borrow().clone());
+        let error = if pending.abort.is_aborted() { UnitError::Aborted } else { unavailable };
+        pending.finish(Err(error));
+    }
+
+    /// Fails all commands that wait.
+    pub fn fail_waiting(&self) {
+        self.waiting.take().into_values().for_each(|pending| self.fail(pending));
+    }
+}
+
+impl HolderEvents for Path {
+    fn attention(&self, nexus: Nexus, attention: Attention) {
+        self.watchers.tell(&Notice::Reservation(nexus, attention));
+    }
+
+    fn lost(&self) {
+        self.wake.notify_one();
+    }
+}
+
+/// One open of a path.
+pub(crate) struct PathUnit {
+    path: Rc<Path>,
+    read_only: bool,
+}
+
+impl PathUnit {
+    pub fn new(path: Rc<Path>, read_only: bool) -> Self {
+        path.users.set(path.users.get() + 1);
+        Self { path, read_only }
+    }
+
+    fn ask(&self, nexus: &Rc<Nexus>, action: Action) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
+        let (sender, outcome) = oneshot::channel();
+        self.path.add(nexus, action, Abort::default(), Waiter::Reservations(sender));
+        outcome.map(|outcome| outcome.unwrap_or(Err(BlockError::Closed.into()))).boxed_local()
+    }
+}
+
+impl Drop for PathUnit {
+    fn drop(&mut self) {
+        self.path.users.set(self.path.users.get() - 1);
+        self.path.wake.notify_one();
+    }
+}
+
+impl Unit for PathUnit {
+    fn size(&self) -> u64 {
+        self.path.size.get()
+    }
+
+    fn read_only(&self) -> bool {
+        self.read_only
+    }
+
+    fn identity(&self) -> [u8; 16] {
+        let mut identity = self.path.gateway.cluster.0;
+        identity[8..].copy_from_slice(&self.path.volume.0.to_be_bytes());
+        identity
+    }
+
+    fn optimized_port(&self) -> Option<u16> {
+        self.path.optimized_port.get()
+    }
+
+    fn submit(&self, nexus: &Rc<Nexus>, op: BlockOp, abort: &Abort, done: UnitDone) {
+        let action = Action::Block(op);
+        match action {
+            _ if self.read_only && action.changes() => done(Err(BlockError::ReadOnly.into())),
+            Action::Block(op) if action.size() > FRAME_PAYLOAD_MAX => {
+                crate::split::submit(self, nexus, op, abort, done)
+            }
+            action => self.path.add(nexus, action, abort.clone(), Waiter::Block(done)),
+        }
+    }
+
+    fn reserve(&self, nexus: &Rc<Nexus>, command: Command) -> LocalBoxFuture<'static, Result<(), UnitError>> {
+        self.ask(nexus, Action::Reserve(command)).map(|outcome| outcome.map(drop)).boxed_local()
+    }
+
+    fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
+        self.ask(&Rc::new(Nexus { initiator: String::new(), port: 0 }), Action::ReadReservations)
+    }
+
+    fn watch(&self, watcher: Watcher) {
+        self.path.watchers.add(watcher);
+    }
+}

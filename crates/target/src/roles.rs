@@ -1,0 +1,134 @@
+//! The task of a path: it becomes the volume's holder or forwards to the one there is, for as long as the path is used.
+//!
+//! Gateways elect the holder by an ephemeral record, which disappears at the moment when its owner's leases pass on.
+
+use crate::forwarder::Forwarder;
+use crate::holder::{Holder, holder_key, reservations_key};
+use crate::path::{Path, Route};
+use cairn_service::{Batch, Error, Record, Stored};
+use cairn_types::Duration;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::layers::ChainOf;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Stored at `holders/VOLUME`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HolderRecord {
+    /// Random for each process.
+    pub gateway: u64,
+    pub addr: SocketAddr,
+    protocol: String,
+    port: u16,
+}
+
+impl Record for HolderRecord {}
+
+fn failed(text: String) -> Error {
+    cairn_export::Error::Failed(text).into()
+}
+
+pub(crate) async fn run(path: Rc<Path>) {
+    let mut logged = String::new();
+    while path.is_wanted() {
+        match take_role(&path).await {
+            Ok(()) => logged.clear(),
+            Err(Error::Conflict { .. }) => {}
+            Err(error) => {
+                let why = error.to_string();
+                if why != logged {
+                    tracing::warn!("{}: {why}", path.volume);
+                }
+                path.obstacle.replace(why.clone());
+                logged = why;
+                if matches!(&error, Error::Cluster(error) if error.is_not_found()) {
+                    path.fail_waiting();
+                }
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+    path.gateway.forget(path.volume);
+    path.obstacle.replace("the export was closed".to_owned());
+    path.fail_waiting();
+}
+
+async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
+    let info = path.gateway.local.cluster.volume(&path.volume.0.to_string()).await?;
+    path.set_size(info.size);
+    Ok(info)
+}
+
+async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
+    let (gateway, key) = (&path.gateway, holder_key(path.volume));
+    let info = read_volume(path).await?;
+    let held = gateway.store.get::<HolderRecord>(&key).await?;
+    let revision = match held {
+        Some(held) if held.value.gateway != gateway.id => return forward(path, &held).await,
+        held => held.map_or(0, |held| held.revision),
+    };
+    if let Some((client, _)) = info.holder.filter(|(client, _)| Some(*client) != gateway.local.client.session()) {
+        return Err(failed(format!("it is in use by {client}, which does not share it")));
+    }
+    let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());
+    let record = HolderRecord { gateway: gateway.id, addr: gateway.links.addr, protocol, port };
+    let term = gateway.store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &record)).await?;
+    let outcome = hold(path, term).await;
+    // If this fails, the record goes with the session, or this gateway takes the role again.
+    let _ = gateway.store.commit(Batch::new().expect(&key, term).delete(&key)).await;
+    outcome
+}
+
+async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
+    let (gateway, key) = (&path.gateway, holder_key(path.volume));
+    path.obstacle.replace("this gateway is taking it over".to_owned());
+    let volume = gateway.local.cluster.open(ChainOf::Volume(path.volume), false).await?;
+    // The lease may have been granted to a later session than the record belongs to.
+    gateway.store.commit(Batch::new().expect(&key, term)).await?;
+    let reservations = gateway.store.get(&reservations_key(path.volume)).await?.map(|stored| stored.value);
+    let woken = Rc::downgrade(path);
+    volume.on_lost(move || woken.upgrade().iter().for_each(|path| path.wake.notify_one()));
+    let (role, events) = ((path.volume, term), Rc::clone(path));
+    let holder = Holder::new(Rc::clone(gateway), events, role, volume, reservations.unwrap_or_default());
+    path.route.replace(Some(Route::Local(Rc::clone(&holder))));
+    path.set_optimized_port(Some(gateway.port()));
+    path.start_waiting();
+    tracing::info!("{}: this gateway holds its lease", path.volume);
+    while holder.is_serving() && path.is_wanted() {
+        path.wake.notified().await;
+        if holder.is_serving() && path.is_wanted() {
+            // A failure ends with the lease, or is made up for at the next change.
+            let _ = read_volume(path).await;
+            let _ = holder.flush_if_shared().await;
+        }
+    }
+    path.route.take();
+    path.obstacle.replace("this gateway has lost its lease".to_owned());
+    holder.resign().await;
+    Ok(())
+}
+
+async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Error> {
+    let (gateway, holder) = (&path.gateway, &held.value);
+    let forwarder = Rc::new(Forwarder::connect(Rc::clone(gateway), path.volume, holder, held.revision));
+    gateway.route(forwarder.link, path);
+    path.route.replace(Some(Route::Remote(forwarder)));
+    path.obstacle.replace(format!("the gateway at {} that holds it does not answer", holder.addr));
+    path.set_optimized_port((holder.protocol == gateway.protocol).then_some(holder.port));
+    loop {
+        path.wake.notified().await;
+        if path.route.borrow().is_none() {
+            return Err(failed(path.obstacle.borrow().clone()));
+        }
+        // Without the metadata servers the holder goes on serving, and nobody can replace it.
+        let current = gateway.store.get::<HolderRecord>(&held.key).await;
+        if !path.is_wanted() || current.is_ok_and(|now| now.is_none_or(|now| now.revision != held.revision)) {
+            path.stop_forwarding("another gateway takes over");
+            return Ok(());
+        }
+        let _ = read_volume(path).await;
+    }
+}

@@ -1,0 +1,117 @@
+//! The interface between a target's protocol and a volume.
+
+use crate::reservations::{Attention, Command, Refusal, Reservations};
+use cairn_env::block::{BlockError, BlockOp, BlockReply};
+use futures::future::LocalBoxFuture;
+use serde::{Deserialize, Serialize};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+/// Who sends a command, as reservations see it: a SCSI I_T nexus or an NVMe host.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Nexus {
+    /// The SCSI initiator port name or the NVMe host identifier.
+    pub initiator: String,
+    /// The target port; zero where the protocol treats all ports as one.
+    pub port: u16,
+}
+
+/// Tells a unit that the initiator no longer waits for some operations, so that they are not started or sent again.
+/// They still complete, and a target answers an abort or a reset only after that. Clones share the flag.
+#[derive(Clone, Debug, Default)]
+pub struct Abort(Rc<Cell<bool>>);
+
+impl Abort {
+    /// Sets the flag.
+    pub fn abort(&self) {
+        self.0.set(true);
+    }
+
+    /// True once the flag is set.
+    pub fn is_aborted(&self) -> bool {
+        self.0.get()
+    }
+}
+
+/// Why a command failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnitError {
+    /// The volume failed or refused it.
+    #[error("{0}")]
+    Block(#[from] BlockError),
+    /// A reservation forbids it, or the reservation command is wrong.
+    #[error("{0}")]
+    Reservation(#[from] Refusal),
+    /// The volume cannot be reached through this path now, or the outcome is unknown. The initiator should retry.
+    #[error("the volume is unavailable: {0}")]
+    Unavailable(String),
+    /// It was aborted, and it can no longer take effect.
+    #[error("the command was aborted")]
+    Aborted,
+}
+
+/// Receives the outcome of an operation, perhaps before [`Unit::submit`] returns.
+pub type UnitDone = Box<dyn FnOnce(Result<BlockReply, UnitError>)>;
+
+/// News that a target passes on as a unit attention or an asynchronous event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// [`Unit::size`] has changed.
+    Resized,
+    /// [`Unit::optimized_port`] has changed.
+    PathsChanged,
+    /// The command of another initiator has affected this one.
+    Reservation(Nexus, Attention),
+}
+
+/// Is called with each notice until it returns false.
+pub type Watcher = Box<dyn FnMut(&Notice) -> bool>;
+
+/// A volume as a target sees it. It lives on one thread. Dropping the last handle closes the volume.
+pub trait Unit {
+    /// Size in bytes, a multiple of 4096.
+    fn size(&self) -> u64;
+
+    /// True when writes are refused.
+    fn read_only(&self) -> bool;
+
+    /// The same on every gateway, and unique across clusters. Serial numbers and world-wide names derive from it.
+    fn identity(&self) -> [u8; 16];
+
+    /// The port of the gateway that holds the lease, if it serves this protocol. Other ports work, but forward.
+    fn optimized_port(&self) -> Option<u16>;
+
+    /// Starts an operation, unless a reservation forbids it. A failover delays it and does not fail it.
+    fn submit(&self, nexus: &Rc<Nexus>, op: BlockOp, abort: &Abort, done: UnitDone);
+
+    /// Carries out a reservation command. It completes once the result is durable and no operation that it forbids is
+    /// still in progress.
+    fn reserve(&self, nexus: &Rc<Nexus>, command: Command) -> LocalBoxFuture<'static, Result<(), UnitError>>;
+
+    /// The current registrations and reservation.
+    fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>>;
+
+    /// Adds a watcher.
+    fn watch(&self, watcher: Watcher);
+}
+
+/// The watchers of one unit.
+#[derive(Default)]
+pub(crate) struct Watchers(RefCell<Vec<Watcher>>);
+
+impl Watchers {
+    pub fn add(&self, watcher: Watcher) {
+        self.0.borrow_mut().push(watcher);
+    }
+
+    pub fn tell(&self, notice: &Notice) {
+        let mut watchers = self.0.take();
+        watchers.retain_mut(|watcher| watcher(notice));
+        self.0.borrow_mut().extend(watchers);
+    }
+}
+
+/// True for the operations that change data or make it durable.
+pub(crate) fn is_write(op: &BlockOp) -> bool {
+    !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. })
+}
