@@ -47,7 +47,7 @@ pub fn scratch() -> tempfile::TempDir {
 
 /// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
 pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
-    let first = cairn_testkit::reserve_ports(8);
+    let first = cairn_testkit::reserve_ports(16);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
     command

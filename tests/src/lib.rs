@@ -4,6 +4,7 @@
 //! what was acknowledged ([`stamped`]) or what was copied ([`tree`]). Nothing passes by waiting for a fixed time:
 //! [`process::poll`] looks for a condition until a deadline.
 
+pub mod api;
 pub mod chaos;
 pub mod cluster;
 pub mod fault_disk;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// Quickstart needs a port for each of its seven servers and one for NBD.
-const PORT_COUNT: u16 = 8;
+const PORT_COUNT: u16 = 16;
 
 /// A running cluster. It stops when its standard input closes, so it cannot outlive this process.
 pub struct SharedCluster {

@@ -1,1 +1,23 @@
-//! Administrative operations that the command line and the REST API share.
+//! Administrative operations that the command line and the REST API share. Design: `docs/design/management.md`.
+//!
+//! Each operation is a typed function that applies its own guards, prints nothing and asks nothing. Its result
+//! serializes to the JSON that users see. Operations that take a [`Local`] run on the client's thread; those that take
+//! a [`cairn_service::Store`] run anywhere. All fail with [`Error`].
+
+pub mod access;
+pub mod clients;
+pub mod cluster;
+pub mod config;
+mod error;
+pub mod events;
+pub mod jobs;
+pub mod placement;
+pub mod servers;
+pub mod settings;
+pub mod snapshots;
+pub mod templates;
+pub mod usage;
+pub mod volumes;
+
+pub use cairn_service::Local;
+pub use error::{Error, Result};

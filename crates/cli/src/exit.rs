@@ -58,7 +58,8 @@ pub fn code_of(error: &anyhow::Error) -> i32 {
         }
         let bad_name = matches!(cause.downcast_ref::<ClusterFileError>(), Some(ClusterFileError::Name(_)));
         let password = cause.is::<PasswordError>();
-        if bad_name || password || cause.is::<Usage>() || cause.is::<cairn_fuse::MountArgsError>() {
+        let invalid = matches!(cause.downcast_ref(), Some(cairn_admin::Error::Invalid(_)));
+        if bad_name || password || invalid || cause.is::<Usage>() || cause.is::<cairn_fuse::MountArgsError>() {
             return USAGE;
         }
     }

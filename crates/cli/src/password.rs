@@ -19,6 +19,11 @@ pub struct Password(String);
 impl Password {
     /// Reads the password. With `confirm`, a terminal asks twice.
     pub fn ask(file: Option<&Path>, confirm: bool) -> Result<Self> {
+        Self::ask_with("Cluster password: ", file, confirm)
+    }
+
+    /// As [`Password::ask`], with another question.
+    pub fn ask_with(question: &str, file: Option<&Path>, confirm: bool) -> Result<Self> {
         if let Some(path) = file {
             let read = || first_line(BufReader::new(File::open(path)?));
             let line = read().with_context(|| format!("read the password from {}", path.display()))?;
@@ -29,7 +34,7 @@ impl Password {
             return line.map(Self).context("no password on standard input; pipe one in, or use --password-file");
         }
         let prompt = |text: &str| rpassword::prompt_password(text).context("read the password");
-        let password = prompt("Cluster password: ")?;
+        let password = prompt(question)?;
         check_size(password.len())?;
         if confirm && prompt("Repeat the password: ")? != password {
             bail!("the two passwords differ");
@@ -37,9 +42,14 @@ impl Password {
         Ok(Self(password))
     }
 
+    /// The password without a byte order mark.
+    pub fn text(&self) -> &str {
+        self.0.trim_start_matches(BYTE_ORDER_MARK)
+    }
+
     /// The key of the cluster `name`. A byte order mark is not part of the password.
     pub fn key(&self, name: &str) -> Result<ClusterKey> {
-        Ok(ClusterKey::derive(name, self.0.trim_start_matches(BYTE_ORDER_MARK))?)
+        Ok(ClusterKey::derive(name, self.text())?)
     }
 
     /// The key that release 0.1.0 derived from a file with a byte order mark. Clusters created that way still use it.

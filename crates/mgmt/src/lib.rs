@@ -1,1 +1,26 @@
-//! The management service: REST API, metrics and web console.
+//! The management service: REST API, metrics and web console. Design: `docs/design/management.md`.
+//!
+//! An instance keeps nothing that cannot be rebuilt from the cluster, so any number of them are active at once. Start
+//! at [`serve`]; `http::guard` is what every API request passes, and `routes` holds the handlers.
+
+mod app;
+pub mod cache;
+mod console;
+pub mod http;
+mod routes;
+
+pub use app::{App, AppState, Core, ServeError, serve};
+pub use routes::openapi;
+
+/// What a file of routes needs.
+pub(crate) mod prelude {
+    pub(crate) use crate::http::extract::{Admin, Json, Operator, Path, Query, Viewer};
+    pub(crate) use crate::http::page::{Page, PageQuery};
+    pub(crate) use crate::http::problem::{ApiResult, Problem};
+    pub(crate) use crate::{App, Core};
+    pub(crate) use axum::http::StatusCode;
+    pub(crate) use serde::{Deserialize, Serialize};
+    pub(crate) use utoipa::{IntoParams, ToSchema};
+    pub(crate) use utoipa_axum::router::OpenApiRouter;
+    pub(crate) use utoipa_axum::routes;
+}

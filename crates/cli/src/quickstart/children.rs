@@ -192,13 +192,13 @@ impl<'a> Children<'a> {
         Ok(())
     }
 
-    /// Waits until the NBD server accepts connections.
-    pub fn wait_for_nbd(&mut self, addr: &str) -> Result<()> {
+    /// Waits until the front end that was started last accepts connections.
+    pub fn wait_for_port(&mut self, label: &str, addr: &str) -> Result<()> {
         let begun = now();
         while std::net::TcpStream::connect(addr).is_err() {
             self.fail_if_front_end_ended()?;
             if begun.elapsed() > FRONT_END_DEADLINE {
-                bail!("the NBD server does not respond on {addr}; see {}", self.layout.log_file("nbd").display());
+                bail!("{label} does not respond on {addr}; see {}", self.layout.log_file(label).display());
             }
             pause(Duration::from_millis(5));
         }
@@ -254,9 +254,10 @@ impl<'a> Children<'a> {
     /// Stops everything: front ends first, then chunk servers, then metadata servers.
     pub fn stop_all(&mut self) -> Result<()> {
         let mut failed = Vec::new();
-        for role in ["agent", "nbd", "mount", "cs", "mds"] {
+        for roles in [&["agent", "mgmt"][..], &["nbd"], &["mount"], &["cs"], &["mds"]] {
+            let has_role = |running: &Running| roles.iter().any(|role| running.label.starts_with(role));
             let (mut group, rest): (Vec<Running>, Vec<Running>) =
-                std::mem::take(&mut self.running).into_iter().partition(|running| running.label.starts_with(role));
+                std::mem::take(&mut self.running).into_iter().partition(has_role);
             self.running = rest;
             // One that has ended is no more, and its number may be another's.
             for running in &mut group {

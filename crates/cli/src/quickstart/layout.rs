@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/quickstart.json   name and ports; written when the cluster is complete, and anew from the servers if it is lost
 //! DIR/etc/              what is /etc/cairn on a real node: bs.list, key, host_id (CAIRN_CONFIG_DIR)
+//! DIR/etc/api-token     an admin token of the REST API
 //! DIR/mds1..3  DIR/cs1..4   repositories
 //! DIR/mnt  DIR/nbd.sock     mount point and socket
 //! DIR/log/              output of the daemons
@@ -37,7 +38,7 @@ const METADATA_SIZE: u64 = 410 << 20;
 const INCOMPLETE: &str = ".quickstart-incomplete";
 
 /// What `quickstart.json` says.
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Clone, Serialize, Deserialize, Debug)]
 #[serde(deny_unknown_fields)]
 pub struct State {
     /// Name of the cluster.
@@ -50,6 +51,9 @@ pub struct State {
     pub nbd_port: u16,
     /// Space of each chunk server.
     pub cs_size: u64,
+    /// Port of the management service. Release 0.1.0 had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_port: Option<u16>,
 }
 
 impl State {
@@ -86,7 +90,7 @@ impl State {
         let is_taken = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port);
         let mut free = free_ports(None)?.into_iter();
         let nbd_port = free.find(|port| !is_taken(port)).context("one port is left")?;
-        Ok(Self { cluster: cluster.clone(), mds_ports, cs_ports, nbd_port, cs_size })
+        Ok(Self { cluster: cluster.clone(), mds_ports, cs_ports, nbd_port, cs_size, api_port: None })
     }
 }
 
@@ -161,6 +165,7 @@ impl Layout {
             cs_ports: ports.by_ref().take(CS_COUNT).collect(),
             nbd_port: ports.next().context("one port is left")?,
             cs_size,
+            api_port: ports.next(),
         };
         let layout = Self { dir, state };
         let exe = std::env::current_exe()?;
@@ -209,7 +214,28 @@ impl Layout {
 
     /// The cluster is complete: the next start finds it.
     pub fn seal(&self) -> Result<()> {
-        let text = serde_json::to_string_pretty(&self.state)? + "\n";
+        self.write_state(&self.state)
+    }
+
+    /// The port of the management service. If the state names none, a free one is chosen and kept.
+    pub fn api_port(&self) -> Result<u16> {
+        if let Some(port) = self.state.api_port {
+            return Ok(port);
+        }
+        let State { mds_ports, cs_ports, nbd_port, .. } = &self.state;
+        let is_ours = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port) || port == nbd_port;
+        let port = free_ports(None)?.into_iter().find(|port| !is_ours(port)).context("one port is left")?;
+        self.write_state(&State { api_port: Some(port), ..self.state.clone() })?;
+        Ok(port)
+    }
+
+    /// The file with the token of the API.
+    pub fn token_file(&self) -> PathBuf {
+        self.config_dir().join("api-token")
+    }
+
+    fn write_state(&self, state: &State) -> Result<()> {
+        let text = serde_json::to_string_pretty(state)? + "\n";
         cairn_env_real::replace_file(&self.dir.join("quickstart.json"), text.as_bytes(), 0o644)?;
         let _ = std::fs::remove_file(self.dir.join(INCOMPLETE));
         Ok(())
@@ -218,7 +244,7 @@ impl Layout {
     /// Refuses to start while something else listens on one of the ports.
     pub fn check_ports(&self) -> Result<()> {
         let ports = self.state.mds_ports.iter().chain(&self.state.cs_ports).chain([&self.state.nbd_port]);
-        for port in ports {
+        for port in ports.chain(&self.state.api_port) {
             let addr = SocketAddr::from(([127, 0, 0, 1], *port));
             TcpListener::bind(addr).with_context(|| {
                 format!("port {port} is in use; is a process of {} still running?", self.dir.display())
@@ -283,7 +309,7 @@ impl Layout {
     }
 
     /// Writes that file.
-    pub fn write_environment(&self, nbd_uri: &str, mounted: bool) -> Result<()> {
+    pub fn write_environment(&self, nbd_uri: &str, mounted: bool, api_url: Option<&str>) -> Result<()> {
         let path = self.environment_file();
         let quoted = |text: &Path| format!("'{}'", text.display().to_string().replace('\'', r"'\''"));
         let mut text = format!(
@@ -298,6 +324,13 @@ impl Layout {
         );
         if mounted {
             text.push_str(&format!("export CAIRN_MOUNT={}\n", quoted(&self.mount_dir())));
+        }
+        if let Some(url) = api_url {
+            // Everybody may read this file, so the token stays in its own.
+            text.push_str(&format!(
+                "export CAIRN_API='{url}' CAIRN_API_TOKEN=\"$(cat {})\"\n",
+                quoted(&self.token_file())
+            ));
         }
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     }
@@ -354,13 +387,13 @@ fn part_names() -> impl Iterator<Item = String> {
     (1..=MDS_COUNT).map(|n| format!("mds{n}")).chain((1..=CS_COUNT).map(|n| format!("cs{n}")))
 }
 
-/// A port for each server and one for NBD, on which nobody listens: the next ones from `first` on, or from anywhere.
+/// A port for each server and each front end, on which nobody listens: the next ones from `first` on, or from anywhere.
 ///
 /// They lie below the range from which systems take ports of outgoing connections (from 32768 on): one of those could
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
 fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
-    const COUNT: usize = MDS_COUNT + CS_COUNT + 1;
+    const COUNT: usize = MDS_COUNT + CS_COUNT + 2;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
     let candidates: Vec<u16> = match first {
         Some(first) => (first..=u16::MAX).collect(),
@@ -374,7 +407,8 @@ fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-fn write_private(path: &Path, text: &str) -> Result<()> {
+/// Writes a line to a file that only its owner may read.
+pub fn write_private(path: &Path, text: &str) -> Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
     let mut options = std::fs::OpenOptions::new();

@@ -4,6 +4,7 @@
 //! `demo`. With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
 //! command's status.
 
+mod api;
 mod children;
 mod layout;
 mod startup;
@@ -13,6 +14,7 @@ use crate::quote;
 use crate::verbs::cluster::health_word;
 use crate::verbs::nbd::UNIX_PATH_MAX;
 use anyhow::Result;
+use api::Api;
 use children::Children;
 use clap::Args;
 use layout::Layout;
@@ -38,7 +40,7 @@ pub struct QuickstartArgs {
     /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
-    /// Uses the first eight free ports from this one up. Default: random ports from 15000 up.
+    /// Uses the first nine free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Does not mount the file system.
@@ -86,22 +88,21 @@ fn start_and_serve(
     begun: Instant,
 ) -> Result<i32> {
     let mount = !args.no_mount && can_open_fuse();
-    layout.write_environment(&nbd_uri(layout), mount)?;
+    layout.write_environment(&nbd_uri(layout), mount, None)?;
     let stat = Startup { layout, context, children, stop, fresh }.run()?;
+    let api = api::start(layout, context, children)?;
     let mounted = start_front_ends(layout, children, mount)?;
-    if mounted != mount {
-        layout.write_environment(&nbd_uri(layout), mounted)?;
-    }
+    layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()))?;
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
-        print_welcome(layout, children, mounted, health, begun.elapsed());
+        print_welcome(layout, children, mounted, api.as_ref(), health, begun.elapsed());
         children.wait_for_stop(stop);
         eprintln!("stopping");
         return Ok(0);
     }
     eprintln!("cluster {} is up after {:.1} s: {health}", layout.state.cluster, begun.elapsed().as_secs_f64());
-    run_command(args, layout, children, mounted, stop)
+    run_command(args, layout, children, mounted, api.as_ref(), stop)
 }
 
 /// False, with a note, when this user cannot mount a FUSE file system.
@@ -127,7 +128,7 @@ fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -
     }
     children.start_front_end("agent", "runs jobs", &["agent"])?;
     children.start_front_end("nbd", &nbd_uri(layout), &words)?;
-    children.wait_for_nbd(&listen)?;
+    children.wait_for_port("nbd", &listen)?;
     if !mount {
         return Ok(false);
     }
@@ -162,6 +163,7 @@ fn run_command(
     layout: &Layout,
     children: &mut Children<'_>,
     mounted: bool,
+    api: Option<&Api>,
     stop: &children::StopFlag,
 ) -> Result<i32> {
     use std::os::unix::process::ExitStatusExt;
@@ -171,6 +173,9 @@ fn run_command(
     command.env("CAIRN_NBD", nbd_uri(layout));
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
+    }
+    if let Some(api) = api {
+        command.env("CAIRN_API", &api.url).env("CAIRN_API_TOKEN", &api.token);
     }
     let mut running = match command.spawn() {
         Ok(running) => running,
@@ -194,7 +199,14 @@ fn run_command(
     Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
 }
 
-fn print_welcome(layout: &Layout, children: &Children<'_>, mounted: bool, health: &str, took: Duration) {
+fn print_welcome(
+    layout: &Layout,
+    children: &Children<'_>,
+    mounted: bool,
+    api: Option<&Api>,
+    health: &str,
+    took: Duration,
+) {
     let (cluster, dir) = (&layout.state.cluster, layout.dir.display());
     tell!("Cluster {cluster} is up after {:.1} s: {health}. Its directory is {dir}.", took.as_secs_f64());
     tell!("");
@@ -203,6 +215,11 @@ fn print_welcome(layout: &Layout, children: &Children<'_>, mounted: bool, health
         tell!("{:<7} {:>7}  {}", child.label, child.pid, child.place);
     }
     tell!("");
+    if let Some(Api { url, token }) = api {
+        tell!("Open the console; this link logs you in:");
+        tell!("  {url}/#token={token}");
+        tell!("");
+    }
     tell!("Type in another terminal, starting with the first line:");
     tell!("  . {}", quote::shell(layout.environment_file()));
     let mut lines = vec![("cairn stat".to_owned(), "health, space, servers")];

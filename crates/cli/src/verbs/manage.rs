@@ -1,14 +1,134 @@
 //! Commands for the management service, its users and its tokens.
 
+pub(crate) mod access;
+
 use crate::context::Context;
-use anyhow::Result;
-use clap::Subcommand;
+use crate::exit::usage;
+use anyhow::{Context as _, Result};
+use cairn_admin::usage::TagUsage;
+use cairn_client::PATIENCE_MAX;
+use cairn_mgmt::http::server::Tls;
+use cairn_service::Handle;
+use cairn_types::format_size;
+use cairn_types::text::escape;
+use cairn_wire::mds::SessionKind;
+use clap::{Args, Subcommand};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+const PORT_DEFAULT: u16 = 2580;
+/// Connections that may wait to be accepted, as when all subscribers reconnect at once.
+const BACKLOG: u32 = 4096;
 
 /// Commands for the management service, its users and its tokens.
 #[derive(Subcommand, Debug)]
-pub enum ManageCommand {}
+pub enum ManageCommand {
+    /// Serves the REST API, the metrics and the web console. Any number of instances may run.
+    Mgmt(MgmtArgs),
+    /// Manages the users of the API and the console.
+    #[command(subcommand)]
+    User(access::UserCommand),
+    /// Manages the tokens of the API.
+    #[command(subcommand)]
+    Token(access::TokenCommand),
+    /// Sums the volumes by the value of a tag, for billing.
+    Usage {
+        /// The key of the tag, such as `customer`.
+        #[arg(long, value_name = "KEY")]
+        tag: String,
+    },
+}
+
+/// Options of `mgmt`.
+#[derive(Args, Debug)]
+pub struct MgmtArgs {
+    /// Address to listen on, `IP[:PORT]`. Any address but loopback needs TLS or --insecure-no-tls.
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:2580")]
+    listen: String,
+    /// Certificate chain for HTTPS, in PEM format.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of the certificate, in PEM format.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Serves plain HTTP beyond loopback. Passwords and tokens then cross the network unencrypted.
+    #[arg(long, conflicts_with = "tls_cert")]
+    insecure_no_tls: bool,
+    /// Prints the OpenAPI document and exits. It needs no cluster.
+    #[arg(long)]
+    print_openapi: bool,
+}
 
 /// Runs one of them.
-pub fn run(_: &Context, command: &ManageCommand) -> Result<()> {
-    match *command {}
+pub fn run(context: &Context, command: &ManageCommand) -> Result<()> {
+    match command {
+        ManageCommand::Mgmt(args) if args.print_openapi => {
+            println!("{:#}", cairn_mgmt::openapi());
+            Ok(())
+        }
+        ManageCommand::Mgmt(args) => serve(context, args),
+        ManageCommand::User(command) => access::user(context, command),
+        ManageCommand::Token(command) => access::token(context, command),
+        ManageCommand::Usage { tag } => print_usage(context, tag),
+    }
+}
+
+fn serve(context: &Context, args: &MgmtArgs) -> Result<()> {
+    let addr = crate::context::address(&args.listen, PORT_DEFAULT)?;
+    let tls =
+        args.tls_cert.as_deref().zip(args.tls_key.as_deref()).map(|(cert, key)| Tls::load(cert, key)).transpose()?;
+    if tls.is_none() && !args.insecure_no_tls && !addr.ip().to_canonical().is_loopback() {
+        return Err(usage(format!(
+            "{addr} is not a loopback address, so passwords and tokens would cross the network unencrypted; give \
+             --tls-cert and --tls-key, or --insecure-no-tls"
+        )));
+    }
+    let mut config = context.client_config(SessionKind::Client, "mgmt")?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_count()).enable_all().build();
+    let runtime = runtime.context("start the runtime")?;
+    let listener = runtime.block_on(async { listen(addr) }).with_context(|| format!("listen on {addr}"))?;
+    let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
+    config.purpose = format!("mgmt {url}");
+    let handle = Handle::spawn(config)?;
+    eprintln!("the management service of cluster {} listens on {url}", context.name()?);
+    let stop = async { drop(super::nbd::stop_signal().await) };
+    let served = runtime.block_on(cairn_mgmt::serve(handle.clone(), listener, tls, stop));
+    let closed = handle.shutdown();
+    runtime.shutdown_background();
+    served?;
+    Ok(closed?)
+}
+
+/// The service shares its host with the data path, so it does not take a thread for every core.
+fn worker_count() -> usize {
+    std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 4)
+}
+
+fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
+    let socket = if addr.is_ipv4() { tokio::net::TcpSocket::new_v4() } else { tokio::net::TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)
+}
+
+fn print_usage(context: &Context, key: &str) -> Result<()> {
+    let sums = context.with_cluster(async |_, cluster| {
+        let volumes = cluster.volumes().await?;
+        let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+        let values = details.iter().map(|details| details.tags.get(key).map(String::as_str));
+        Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))
+    })?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&sums)?);
+        return Ok(());
+    }
+    println!("{:<24} {:>8} {:>12} {:>12} {:>12}", "VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW");
+    for TagUsage { value, volumes, provisioned, allocated, allocated_raw } in sums {
+        let [provisioned, allocated, raw] = [provisioned, allocated, allocated_raw].map(format_size);
+        let value = escape(value.as_deref().unwrap_or("(no tag)"));
+        println!("{value:<24} {volumes:>8} {provisioned:>12} {allocated:>12} {raw:>12}");
+    }
+    Ok(())
 }

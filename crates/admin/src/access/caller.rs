@@ -1,0 +1,31 @@
+//! The identity behind a request.
+
+use super::{Role, Scope};
+
+/// Who has presented a valid password, token or session.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The user; none for a token that belongs to no user.
+    pub user: Option<String>,
+    /// Name of the token, if one was used.
+    pub token: Option<String>,
+    /// What the caller may do.
+    pub role: Role,
+    /// The volumes that the caller may see.
+    pub scope: Scope,
+    /// When the credential expires, in nanoseconds since 1970.
+    pub expires_ns: Option<u64>,
+    /// The keys and revisions of the records that all this was read from.
+    pub records: Vec<(String, u64)>,
+    /// Id of the token, or else of the user.
+    pub(super) id: String,
+    /// The salt of the user's password, if that was presented. It changes with the password.
+    pub(super) salt: Option<String>,
+}
+
+impl Caller {
+    /// The user, or `token:NAME` for a token that belongs to no user.
+    pub fn name(&self) -> String {
+        self.user.clone().unwrap_or_else(|| format!("token:{}", self.token.as_deref().unwrap_or_default()))
+    }
+}

@@ -1,0 +1,180 @@
+//! Bearer tokens, written as `cairn_ID_SECRET`.
+
+use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, now_ns, users};
+use crate::{Error, Result};
+use cairn_service::{Batch, Record, Store, Stored};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Prefix of the keys of tokens.
+pub const PREFIX: &str = "tokens/";
+
+/// A token, without its secret.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Token {
+    /// Its id.
+    pub id: String,
+    /// What it is for.
+    pub name: String,
+    /// The user that it belongs to. It ends with that user, and never allows more than the user's role.
+    pub user: Option<String>,
+    /// What it allows.
+    pub role: Role,
+    /// `KEY=VALUE` if it is limited to the volumes with that tag.
+    pub tag: Option<String>,
+    /// Its creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// When it expires, in nanoseconds since 1970.
+    pub expires_ns: Option<u64>,
+}
+
+/// A token that was just created.
+#[derive(Clone, Serialize, ToSchema)]
+pub struct CreatedToken {
+    /// Its properties.
+    #[serde(flatten)]
+    pub properties: Token,
+    /// The value for `Authorization: Bearer`. It is not stored and cannot be shown again.
+    pub token: String,
+}
+
+/// A token to create.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewToken {
+    /// What it is for: ASCII letters, digits and `._-@`.
+    #[schema(example = "backup")]
+    pub name: String,
+    /// What it allows.
+    pub role: Role,
+    /// The user that it belongs to. Default: the user who creates it.
+    pub user: Option<String>,
+    /// `KEY=VALUE` limits it to the volumes with that tag. Not for the role admin.
+    pub tag: Option<String>,
+    /// Seconds until it expires. Default: it does not expire.
+    #[schema(minimum = 1)]
+    pub expires_in_seconds: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct TokenRecord {
+    name: String,
+    owner: Option<Owner>,
+    role: Role,
+    tag: Option<String>,
+    sha256: String,
+    created_ns: u64,
+    expires_ns: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Owner {
+    name: String,
+    id: String,
+}
+
+impl Record for TokenRecord {}
+
+fn describe(key: &str, TokenRecord { name, owner, role, tag, created_ns, expires_ns, .. }: TokenRecord) -> Token {
+    let (id, user) = (key.trim_start_matches(PREFIX).to_owned(), owner.map(|owner| owner.name));
+    Token { id, name, user, role, tag, created_ns, expires_ns }
+}
+
+pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Stored<TokenRecord>>> {
+    if !is_id(id) {
+        return Ok(None);
+    }
+    Ok(store.get(&format!("{PREFIX}{id}")).await?)
+}
+
+/// Checks a token as a client presents it.
+pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Caller>> {
+    let Some((id, secret)) = presented.strip_prefix("cairn_").and_then(|rest| rest.split_once('_')) else {
+        return Ok(None);
+    };
+    // The time that this comparison takes reveals only a part of a hash, which is of no use.
+    match read(store, id).await? {
+        Some(token) if token.value.sha256 == digest(secret) => caller(store, token).await,
+        _ => Ok(None),
+    }
+}
+
+/// The caller that a token stands for, unless it has expired or its user was deleted.
+pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result<Option<Caller>> {
+    let Stored { key, value: token, revision, .. } = stored;
+    if token.expires_ns.is_some_and(|end| end <= now_ns()) {
+        return Ok(None);
+    }
+    let mut caller = Caller {
+        user: None,
+        token: Some(token.name),
+        role: token.role,
+        scope: Scope::parse(token.tag.as_deref())?,
+        expires_ns: token.expires_ns,
+        id: key.trim_start_matches(PREFIX).to_owned(),
+        records: vec![(key, revision)],
+        salt: None,
+    };
+    if let Some(owner) = token.owner {
+        let user = users::read(store, &owner.name).await?.filter(|user| user.value.id == owner.id);
+        let Some(user) = user else { return Ok(None) };
+        caller.user = Some(owner.name);
+        caller.role = caller.role.min(user.value.role);
+        caller.records.push((user.key, user.revision));
+    }
+    Ok(Some(caller))
+}
+
+/// All tokens, by id.
+pub async fn list(store: &Store) -> Result<Vec<Token>> {
+    Ok(store.list::<TokenRecord>(PREFIX).await?.into_iter().map(|it| describe(&it.key, it.value)).collect())
+}
+
+/// Creates a token. Without `new.user` it belongs to no user.
+pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<CreatedToken> {
+    check_name("token", &new.name)?;
+    let tag = Scope::parse(new.tag.as_deref())?.tag();
+    if tag.is_some() && new.role == Role::Admin {
+        return Err(Error::Invalid("a token that is limited to a tag has the role viewer or operator".to_owned()));
+    }
+    let created_ns = now_ns();
+    let expiry = |seconds: u64| {
+        let end = seconds.checked_mul(1_000_000_000).and_then(|ns| ns.checked_add(created_ns)).filter(|_| seconds > 0);
+        end.ok_or_else(|| Error::Invalid(format!("a token cannot expire in {seconds} seconds")))
+    };
+    let (expires_ns, mut owner) = (new.expires_in_seconds.map(expiry).transpose()?, None);
+    if let Some(name) = new.user {
+        let user = users::require(store, &name).await?;
+        if user.value.role < new.role {
+            return Err(Error::Refused(format!(
+                "user `{name}` has the role {}; a token cannot allow more",
+                user.value.role
+            )));
+        }
+        batch = batch.expect(user.key, user.revision);
+        owner = Some(Owner { name, id: user.value.id });
+    }
+    let (id, secret) = (new_id(), new_secret());
+    let record =
+        TokenRecord { name: new.name, owner, role: new.role, tag, sha256: digest(&secret), created_ns, expires_ns };
+    let key = format!("{PREFIX}{id}");
+    store.commit(batch.expect(&key, 0).put(&key, &record)).await?;
+    Ok(CreatedToken { properties: describe(&key, record), token: format!("cairn_{id}_{secret}") })
+}
+
+/// Deletes a token. The sessions that were opened with it end with that.
+pub async fn delete(store: &Store, batch: Batch, id: &str) -> Result<()> {
+    // The id is not repeated, because it may be a whole token that was pasted by mistake.
+    let token = read(store, id).await?.ok_or_else(|| Error::NotFound("no token has this id".to_owned()))?;
+    store.commit(batch.delete(token.key)).await?;
+    Ok(())
+}
+
+pub(super) async fn delete_of(store: &Store, user_id: &str) -> Result<()> {
+    for token in store.list::<TokenRecord>(PREFIX).await? {
+        if token.value.owner.is_some_and(|owner| owner.id == user_id) {
+            store.commit(Batch::new().delete(token.key)).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Users: a name, a password and a role.
+
+use super::{Caller, PasswordHash, Role, Scope, check_name, new_id, now_ns, tokens};
+use crate::{Error, Result};
+use cairn_service::{Batch, Record, Store, Stored};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Prefix of the keys of users.
+pub const PREFIX: &str = "users/";
+
+/// A user.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct User {
+    /// The name that the user logs in with.
+    pub name: String,
+    /// What the user may do.
+    pub role: Role,
+    /// The creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct UserRecord {
+    /// Tells this user from an earlier one of the same name.
+    pub id: String,
+    pub name: String,
+    pub role: Role,
+    pub password: PasswordHash,
+    pub created_ns: u64,
+}
+
+impl Record for UserRecord {}
+
+impl From<UserRecord> for User {
+    fn from(UserRecord { name, role, created_ns, .. }: UserRecord) -> Self {
+        Self { name, role, created_ns }
+    }
+}
+
+pub(super) async fn read(store: &Store, name: &str) -> Result<Option<Stored<UserRecord>>> {
+    if check_name("user", name).is_err() {
+        return Ok(None);
+    }
+    Ok(store.get(&format!("{PREFIX}{name}")).await?)
+}
+
+pub(super) async fn require(store: &Store, name: &str) -> Result<Stored<UserRecord>> {
+    read(store, name).await?.ok_or_else(|| Error::NotFound(format!("user `{name}` does not exist")))
+}
+
+pub(super) fn caller(Stored { key, value: user, revision, .. }: Stored<UserRecord>) -> Caller {
+    Caller {
+        user: Some(user.name),
+        token: None,
+        role: user.role,
+        scope: Scope::ALL,
+        expires_ns: None,
+        records: vec![(key, revision)],
+        id: user.id,
+        salt: Some(user.password.salt),
+    }
+}
+
+/// Checks a password. An unknown user takes as long as a wrong password.
+pub async fn authenticate(store: &Store, name: &str, password: &str) -> Result<Option<Caller>> {
+    let user = read(store, name).await?;
+    let hash = user.as_ref().map_or_else(PasswordHash::unmatchable, |user| user.value.password.clone());
+    let matches = hash.matches(password).await;
+    Ok(user.filter(|_| matches).map(caller))
+}
+
+/// All users, by name.
+pub async fn list(store: &Store) -> Result<Vec<User>> {
+    Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())
+}
+
+/// Creates a user.
+pub async fn create(store: &Store, batch: Batch, name: &str, role: Role, password: &str) -> Result<User> {
+    check_name("user", name)?;
+    let password = PasswordHash::new(password).await?;
+    let user = UserRecord { id: new_id(), name: name.to_owned(), role, password, created_ns: now_ns() };
+    let key = format!("{PREFIX}{name}");
+    match store.commit(batch.expect(&key, 0).put(&key, &user)).await {
+        Err(cairn_service::Error::Conflict { .. }) => Err(Error::Exists(format!("user `{name}` exists already"))),
+        outcome => Ok(outcome.map(|_| user.into())?),
+    }
+}
+
+/// Changes the role or the password of a user. A new password ends the user's sessions.
+pub async fn update(
+    store: &Store,
+    batch: Batch,
+    name: &str,
+    role: Option<Role>,
+    password: Option<&str>,
+) -> Result<User> {
+    let Stored { key, value: mut user, revision, .. } = require(store, name).await?;
+    user.role = role.unwrap_or(user.role);
+    if let Some(password) = password {
+        user.password = PasswordHash::new(password).await?;
+    }
+    store.commit(batch.expect(&key, revision).put(&key, &user)).await?;
+    Ok(user.into())
+}
+
+/// Deletes a user. The user's tokens and sessions end with that.
+pub async fn delete(store: &Store, batch: Batch, name: &str) -> Result<()> {
+    let user = require(store, name).await?;
+    store.commit(batch.expect(&user.key, user.revision).delete(&user.key)).await?;
+    tokens::delete_of(store, &user.value.id).await.map_err(|error| Error::Partial(error.into()))
+}

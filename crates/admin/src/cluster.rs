@@ -1,0 +1,244 @@
+//! The state of the cluster, its hosts and its servers.
+
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_types::HostId;
+use cairn_wire::mds::{
+    ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsInfo, MdsLag, MdsReply, MdsRequest, SessionInfo,
+};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// A chunk server.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Server {
+    /// Its id.
+    pub id: u32,
+    /// The address at which clients reach it.
+    pub addr: String,
+    /// Name of its host.
+    pub host: String,
+    /// Id of its host.
+    pub host_id: String,
+    /// Its rack; empty if none was set.
+    pub rack: String,
+    /// Its row.
+    pub row: String,
+    /// Its room.
+    pub room: String,
+    /// Its site.
+    pub site: String,
+    /// `active`, `inactive`, `offline`, `draining`, `failed` or `dropped`.
+    pub state: &'static str,
+    /// True while it is being removed, in any state.
+    pub draining: bool,
+    /// Its tier, 0 to 3.
+    pub tier: u8,
+    /// Bytes that it can store.
+    pub capacity: u64,
+    /// Bytes in use.
+    pub used: u64,
+    /// Number of replicas on it.
+    pub chunks: u64,
+    /// One letter for each fault of its disk, as in `cairn stat`.
+    pub flags: String,
+    /// Its directory on its host.
+    pub repository: String,
+}
+
+impl From<&CsInfo> for Server {
+    fn from(cs: &CsInfo) -> Self {
+        let at = cs.location.clone();
+        Self {
+            id: cs.cs.0,
+            addr: cs.addr.to_string(),
+            host: at.host_name,
+            host_id: at.host.to_string(),
+            rack: at.rack,
+            row: at.row,
+            room: at.room,
+            site: at.site,
+            state: state_word(cs.state),
+            draining: cs.draining && cs.state != CsState::Dropped,
+            tier: cs.tier,
+            capacity: cs.stats.capacity,
+            used: cs.stats.used,
+            chunks: cs.stats.chunks,
+            flags: cs.stats.flags.to_string(),
+            repository: cs.repository.clone(),
+        }
+    }
+}
+
+/// A metadata server.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct MetadataServer {
+    /// Its id.
+    pub id: u64,
+    /// Its address.
+    pub addr: String,
+    /// `leader`, `follower`, `learner`, `silent` (unreachable), `stopped`, `stale` or `resyncing`.
+    pub state: &'static str,
+    /// True for the leader.
+    pub leader: bool,
+    /// False while it is catching up after it was added.
+    pub voter: bool,
+    /// True when its disk is nearly full.
+    pub no_room: bool,
+    /// Its directory on its host.
+    pub repository: String,
+}
+
+impl MetadataServer {
+    /// Describes one of `stat.mds`.
+    pub fn new(stat: &ClusterStat, server: &MdsInfo) -> Self {
+        Self {
+            id: server.mds.0,
+            addr: server.addr.to_string(),
+            state: mds_word(stat, server),
+            leader: stat.leader == Some(server.mds),
+            voter: server.voter,
+            no_room: mds_condition(stat, server).no_room,
+            repository: server.repository.clone(),
+        }
+    }
+}
+
+/// A client session.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Client {
+    /// Its id.
+    pub id: u64,
+    /// Name of its host.
+    pub host: String,
+    /// What it is, such as `mount /mnt/stor1`.
+    pub purpose: String,
+    /// Number of leases that it holds.
+    pub leases: u64,
+}
+
+impl From<&SessionInfo> for Client {
+    fn from(info: &SessionInfo) -> Self {
+        Self { id: info.client.0, host: info.host_name.clone(), purpose: info.purpose.clone(), leases: info.leases }
+    }
+}
+
+/// A host with chunk servers. Dropped servers are left out.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct Host {
+    /// Its id. Names need not be unique.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its rack; empty if none was set.
+    pub rack: String,
+    /// Its row.
+    pub row: String,
+    /// Its room.
+    pub room: String,
+    /// Its site.
+    pub site: String,
+    /// Bytes that its servers can store.
+    pub capacity: u64,
+    /// Bytes in use.
+    pub used: u64,
+    /// Number of replicas on it.
+    pub chunks: u64,
+    /// Its chunk servers.
+    pub servers: Vec<Server>,
+}
+
+/// The hosts of the cluster, by id.
+pub fn hosts(stat: &ClusterStat) -> Vec<Host> {
+    let mut hosts: BTreeMap<HostId, Host> = BTreeMap::new();
+    for cs in stat.cs.iter().filter(|cs| cs.state != CsState::Dropped) {
+        let host = hosts.entry(cs.location.host).or_insert_with(|| {
+            let Server { host_id: id, host: name, rack, row, room, site, .. } = cs.into();
+            Host { id, name, rack, row, room, site, ..Host::default() }
+        });
+        host.capacity += cs.stats.capacity;
+        host.used += cs.stats.used;
+        host.chunks += cs.stats.chunks;
+        host.servers.push(cs.into());
+    }
+    hosts.into_values().collect()
+}
+
+/// Asks for the summary of the cluster.
+pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
+    match client.call(MdsRequest::Stat).await? {
+        MdsReply::Stat(stat) => Ok(*stat),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// Asks for all metadata servers and all chunk servers.
+pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
+    match client.call(MdsRequest::Topology).await? {
+        MdsReply::Topology { mds, cs, .. } => Ok((mds, cs)),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// The name of a chunk server's state.
+pub fn state_word(state: CsState) -> &'static str {
+    match state {
+        CsState::Active => "active",
+        CsState::Inactive => "inactive",
+        CsState::Offline => "offline",
+        CsState::Draining => "draining",
+        CsState::Failed => "failed",
+        CsState::Dropped => "dropped",
+    }
+}
+
+/// What is wrong with a metadata server, if anything.
+pub fn mds_condition(stat: &ClusterStat, server: &MdsInfo) -> MdsCondition {
+    let found = stat.mds_ill.iter().find(|(mds, _)| *mds == server.mds);
+    found.map(|(_, condition)| *condition).unwrap_or_default()
+}
+
+/// The name of a metadata server's state.
+pub fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
+    match mds_condition(stat, server).lag {
+        _ if stat.leader == Some(server.mds) => "leader",
+        lag if lag != MdsLag::Stopped && stat.mds_silent.contains(&server.mds) => "silent",
+        MdsLag::Stopped => "stopped",
+        MdsLag::Resync => "resyncing",
+        MdsLag::Behind | MdsLag::Silent => "stale",
+        MdsLag::None if server.voter => "follower",
+        MdsLag::None => "learner",
+    }
+}
+
+/// The name of the cluster's health. A cluster without chunk servers cannot store data, so it is not healthy.
+pub fn health_word(stat: &ClusterStat) -> &'static str {
+    match stat.health {
+        ClusterHealth::Healthy if stat.cs.iter().all(|cs| cs.state == CsState::Dropped) => "degraded",
+        ClusterHealth::Healthy => "healthy",
+        ClusterHealth::Degraded => "degraded",
+        ClusterHealth::Failed => "failed",
+        ClusterHealth::Unknown => "unknown",
+    }
+}
+
+/// Each state of chunks with its count and its verdict: `OK`, `WARN` or `ERR`.
+pub fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
+    let c = &stat.chunks;
+    let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
+    [
+        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
+        ("standby", c.standby, verdict(c.standby, "WARN")),
+        ("degraded", c.degraded, verdict(c.degraded, "WARN")),
+        ("urgent", c.urgent, verdict(c.urgent, "WARN")),
+        ("blocked", c.blocked, verdict(c.blocked, "ERR")),
+        ("pending", c.pending, verdict(c.pending, "ERR")),
+        ("offline", c.offline, verdict(c.offline, "ERR")),
+        ("damaged", stat.damaged, verdict(stat.damaged, "WARN")),
+        ("replicating", c.replicating, "OK"),
+        ("overcommitted", c.overcommitted, "OK"),
+        ("deleting", c.deleting, "OK"),
+        ("void", c.void, "OK"),
+    ]
+}

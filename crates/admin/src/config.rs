@@ -1,0 +1,56 @@
+//! The configuration parameters of the cluster.
+
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_meta::config::PARAMETERS;
+use cairn_wire::mds::{MdsReply, MdsRequest};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A configuration parameter.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Parameter {
+    /// Its name.
+    pub key: &'static str,
+    /// Its present value.
+    pub value: u64,
+    /// Its default.
+    pub default: u64,
+    /// The smallest value allowed.
+    pub min: u64,
+    /// The largest value allowed.
+    pub max: u64,
+    /// What it does, with its unit.
+    pub description: &'static str,
+}
+
+/// The names and values of all parameters, including those that only a later release knows.
+pub async fn values(client: &LocalClient) -> Result<Vec<(String, String)>> {
+    pairs(client, MdsRequest::ConfigList).await
+}
+
+/// The parameters with their defaults and descriptions, by name.
+pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
+    let describe = |(key, value): (String, String)| {
+        let known = PARAMETERS.iter().find(|known| known.key == key)?;
+        let cairn_meta::config::Parameter { key, default, min, max, doc } = *known;
+        Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc })
+    };
+    Ok(values(client).await?.into_iter().filter_map(describe).collect())
+}
+
+/// Sets all of the parameters, or none if one of them is invalid.
+pub async fn set(client: &LocalClient, pairs: Vec<(String, String)>) -> Result<()> {
+    if pairs.is_empty() {
+        return Err(Error::Invalid("name at least one parameter".to_owned()));
+    }
+    client.call(MdsRequest::ConfigSet { pairs }).await?;
+    Ok(())
+}
+
+pub(crate) async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(String, String)>> {
+    match client.call(request).await? {
+        MdsReply::Pairs(pairs) => Ok(pairs),
+        other => Err(Error::unexpected(&other)),
+    }
+}

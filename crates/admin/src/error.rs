@@ -1,0 +1,68 @@
+//! Errors of this crate.
+
+use cairn_types::ClientId;
+use cairn_wire::mds::{MdsError, MdsReply};
+
+/// The result of an operation.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The cluster refused or did not answer.
+    #[error("{0}")]
+    Service(#[from] cairn_service::Error),
+    /// An argument is malformed.
+    #[error("{0}")]
+    Invalid(String),
+    /// The subject does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The name is taken.
+    #[error("{0}")]
+    Exists(String),
+    /// A guard refused because of the present state.
+    #[error("{0}")]
+    Refused(String),
+    /// The caller may not do this.
+    #[error("{0}")]
+    Forbidden(String),
+    /// A client holds the volume.
+    #[error("{text}")]
+    InUse {
+        /// The client.
+        holder: ClientId,
+        /// The message, which describes the client.
+        text: String,
+    },
+    /// The operation failed after a part of it had taken effect.
+    #[error("{0}")]
+    Partial(#[source] Box<Error>),
+}
+
+impl Error {
+    /// The reply is not of the kind that the request promises.
+    pub fn unexpected(reply: &MdsReply) -> Self {
+        cairn_export::Error::Failed(format!("unexpected reply {reply:?}; do all nodes run the same release?")).into()
+    }
+
+    /// True when the subject does not exist.
+    pub fn is_not_found(&self) -> bool {
+        match self {
+            Self::Service(cairn_service::Error::Cluster(error)) => error.is_not_found(),
+            other => matches!(other, Self::NotFound(_)),
+        }
+    }
+}
+
+impl From<cairn_export::Error> for Error {
+    fn from(error: cairn_export::Error) -> Self {
+        Self::Service(error.into())
+    }
+}
+
+impl From<MdsError> for Error {
+    fn from(error: MdsError) -> Self {
+        Self::Service(error.into())
+    }
+}

@@ -1,0 +1,117 @@
+//! Reading the event log.
+
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_wire::mds::{ClusterEvent, MdsReply, MdsRequest, Severity};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// Audit event: a user made a change.
+pub const AUDIT_DONE: &str = "API-1001";
+/// Audit event: a user requested a change that failed, and may have taken effect in whole or in part.
+pub const AUDIT_UNCERTAIN: &str = "API-1002";
+
+const PAGE_SIZE: u32 = 1000;
+/// Most events that one search examines.
+const SCAN_MAX: u64 = 100_000;
+
+/// An entry of the event log.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Event {
+    /// Its number, from 1, without gaps.
+    pub number: u64,
+    /// Its time in nanoseconds since 1970.
+    pub wall_ns: u64,
+    /// The subsystem: the first part of the code.
+    pub sys: String,
+    /// `info`, `warning` or `error`.
+    pub severity: &'static str,
+    /// Its code, such as `MDS-1001`.
+    pub code: String,
+    /// What happened.
+    pub text: String,
+    /// For an audit event, who made the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+}
+
+impl From<ClusterEvent> for Event {
+    fn from(event: ClusterEvent) -> Self {
+        let user = event.text.split(' ').next().filter(|_| is_audit(&event)).map(str::to_owned);
+        let ClusterEvent { number, wall_ns, severity, code, text } = event;
+        let sys = code.split('-').next().unwrap_or_default().to_owned();
+        Self { number, wall_ns, sys, severity: severity_word(severity), code, text, user }
+    }
+}
+
+/// The name of a severity.
+pub fn severity_word(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Info => "info",
+        Severity::Warning => "warning",
+        Severity::Error => "error",
+    }
+}
+
+/// True for an audit event. Its text starts with the user.
+pub fn is_audit(event: &ClusterEvent) -> bool {
+    [AUDIT_DONE, AUDIT_UNCERTAIN].contains(&event.code.as_str())
+}
+
+/// At most `limit` events with numbers above `after`, oldest first.
+pub async fn after(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<ClusterEvent>> {
+    match client.call(MdsRequest::Events { after, limit }).await? {
+        MdsReply::Events(events) => Ok(events),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// The number of the newest event, found by bisection.
+async fn newest_number(client: &LocalClient) -> Result<u64> {
+    let (mut known, mut step) = (0_u64, u64::from(PAGE_SIZE));
+    loop {
+        match after(client, known.saturating_add(step), 1).await?.pop() {
+            Some(event) => (known, step) = (event.number, step.saturating_mul(2)),
+            None if step > u64::from(PAGE_SIZE) => step /= 2,
+            None => return Ok(after(client, known, PAGE_SIZE).await?.pop().map_or(known, |event| event.number)),
+        }
+    }
+}
+
+/// Up to `limit` wanted events beyond the number `from`, and the number from which the search continues, if it does.
+pub async fn search(
+    client: &LocalClient,
+    from: Option<u64>,
+    newest_first: bool,
+    limit: usize,
+    is_wanted: impl Fn(&ClusterEvent) -> bool,
+) -> Result<(Vec<Event>, Option<u64>)> {
+    let mut position = match from {
+        Some(from) => from,
+        None if newest_first => newest_number(client).await? + 1,
+        None => 0,
+    };
+    let mut found = Vec::new();
+    for _ in 0..SCAN_MAX / u64::from(PAGE_SIZE) {
+        let start = if newest_first { position.saturating_sub(u64::from(PAGE_SIZE) + 1) } else { position };
+        let mut page = after(client, start, PAGE_SIZE).await?;
+        if newest_first {
+            page.retain(|event| event.number < position);
+            page.reverse();
+        }
+        if page.is_empty() {
+            return Ok((found, None));
+        }
+        for event in page {
+            let number = event.number;
+            if is_wanted(&event) {
+                if found.len() == limit {
+                    return Ok((found, Some(position)));
+                }
+                found.push(event.into());
+            }
+            position = number;
+        }
+    }
+    Ok((found, Some(position)))
+}

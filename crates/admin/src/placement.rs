@@ -1,0 +1,111 @@
+//! Checks whether the chunk servers of the cluster can hold the replicas that a volume or a directory asks for.
+//!
+//! A placement that cannot be met is accepted, because servers may be added later, but it gets a warning. Only the
+//! topology counts here: a server that is full or down for the moment still counts as a place.
+
+use crate::Result;
+use crate::cluster::topology;
+use crate::config::pairs;
+use cairn_client::LocalClient;
+use cairn_types::{FailureDomain, InodeId, Redundancy};
+use cairn_wire::mds::{CsInfo, CsState, MdsRequest, VolumeInfo};
+use std::collections::BTreeSet;
+
+/// The attributes that decide where replicas go.
+#[derive(Clone, Copy, Debug)]
+pub struct Placement {
+    redundancy: Redundancy,
+    domain: FailureDomain,
+    tier: u8,
+}
+
+impl Placement {
+    /// The placement of a block volume.
+    pub fn of_volume(info: &VolumeInfo) -> Self {
+        Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
+    }
+
+    /// The placement of a file, a directory or a volume.
+    pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
+        let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
+        Ok(Self {
+            redundancy: value(&pairs, "replicas")?,
+            domain: value(&pairs, "failure-domain")?,
+            tier: value(&pairs, "tier")?,
+        })
+    }
+}
+
+/// The chunk servers and the parameters that placement follows.
+pub struct Layout {
+    servers: Vec<CsInfo>,
+    strict_domain: bool,
+    strict_tier: bool,
+}
+
+impl Layout {
+    /// Asks the cluster.
+    pub async fn fetch(client: &LocalClient) -> Result<Self> {
+        let (_, servers) = topology(client).await?;
+        let config = pairs(client, MdsRequest::ConfigList).await?;
+        Ok(Self {
+            servers,
+            strict_domain: value::<u64>(&config, "mds.alloc.strict_failure_domain")? != 0,
+            strict_tier: value::<u64>(&config, "mds.alloc.strict_tier")? != 0,
+        })
+    }
+
+    /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
+    pub fn shortfall(&self, placement: Placement) -> Option<String> {
+        let Placement { redundancy, domain, tier } = placement;
+        let stays = |cs: &&CsInfo| cs.state != CsState::Dropped && !cs.draining;
+        let usable = || self.servers.iter().filter(stays).filter(|cs| !self.strict_tier || cs.tier == tier);
+        let domains = usable().map(|cs| domain_of(cs, domain)).collect::<BTreeSet<_>>().len();
+        let (replicas, minimum) = (usize::from(redundancy.replicas()), usize::from(redundancy.minimum()));
+        if domains >= replicas {
+            return None;
+        }
+        let places = if self.strict_domain { domains } else { usable().count() };
+        let effect = if places < minimum {
+            "writes will wait or fail".to_owned()
+        } else if places < replicas {
+            format!("chunks will stay degraded with {places} of {replicas} replicas")
+        } else {
+            format!("some replicas will share a {domain}")
+        };
+        let in_tier = if self.strict_tier { format!(" in tier {tier}") } else { String::new() };
+        let advice = match domain {
+            _ if domains == 0 => format!("Add chunk servers{in_tier} with `cairn make-cs`"),
+            FailureDomain::Disk => "Add chunk servers, or lower replicas".to_owned(),
+            FailureDomain::Host => "Add hosts, or lower replicas or failure-domain".to_owned(),
+            _ => format!(
+                "Assign chunk servers to {domain}s with `cairn cs set-location --{domain}`, or lower replicas or \
+                 failure-domain"
+            ),
+        };
+        let plural = if replicas == 1 { "" } else { "s" };
+        Some(format!(
+            "replicas={redundancy} with failure-domain={domain} needs {replicas} {domain}{plural}{in_tier}, but the \
+             cluster has {domains}: {effect}. {advice}"
+        ))
+    }
+}
+
+/// Identifies the failure domain of a server. A rack is named within its row, a row within its room, and so on.
+fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
+    let at = &cs.location;
+    let path = |depth: usize| [&at.site, &at.room, &at.row, &at.rack].into_iter().take(depth).cloned().collect();
+    match level {
+        FailureDomain::Disk => vec![cs.cs.to_string()],
+        FailureDomain::Host => vec![at.host.to_string()],
+        FailureDomain::Rack => path(4),
+        FailureDomain::Row => path(3),
+        FailureDomain::Room => path(2),
+        FailureDomain::Site => path(1),
+    }
+}
+
+fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
+    let found = pairs.iter().find(|(other, _)| other == key).and_then(|(_, value)| value.parse().ok());
+    Ok(found.ok_or_else(|| cairn_export::Error::Failed(format!("the cluster did not report `{key}`")))?)
+}

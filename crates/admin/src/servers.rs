@@ -1,0 +1,242 @@
+//! Removing chunk servers: the dry run, the drain and the forced drop, with their guards.
+
+use crate::{Error, Result, cluster, config};
+use cairn_client::LocalClient;
+use cairn_meta::recover::HOLD;
+use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_wire::mds::{CsInfo, CsState, InodeKind, LostChunks, MdsReply, MdsRequest};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use utoipa::ToSchema;
+
+/// Most directory entries that are read to name the files that would be lost.
+const WALK_MAX: usize = 200_000;
+const WALK_PAGE_SIZE: u32 = 1000;
+
+/// A volume or file that would lose data with a server.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Lost {
+    /// `volume NAME`, or the path of a file.
+    pub name: String,
+    /// The id of the volume, or the inode of the file.
+    pub id: u64,
+    /// Chunks that have no other replica.
+    pub only_copy: u64,
+    /// Chunks whose other replicas are damaged or unreachable.
+    pub others_unreachable: u64,
+}
+
+impl std::fmt::Display for Lost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let causes = [
+            (self.only_copy, "have no other replica"),
+            (self.others_unreachable, "have no intact replica on a reachable server"),
+        ];
+        let causes = causes.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} chunks {why}"));
+        write!(f, "{}: {}", self.name, causes.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// The outcome of a dry run.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct RemovalPlan {
+    /// Id of the server.
+    pub cs: u32,
+    /// True for a forced drop, false for a drain.
+    pub force: bool,
+    /// Number of replicas on the server.
+    pub chunks: u64,
+    /// What has no other intact, reachable replica.
+    pub lost: Vec<Lost>,
+    /// Why the removal would be refused.
+    pub refused: Option<String>,
+    /// What a drain would wait for.
+    pub waits_for: Vec<String>,
+}
+
+/// What removing a server would mean.
+#[derive(Clone, Debug)]
+pub struct Removal {
+    cs: CsId,
+    chunks: u64,
+    /// What has no other intact, reachable replica.
+    pub lost: Vec<Lost>,
+    against_drain: Option<String>,
+    against_force: Option<String>,
+    /// Why the server would not become empty, although its replicas are copied elsewhere.
+    hold: Option<String>,
+}
+
+impl Removal {
+    /// Asks the cluster.
+    pub async fn examine(client: &LocalClient, cs: CsId) -> Result<Self> {
+        let mut all = Self { cs, chunks: 0, lost: Vec::new(), against_drain: None, against_force: None, hold: None };
+        let (mut found, mut from): (Vec<LostChunks>, _) = (Vec::new(), Some((VolumeId(0), 0)));
+        while let Some((volume, index)) = from {
+            let (chunks, lost, next, drain, force) =
+                match client.call(MdsRequest::CsExamine { cs, volume, index }).await? {
+                    MdsReply::CsExamined { chunks, lost, next, drain, force } => (chunks, lost, next, drain, force),
+                    other => return Err(Error::unexpected(&other)),
+                };
+            all.chunks += chunks;
+            all.against_drain = all.against_drain.or(drain);
+            all.against_force = force;
+            from = next;
+            for part in lost {
+                // A volume may continue in the next reply.
+                match found.last_mut().filter(|last| last.volume == part.volume) {
+                    Some(last) => {
+                        last.only += part.only;
+                        last.unreachable += part.unreachable;
+                    }
+                    None => found.push(part),
+                }
+            }
+        }
+        if all.chunks > 0 && config::values(client).await?.iter().any(|(key, value)| key == HOLD && value == "1") {
+            all.hold = Some(format!(
+                "no replica is deleted from {cs} while {HOLD} is 1; check the data, then run `cairn set-config {HOLD}=0`"
+            ));
+        }
+        all.lost = named(client, found).await;
+        Ok(all)
+    }
+
+    /// The dry run of a drain, or with `force` of a drop.
+    pub fn plan(&self, force: bool, lose_data: bool) -> RemovalPlan {
+        let would_lose = (!self.lost.is_empty() && !lose_data).then(|| "data would be lost".to_owned());
+        let refused = if force { self.against_force.clone().or(would_lose) } else { self.against_drain.clone() };
+        let waits_for = if force { Vec::new() } else { self.waits_for() };
+        RemovalPlan { cs: self.cs.0, force, chunks: self.chunks, lost: self.lost.clone(), refused, waits_for }
+    }
+
+    /// What a drain will wait for. Only a server that is unreachable may be dropped by force.
+    pub fn waits_for(&self) -> Vec<String> {
+        let line = |lost| format!("{} is unreachable and cannot be drained until it is back: {lost}", self.cs);
+        self.declared_lost().iter().map(line).chain(self.hold.clone()).collect()
+    }
+
+    /// What a drop that accepts the loss of data would lose.
+    pub fn declared_lost(&self) -> &[Lost] {
+        if self.against_force.is_none() { &self.lost } else { &[] }
+    }
+
+    /// Why the server cannot become empty as things stand.
+    pub fn obstacle(self) -> Option<String> {
+        self.against_drain.or(self.hold)
+    }
+
+    /// Refuses a drain that could never end.
+    pub fn check_drain(&self) -> Result<()> {
+        self.against_drain.as_ref().map_or(Ok(()), |why| Err(Error::Refused(format!("refused: {why}"))))
+    }
+
+    /// Refuses to drop a server that is reachable or has the only usable replica of a chunk. The message refers to
+    /// [`Removal::lost`], which the caller shows before it.
+    pub fn check_drop(&self) -> Result<()> {
+        let cs = self.cs;
+        if let Some(why) = &self.against_force {
+            let at_stake = match (self.lost.is_empty(), self.chunks) {
+                (_, 0) => "it holds no data".to_owned(),
+                (true, chunks) => {
+                    format!("{chunks} chunks would be degraded until they are rebuilt, and none would be lost")
+                }
+                (false, _) => "the data above would be lost".to_owned(),
+            };
+            return Err(Error::Refused(format!("refused: {why}. If it failed now, {at_stake}")));
+        }
+        if self.lost.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Refused(format!(
+            "refused: dropping {cs} may lose the data listed above. Bring {cs} or the unreachable servers back if at all \
+             possible; otherwise `cairn rm-cs -f --lose-data {}` declares the data lost, and it stays unreadable until \
+             it is deleted",
+            cs.0
+        )))
+    }
+
+    /// Drops the server at once. Without `lose_data` it is refused as by [`Removal::check_drop`].
+    pub async fn drop_server(&self, client: &LocalClient, lose_data: bool) -> Result<()> {
+        let request = if lose_data {
+            MdsRequest::CsAbandon { cs: self.cs }
+        } else {
+            self.check_drop()?;
+            MdsRequest::CsRemove { cs: self.cs, force: true, cancel: false }
+        };
+        client.call(request).await?;
+        Ok(())
+    }
+}
+
+/// One chunk server.
+pub async fn find(client: &LocalClient, cs: CsId) -> Result<CsInfo> {
+    let found = cluster::topology(client).await?.1.into_iter().find(|info| info.cs == cs);
+    found.ok_or_else(|| Error::NotFound(format!("{cs} does not exist; `cairn list-services` shows those that do")))
+}
+
+/// Starts to drain a server, and returns what the drain will wait for. A drain in progress continues, whatever has
+/// come to speak against it.
+pub async fn drain(client: &LocalClient, cs: CsId) -> Result<Vec<String>> {
+    let info = find(client, cs).await?;
+    if info.draining && info.state != CsState::Dropped {
+        return Ok(Vec::new());
+    }
+    let removal = Removal::examine(client, cs).await?;
+    removal.check_drain()?;
+    client.call(MdsRequest::CsRemove { cs, force: false, cancel: false }).await?;
+    Ok(removal.waits_for())
+}
+
+/// Stops a drain. The server keeps its remaining replicas.
+pub async fn cancel_drain(client: &LocalClient, cs: CsId) -> Result<()> {
+    client.call(MdsRequest::CsRemove { cs, force: false, cancel: true }).await?;
+    Ok(())
+}
+
+async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
+    let files: BTreeSet<InodeId> =
+        found.iter().filter(|it| it.name.is_empty()).map(|it| InodeId(it.volume.0)).collect();
+    let paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files).await };
+    let name = |LostChunks { volume, name, only, unreachable }| {
+        let name = match (name.as_str(), paths.get(&InodeId(volume.0))) {
+            ("", Some(path)) => path.clone(),
+            ("", None) => format!("the file with inode {}", volume.0),
+            (name, _) => format!("volume {name}"),
+        };
+        Lost { name, id: volume.0, only_copy: only, others_unreachable: unreachable }
+    };
+    found.into_iter().map(name).collect()
+}
+
+/// Paths of files, as far as a bounded walk finds them.
+async fn find_paths(client: &LocalClient, mut wanted: BTreeSet<InodeId>) -> BTreeMap<InodeId, String> {
+    let mut found = BTreeMap::new();
+    let mut directories = vec![(InodeId::ROOT, String::new())];
+    let mut looked = 0;
+    while let Some((directory, path)) = directories.pop() {
+        let mut cookie = 0;
+        loop {
+            let request = MdsRequest::ReadDir { inode: directory, cookie, limit: WALK_PAGE_SIZE, attributes: false };
+            // It may have been removed since it was listed.
+            let Ok(MdsReply::Entries { entries, end }) = client.call(request).await else { break };
+            looked += entries.len();
+            for entry in &entries {
+                cookie = entry.cookie;
+                let name = || format!("{path}/{}", String::from_utf8_lossy(&entry.name));
+                if entry.kind == InodeKind::Directory {
+                    directories.push((entry.inode, name()));
+                } else if wanted.remove(&entry.inode) {
+                    found.insert(entry.inode, name());
+                }
+            }
+            if wanted.is_empty() || looked >= WALK_MAX {
+                return found;
+            }
+            if end || entries.is_empty() {
+                break;
+            }
+        }
+    }
+    found
+}

@@ -1,0 +1,122 @@
+//! Snapshots of block volumes.
+
+use crate::access::Scope;
+use crate::{Error, Result, volumes};
+use cairn_export::Cluster;
+use cairn_types::{LayerId, VolumeId};
+use cairn_wire::mds::layers::{LayerInfo, LayerReply, LayerRequest, LayerState, SnapshotInfo};
+use cairn_wire::mds::{MdsReply, MdsRequest};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A snapshot.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Snapshot {
+    /// Its id within the cluster.
+    pub id: u64,
+    /// Identifies its content across clusters.
+    pub global_id: String,
+    /// Name of its volume.
+    pub volume: String,
+    /// Id of its volume.
+    pub volume_id: u64,
+    /// Its name, unique within its volume.
+    pub name: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// Id of the snapshot that it descends from.
+    pub parent_id: Option<u64>,
+    /// `ready`, or `creating` while its last writes are flushed.
+    pub state: &'static str,
+}
+
+impl From<&SnapshotInfo> for Snapshot {
+    fn from(snapshot: &SnapshotInfo) -> Self {
+        Self {
+            id: snapshot.layer.0,
+            global_id: snapshot.label.id.to_string(),
+            volume: snapshot.volume_name.clone(),
+            volume_id: snapshot.volume.0,
+            name: snapshot.label.name.clone(),
+            size: snapshot.size,
+            created_ns: snapshot.label.created_ns,
+            parent_id: snapshot.parent.map(|parent| parent.0),
+            state: if snapshot.frozen { "ready" } else { "creating" },
+        }
+    }
+}
+
+/// The snapshot `name` of a volume within `scope`.
+pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) -> Result<SnapshotInfo> {
+    Ok(cluster.snapshot_of(volumes::find(cluster, scope, volume).await?.volume, name).await?)
+}
+
+/// Finishes a snapshot whose creation was interrupted, so that it can be read.
+pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
+    if !snapshot.frozen {
+        cluster.finish_closing(snapshot.volume).await?;
+    }
+    Ok(())
+}
+
+/// Takes a snapshot of each volume at one instant.
+pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
+    let mut ids = Vec::new();
+    for volume in volumes {
+        ids.push(volumes::find(cluster, scope, volume).await?.volume);
+    }
+    Ok(cluster.create_snapshots(&ids, name).await?)
+}
+
+/// Renames a snapshot. The new name may be written as `VOLUME@NAME`.
+pub async fn rename(cluster: &Cluster, snapshot: &SnapshotInfo, name: &str) -> Result<SnapshotInfo> {
+    let name = name.strip_prefix(&format!("{}@", snapshot.volume_name)).unwrap_or(name);
+    cluster.rename_snapshot(snapshot.layer, name).await?;
+    Ok(cluster.snapshot_of(snapshot.volume, name).await?)
+}
+
+/// Snapshots of all volumes by volume id and name, from after a position, and whether they are the last.
+pub async fn page(
+    cluster: &Cluster,
+    after: Option<(VolumeId, String)>,
+    limit: u32,
+) -> Result<(Vec<SnapshotInfo>, bool)> {
+    match cluster.call(MdsRequest::Layer(LayerRequest::SnapshotList { volume: None, after, limit })).await? {
+        MdsReply::Layer(LayerReply::Snapshots(page, end)) => Ok((page, end)),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// The volumes that were cloned from a snapshot, or from a deleted snapshot that followed it.
+pub async fn clones(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<Vec<VolumeId>> {
+    let (mut clones, mut pending) = (Vec::new(), vec![snapshot.layer]);
+    while let Some(layer) = pending.pop() {
+        for child in children(cluster, layer).await? {
+            if child.volume != snapshot.volume {
+                clones.push(child.volume);
+            } else if child.snapshot.is_none() && child.state == LayerState::Frozen {
+                pending.push(child.layer);
+            }
+        }
+    }
+    clones.sort();
+    clones.dedup();
+    Ok(clones)
+}
+
+async fn children(cluster: &Cluster, layer: LayerId) -> Result<Vec<LayerInfo>> {
+    let mut all: Vec<LayerInfo> = Vec::new();
+    loop {
+        let after = all.last().map_or(LayerId(0), |last| last.layer);
+        match cluster.call(MdsRequest::Layer(LayerRequest::Children { layer, after })).await {
+            Ok(MdsReply::Layer(LayerReply::Layers(page))) if page.is_empty() => return Ok(all),
+            Ok(MdsReply::Layer(LayerReply::Layers(page))) => all.extend(page),
+            Ok(other) => return Err(Error::unexpected(&other)),
+            // A merge has just removed the layer.
+            Err(error) if error.is_not_found() => return Ok(all),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Block volumes.
+
+use crate::access::Scope;
+use crate::settings::{is_placement_only, with_settings};
+use crate::{Error, Local, Result, clients, snapshots};
+use cairn_client::{LocalClient, OpenError};
+use cairn_env::block::{BlockDevice, BlockOp};
+use cairn_export::Cluster;
+use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
+use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// A block volume.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Volume {
+    /// Its id within the cluster; never reused.
+    pub id: u64,
+    /// Its id across clusters.
+    pub global_id: String,
+    /// Its name.
+    pub name: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// The size of its chunks in bytes.
+    pub chunk_size: u64,
+    /// Number of replicas and the minimum needed for writes, such as `3:2`.
+    pub replicas: String,
+    /// The failure domain that no two replicas share.
+    pub failure_domain: &'static str,
+    /// Its tier, 0 to 3.
+    pub tier: u8,
+    /// Number of chunks allocated.
+    pub chunks: u64,
+    /// Its creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// The client that has it open for writing.
+    pub holder: Option<Holder>,
+    /// The snapshot that its present content descends from, as `VOLUME@NAME`.
+    pub parent: Option<String>,
+    /// The template that was last applied to it.
+    pub template: Option<String>,
+    /// Most operations per second; 0 for no limit.
+    pub iops_limit: u64,
+    /// Most bytes read and written per second; 0 for no limit.
+    pub bandwidth_limit: u64,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+}
+
+/// The holder of a volume's exclusive lease.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct Holder {
+    /// Id of the client.
+    pub client: u64,
+    /// Epoch of the lease.
+    pub epoch: u64,
+}
+
+impl Volume {
+    /// Joins what the metadata servers report about a volume.
+    pub fn new(cluster: ClusterId, info: &VolumeInfo, details: VolumeDetails) -> Self {
+        Self {
+            id: info.volume.0,
+            global_id: GlobalId { cluster, id: info.volume.0 }.to_string(),
+            name: info.name.clone(),
+            size: info.size,
+            chunk_size: info.chunk_size,
+            replicas: info.redundancy.to_string(),
+            failure_domain: info.failure_domain.name(),
+            tier: info.tier,
+            chunks: info.chunks,
+            created_ns: info.created_ns,
+            holder: info.holder.map(|(client, epoch)| Holder { client: client.0, epoch: epoch.0 }),
+            parent: details.parent_name,
+            template: details.template,
+            iops_limit: details.limits.iops,
+            bandwidth_limit: details.limits.bandwidth,
+            tags: details.tags,
+        }
+    }
+}
+
+with_settings! {
+    /// A volume to create. Give either `size` or `snapshot`.
+    NewVolume {
+        /// Its name.
+        #[schema(example = "vm1")]
+        pub name: String,
+        /// Size in bytes of an empty volume, a multiple of 4096.
+        #[schema(example = 1073741824)]
+        pub size: Option<u64>,
+        /// The snapshot to clone, as `VOLUME@NAME`.
+        pub snapshot: Option<String>,
+        /// A template that supplies the settings not given here.
+        pub template: Option<String>,
+        /// Its tags.
+        #[serde(default)]
+        pub tags: BTreeMap<String, String>,
+    }
+}
+
+with_settings! {
+    /// A change to a volume. Absent fields stay as they are.
+    VolumeUpdate {
+        /// A new name.
+        pub name: Option<String>,
+        /// A template to apply; it supplies the settings not given here.
+        pub template: Option<String>,
+        /// Tags to set, or to remove where the value is null. Other tags stay.
+        #[serde(default)]
+        pub tags: BTreeMap<String, Option<String>>,
+    }
+}
+
+/// The volume with this name, id or global id. One outside `scope` is reported exactly as one that does not exist.
+pub async fn find(cluster: &Cluster, scope: &Scope, name: &str) -> Result<VolumeInfo> {
+    if !scope.is_limited() {
+        return Ok(cluster.volume(name).await?);
+    }
+    let hidden = || MdsError::NotFound(format!("volume `{name}`")).into();
+    let info =
+        cluster.volume(name).await.map_err(|error| if error.is_not_found() { hidden() } else { Error::from(error) })?;
+    let details = cluster.details(&[info.volume]).await?.remove(0);
+    if scope.allows(|key| details.tags.get(key).map(String::as_str)) { Ok(info) } else { Err(hidden()) }
+}
+
+/// The present state of a volume.
+pub async fn get(local: &Local, volume: VolumeId) -> Result<Volume> {
+    let info = local.cluster.volume(&volume.0.to_string()).await?;
+    let details = local.cluster.details(&[volume]).await?.remove(0);
+    Ok(Volume::new(local.client.cluster().unwrap_or_default(), &info, details))
+}
+
+/// Refuses a size that no volume can have.
+pub fn check_size(size: u64) -> Result<()> {
+    if size == 0 || !size.is_multiple_of(BLOCK_SIZE_U64) {
+        return Err(Error::Invalid(format!("a volume's size is a positive multiple of {BLOCK_SIZE_U64} bytes")));
+    }
+    Ok(())
+}
+
+/// Whoever owned a volume of this name would own the metrics history.
+fn check_not_reserved(name: Option<&str>) -> Result<()> {
+    match name {
+        Some(name @ cairn_metrics::HISTORY_VOLUME) => {
+            Err(Error::Invalid(format!("the name `{name}` is reserved for the metrics history")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Creates an empty volume. Without a name it is listed under its global id.
+pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: VolumeChange) -> Result<VolumeId> {
+    check_size(size)?;
+    check_not_reserved(name.as_deref())?;
+    let request = match name {
+        Some(name) if is_placement_only(&change) => {
+            let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
+            let options = VolumeOptions { redundancy, failure_domain, tier, chunk_size };
+            MdsRequest::VolumeCreate { name, size, options }
+        }
+        name => MdsRequest::Catalog(CatalogRequest::Create { name, source: VolumeSource::Empty(size), change }),
+    };
+    created(cluster.call(request).await?)
+}
+
+/// Creates a volume with the content of a snapshot.
+pub async fn clone(
+    cluster: &Cluster,
+    name: Option<String>,
+    snapshot: &SnapshotInfo,
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    check_not_reserved(name.as_deref())?;
+    snapshots::finish(cluster, snapshot).await?;
+    let request = CatalogRequest::Create { name, source: VolumeSource::Clone(snapshot.layer), change };
+    let volume = created(cluster.call(MdsRequest::Catalog(request)).await?)?;
+    cluster.record_head(volume).await;
+    Ok(volume)
+}
+
+fn created(reply: MdsReply) -> Result<VolumeId> {
+    match reply {
+        MdsReply::Volume(info) => Ok(info.volume),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// Changes the placement, limits or tags of a volume, all or nothing.
+pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
+    let request = if is_placement_only(&change) {
+        let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
+        let pairs = [
+            ("replicas", redundancy.map(|it| it.to_string())),
+            ("failure-domain", failure_domain.map(|it| it.to_string())),
+            ("tier", tier.map(|it| it.to_string())),
+            ("chunk-size", chunk_size.map(|it| it.to_string())),
+        ];
+        let pairs = pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+        MdsRequest::AttributesSet { inode: InodeId(volume.0), pairs }
+    } else {
+        MdsRequest::Catalog(CatalogRequest::Change { volume, change })
+    };
+    cluster.call(request).await?;
+    Ok(())
+}
+
+/// Renames a volume.
+pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result<()> {
+    check_not_reserved(Some(&name))?;
+    cluster.call(MdsRequest::VolumeRename { volume, name }).await?;
+    Ok(())
+}
+
+/// Describes what shrinking a volume to `size` would lose: `volume vm1 from 2 GiB to 1 GiB and discard ...`.
+pub fn shrink_plan(info: &VolumeInfo, size: u64) -> String {
+    let (old, new, lost) = (format_size(info.size), format_size(size), format_size(info.size.saturating_sub(size)));
+    format!("volume {} from {old} to {new} and discard its last {lost}", info.name)
+}
+
+/// Grows a volume. It is refused if the volume has meanwhile grown beyond `size`.
+pub async fn grow(cluster: &Cluster, volume: VolumeId, size: u64) -> Result<()> {
+    check_size(size)?;
+    cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await?;
+    if cluster.has_layers().await? && cluster.chain(ChainOf::Volume(volume)).await?.marker.is_some() {
+        cluster.record_head(volume).await;
+    }
+    Ok(())
+}
+
+/// Opens a volume, and waits for its holder to give it back.
+pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<cairn_export::Volume> {
+    match local.cluster.open(ChainOf::Volume(volume), read_only).await {
+        Err(cairn_export::Error::Open(OpenError::Held { holder, .. })) => {
+            let who = clients::describe(&local.client, holder).await;
+            let text =
+                format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
+            Err(Error::InUse { holder, text })
+        }
+        other => Ok(other?),
+    }
+}
+
+/// Shrinks the volume `info`, which the caller has opened for writing, and closes it. Returns a note for the user, if
+/// there is one.
+///
+/// Data past the new end is discarded first, so that it does not reappear when the volume grows again. The exclusive
+/// lease keeps other clients out in between.
+pub async fn shrink(
+    cluster: &Cluster,
+    info: &VolumeInfo,
+    open: cairn_export::Volume,
+    size: u64,
+) -> Result<Option<String>> {
+    check_size(size)?;
+    // A confirmation and the wait for the lease can take long.
+    if open.size() != info.size || size >= info.size {
+        let (name, now) = (&info.name, format_size(open.size()));
+        return Err(Error::Refused(format!("volume {name} was resized to {now} in the meantime; it was not shrunk")));
+    }
+    let steps = async {
+        open.run(BlockOp::Discard { offset: size, len: info.size - size }).await?;
+        // The new size is durable at once, so the discard must be durable before it.
+        open.run(BlockOp::Flush).await?;
+        cluster.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: true }).await?;
+        let stale = open.refresh().await.err();
+        open.close().await?;
+        Ok::<_, cairn_export::Error>(stale)
+    };
+    let stale = steps.await.map_err(|error| Error::Partial(Box::new(error.into())))?;
+    Ok(stale.map(|error| format!("the header of volume {} was not updated: {error}", info.name)))
+}
+
+/// The snapshots that would be deleted with a volume. If there are any, the caller must have allowed that with
+/// `with_snapshots`; `option` names the way to do so.
+pub async fn plan_delete(
+    cluster: &Cluster,
+    info: &VolumeInfo,
+    with_snapshots: bool,
+    option: &str,
+) -> Result<Vec<SnapshotInfo>> {
+    let snapshots = cluster.snapshots(Some(info.volume)).await?;
+    if !snapshots.is_empty() && !with_snapshots {
+        let (name, count) = (&info.name, snapshots.len());
+        return Err(Error::Refused(format!(
+            "volume {name} has {count} snapshot(s); delete them first, or add {option}"
+        )));
+    }
+    Ok(snapshots)
+}
+
+/// Deletes a volume and the snapshots that [`plan_delete`] returned. It is refused while the volume is in use.
+pub async fn delete(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
+    let cluster = &local.cluster;
+    // The snapshots must not be deleted if the volume then cannot be.
+    if !snapshots.is_empty()
+        && cluster.chain(ChainOf::Volume(info.volume)).await.is_ok_and(|chain| chain.layers[0].held)
+    {
+        return Err(Error::Refused(format!("volume {} is in use; nothing was deleted", info.name)));
+    }
+    let steps = async {
+        for snapshot in snapshots.iter().rev() {
+            cluster.delete_snapshot(snapshot.layer).await?;
+        }
+        let deleted = cluster.call_when_released(MdsRequest::VolumeDelete { volume: info.volume }).await;
+        name_holder(&local.client, &info.name, deleted).await.map(drop)
+    };
+    steps.await.map_err(|error| if snapshots.is_empty() { error } else { Error::Partial(error.into()) })
+}
+
+/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
+pub async fn rollback(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
+    name_holder(&local.client, &snapshot.volume_name, local.cluster.rollback(snapshot).await).await
+}
+
+/// Passes an outcome on. A refusal because the volume is in use says by whom.
+pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<T, cairn_export::Error>) -> Result<T> {
+    match outcome {
+        Err(cairn_export::Error::Mds(MdsError::Held { holder, .. })) => {
+            let who = clients::describe(client, holder).await;
+            let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed");
+            Err(Error::InUse { holder, text })
+        }
+        other => Ok(other?),
+    }
+}

@@ -1,0 +1,166 @@
+//! The state of an instance, its start and its shutdown.
+
+use crate::cache::{self, Cache};
+use crate::http::problem::ApiResult;
+use crate::http::server::{self, Tls};
+use crate::http::{audit, idempotency, streams::Streams, throttle::Throttle};
+use crate::routes::{self, alerts, iscsi, metrics, nvme};
+use cairn_service::{Handle, Local, Store};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// How long requests and background tasks may take to finish at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+const RECOVER_AUDIT_PERIOD: Duration = Duration::from_secs(10);
+const DELETE_EXPIRED_PERIOD: Duration = Duration::from_secs(600);
+
+/// Why an instance did not start or has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The cluster refused or did not answer.
+    #[error("{0}")]
+    Cluster(#[from] cairn_admin::Error),
+    /// The listening socket is unusable.
+    #[error("use the listening socket")]
+    Listen(#[from] std::io::Error),
+}
+
+/// What all routes share.
+pub struct Core {
+    /// The client of this instance.
+    pub handle: Handle,
+    /// The services' key-value table.
+    pub store: Store,
+    /// Volumes and the cluster's summary, kept current by the change feed.
+    pub cache: Cache,
+    /// The address that this instance listens on.
+    pub addr: SocketAddr,
+    /// True when it serves HTTPS.
+    pub is_tls: bool,
+    pub(crate) streams: Streams,
+    pub(crate) logins: Throttle,
+    stop: watch::Sender<bool>,
+}
+
+impl Core {
+    /// Runs an operation on the client's thread.
+    ///
+    /// # Errors
+    /// The error of the operation, as a problem.
+    pub fn run<T, W>(&self, work: W) -> impl Future<Output = ApiResult<T>> + Send + use<T, W>
+    where
+        T: Send + 'static,
+        W: AsyncFnOnce(Local) -> cairn_admin::Result<T> + Send + 'static,
+    {
+        futures::TryFutureExt::err_into(self.handle.run(work))
+    }
+
+    /// Waits until the instance begins to shut down.
+    pub async fn stopping(&self) {
+        let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
+    }
+}
+
+/// [`Core`], and the state of each area of the API.
+pub struct AppState {
+    core: Core,
+    /// Metrics and their history.
+    pub metrics: metrics::State,
+    /// Alerts.
+    pub alerts: alerts::State,
+    /// iSCSI targets.
+    pub iscsi: iscsi::State,
+    /// NVMe subsystems.
+    pub nvme: nvme::State,
+}
+
+/// A running instance. Handlers take it as an extractor.
+#[derive(Clone)]
+pub struct App(Arc<AppState>);
+
+impl std::ops::Deref for App {
+    type Target = AppState;
+
+    fn deref(&self) -> &AppState {
+        &self.0
+    }
+}
+
+impl std::ops::Deref for AppState {
+    type Target = Core;
+
+    fn deref(&self) -> &Core {
+        &self.core
+    }
+}
+
+/// Serves on `listener` until `stop` completes. The caller shuts the handle down afterwards.
+///
+/// # Errors
+/// When the cluster is not upgraded or does not answer at the start, and when the session of this instance is revoked.
+pub async fn serve(
+    handle: Handle,
+    listener: TcpListener,
+    tls: Option<Tls>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
+    let mut stop = std::pin::pin!(stop);
+    let (cache, changes) = tokio::select! {
+        loaded = Cache::load(&handle) => loaded?,
+        () = &mut stop => return Ok(()),
+    };
+    let core = Core {
+        store: handle.store(),
+        handle,
+        cache,
+        addr: listener.local_addr()?,
+        is_tls: tls.is_some(),
+        streams: Streams::default(),
+        logins: Throttle::default(),
+        stop: watch::Sender::new(false),
+    };
+    let (metrics, alerts) = (metrics::State::new(&core), alerts::State::new(&core));
+    let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
+    let app = App(Arc::new(AppState { core, metrics, alerts, iscsi, nvme }));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(server::run(app.clone(), routes::router(&app), listener, tls));
+    tasks.spawn(metrics::run(app.clone()));
+    tasks.spawn(alerts::run(app.clone()));
+    tasks.spawn(iscsi::run(app.clone()));
+    tasks.spawn(nvme::run(app.clone()));
+    let outcome = tokio::select! {
+        error = cache::follow(&app, changes) => Err(error.into()),
+        () = clean_up(&app) => Ok(()),
+        () = stop => Ok(()),
+    };
+    app.stop.send_replace(true);
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, async { while tasks.join_next().await.is_some() {} }).await;
+    tasks.shutdown().await;
+    outcome
+}
+
+/// Every instance does this; each step is a conditional transaction or an idempotent delete.
+async fn clean_up(core: &Core) {
+    let recover = async {
+        loop {
+            if let Err(error) = audit::recover(&core.store).await {
+                tracing::debug!("could not look for interrupted requests: {error}");
+            }
+            tokio::time::sleep(RECOVER_AUDIT_PERIOD).await;
+        }
+    };
+    let expire = async {
+        loop {
+            let sessions = cairn_admin::access::sessions::delete_expired(&core.store).await;
+            if let Err(error) = sessions.and(idempotency::delete_expired(&core.store).await.map_err(Into::into)) {
+                tracing::debug!("could not delete expired records: {error}");
+            }
+            tokio::time::sleep(DELETE_EXPIRED_PERIOD).await;
+        }
+    };
+    tokio::join!(recover, expire);
+}

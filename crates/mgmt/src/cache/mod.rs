@@ -1,0 +1,142 @@
+//! What an instance keeps in memory: all volumes, and the latest summary of the cluster.
+//!
+//! One subscription to the change feed keeps it current. A change is announced to streams only after it is applied
+//! here, so a subscriber that reads what it was told about sees the change.
+
+mod follower;
+pub(crate) mod notice;
+mod volumes;
+
+pub(crate) use follower::follow;
+pub use volumes::{CachedVolume, Volumes};
+
+use crate::http::problem::{ApiResult, Problem};
+use cairn_service::{Handle, Local, Subscription};
+use cairn_telemetry::{Allocatable, allocatable};
+use cairn_types::ClusterId;
+use cairn_wire::mds::ClusterStat;
+use notice::Notices;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
+use tokio::sync::{Mutex, broadcast, watch};
+use tokio::time::Instant;
+
+/// The figures of heartbeats are not in the change feed, so the summary is fetched again at this age.
+const STAT_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long a reader waits for the cache to catch up with this instance's writes.
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// Batches of notices that a stream may fall behind before it is told to resynchronize.
+const NOTICES_BACKLOG_MAX: usize = 256;
+
+/// The cache of an instance.
+pub struct Cache {
+    handle: Handle,
+    cluster: ClusterId,
+    volumes: Arc<RwLock<Volumes>>,
+    /// Every change up to this position is applied.
+    position: watch::Sender<u64>,
+    /// The position of the latest write through this instance.
+    written: AtomicU64,
+    stat: Mutex<Option<FetchedStat>>,
+    /// Rises with each change that may affect the summary.
+    stat_generation: AtomicU64,
+    notices: broadcast::Sender<Arc<Notices>>,
+}
+
+struct FetchedStat {
+    stat: ApiResult<(Arc<ClusterStat>, Allocatable)>,
+    generation: u64,
+    time: Instant,
+}
+
+impl Cache {
+    /// Reads all volumes. The subscription goes to [`follow`].
+    pub(crate) async fn load(handle: &Handle) -> cairn_admin::Result<(Self, Subscription)> {
+        let changes = handle.subscribe().await?;
+        let cluster = handle.run(async |local: Local| Ok::<_, cairn_admin::Error>(local.client.cluster())).await?;
+        let cache = Self {
+            handle: handle.clone(),
+            cluster: cluster.unwrap_or_default(),
+            volumes: Arc::new(RwLock::new(handle.run(Volumes::load).await?)),
+            position: watch::Sender::new(changes.position()),
+            written: AtomicU64::new(0),
+            stat: Mutex::new(None),
+            stat_generation: AtomicU64::new(0),
+            notices: broadcast::Sender::new(NOTICES_BACKLOG_MAX),
+        };
+        Ok((cache, changes))
+    }
+
+    /// The id of the cluster.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// All volumes. Call [`Cache::catch_up`] first where the caller's own writes must show.
+    pub fn volumes(&self) -> RwLockReadGuard<'_, Volumes> {
+        self.volumes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn volumes_mut(&self) -> RwLockWriteGuard<'_, Volumes> {
+        self.volumes.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until every write that this instance has answered is applied.
+    ///
+    /// # Errors
+    /// When that takes too long.
+    pub async fn catch_up(&self) -> ApiResult<()> {
+        let (written, mut position) = (self.written.load(Ordering::SeqCst), self.position.subscribe());
+        match tokio::time::timeout(CATCH_UP_MAX, position.wait_for(|position| *position >= written)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Problem::unavailable("this instance is still reading the latest changes")),
+        }
+    }
+
+    /// The summary of the cluster, at most a second old and newer than every change that was announced.
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn stat(&self) -> ApiResult<Arc<ClusterStat>> {
+        Ok(self.stat_and_space().await?.0)
+    }
+
+    /// As [`Cache::stat`], with the space that can be allocated.
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn stat_and_space(&self) -> ApiResult<(Arc<ClusterStat>, Allocatable)> {
+        let wanted = self.stat_generation.load(Ordering::SeqCst);
+        let mut cached = self.stat.lock().await;
+        if let Some(fetched) = cached.as_ref().filter(|it| it.generation >= wanted && it.time.elapsed() < STAT_AGE_MAX)
+        {
+            return fetched.stat.clone();
+        }
+        let generation = self.stat_generation.load(Ordering::SeqCst);
+        let fetch = async |local: Local| {
+            let (stat, space) = futures::join!(cairn_admin::cluster::stat(&local.client), allocatable(&local.cluster));
+            Ok::<_, cairn_admin::Error>((Arc::new(stat?), space?))
+        };
+        // A failure is kept too, so that the callers in the queue do not each wait for a timeout.
+        let stat = self.handle.run(fetch).await.map_err(Problem::from);
+        *cached = Some(FetchedStat { stat: stat.clone(), generation, time: Instant::now() });
+        stat
+    }
+
+    /// Records a write through this instance. The command at `position` must be one that the feed reports.
+    pub(crate) fn note_write(&self, position: u64) {
+        self.written.fetch_max(position, Ordering::SeqCst);
+        self.expire_stat();
+    }
+
+    fn expire_stat(&self) {
+        self.stat_generation.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// A position, and a receiver that gets at least the notices after it.
+    pub(crate) fn subscribe(&self) -> (u64, broadcast::Receiver<Arc<Notices>>) {
+        let receiver = self.notices.subscribe();
+        (*self.position.borrow(), receiver)
+    }
+}

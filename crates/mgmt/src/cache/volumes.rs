@@ -1,0 +1,143 @@
+//! The table of all volumes, with sums that are kept incrementally.
+
+use cairn_admin::access::Scope;
+use cairn_admin::volumes::Volume;
+use cairn_admin::{Error, Local};
+use cairn_types::{ClusterId, VolumeId};
+use cairn_wire::mds::catalog::{Limits, VolumeDetails};
+use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest, VolumeInfo};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A volume. Its tags are a sorted slice, because even a small map takes several hundred bytes.
+#[derive(Debug, PartialEq, Eq)]
+pub struct CachedVolume {
+    /// Its name, size, placement and holder.
+    pub info: VolumeInfo,
+    /// Its limits.
+    pub limits: Limits,
+    template: Option<Box<str>>,
+    parent: Option<Box<str>>,
+    tags: Box<[(Box<str>, Box<str>)]>,
+}
+
+impl CachedVolume {
+    pub(super) fn new(info: VolumeInfo, details: VolumeDetails) -> Self {
+        Self {
+            info,
+            limits: details.limits,
+            template: details.template.map(Into::into),
+            parent: details.parent_name.map(Into::into),
+            tags: details.tags.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
+        }
+    }
+
+    /// The value of a tag.
+    pub fn tag(&self, key: &str) -> Option<&str> {
+        self.tags.iter().find(|(other, _)| **other == *key).map(|(_, value)| &**value)
+    }
+
+    /// True when a caller with this scope may see it.
+    pub fn is_in(&self, scope: &Scope) -> bool {
+        scope.allows(|key| self.tag(key))
+    }
+
+    /// The name of the other volume from whose snapshot it descends.
+    pub(super) fn origin(&self) -> Option<&str> {
+        self.parent.as_deref()?.rsplit_once('@').map(|(volume, _)| volume).filter(|name| *name != self.info.name)
+    }
+
+    pub(crate) fn describe(&self, cluster: ClusterId) -> Volume {
+        let details = VolumeDetails {
+            tags: self.tags.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+            limits: self.limits,
+            template: self.template.as_deref().map(str::to_owned),
+            parent: None,
+            parent_name: self.parent.as_deref().map(str::to_owned),
+        };
+        Volume::new(cluster, &self.info, details)
+    }
+}
+
+/// All volumes.
+#[derive(Default)]
+pub struct Volumes {
+    by_id: BTreeMap<VolumeId, Arc<CachedVolume>>,
+    by_name: BTreeMap<Box<str>, VolumeId>,
+    provisioned: u128,
+    /// The volume of the metrics history, which is not listed.
+    pub(super) internal: Option<VolumeId>,
+}
+
+impl Volumes {
+    /// Reads all volumes, page by page. What changes meanwhile is reported by the feed.
+    pub(super) async fn load(local: Local) -> cairn_admin::Result<Self> {
+        let (mut all, mut after) = (Self::default(), String::new());
+        loop {
+            let (page, end) = match local.cluster.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await?
+            {
+                MdsReply::Volumes { volumes, end } => (volumes, end),
+                other => return Err(Error::unexpected(&other)),
+            };
+            after = page.last().map(|last| last.name.clone()).unwrap_or_default();
+            let details = local.cluster.details(&page.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+            for (info, details) in page.into_iter().zip(details) {
+                all.replace(info.volume, Some(Arc::new(CachedVolume::new(info, details))));
+            }
+            if end {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Sets or removes a volume, and returns what it was.
+    pub(super) fn replace(&mut self, id: VolumeId, new: Option<Arc<CachedVolume>>) -> Option<Arc<CachedVolume>> {
+        let old = self.by_id.remove(&id);
+        if let Some(old) = &old {
+            self.provisioned -= u128::from(old.info.size);
+            // Another volume may have taken the name already.
+            if self.by_name.get(old.info.name.as_str()) == Some(&id) {
+                self.by_name.remove(old.info.name.as_str());
+            }
+        }
+        if new.as_ref().is_some_and(|new| new.info.name == cairn_metrics::HISTORY_VOLUME) {
+            self.internal = Some(id);
+        } else if let Some(new) = new {
+            self.internal.take_if(|internal| *internal == id);
+            self.provisioned += u128::from(new.info.size);
+            self.by_name.insert(new.info.name.as_str().into(), id);
+            self.by_id.insert(id, new);
+        }
+        old
+    }
+
+    /// The volume with this id.
+    pub fn get(&self, id: VolumeId) -> Option<&Arc<CachedVolume>> {
+        self.by_id.get(&id)
+    }
+
+    /// The volume with this name.
+    pub fn by_name(&self, name: &str) -> Option<&Arc<CachedVolume>> {
+        self.by_id.get(self.by_name.get(name)?)
+    }
+
+    /// All volumes, by id.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<CachedVolume>> {
+        self.by_id.values()
+    }
+
+    /// The sum of their sizes in bytes.
+    pub fn provisioned(&self) -> u64 {
+        self.provisioned.try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Removes the origin of a clone if it lies outside `scope`.
+    pub(crate) fn hide_origin(&self, scope: &Scope, mut volume: Volume) -> Volume {
+        let is_visible = |name: &str| name == volume.name || self.by_name(name).is_some_and(|it| it.is_in(scope));
+        let origin = volume.parent.as_deref().and_then(|parent| parent.rsplit_once('@'));
+        if scope.is_limited() && !origin.is_some_and(|(name, _)| is_visible(name)) {
+            volume.parent = None;
+        }
+        volume
+    }
+}

@@ -1,0 +1,87 @@
+//! Authentication, and the rules of access that hold for all routes.
+
+use super::extract::require;
+use super::problem::{ApiResult, Problem};
+use crate::Core;
+use axum::http::{HeaderMap, Method, header};
+use cairn_admin::access::{Caller, Role, sessions, tokens};
+
+/// Name of the session cookie.
+pub const COOKIE: &str = "cairn_session";
+
+/// The routes that check a token's tag themselves. A tag-limited token reaches no others.
+const SCOPED_ROUTES: &[(&str, &str)] = &[
+    ("GET DELETE", "/session"),
+    ("GET POST", "/volumes"),
+    ("GET PATCH DELETE", "/volumes/{volume}"),
+    ("POST", "/volumes/{volume}/resize"),
+    ("POST", "/volumes/{volume}/rollback"),
+    ("POST", "/volumes/{volume}/flatten"),
+    ("GET", "/volumes/{volume}/space"),
+    ("GET POST", "/volumes/{volume}/snapshots"),
+    ("GET PATCH DELETE", "/volumes/{volume}/snapshots/{name}"),
+    ("GET POST", "/snapshots"),
+    ("GET", "/templates"),
+    ("GET", "/templates/{name}"),
+    ("GET", "/jobs"),
+    ("GET", "/jobs/{id}"),
+    ("POST", "/jobs/{id}/cancel"),
+    ("POST", "/jobs/{id}/retry"),
+    ("GET", "/events/stream"),
+    ("GET", "/usage"),
+];
+
+/// The only routes with which a viewer changes something: its own session and its own password.
+const SELF_SERVICE_ROUTES: [&str; 2] = ["/session", "/session/password"];
+
+/// The value of the session cookie.
+pub fn session_cookie(headers: &HeaderMap) -> Option<&str> {
+    let lines =
+        headers.get_all(header::COOKIE).into_iter().filter_map(|line| std::str::from_utf8(line.as_bytes()).ok());
+    lines.flat_map(|line| line.split(';')).find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+}
+
+/// Returns the caller, and the secret that the caller has presented.
+pub async fn authenticate(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {
+    if let Some(value) = headers.get(header::AUTHORIZATION) {
+        let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
+        let token =
+            parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map_or("", |(_, token)| token.trim());
+        let caller = tokens::authenticate(&core.store, token).await?;
+        let caller =
+            caller.ok_or_else(|| Problem::unauthenticated("the bearer token is unknown, expired or deleted"))?;
+        return Ok((caller, token.to_owned()));
+    }
+    let missing = || Problem::unauthenticated("send `Authorization: Bearer TOKEN`, or log in at /api/v1/session");
+    let cookie = session_cookie(headers).ok_or_else(missing)?;
+    if !method.is_safe() {
+        check_origin(headers)?;
+    }
+    let caller = sessions::authenticate(&core.store, cookie).await?;
+    Ok((caller.ok_or_else(|| Problem::unauthenticated("the session has ended; log in again"))?, cookie.to_owned()))
+}
+
+/// Refuses a request that a page of another origin made a browser send. `SameSite` alone would let other ports and
+/// sibling domains through. Browsers send at least one of the two headers with every request that is not safe.
+pub fn check_origin(headers: &HeaderMap) -> ApiResult<()> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let is_own = match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, host)| Some(host) == text("host")),
+        (None, None) => true,
+    };
+    if is_own { Ok(()) } else { Err(Problem::forbidden("a page of another origin cannot use the session")) }
+}
+
+/// Applies the defaults: a viewer changes nothing, and a tag-limited token stays within the routes made for it.
+pub fn authorize(caller: &Caller, method: &Method, route: &str) -> ApiResult<()> {
+    let name = if method == Method::HEAD { "GET" } else { method.as_str() };
+    let is_scoped = |(methods, path): &(&str, &str)| *path == route && methods.split(' ').any(|it| it == name);
+    if let Some(tag) = caller.scope.tag().filter(|_| !SCOPED_ROUTES.iter().any(is_scoped)) {
+        return Err(Problem::forbidden(format!("this token is limited to the volumes with the tag {tag}")));
+    }
+    if method.is_safe() || SELF_SERVICE_ROUTES.contains(&route) {
+        return Ok(());
+    }
+    require(caller, Role::Operator)
+}

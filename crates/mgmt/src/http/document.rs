@@ -1,0 +1,53 @@
+//! Adds to the OpenAPI document what the middleware adds to every route.
+
+use super::auth::COOKIE;
+use super::problem::Problem;
+use serde_json::{Value, json};
+use utoipa::PartialSchema;
+
+/// The finished document.
+pub fn complete(routes: &utoipa::openapi::OpenApi) -> Value {
+    let mut document = json!(routes);
+    document["info"] = json!({
+        "title": "Cairn",
+        "description": "Manages a Cairn cluster. Sizes are in bytes.",
+        "version": env!("CARGO_PKG_VERSION"),
+        "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+    });
+    document["components"]["schemas"]["Problem"] = json!(Problem::schema());
+    document["components"]["securitySchemes"] = json!({
+        "token": {"type": "http", "scheme": "bearer"},
+        "session": {"type": "apiKey", "in": "cookie", "name": COOKIE},
+    });
+    document["security"] = json!([{"token": []}, {"session": []}]);
+    let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
+    for (method, operation) in paths.filter_map(Value::as_object_mut).flatten() {
+        complete_operation(method, operation);
+    }
+    document
+}
+
+fn complete_operation(method: &str, operation: &mut Value) {
+    for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
+        if response["description"].as_str().is_none_or(str::is_empty) {
+            let status = status.parse::<axum::http::StatusCode>().ok();
+            response["description"] = status.and_then(|status| status.canonical_reason()).unwrap_or_default().into();
+        }
+    }
+    operation["responses"]["default"] = json!({
+        "description": "An error",
+        "content": {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}},
+    });
+    if operation["operationId"] == "log_in" {
+        operation["security"] = json!([]);
+    } else if method == "post" {
+        let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+        parameters.push(json!({
+            "name": "Idempotency-Key",
+            "in": "header",
+            "description": "A repetition with the same key and credential within a day gets the first response.",
+            "schema": {"type": "string", "minLength": 1, "maxLength": 255},
+        }));
+        operation["parameters"] = parameters.into();
+    }
+}

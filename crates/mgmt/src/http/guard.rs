@@ -1,0 +1,145 @@
+//! The middleware that every API request passes: authentication, limits, auditing and idempotency.
+
+use super::idempotency::{Claim, Idempotency};
+use super::problem::{ApiResult, Problem};
+use super::server::Peer;
+use super::{audit, auth, streams};
+use crate::App;
+use crate::routes::BASE;
+use axum::body::{Body, Bytes};
+use axum::extract::{MatchedPath, Request};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use cairn_admin::access::Caller;
+use cairn_service::Batch;
+use futures::{FutureExt, StreamExt};
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+/// Largest request body, in bytes.
+const BODY_SIZE_MAX: usize = 64 << 10;
+/// How long a client may take to send the body.
+const BODY_TIME_MAX: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response> {
+    let (mut parts, body) = request.into_parts();
+    let matched = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
+    // Read before any refusal: closing a socket with unread data resets it, and the client may lose the response.
+    let body = read(body).await?;
+    if route == "/session" && parts.method == Method::POST {
+        auth::check_origin(&parts.headers)?;
+        return Ok(handle(parts, body, next).await);
+    }
+    // Subscribed first, so that no revocation falls between the check and the start of a stream.
+    let revocations = app.streams.revocations();
+    let (caller, secret) = auth::authenticate(&app, &parts.method, &parts.headers).await?;
+    auth::authorize(&caller, &parts.method, &route)?;
+    parts.extensions.insert(caller.clone());
+    if parts.method.is_safe() || route == "/session" {
+        return streams::supervise(&app, caller, revocations, handle(parts, body, next).await);
+    }
+    drop(revocations);
+    // In a task of its own, so that a client that disconnects cannot separate a change from its audit event.
+    let task = tokio::spawn(change(app, caller, secret, parts, body, next));
+    task.await.map_err(|_| Problem::internal("the request was aborted"))?
+}
+
+async fn change(
+    app: App,
+    caller: Caller,
+    secret: String,
+    parts: Parts,
+    body: Bytes,
+    next: Next,
+) -> ApiResult<Response> {
+    let idempotency = Idempotency::of(&secret, &parts, &body)?;
+    let peer = parts.extensions.get::<Peer>().map(|peer| peer.0);
+    let intent = audit::Intent::new(&caller, peer, &parts, &body);
+    let mut batch = intent.begin();
+    if let Some(idempotency) = &idempotency {
+        match idempotency.claim(&app.store, batch).await? {
+            Claim::New(claimed) => batch = claimed,
+            Claim::Done(response, revision) => {
+                app.cache.note_write(revision);
+                return Ok(response);
+            }
+        }
+    }
+    let revision = match app.store.commit(batch).await {
+        Ok(revision) => revision,
+        Err(cairn_service::Error::Conflict { .. }) => return Err(Idempotency::in_progress()),
+        Err(error) => {
+            tokio::spawn(abandon(app, intent, idempotency));
+            return Err(error.into());
+        }
+    };
+    let mut response = handle(parts, body, next).await;
+    let mut batch = intent.end(revision, &response);
+    if let Some(idempotency) = &idempotency {
+        (batch, response) = idempotency.store(batch, response).await;
+    }
+    // The change is made, so its response does not wait for metadata servers that have stopped answering.
+    if !commit(&app, batch.clone()).await {
+        tokio::spawn(commit_eventually(app, batch));
+    }
+    Ok(response)
+}
+
+/// Removes the records of a request that did not start, in case their commit took effect although it was not answered.
+async fn abandon(app: App, intent: audit::Intent, idempotency: Option<Idempotency>) {
+    loop {
+        match intent.abandon(&app.store).await {
+            Ok(Some(batch)) => {
+                let batch = idempotency.iter().fold(batch, |batch, it| it.release(batch));
+                return commit_eventually(app, batch).await;
+            }
+            Err(error) if error.is_unavailable() => tokio::time::sleep(RETRY_PAUSE).await,
+            _ => return,
+        }
+    }
+}
+
+/// False when it is worth trying again.
+async fn commit(app: &App, batch: Batch) -> bool {
+    match app.store.commit(batch).await {
+        Ok(revision) => app.cache.note_write(revision),
+        Err(error) if error.is_unavailable() => return false,
+        Err(error) => tracing::warn!("could not record the end of a request: {error}"),
+    }
+    true
+}
+
+async fn commit_eventually(app: App, batch: Batch) {
+    while !commit(&app, batch.clone()).await {
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn handle(parts: Parts, body: Bytes, next: Next) -> Response {
+    let response = AssertUnwindSafe(next.run(Request::from_parts(parts, body.into()))).catch_unwind().await;
+    response.unwrap_or_else(|_| Problem::internal("the server failed; its log has the cause").into_response())
+}
+
+async fn read(body: Body) -> ApiResult<Bytes> {
+    let whole = async {
+        let (mut pieces, mut bytes) = (body.into_data_stream(), Vec::new());
+        while let Some(piece) = pieces.next().await {
+            let piece = piece.map_err(|error| Problem::invalid(format!("the body could not be read: {error}")))?;
+            if bytes.len() + piece.len() > BODY_SIZE_MAX {
+                let detail = format!("a body has at most {BODY_SIZE_MAX} bytes");
+                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", detail));
+            }
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes.into())
+    };
+    let late = |_| {
+        let detail = format!("the body did not arrive within {} s", BODY_TIME_MAX.as_secs());
+        Problem::new(StatusCode::REQUEST_TIMEOUT, "timeout", detail)
+    };
+    tokio::time::timeout(BODY_TIME_MAX, whole).await.map_err(late)?
+}

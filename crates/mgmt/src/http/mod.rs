@@ -1,0 +1,14 @@
+//! What all routes have in common: connections, authentication, auditing, errors and paging.
+
+pub(crate) mod audit;
+pub(crate) mod auth;
+pub(crate) mod document;
+pub mod extract;
+pub(crate) mod guard;
+pub(crate) mod idempotency;
+pub mod page;
+pub mod problem;
+pub mod server;
+mod stall;
+pub(crate) mod streams;
+pub(crate) mod throttle;

@@ -1,0 +1,201 @@
+//! Errors as `application/problem+json` (RFC 9457), each with a stable code.
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use cairn_client::OpenError;
+use cairn_types::ClientId;
+use cairn_wire::mds::MdsError;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The result of a handler.
+pub type ApiResult<T> = Result<T, Problem>;
+
+/// An error.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Problem {
+    /// Always `about:blank`; programs read `code`.
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The name of the HTTP status.
+    title: &'static str,
+    /// The HTTP status.
+    status: u16,
+    /// A stable name for the kind of error, such as `not_found`.
+    code: &'static str,
+    /// What is wrong, for people.
+    detail: String,
+    #[serde(skip)]
+    retry_after_seconds: Option<u32>,
+    #[serde(skip)]
+    is_partial: bool,
+}
+
+/// Marks an error response to a request that may have changed something nevertheless.
+#[derive(Clone, Copy)]
+pub(crate) struct Partial;
+
+impl Problem {
+    /// A problem with any status and code.
+    pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
+        let (title, detail) = (status.canonical_reason().unwrap_or_default(), detail.into());
+        Self {
+            kind: "about:blank",
+            title,
+            status: status.as_u16(),
+            code,
+            detail,
+            retry_after_seconds: None,
+            is_partial: false,
+        }
+    }
+
+    /// 400: the request is malformed.
+    pub fn invalid(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "invalid", detail)
+    }
+
+    /// 401: the credentials are missing or wrong.
+    pub fn unauthenticated(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail)
+    }
+
+    /// 403: the caller may not do this.
+    pub fn forbidden(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "forbidden", detail)
+    }
+
+    /// 404: the subject does not exist.
+    pub fn not_found(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "not_found", detail)
+    }
+
+    /// 409: the name is taken.
+    pub fn exists(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, "exists", detail)
+    }
+
+    /// 409: the present state forbids it.
+    pub fn refused(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, "refused", detail)
+    }
+
+    /// 500: a fault of the server.
+    pub fn internal(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
+    }
+
+    /// 503: try again. A change may or may not have taken effect.
+    pub fn unavailable(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", detail).retry_after(1)
+    }
+
+    /// Adds a `Retry-After` header.
+    #[must_use]
+    pub fn retry_after(self, seconds: u32) -> Self {
+        Self { retry_after_seconds: Some(seconds), ..self }
+    }
+
+    /// Says that a part of the change has taken effect, so that it is audited.
+    #[must_use]
+    pub fn partial(self) -> Self {
+        Self { is_partial: true, ..self }
+    }
+
+    /// The holder is named only by its id: its description may name volumes that the caller must not see.
+    fn in_use(holder: ClientId) -> Self {
+        Self::new(StatusCode::CONFLICT, "in_use", format!("the volume is in use by {holder}"))
+    }
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.detail)
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        if status == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::error!("a request failed: {}", self.detail);
+        }
+        let mut response = (status, axum::Json(&self)).into_response();
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(seconds) = self.retry_after_seconds {
+            headers.insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.is_partial {
+            response.extensions_mut().insert(Partial);
+        }
+        response
+    }
+}
+
+impl From<MdsError> for Problem {
+    fn from(error: MdsError) -> Self {
+        use MdsError::*;
+        let detail = error.to_string();
+        match error {
+            NotFound(_) => Self::not_found(detail),
+            Exists(_) => Self::exists(detail),
+            Invalid(detail) => Self::invalid(detail),
+            Refused(detail) => Self::refused(detail),
+            Posix(_) | StaleEpoch { .. } => Self::refused(detail),
+            Held { holder, .. } => Self::in_use(holder),
+            NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
+            NotLeader { .. } | Unavailable(_) | Unknown | SessionEnded(_) | SessionRevoked(_) | NotSent(_) => {
+                Self::unavailable(detail)
+            }
+        }
+    }
+}
+
+impl From<cairn_export::Error> for Problem {
+    fn from(error: cairn_export::Error) -> Self {
+        use cairn_export::Error::*;
+        let detail = error.to_string();
+        match error {
+            Mds(error) | Open(OpenError::Mds(error)) => error.into(),
+            Open(OpenError::Held { holder, .. }) => Self::in_use(holder),
+            Open(OpenError::InUse(_)) => Self::new(StatusCode::CONFLICT, "in_use", detail),
+            Stale | Open(OpenError::Fenced(_)) => Self::new(StatusCode::CONFLICT, "conflict", detail),
+            NeedsUpgrade => Self::new(StatusCode::CONFLICT, "needs_upgrade", detail),
+            Stream(_) => Self::invalid(detail),
+            Open(OpenError::Closed) | Block(_) | Io(_) | Failed(_) => Self::unavailable(detail),
+        }
+    }
+}
+
+impl From<cairn_service::Error> for Problem {
+    fn from(error: cairn_service::Error) -> Self {
+        use cairn_service::Error::*;
+        let detail = error.to_string();
+        match error {
+            Cluster(error) => error.into(),
+            Conflict { .. } => Self::new(StatusCode::CONFLICT, "conflict", detail),
+            Record { .. } => Self::internal(detail),
+            Stopped => Self::unavailable(detail),
+        }
+    }
+}
+
+impl From<cairn_admin::Error> for Problem {
+    fn from(error: cairn_admin::Error) -> Self {
+        use cairn_admin::Error::*;
+        match error {
+            Service(error) => error.into(),
+            Invalid(detail) => Self::invalid(detail),
+            NotFound(detail) => Self::not_found(detail),
+            Exists(detail) => Self::exists(detail),
+            Refused(detail) => Self::refused(detail),
+            Forbidden(detail) => Self::forbidden(detail),
+            InUse { holder, .. } => Self::in_use(holder),
+            Partial(error) => Self::from(*error).partial(),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Accepts connections, with TLS and with limits on their number and their pace.
+
+use super::stall::StallLimit;
+use crate::App;
+use axum::Router;
+use hyper::service::Service;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Further connections wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 4096;
+const HEADER_SIZE_MAX: usize = 32 << 10;
+/// How long a client may take for the TLS handshake and for the headers of a request, and may stay idle between two.
+const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a client may leave a response or a stream unread once the socket's buffers are full.
+const STALL_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The address of the client, as an extension of each request.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer(pub IpAddr);
+
+/// Why TLS could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file is unreadable or lacks what it should hold.
+    #[error("read {what} from {path}: {reason}")]
+    Read {
+        /// What was looked for.
+        what: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The certificate and the key do not match, or are of an unsupported kind.
+    #[error("use the certificate and key")]
+    Config(#[from] rustls::Error),
+}
+
+/// The certificate and key of the server.
+#[derive(Clone)]
+pub struct Tls(tokio_rustls::TlsAcceptor);
+
+impl Tls {
+    /// Loads a certificate chain and its key from PEM files.
+    ///
+    /// # Errors
+    /// [`TlsError`].
+    pub fn load(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
+        let chain = read_pem("a certificate", certificate, |pem| {
+            CertificateDer::from_pem_slice(pem)?;
+            CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()
+        })?;
+        let key = read_pem("a private key", key, PrivateKeyDer::from_pem_slice)?;
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config =
+            builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?;
+        Ok(Self(Arc::new(config).into()))
+    }
+}
+
+fn read_pem<T>(
+    what: &'static str,
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, rustls::pki_types::pem::Error>,
+) -> Result<T, TlsError> {
+    let failed = |reason: String| TlsError::Read { what, path: path.into(), reason };
+    let text = std::fs::read(path).and_then(|bytes| cairn_types::text::decode(&bytes));
+    parse(text.map_err(|error| failed(error.to_string()))?.as_bytes()).map_err(|error| failed(error.to_string()))
+}
+
+/// Serves until the instance shuts down, then waits for the requests in progress.
+pub(crate) async fn run(app: App, router: Router, listener: TcpListener, tls: Option<Tls>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            () = app.stopping() => break,
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((socket, peer)) => {
+                    let peer = Peer(peer.ip().to_canonical());
+                    connections.spawn(connect(app.clone(), router.clone(), socket, peer, tls.clone()));
+                }
+                Err(error) => {
+                    tracing::warn!("could not accept a connection: {error}");
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                }
+            },
+        }
+    }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}
+
+async fn connect(app: App, router: Router, socket: TcpStream, peer: Peer, tls: Option<Tls>) {
+    let _ = socket.set_nodelay(true);
+    let socket = StallLimit::new(socket, STALL_TIME_MAX);
+    let Some(Tls(acceptor)) = tls else { return serve(&app, router, Box::new(socket), peer).await };
+    match tokio::time::timeout(HEADER_TIME_MAX, acceptor.accept(socket)).await {
+        Ok(Ok(socket)) => serve(&app, router, Box::new(socket), peer).await,
+        Ok(Err(error)) => tracing::debug!("the TLS handshake with {} failed: {error}", peer.0),
+        Err(_) => tracing::debug!("the TLS handshake with {} timed out", peer.0),
+    }
+}
+
+trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
+
+async fn serve(app: &App, router: Router, socket: Box<dyn Connection>, peer: Peer) {
+    let router = TowerToHyperService::new(router);
+    let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(peer);
+        router.call(request)
+    });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIME_MAX).max_buf_size(HEADER_SIZE_MAX);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(socket), service));
+    let outcome = tokio::select! {
+        outcome = connection.as_mut() => outcome,
+        () = app.stopping() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = outcome {
+        tracing::debug!("the connection of {} ended: {error}", peer.0);
+    }
+}

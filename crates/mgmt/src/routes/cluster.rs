@@ -1,0 +1,134 @@
+//! The summary of the cluster, its hosts, its metadata servers and its clients.
+
+use crate::prelude::*;
+use cairn_admin::cluster::{self, Client, Host, MetadataServer};
+use cairn_types::ClientId;
+use cairn_wire::mds::CsState;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(get_cluster))
+        .routes(routes!(list_hosts))
+        .routes(routes!(list_metadata_servers))
+        .routes(routes!(list_clients))
+        .routes(routes!(revoke_client))
+}
+
+/// The summary of the cluster.
+#[derive(Serialize, ToSchema)]
+struct Cluster {
+    name: String,
+    id: String,
+    /// `healthy`, `degraded`, `failed` or `unknown`.
+    health: &'static str,
+    /// Why automatic repair is suspended, if it is.
+    copying_waits: Option<String>,
+    /// Raw bytes of all chunk servers.
+    capacity: u64,
+    /// Raw bytes in use.
+    used: u64,
+    /// Bytes that users can still write with the default replicas and failure domain.
+    allocatable: u64,
+    /// The same for an empty cluster.
+    allocatable_capacity: u64,
+    /// The sum of the sizes of all volumes, in bytes.
+    provisioned: u64,
+    /// Number of files and directories.
+    inodes: u64,
+    /// Number of volumes.
+    volumes: usize,
+    counts: ClusterCounts,
+    /// Number of chunks in each state, and their `total`.
+    chunks: BTreeMap<String, u64>,
+    /// `OK`, `WARN` or `ERR` for each state of chunks.
+    chunk_verdicts: BTreeMap<String, String>,
+}
+
+/// The number of members. Dropped chunk servers do not count.
+#[derive(Serialize, ToSchema)]
+struct ClusterCounts {
+    hosts: usize,
+    servers: usize,
+    /// Chunk servers that are active or draining.
+    servers_up: usize,
+    metadata_servers: usize,
+    /// Metadata servers that answer the leader.
+    metadata_servers_up: usize,
+    clients: usize,
+}
+
+/// The outcome of a revocation.
+#[derive(Serialize, ToSchema)]
+struct Revoked {
+    /// Chunk servers that could not be reached, and so have not fenced the client.
+    unreachable_servers: Vec<u32>,
+}
+
+/// Shows health, space and counts.
+#[utoipa::path(get, path = "/cluster", tag = "cluster", responses((status = 200, body = Cluster)))]
+async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
+    app.cache.catch_up().await?;
+    let (stat, space) = app.cache.stat_and_space().await?;
+    let servers = || stat.cs.iter().filter(|cs| cs.state != CsState::Dropped);
+    let counts = ClusterCounts {
+        hosts: servers().map(|cs| cs.location.host).collect::<BTreeSet<_>>().len(),
+        servers: servers().count(),
+        servers_up: servers().filter(|cs| cs.state.serves()).count(),
+        metadata_servers: stat.mds.len(),
+        metadata_servers_up: stat.mds.iter().filter(|mds| !stat.mds_silent.contains(&mds.mds)).count(),
+        clients: stat.clients.len(),
+    };
+    let (states, volumes) = (cluster::chunk_states(&stat), app.cache.volumes());
+    let chunks = states.iter().map(|(name, count, _)| (*name, *count)).chain([("total", stat.chunks.total)]);
+    Ok(Json(Cluster {
+        name: stat.name.clone(),
+        id: stat.cluster.to_string(),
+        health: cluster::health_word(&stat),
+        copying_waits: stat.brake.clone(),
+        capacity: stat.capacity,
+        used: stat.used,
+        allocatable: space.free,
+        allocatable_capacity: space.capacity,
+        provisioned: volumes.provisioned(),
+        inodes: stat.inodes,
+        volumes: volumes.iter().len(),
+        counts,
+        chunks: chunks.map(|(name, count)| (name.to_owned(), count)).collect(),
+        chunk_verdicts: states.iter().map(|(name, _, verdict)| (name.to_string(), verdict.to_string())).collect(),
+    }))
+}
+
+/// Lists the hosts that have chunk servers, by name.
+#[utoipa::path(get, path = "/hosts", tag = "cluster", params(PageQuery), responses((status = 200, body = Page<Host>)))]
+async fn list_hosts(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Host>>> {
+    let stat = app.cache.stat().await?;
+    page.of(cluster::hosts(&stat), |host| (host.name.clone(), host.id.clone())).map(Json)
+}
+
+/// Lists the metadata servers.
+#[utoipa::path(get, path = "/metadata-servers", tag = "servers", params(PageQuery),
+    responses((status = 200, body = Page<MetadataServer>)))]
+async fn list_metadata_servers(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<MetadataServer>>> {
+    let stat = app.cache.stat().await?;
+    page.of(stat.mds.iter().map(|mds| MetadataServer::new(&stat, mds)).collect(), |mds| mds.id).map(Json)
+}
+
+/// Lists the client sessions.
+#[utoipa::path(get, path = "/clients", tag = "clients", params(PageQuery), responses((status = 200, body = Page<Client>)))]
+async fn list_clients(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Client>>> {
+    page.of(app.cache.stat().await?.clients.iter().map(Client::from).collect(), |client| client.id).map(Json)
+}
+
+/// Ends a client's session by force, fences the client, and waits until its leases are released.
+#[utoipa::path(delete, path = "/clients/{id}", tag = "clients", params(("id" = u64, Path)),
+    responses((status = 200, body = Revoked)))]
+async fn revoke_client(_: Admin, app: App, Path(id): Path<u64>) -> ApiResult<Json<Revoked>> {
+    let servers =
+        app.run(async move |local| cairn_admin::clients::revoke(&local.client, ClientId(id), || {}).await).await?;
+    Ok(Json(Revoked { unreachable_servers: servers.iter().map(|cs| cs.0).collect() }))
+}

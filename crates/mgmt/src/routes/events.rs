@@ -1,0 +1,62 @@
+//! The event log.
+
+use crate::http::page::{Order, cursor};
+use crate::prelude::*;
+use cairn_admin::events::{self, Event};
+use cairn_wire::mds::{ClusterEvent, Severity};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new().routes(routes!(list_events))
+}
+
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum EventSeverity {
+    Info,
+    Warning,
+    Error,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct EventQuery {
+    /// Only events of this severity or a higher one.
+    #[param(inline)]
+    severity: Option<EventSeverity>,
+    /// Only events with this code.
+    code: Option<String>,
+    /// True for audit events only, false for all others.
+    audit: Option<bool>,
+    /// Default: `desc`, newest first.
+    #[param(inline)]
+    order: Option<Order>,
+}
+
+impl EventQuery {
+    fn matches(&self, event: &ClusterEvent) -> bool {
+        let lowest = match self.severity {
+            None | Some(EventSeverity::Info) => Severity::Info,
+            Some(EventSeverity::Warning) => Severity::Warning,
+            Some(EventSeverity::Error) => Severity::Error,
+        };
+        event.severity >= lowest
+            && self.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code))
+            && self.audit.is_none_or(|audit| audit == events::is_audit(event))
+    }
+}
+
+/// Lists events. A page may be short, or empty, and still have a next one.
+#[utoipa::path(get, path = "/events", tag = "events", params(PageQuery, EventQuery),
+    responses((status = 200, body = Page<Event>)))]
+async fn list_events(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+    Query(query): Query<EventQuery>,
+) -> ApiResult<Json<Page<Event>>> {
+    let (from, limit, newest_first) = (page.after()?, page.limit()?, query.order != Some(Order::Asc));
+    let (items, next) = app
+        .run(async move |local| events::search(&local.client, from, newest_first, limit, |it| query.matches(it)).await)
+        .await?;
+    Ok(Json(Page { items, next_cursor: next.map(|number| cursor(&number)), total: None }))
+}

@@ -1,0 +1,104 @@
+//! Jobs. A tag-limited token sees only the flatten jobs of its volumes: a merge may involve the volumes of others.
+
+use crate::prelude::*;
+use cairn_admin::access::Scope;
+use cairn_admin::jobs::{self, Job};
+use cairn_admin::{Error, Local, volumes};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::jobs::{JobInfo, JobKind};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_jobs))
+        .routes(routes!(get_job))
+        .routes(routes!(cancel_job))
+        .routes(routes!(retry_job))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct JobQuery {
+    /// Only the jobs that are not finished.
+    unfinished: Option<bool>,
+}
+
+/// The jobs that a request has queued; none if nothing is left to do.
+#[derive(Serialize, ToSchema)]
+pub(super) struct QueuedJobs {
+    jobs: Vec<Job>,
+}
+
+impl QueuedJobs {
+    pub(super) fn accepted(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> (StatusCode, Json<Self>) {
+        (StatusCode::ACCEPTED, Json(Self { jobs: visible(core, scope, jobs) }))
+    }
+}
+
+fn visible(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> Vec<Job> {
+    let volumes = core.cache.volumes();
+    let is_visible = |job: &&JobInfo| match job.kind {
+        _ if !scope.is_limited() => true,
+        JobKind::Flatten { volume } => volumes.get(volume).is_some_and(|it| it.is_in(scope)),
+        JobKind::Merge { .. } => false,
+    };
+    jobs.iter().filter(is_visible).map(Job::from).collect()
+}
+
+async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<JobInfo> {
+    let hidden = || Error::from(MdsError::NotFound(format!("job {id}")));
+    let found = async {
+        let job = local.cluster.job(id).await?;
+        match job.kind {
+            _ if !scope.is_limited() => Ok(job),
+            JobKind::Flatten { volume } => {
+                volumes::find(&local.cluster, scope, &volume.0.to_string()).await.map(|_| job)
+            }
+            JobKind::Merge { .. } => Err(hidden()),
+        }
+    };
+    found.await.map_err(|error| if error.is_not_found() { hidden() } else { error })
+}
+
+/// Lists the unfinished jobs and the last 1,000 finished ones, newest first.
+#[utoipa::path(get, path = "/jobs", tag = "jobs", params(PageQuery, JobQuery), responses((status = 200, body = Page<Job>)))]
+async fn list_jobs(
+    Viewer(caller): Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+    Query(query): Query<JobQuery>,
+) -> ApiResult<Json<Page<Job>>> {
+    app.cache.catch_up().await?;
+    let all = app.run(async move |local| Ok(local.cluster.jobs(query.unfinished == Some(true)).await?)).await?;
+    page.of(visible(&app, &caller.scope, &all), |job| std::cmp::Reverse(job.id)).map(Json)
+}
+
+/// Shows one job.
+#[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = u64, Path)), responses((status = 200, body = Job)))]
+async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
+    Ok(Json(Job::from(&app.run(async move |local| find(&local, &caller.scope, id).await).await?)))
+}
+
+/// Cancels a job. No data is lost.
+#[utoipa::path(post, path = "/jobs/{id}/cancel", tag = "jobs", params(("id" = u64, Path)),
+    responses((status = 200, body = Job)))]
+async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
+    let job = app
+        .run(async move |local| jobs::cancel(&local.cluster, find(&local, &caller.scope, id).await?.id).await)
+        .await?;
+    Ok(Json(Job::from(&job)))
+}
+
+/// Queues the work of a failed or cancelled job again.
+#[utoipa::path(post, path = "/jobs/{id}/retry", tag = "jobs", params(("id" = u64, Path)),
+    responses((status = 202, body = QueuedJobs)))]
+async fn retry_job(
+    Operator(caller): Operator,
+    app: App,
+    Path(id): Path<u64>,
+) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
+    app.cache.catch_up().await?;
+    let scope = caller.scope.clone();
+    let queued =
+        app.run(async move |local| jobs::retry(&local.cluster, find(&local, &scope, id).await?.id).await).await?;
+    Ok(QueuedJobs::accepted(&app, &caller.scope, &queued))
+}

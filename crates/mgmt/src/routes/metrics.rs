@@ -1,0 +1,25 @@
+//! Routes for metrics and their history.
+
+use crate::prelude::*;
+
+/// What these routes keep in memory.
+pub struct State;
+
+impl State {
+    pub fn new(_: &Core) -> Self {
+        Self
+    }
+}
+
+/// The background task.
+pub async fn run(_: App) {}
+
+/// The routes below `/api/v1`.
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+}
+
+/// The routes outside `/api/v1`. They need a login too.
+pub fn root_routes() -> axum::Router<App> {
+    axum::Router::new()
+}

@@ -1,0 +1,88 @@
+//! The handlers, one file for each area, and the router made of them.
+
+pub(crate) mod alerts;
+mod cluster;
+mod config;
+mod events;
+pub(crate) mod iscsi;
+mod jobs;
+pub(crate) mod metrics;
+pub(crate) mod nvme;
+mod servers;
+mod session;
+mod snapshots;
+mod stream;
+mod templates;
+mod users;
+mod volume_list;
+mod volumes;
+
+use crate::http::{document, guard::guard};
+use crate::prelude::*;
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::Request;
+use axum::http::{HeaderValue, header};
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::response::{IntoResponse, Response};
+
+/// The path below which the API lies.
+pub(crate) const BASE: &str = "/api/v1";
+
+fn api() -> OpenApiRouter<App> {
+    let areas = [
+        session::routes(),
+        cluster::routes(),
+        servers::routes(),
+        volume_list::routes(),
+        volumes::routes(),
+        snapshots::routes(),
+        templates::routes(),
+        jobs::routes(),
+        events::routes(),
+        stream::routes(),
+        config::routes(),
+        users::routes(),
+        metrics::routes(),
+        alerts::routes(),
+        iscsi::routes(),
+        nvme::routes(),
+    ];
+    OpenApiRouter::new().nest(BASE, areas.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge))
+}
+
+/// The OpenAPI document.
+pub fn openapi() -> serde_json::Value {
+    document::complete(&api().into_openapi())
+}
+
+pub(crate) fn router(app: &App) -> Router {
+    let (api, routes) = api().split_for_parts();
+    let document = Bytes::from(document::complete(&routes).to_string());
+    let document = move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], document.clone()));
+    api.merge(metrics::root_routes())
+        .route_layer(from_fn_with_state(app.clone(), guard))
+        .route(&format!("{BASE}/openapi.json"), axum::routing::get(document))
+        .method_not_allowed_fallback(wrong_method)
+        .layer(map_response(add_headers))
+        .fallback(fallback)
+        .with_state(app.clone())
+}
+
+async fn wrong_method() -> Problem {
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path does not take this method")
+}
+
+async fn fallback(request: Request) -> Response {
+    if request.uri().path() == "/api" || request.uri().path().starts_with("/api/") {
+        return Problem::not_found(format!("there is no such path; {BASE}/openapi.json lists them")).into_response();
+    }
+    crate::console::serve(request).await
+}
+
+async fn add_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}

@@ -1,0 +1,108 @@
+//! Chunk servers and their removal.
+
+use crate::prelude::*;
+use cairn_admin::cluster::Server;
+use cairn_admin::servers::{self, Removal, RemovalPlan};
+use cairn_admin::{Error, Local};
+use cairn_types::CsId;
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_servers))
+        .routes(routes!(get_server, drop_server))
+        .routes(routes!(plan_removal))
+        .routes(routes!(drain_server, cancel_drain))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PlanQuery {
+    /// Examines a forced drop instead of a drain.
+    force: Option<bool>,
+    /// With `force`: examines a drop that accepts the loss of data.
+    lose_data: Option<bool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DropQuery {
+    /// Drops the server even if some chunks have no other intact, reachable replica. Their data is declared lost.
+    lose_data: Option<bool>,
+}
+
+async fn examine(local: &Local, id: u32) -> cairn_admin::Result<Removal> {
+    Removal::examine(&local.client, servers::find(&local.client, CsId(id)).await?.cs).await
+}
+
+async fn current(app: &App, id: u32) -> ApiResult<Json<Server>> {
+    app.run(async move |local| Ok(Json(Server::from(&servers::find(&local.client, CsId(id)).await?)))).await
+}
+
+/// Lists the chunk servers.
+#[utoipa::path(get, path = "/servers", tag = "servers", params(PageQuery), responses((status = 200, body = Page<Server>)))]
+async fn list_servers(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Server>>> {
+    let stat = app.cache.stat().await?;
+    Ok(Json(page.of(stat.cs.iter().collect(), |cs| cs.cs.0)?.map(Server::from)))
+}
+
+/// Shows one chunk server.
+#[utoipa::path(get, path = "/servers/{id}", tag = "servers", params(("id" = u32, Path)),
+    responses((status = 200, body = Server)))]
+async fn get_server(_: Viewer, app: App, Path(id): Path<u32>) -> ApiResult<Json<Server>> {
+    let stat = app.cache.stat().await?;
+    let found = stat.cs.iter().find(|cs| cs.cs.0 == id);
+    found.map(|cs| Json(cs.into())).ok_or_else(|| Problem::not_found(format!("{} does not exist", CsId(id))))
+}
+
+/// Shows what a removal would move or lose, and whether it would be refused. It changes nothing.
+#[utoipa::path(get, path = "/servers/{id}/removal", tag = "servers", params(("id" = u32, Path), PlanQuery),
+    responses((status = 200, body = RemovalPlan)))]
+async fn plan_removal(
+    _: Viewer,
+    app: App,
+    Path(id): Path<u32>,
+    Query(query): Query<PlanQuery>,
+) -> ApiResult<Json<RemovalPlan>> {
+    let removal = app.run(async move |local| examine(&local, id).await).await?;
+    Ok(Json(removal.plan(query.force == Some(true), query.lose_data == Some(true))))
+}
+
+/// Starts to move the replicas of a server to others. Its state becomes `dropped` when none is left.
+#[utoipa::path(post, path = "/servers/{id}/drain", tag = "servers", params(("id" = u32, Path)),
+    responses((status = 202, body = Server)))]
+async fn drain_server(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<(StatusCode, Json<Server>)> {
+    app.run(async move |local| servers::drain(&local.client, CsId(id)).await).await?;
+    Ok((StatusCode::ACCEPTED, current(&app, id).await?))
+}
+
+/// Stops a drain. The server keeps its remaining replicas.
+#[utoipa::path(delete, path = "/servers/{id}/drain", tag = "servers", params(("id" = u32, Path)),
+    responses((status = 200, body = Server)))]
+async fn cancel_drain(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<Json<Server>> {
+    app.run(async move |local| servers::cancel_drain(&local.client, CsId(id)).await).await?;
+    current(&app, id).await
+}
+
+/// Drops a permanently lost server without draining it. A server that is reachable is refused.
+#[utoipa::path(delete, path = "/servers/{id}", tag = "servers", params(("id" = u32, Path), DropQuery),
+    responses((status = 200, body = RemovalPlan)))]
+async fn drop_server(
+    _: Admin,
+    app: App,
+    Path(id): Path<u32>,
+    Query(query): Query<DropQuery>,
+) -> ApiResult<Json<RemovalPlan>> {
+    let lose_data = query.lose_data == Some(true);
+    app.run(async move |local| {
+        let removal = examine(&local, id).await?;
+        match removal.drop_server(&local.client, lose_data).await {
+            Ok(()) => Ok(Json(removal.plan(true, lose_data))),
+            Err(Error::Refused(why)) => {
+                let lines: Vec<String> = removal.lost.iter().map(ToString::to_string).chain([why]).collect();
+                Err(Error::Refused(lines.join("\n")))
+            }
+            Err(error) => Err(error),
+        }
+    })
+    .await
+}

@@ -1,0 +1,124 @@
+//! Logging in and out.
+
+use crate::http::auth::{COOKIE, session_cookie};
+use crate::http::server::Peer;
+use crate::prelude::*;
+use axum::Extension;
+use axum::http::{HeaderMap, HeaderName, header};
+use cairn_admin::access::{Caller, Role, sessions, tokens, users};
+use cairn_service::Batch;
+
+type SetCookie = [(HeaderName, String); 1];
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new().routes(routes!(log_in, get_session, log_out)).routes(routes!(change_password))
+}
+
+/// Either `user` and `password`, or `token`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Login {
+    user: Option<String>,
+    password: Option<String>,
+    token: Option<String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PasswordChange {
+    old_password: String,
+    /// 8 to 256 characters.
+    new_password: String,
+}
+
+/// Who is logged in.
+#[derive(Serialize, ToSchema)]
+struct Session {
+    /// The user, or `token:NAME` for a token that belongs to no user.
+    user: String,
+    role: Role,
+    /// Name of the token, if one was used.
+    token: Option<String>,
+    /// `KEY=VALUE` if the token is limited to the volumes with that tag.
+    tag: Option<String>,
+    /// When the session or token expires, in nanoseconds since 1970.
+    expires_ns: Option<u64>,
+}
+
+impl From<Caller> for Session {
+    fn from(caller: Caller) -> Self {
+        let (user, tag) = (caller.name(), caller.scope.tag());
+        Self { user, role: caller.role, token: caller.token, tag, expires_ns: caller.expires_ns }
+    }
+}
+
+fn set_cookie(core: &Core, value: &str, seconds: u64) -> SetCookie {
+    let secure = if core.is_tls { "; Secure" } else { "" };
+    [(header::SET_COOKIE, format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"))]
+}
+
+/// Checks a password, or without a user a token, within the rate limit.
+async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &str) -> ApiResult<Option<Caller>> {
+    let attempt = core.logins.begin(cairn_env_real::clock::monotonic().0, address, user)?;
+    let outcome = match user {
+        Some(user) => users::authenticate(&core.store, user, secret).await,
+        None => tokens::authenticate(&core.store, secret).await,
+    };
+    match outcome {
+        // The name is left out: people type their password into that field.
+        Ok(None) => tracing::warn!("a login from {address} failed"),
+        _ => core.logins.forgive(attempt),
+    }
+    Ok(outcome?)
+}
+
+/// Logs in. The session is a cookie that every instance accepts for 12 hours.
+#[utoipa::path(post, path = "/session", tag = "session", request_body = Login, responses((status = 200, body = Session)))]
+async fn log_in(
+    app: App,
+    Extension(peer): Extension<Peer>,
+    Json(login): Json<Login>,
+) -> ApiResult<(SetCookie, Json<Session>)> {
+    let (caller, wrong) = match (login.user, login.password, login.token) {
+        (Some(user), Some(password), None) => {
+            (verify(&app, peer, Some(&user), &password).await?, "wrong user or password")
+        }
+        (None, None, Some(token)) => {
+            (verify(&app, peer, None, &token).await?, "the token is unknown, expired or deleted")
+        }
+        _ => return Err(Problem::invalid("give either `user` and `password`, or `token`")),
+    };
+    let mut caller = caller.ok_or_else(|| Problem::unauthenticated(wrong))?;
+    let value = sessions::open(&app.store, &mut caller).await?;
+    tracing::info!("{} logged in from {}", caller.name(), peer.0);
+    Ok((set_cookie(&app, &value, sessions::LIFETIME_SECONDS), Json(caller.into())))
+}
+
+/// Shows who is logged in, or whose token this is.
+#[utoipa::path(get, path = "/session", tag = "session", responses((status = 200, body = Session)))]
+async fn get_session(Viewer(caller): Viewer) -> Json<Session> {
+    Json(caller.into())
+}
+
+/// Logs out.
+#[utoipa::path(delete, path = "/session", tag = "session", responses((status = 204)))]
+async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCode, SetCookie, ())> {
+    sessions::close(&app.store, session_cookie(&headers).unwrap_or_default()).await?;
+    Ok((StatusCode::NO_CONTENT, set_cookie(&app, "", 0), ()))
+}
+
+/// Changes the caller's own password. All sessions that were opened with the old one end.
+#[utoipa::path(put, path = "/session/password", tag = "session", request_body = PasswordChange, responses((status = 204)))]
+async fn change_password(
+    Viewer(caller): Viewer,
+    app: App,
+    Extension(peer): Extension<Peer>,
+    Json(change): Json<PasswordChange>,
+) -> ApiResult<StatusCode> {
+    let user = caller.user.ok_or_else(|| Problem::refused("this token belongs to no user"))?;
+    if verify(&app, peer, Some(&user), &change.old_password).await?.is_none() {
+        return Err(Problem::forbidden("the old password is wrong"));
+    }
+    users::update(&app.store, Batch::new(), &user, None, Some(&change.new_password)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

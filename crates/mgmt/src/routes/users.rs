@@ -1,0 +1,92 @@
+//! Users and tokens.
+
+use crate::prelude::*;
+use cairn_admin::access::Role;
+use cairn_admin::access::tokens::{self, CreatedToken, NewToken, Token};
+use cairn_admin::access::users::{self, User};
+use cairn_service::Batch;
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_users, create_user))
+        .routes(routes!(update_user, delete_user))
+        .routes(routes!(list_tokens, create_token))
+        .routes(routes!(delete_token))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewUser {
+    /// ASCII letters, digits and `._-@`.
+    #[schema(example = "ann")]
+    name: String,
+    #[schema(min_length = 8, max_length = 256)]
+    password: String,
+    role: Role,
+}
+
+/// Absent fields stay as they are.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct UserUpdate {
+    /// A new password ends the user's sessions.
+    #[schema(min_length = 8, max_length = 256)]
+    password: Option<String>,
+    role: Option<Role>,
+}
+
+/// Lists the users.
+#[utoipa::path(get, path = "/users", tag = "users", params(PageQuery), responses((status = 200, body = Page<User>)))]
+async fn list_users(_: Admin, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<User>>> {
+    page.of(users::list(&app.store).await?, |user| user.name.clone()).map(Json)
+}
+
+/// Creates a user.
+#[utoipa::path(post, path = "/users", tag = "users", request_body = NewUser, responses((status = 201, body = User)))]
+async fn create_user(_: Admin, app: App, Json(new): Json<NewUser>) -> ApiResult<(StatusCode, Json<User>)> {
+    Ok((StatusCode::CREATED, Json(users::create(&app.store, Batch::new(), &new.name, new.role, &new.password).await?)))
+}
+
+/// Changes the role or the password of a user.
+#[utoipa::path(patch, path = "/users/{name}", tag = "users", params(("name" = String, Path)),
+    request_body = UserUpdate, responses((status = 200, body = User)))]
+async fn update_user(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<UserUpdate>,
+) -> ApiResult<Json<User>> {
+    Ok(Json(users::update(&app.store, Batch::new(), &name, new.role, new.password.as_deref()).await?))
+}
+
+/// Deletes a user, with the user's tokens and sessions.
+#[utoipa::path(delete, path = "/users/{name}", tag = "users", params(("name" = String, Path)), responses((status = 204)))]
+async fn delete_user(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    users::delete(&app.store, Batch::new(), &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the tokens, oldest first.
+#[utoipa::path(get, path = "/tokens", tag = "users", params(PageQuery), responses((status = 200, body = Page<Token>)))]
+async fn list_tokens(_: Admin, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Token>>> {
+    page.of(tokens::list(&app.store).await?, |token| (token.created_ns, token.id.clone())).map(Json)
+}
+
+/// Creates a token. Its value is in this response only.
+#[utoipa::path(post, path = "/tokens", tag = "users", request_body = NewToken,
+    responses((status = 201, body = CreatedToken)))]
+async fn create_token(
+    Admin(caller): Admin,
+    app: App,
+    Json(new): Json<NewToken>,
+) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
+    let new = NewToken { user: new.user.or(caller.user), ..new };
+    Ok((StatusCode::CREATED, Json(tokens::create(&app.store, Batch::new(), new).await?)))
+}
+
+/// Deletes a token.
+#[utoipa::path(delete, path = "/tokens/{id}", tag = "users", params(("id" = String, Path)), responses((status = 204)))]
+async fn delete_token(_: Admin, app: App, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    tokens::delete(&app.store, Batch::new(), &id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,260 @@
+//! Creating, reading and changing one volume. These routes ask the metadata servers, not the cache.
+
+use super::jobs::QueuedJobs;
+use crate::prelude::*;
+use cairn_admin::access::Scope;
+use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
+use cairn_admin::{Error, Local, jobs, snapshots};
+use cairn_types::VolumeId;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::VolumeChange;
+use std::time::Duration;
+
+/// Counting takes one request for each chunk and layer, and waits for chunk servers that are down.
+const SPACE_TIME_MAX: Duration = Duration::from_secs(30);
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(create_volume))
+        .routes(routes!(get_volume, update_volume, delete_volume))
+        .routes(routes!(resize_volume))
+        .routes(routes!(roll_back_volume))
+        .routes(routes!(flatten_volume))
+        .routes(routes!(get_volume_space))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct VolumePath {
+    /// Name, id or global id of the volume.
+    #[param(example = "demo")]
+    pub volume: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DeleteQuery {
+    /// Deletes its snapshots too. Their clones are not affected.
+    snapshots: Option<bool>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Resize {
+    /// The new size in bytes, a multiple of 4096.
+    #[schema(minimum = 4096, multiple_of = 4096)]
+    size: u64,
+    /// Allows a smaller size. Data past the new end is lost.
+    shrink: Option<bool>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Rollback {
+    /// Name of a snapshot of this volume.
+    snapshot: String,
+}
+
+/// Bytes that a volume or snapshot reads from, before replication.
+#[derive(Serialize, ToSchema)]
+struct SpaceUsage {
+    /// Nothing else reads these; deleting it frees them.
+    exclusive: u64,
+    /// Other snapshots or volumes read these too.
+    shared: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SnapshotSpace {
+    name: String,
+    space: Option<SpaceUsage>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct VolumeSpace {
+    space: SpaceUsage,
+    snapshots: Vec<SnapshotSpace>,
+}
+
+/// Finds a volume within `scope`, and runs `work` with it on the client's thread.
+pub(super) fn with_volume<T, W>(
+    core: &Core,
+    scope: &Scope,
+    name: String,
+    work: W,
+) -> impl Future<Output = ApiResult<T>> + Send + use<T, W>
+where
+    T: Send + 'static,
+    W: AsyncFnOnce(Local, VolumeInfo) -> cairn_admin::Result<T> + Send + 'static,
+{
+    let scope = scope.clone();
+    core.run(async move |local: Local| {
+        let info = volumes::find(&local.cluster, &scope, &name).await?;
+        work(local, info).await
+    })
+}
+
+fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
+    Json(core.cache.volumes().hide_origin(scope, volume))
+}
+
+/// The state of a volume after a change.
+async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
+    volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
+}
+
+/// Creates a thin-provisioned volume, or clones a snapshot. A tag-limited token gives the volume its tag.
+#[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume, responses((status = 201, body = Volume)))]
+async fn create_volume(
+    Operator(caller): Operator,
+    app: App,
+    Json(new): Json<NewVolume>,
+) -> ApiResult<(StatusCode, Json<Volume>)> {
+    let (scope, settings) = (caller.scope.clone(), new.settings()?);
+    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
+    let mut change = VolumeChange { template: new.template, settings, tags };
+    scope.apply(&mut change)?;
+    let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
+    let created = app.run(async move |local| {
+        let volume = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
+            (Some(size), None) => volumes::create(&local.cluster, name, size, change).await?,
+            (None, Some(Some((origin, snapshot)))) => {
+                let snapshot = snapshots::find(&local.cluster, &scope, origin, snapshot).await?;
+                volumes::clone(&local.cluster, name, &snapshot, change).await?
+            }
+            _ => return Err(Error::Invalid("give either `size`, or `snapshot` as VOLUME@NAME".to_owned())),
+        };
+        changed(&local, volume).await
+    });
+    Ok((StatusCode::CREATED, shown(&app, &caller.scope, created.await?)))
+}
+
+/// Shows one volume.
+#[utoipa::path(get, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), responses((status = 200, body = Volume)))]
+async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePath>) -> ApiResult<Json<Volume>> {
+    let volume =
+        with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::get(&local, info.volume).await);
+    Ok(shown(&app, &caller.scope, volume.await?))
+}
+
+/// Changes the name, placement, limits or tags of a volume, also while it is in use. The name is changed first.
+#[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), request_body = VolumeUpdate,
+    responses((status = 200, body = Volume)))]
+async fn update_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+    Json(update): Json<VolumeUpdate>,
+) -> ApiResult<Json<Volume>> {
+    let settings = update.settings()?;
+    let (name, change) =
+        (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
+    caller.scope.check(&change)?;
+    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        let name = name.filter(|name| *name != info.name);
+        if let Some(name) = name.clone() {
+            volumes::rename(&local.cluster, info.volume, name).await?;
+        }
+        if change != VolumeChange::default() {
+            let outcome = volumes::set(&local.cluster, info.volume, change).await;
+            outcome.map_err(|error| if name.is_some() { Error::Partial(error.into()) } else { error })?;
+        }
+        changed(&local, info.volume).await
+    });
+    Ok(shown(&app, &caller.scope, volume.await?))
+}
+
+/// Deletes a volume that is not in use, and its data.
+#[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(VolumePath, DeleteQuery), responses((status = 204)))]
+async fn delete_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+    Query(query): Query<DeleteQuery>,
+) -> ApiResult<StatusCode> {
+    with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        let snapshots =
+            volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
+        volumes::delete(&local, &info, &snapshots).await.map(|()| StatusCode::NO_CONTENT)
+    })
+    .await
+}
+
+/// Grows or shrinks a volume. Shrinking asks its holder to give it back.
+#[utoipa::path(post, path = "/volumes/{volume}/resize", tag = "volumes", params(VolumePath), request_body = Resize,
+    responses((status = 200, body = Volume)))]
+async fn resize_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+    Json(Resize { size, shrink }): Json<Resize>,
+) -> ApiResult<Json<Volume>> {
+    volumes::check_size(size)?;
+    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        if size >= info.size {
+            volumes::grow(&local.cluster, info.volume, size).await?;
+        } else if shrink == Some(true) {
+            let open = volumes::open(&local, info.volume, false).await?;
+            volumes::shrink(&local.cluster, &info, open, size).await?.inspect(|note| tracing::warn!("{note}"));
+        } else {
+            let plan = volumes::shrink_plan(&info, size);
+            return Err(Error::Refused(format!("this would shrink {plan}; set `shrink` to do that")));
+        }
+        changed(&local, info.volume).await
+    });
+    Ok(shown(&app, &caller.scope, volume.await?))
+}
+
+/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
+#[utoipa::path(post, path = "/volumes/{volume}/rollback", tag = "volumes", params(VolumePath), request_body = Rollback,
+    responses((status = 200, body = Volume)))]
+async fn roll_back_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+    Json(to): Json<Rollback>,
+) -> ApiResult<Json<Volume>> {
+    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        volumes::rollback(&local, &local.cluster.snapshot_of(info.volume, &to.snapshot).await?).await?;
+        changed(&local, info.volume).await
+    });
+    Ok(shown(&app, &caller.scope, volume.await?))
+}
+
+/// Queues the jobs that make a clone independent of its origin, and that free what deleted snapshots have left.
+#[utoipa::path(post, path = "/volumes/{volume}/flatten", tag = "volumes", params(VolumePath),
+    responses((status = 202, body = QueuedJobs)))]
+async fn flatten_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
+    app.cache.catch_up().await?;
+    let queued = with_volume(&app, &caller.scope, path.volume, async |local, info| {
+        jobs::get_all(&local.cluster, &local.cluster.flatten(info.volume).await?).await
+    });
+    Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))
+}
+
+/// Counts the space that a volume and each of its snapshots use.
+#[utoipa::path(get, path = "/volumes/{volume}/space", tag = "volumes", params(VolumePath),
+    responses((status = 200, body = VolumeSpace)))]
+async fn get_volume_space(
+    Viewer(caller): Viewer,
+    app: App,
+    Path(path): Path<VolumePath>,
+) -> ApiResult<Json<VolumeSpace>> {
+    let counted = with_volume(&app, &caller.scope, path.volume, async |local, info| {
+        let space = local.cluster.within(SPACE_TIME_MAX, local.cluster.space(info.volume)).await.transpose()?;
+        Ok((space, local.cluster.snapshots(Some(info.volume)).await?))
+    });
+    let (space, snapshots) = counted.await?;
+    let late = || Problem::unavailable(format!("the space was not counted within {} s", SPACE_TIME_MAX.as_secs()));
+    let space = space.ok_or_else(late)?;
+    let snapshots = snapshots.into_iter().map(|snapshot| SnapshotSpace {
+        space: space.snapshots.get(&snapshot.layer).map(|it| SpaceUsage { exclusive: it.exclusive, shared: it.shared }),
+        name: snapshot.label.name,
+    });
+    let own = SpaceUsage { exclusive: space.volume.exclusive, shared: space.volume.shared };
+    Ok(Json(VolumeSpace { space: own, snapshots: snapshots.collect() }))
+}
