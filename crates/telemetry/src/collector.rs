@@ -162,8 +162,9 @@ impl Collector {
         let mut cluster = Item {
             age_ms: self.sources.values().filter_map(|entry| entry.age_ms(now)).min(),
             totals: Some(Arc::new(self.cluster.clone())),
-            used_bytes: Some(stat.used),
-            capacity_bytes: Some(stat.capacity),
+            // The sums in `stat` lag behind the heartbeats.
+            used_bytes: Some(hosts.iter().filter_map(|host| host.used_bytes).fold(0, u64::saturating_add)),
+            capacity_bytes: Some(hosts.iter().filter_map(|host| host.capacity_bytes).fold(0, u64::saturating_add)),
             ..Item::new(Scope::Cluster, "", &stat.name)
         };
         clients.iter().for_each(|client| cluster.add(None, client.second, client.window));

@@ -9,6 +9,7 @@ mod collector;
 mod fixtures;
 mod forecast;
 pub mod history;
+pub mod prometheus;
 mod rates;
 mod snapshot;
 mod space;

@@ -1,1 +1,15 @@
-//! The live terminal screen of Cairn.
+//! The live terminal screen of Cairn, and the figures that it shares with `cairn stat`.
+//!
+//! [`run`] fetches a [`Status`] each second and draws it. [`tables`] and [`summary`] turn a status into text.
+
+mod app;
+pub mod format;
+mod screen;
+mod status;
+pub mod summary;
+pub mod tables;
+#[cfg(test)]
+mod tests;
+
+pub use app::run;
+pub use status::Status;

@@ -1,14 +1,17 @@
 //! `cairn get-event`: shows and follows the event log.
 
 use super::cluster::utc;
-use crate::context::{Context, unexpected};
+use crate::context::{Context, block_on_config, unexpected};
 use crate::quote::escape;
 use anyhow::Result;
 use cairn_client::LocalClient;
-use cairn_wire::mds::{ClusterEvent, MdsReply, MdsRequest, Severity};
+use cairn_wire::mds::{ClusterEvent, MdsError, MdsReply, MdsRequest, SessionKind};
 use clap::Args;
 use serde_json::json;
 use std::collections::VecDeque;
+
+/// How often a follower asks. Unlike the change feed, asking works on a cluster of any level.
+const FOLLOW_PERIOD: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// Options of `get-event`.
 #[derive(Args, Debug)]
@@ -22,44 +25,96 @@ pub struct GetEventArgs {
     /// Shows only events with this code. MDS-3005, for example, is the history of space usage.
     #[arg(long)]
     code: Option<String>,
+    /// Keeps running, and prints new events as they happen.
+    #[arg(short = 'f', long)]
+    follow: bool,
 }
 
 /// Runs `get-event`.
 pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
-    let events = context.block_on(async |client| newest_events(&client, args).await)?;
-    if !context.json() {
-        println!("{:<19} {:<3} {:<7} {:<8} MESSAGE", "TIME", "SYS", "SEV", "CODE");
-    }
-    for event in events {
-        let sys = event.code.split('-').next().unwrap_or_default();
-        let severity = match event.severity {
-            Severity::Info => "info",
-            Severity::Warning => "warning",
-            Severity::Error => "error",
-        };
-        if context.json() {
-            let line = json!({"number": event.number, "wall_ns": event.wall_ns, "sys": sys, "severity": severity, "code": event.code, "text": event.text});
-            println!("{line}");
-        } else {
-            println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
+    // Printing may block for longer than a session lasts, and a follower must not hold up an upgrade.
+    let kind = if args.follow { SessionKind::Admin } else { SessionKind::Client };
+    let events = block_on_config(context.client_config(kind, "command line")?, async |client| {
+        let mut after = args.after;
+        let events = read(&client, args, &mut after).await?;
+        if !args.follow {
+            return Ok(events);
         }
+        print_heading(context);
+        events.iter().for_each(|event| print(context, event));
+        tokio::select! {
+            outcome = super::nbd::stop_signal() => outcome?,
+            outcome = follow(context, &client, args, after) => outcome?,
+        }
+        Ok(VecDeque::new())
+    })?;
+    if !args.follow {
+        print_heading(context);
+        events.iter().for_each(|event| print(context, event));
     }
     Ok(())
 }
 
-/// The newest of the events asked for.
-async fn newest_events(client: &LocalClient, args: &GetEventArgs) -> Result<VecDeque<ClusterEvent>> {
-    let is_wanted =
-        |event: &ClusterEvent| args.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code));
-    let (mut after, mut newest) = (args.after, VecDeque::new());
+/// Prints the events that come after a number, also through outages of the metadata servers.
+async fn follow(context: &Context, client: &LocalClient, args: &GetEventArgs, mut after: u64) -> Result<()> {
     loop {
-        let page = match client.call(MdsRequest::Events { after, limit: 1000 }).await? {
-            MdsReply::Events(page) => page,
-            other => return Err(unexpected(&other)),
+        tokio::time::sleep(FOLLOW_PERIOD).await;
+        let page = match page(client, after).await {
+            Err(error) if matches!(error.downcast_ref(), Some(MdsError::Unavailable(_) | MdsError::Unknown)) => {
+                eprintln!("warning: {error}; still trying");
+                continue;
+            }
+            page => page?,
         };
+        if let Some(first) = page.first().filter(|first| first.number - 1 > after) {
+            eprintln!("warning: {} events left the log before they could be read", first.number - 1 - after);
+        }
+        after = page.last().map_or(after, |last| last.number);
+        page.iter().filter(|event| args.wants(event)).for_each(|event| print(context, event));
+    }
+}
+
+impl GetEventArgs {
+    fn wants(&self, event: &ClusterEvent) -> bool {
+        self.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code))
+    }
+}
+
+fn print_heading(context: &Context) {
+    if !context.json() {
+        println!("{:<19} {:<3} {:<7} {:<8} MESSAGE", "TIME", "SYS", "SEV", "CODE");
+    }
+}
+
+fn print(context: &Context, event: &ClusterEvent) {
+    let sys = event.code.split('-').next().unwrap_or_default();
+    let severity = cairn_admin::events::severity_word(event.severity);
+    if context.json() {
+        let line = json!({
+            "number": event.number, "wall_ns": event.wall_ns, "sys": sys, "severity": severity, "code": event.code,
+            "text": event.text,
+        });
+        println!("{line}");
+    } else {
+        println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
+    }
+}
+
+async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {
+    match client.call(MdsRequest::Events { after, limit: 1000 }).await? {
+        MdsReply::Events(page) => Ok(page),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// The newest of the events asked for. It advances `after` to the end of the log.
+async fn read(client: &LocalClient, args: &GetEventArgs, after: &mut u64) -> Result<VecDeque<ClusterEvent>> {
+    let mut newest = VecDeque::new();
+    loop {
+        let page = page(client, *after).await?;
         let Some(last) = page.last() else { return Ok(newest) };
-        after = last.number;
-        newest.extend(page.into_iter().filter(is_wanted));
+        *after = last.number;
+        newest.extend(page.into_iter().filter(|event| args.wants(event)));
         newest.drain(..newest.len().saturating_sub(args.count as usize));
     }
 }

@@ -115,7 +115,8 @@ fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
 
 fn print_usage(context: &Context, key: &str) -> Result<()> {
     let sums = context.with_cluster(async |_, cluster| {
-        let volumes = cluster.volumes().await?;
+        let mut volumes = cluster.volumes().await?;
+        volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
         let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
         let values = details.iter().map(|details| details.tags.get(key).map(String::as_str));
         Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))

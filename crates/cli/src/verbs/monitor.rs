@@ -1,14 +1,190 @@
 //! Commands for live figures and their history.
 
 use crate::context::Context;
-use anyhow::Result;
-use clap::Subcommand;
+use crate::exit::usage;
+use crate::units::{self, format_seconds, format_time};
+use anyhow::{Context as _, Result, bail};
+use cairn_service::Handle;
+use cairn_telemetry::Scope;
+use cairn_telemetry::history::{History, POINTS_MAX, Query, Settings};
+use cairn_top::format;
+use cairn_top::tables::Table;
+use cairn_types::format_size;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+use std::io::IsTerminal;
+
+const SECOND_NS: u64 = 1_000_000_000;
 
 /// Commands for live figures and their history.
 #[derive(Subcommand, Debug)]
-pub enum MonitorCommand {}
+pub enum MonitorCommand {
+    /// Shows the state and the I/O of the cluster on a live screen. Press ? there for help.
+    Top,
+    /// Shows and configures the history of the metrics.
+    #[command(subcommand)]
+    Metrics(MetricsCommand),
+}
+
+/// The subcommands of `metrics`.
+#[derive(Subcommand, Debug)]
+pub enum MetricsCommand {
+    /// Shows the history that `cairn mgmt` has stored.
+    History(HistoryArgs),
+    /// Shows how much history is kept, or changes it.
+    Retention(RetentionArgs),
+    /// Lists the metrics of /metrics as a Markdown table.
+    Catalogue,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    Cluster,
+    Host,
+    Disk,
+    Volume,
+    Client,
+    Mds,
+}
+
+/// Options of `metrics history`.
+#[derive(Args, Debug)]
+pub struct HistoryArgs {
+    /// The kind of thing.
+    #[arg(value_enum, default_value = "cluster")]
+    scope: Kind,
+    /// The name of a host or volume, or the id of a chunk server, client or metadata server.
+    id: Option<String>,
+    /// How far to look back, such as 10m or 30d.
+    #[arg(long, default_value = "10m", value_parser = units::seconds)]
+    last: u64,
+    /// The approximate number of rows.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=POINTS_MAX))]
+    points: u64,
+}
+
+/// Options of `metrics retention`.
+#[derive(Args, Debug)]
+pub struct RetentionArgs {
+    /// Space for the history, before replication; it overrides the retention times. 0 stops the recording.
+    #[arg(long, value_parser = units::size)]
+    space: Option<u64>,
+    /// How long samples of a second are kept. Default: 7d.
+    #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+    per_second: Option<u64>,
+    /// How long samples of a minute are kept. Default: 731d.
+    #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+    per_minute: Option<u64>,
+    /// Returns to the defaults for whatever is not given. The default space is 2 % of the allocatable capacity.
+    #[arg(long)]
+    reset: bool,
+}
 
 /// Runs one of them.
-pub fn run(_: &Context, command: &MonitorCommand) -> Result<()> {
-    match *command {}
+pub fn run(context: &Context, command: &MonitorCommand) -> Result<()> {
+    match command {
+        MonitorCommand::Top => top(context),
+        MonitorCommand::Metrics(MetricsCommand::History(args)) => history(context, args),
+        MonitorCommand::Metrics(MetricsCommand::Retention(args)) => retention(context, args),
+        MonitorCommand::Metrics(MetricsCommand::Catalogue) => {
+            println!("{}", cairn_telemetry::prometheus::catalogue().trim_end());
+            Ok(())
+        }
+    }
+}
+
+fn top(context: &Context) -> Result<()> {
+    if context.json() || !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
+        return Err(usage("`top` needs a terminal; `cairn stat` prints the same figures once, also as JSON"));
+    }
+    context.with_cluster(async |client, cluster| {
+        cairn_top::run(&Handle::attach(client, cluster)).await.context("use the terminal")
+    })
+}
+
+async fn subject(cluster: &cairn_export::Cluster, args: &HistoryArgs) -> Result<(Scope, String)> {
+    let number = |id: &str, prefix, of| super::id::<u64>(id, prefix, of).map(|id| id.to_string()).map_err(usage);
+    Ok(match (args.scope, args.id.as_deref()) {
+        (Kind::Cluster, None) => (Scope::Cluster, String::new()),
+        (Kind::Cluster, Some(_)) => return Err(usage("the cluster takes no name or id")),
+        (_, None) => return Err(usage("name one, as in `cairn metrics history disk 1025`")),
+        (Kind::Host, Some(name)) => (Scope::Host, name.to_owned()),
+        (Kind::Volume, Some(name)) => (Scope::Volume, cluster.volume(name).await?.volume.0.to_string()),
+        (Kind::Disk, Some(id)) => (Scope::Disk, number(id, "CS#", "chunk server")?),
+        (Kind::Client, Some(id)) => (Scope::Client, number(id, "CL#", "client")?),
+        (Kind::Mds, Some(id)) => (Scope::Mds, number(id, "MDS#", "metadata server")?),
+    })
+}
+
+fn history(context: &Context, args: &HistoryArgs) -> Result<()> {
+    let graph = context.with_cluster(async |client, cluster| {
+        let ((scope, id), to) = (subject(cluster, args).await?, cairn_env_real::clock::wall_ns() / SECOND_NS);
+        let query = Query { scope, id, from: to.saturating_sub(args.last), to, points: args.points };
+        Ok(History::new(Handle::attach(client, cluster)).query(&query).await?)
+    })?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&graph)?);
+        return Ok(());
+    }
+    let series = &graph.series;
+    if series.read_iops.iter().chain(&series.used_bytes).all(Option::is_none) {
+        bail!("no history was stored for this in the last {}; `cairn mgmt` records it", format_seconds(args.last));
+    }
+    let columns: [(&str, _, fn(f64) -> String); 8] = [
+        ("READ", &series.read_bytes_per_s, format::bytes),
+        ("WRITE", &series.write_bytes_per_s, format::bytes),
+        ("RD_OPS", &series.read_iops, format::count),
+        ("WR_OPS", &series.write_iops, format::count),
+        ("RD_LAT", &series.read_latency_us, format::millis),
+        ("WR_LAT", &series.write_latency_us, format::millis),
+        ("QDEPTH", &series.queue_depth, format::count),
+        ("USED", &series.used_bytes, format::bytes),
+    ];
+    let row = |(at, time): (usize, &u64)| {
+        let cells = columns.iter().map(|(_, values, show)| values[at].map_or("-".to_owned(), |it| show(it.into())));
+        [format_time(time * SECOND_NS)].into_iter().chain(cells).collect()
+    };
+    let titles = ["TIME"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
+    let table = Table { titles, rows: graph.times.iter().enumerate().map(row).collect(), troubled: Vec::new() };
+    println!("{}", table.lines(2).join("\n"));
+    Ok(())
+}
+
+async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settings> {
+    let store = handle.store();
+    if !args.reset && args.space.or(args.per_second).or(args.per_minute).is_none() {
+        return Ok(Settings::load(&store).await?);
+    }
+    let change = |old: Option<Settings>| {
+        let old = old.filter(|_| !args.reset).unwrap_or_default();
+        let new = Settings {
+            space_bytes: args.space.or(old.space_bytes),
+            per_second_seconds: args.per_second.or(old.per_second_seconds),
+            per_minute_seconds: args.per_minute.or(old.per_minute_seconds),
+        };
+        new.validate().map(|()| Some(new)).map_err(usage)
+    };
+    Ok(store.update(Settings::KEY, change).await?.unwrap_or_default())
+}
+
+fn retention(context: &Context, args: &RetentionArgs) -> Result<()> {
+    let (settings, pool, tiers) = context.with_cluster(async |client, cluster| {
+        let handle = Handle::attach(client, cluster);
+        let settings = change_settings(&handle, args).await?;
+        Ok((settings, cairn_telemetry::allocatable(cluster).await?, History::new(handle).usage().await?))
+    })?;
+    let (space, (seconds, minutes)) = (settings.space(pool.capacity), settings.retention());
+    if context.json() {
+        let value = json!({"space_bytes": space, "per_second_seconds": seconds, "per_minute_seconds": minutes, "stored": tiers});
+        println!("{}", serde_json::to_string_pretty(&value)?);
+        return Ok(());
+    }
+    let note = if space == 0 { "; nothing is recorded" } else { ", before replication" };
+    println!("Space: at most {}{note}", format_size(space));
+    println!("Retention: {} per second, {} per minute", format_seconds(seconds), format_seconds(minutes));
+    for tier in tiers {
+        let since = tier.oldest.map(|time| format!(" since {}", format_time(time * SECOND_NS))).unwrap_or_default();
+        println!("Stored in steps of {}: {}{since}", format_seconds(tier.step), format_size(tier.bytes));
+    }
+    Ok(())
 }

@@ -5,36 +5,90 @@ use super::cluster::{cs_json, health_word, mds_condition, mds_label, mds_word, s
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
+use cairn_client::LocalClient;
+use cairn_export::Cluster;
+use cairn_service::Handle;
+use cairn_telemetry::{Collector, Io, Item, Snapshot};
+use cairn_top::{Status, summary, tables};
 use cairn_types::format_size;
-use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo};
-use serde_json::json;
+use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo, MdsRequest};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The figures besides the summary. If the cluster stops answering, the summary is still shown without them.
+async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) -> Status {
+    let fetch = async {
+        let figures = Snapshot::fetch(&Handle::attach(client, cluster), &stat).await?;
+        let history = client.call(MdsRequest::VolumeGet { name: cairn_metrics::HISTORY_VOLUME.to_owned() }).await;
+        anyhow::Ok((figures, Some(cairn_telemetry::allocatable(cluster).await?), history.is_ok()))
+    };
+    let (figures, allocatable, has_history) = fetch.await.unwrap_or_else(|error| {
+        eprintln!("warning: could not read the I/O figures: {error:#}");
+        (Collector::default().snapshot(&stat), None, false)
+    });
+    stat.volumes = stat.volumes.saturating_sub(has_history.into());
+    Status { stat, figures, allocatable, events: Vec::new() }
+}
 
 /// Runs `stat`.
 pub fn stat(context: &Context) -> Result<()> {
-    let (details, stat) = context.block_on(async |client| {
-        let stat = crate::context::stat(&client).await?;
-        Ok((Details::fetch(&client, &stat).await, stat))
+    let (details, status) = context.with_cluster(async |client, cluster| {
+        let stat = crate::context::stat(client).await?;
+        Ok(futures::join!(Details::fetch(client, &stat), status(client, cluster, stat.clone())))
     })?;
     if context.json() {
-        return stat_json(&stat, &details);
+        return stat_json(&status, &details);
     }
-    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(&stat));
+    print_summary(&status, &details);
+    print_members(&status.stat);
+    if status.figures.cluster.age_ms.is_some() {
+        print_figures(&status);
+    }
+    Ok(())
+}
+
+fn print_figures(status: &Status) {
+    println!("\nAverages over the last 20 seconds; rates are per second.");
+    for (table, titles) in [
+        (tables::metadata_servers(status), "MDSID %CTIME COMMITS %CPU MEM UPTIME BUILD_VERSION"),
+        (tables::chunk_servers(status), "CSID READ WRITE RD_OPS WR_OPS IOWAIT IOLAT(ms) QDEPTH BUILD_VERSION"),
+        (tables::clients(status), "CLID READ WRITE RD_OPS WR_OPS FSYNCS RMW IOLAT(ms) QDEPTH"),
+    ] {
+        println!("\n{}", table.select(titles).lines(2).join("\n"));
+    }
+}
+
+fn print_summary(Status { stat, figures, allocatable, .. }: &Status, details: &Details) {
+    println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(stat));
     if let Some(reason) = &stat.brake {
         println!("Automatic repair is suspended: {}", escape(reason));
     }
-    details.alerts(&stat).iter().for_each(|line| println!("{}", escape(line)));
+    details.alerts(stat).iter().for_each(|line| println!("{}", escape(line)));
     let free = stat.capacity.saturating_sub(stat.used);
     let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
-    if let Some(line) = full_line(&stat) {
+    allocatable.iter().for_each(|space| println!("{}", summary::allocatable(space)));
+    if let Some(line) = full_line(stat) {
         println!("{line}");
     }
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
-    println!("{}", chunks_line(&stat));
+    println!("{}", chunks_line(stat));
+    println!("{}\n{}", summary::metadata_servers(stat, figures), summary::chunk_servers(stat));
+    if figures.cluster.age_ms.is_some() {
+        println!(
+            "{}\n{}\n{}",
+            summary::io(figures),
+            summary::io_totals(figures),
+            summary::repair_and_sync(figures).join("\n")
+        );
+    }
+}
+
+fn print_members(stat: &ClusterStat) {
     println!("\n{:<6} {:<22} STATE", "MDS", "ADDRESS");
     for server in &stat.mds {
-        let state = mds_label(&stat, server);
-        println!("{:<6} {:<22} {state}{}", server.mds.0, server.addr, room_word(&stat, server));
+        let state = mds_label(stat, server);
+        println!("{:<6} {:<22} {state}{}", server.mds.0, server.addr, room_word(stat, server));
     }
     let place_title = if stat.cs.iter().all(|cs| place_word(cs).is_empty()) { "" } else { "  LOCATION" };
     println!(
@@ -67,7 +121,6 @@ pub fn stat(context: &Context) -> Result<()> {
         let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));
         println!("{:<8} {host:<16} {:>7}  {purpose}", client.client.0, client.leases);
     }
-    Ok(())
 }
 
 /// Used per cent, rounded down: 100 means full.
@@ -122,7 +175,28 @@ fn chunks_line(stat: &ClusterStat) -> String {
     format!("Chunks: {total} total{}{}", if states.is_empty() { "" } else { "; " }, states.join(", "))
 }
 
-fn stat_json(stat: &ClusterStat, details: &Details) -> Result<()> {
+/// The averages over 20 seconds; null without a recent report.
+fn io_json(item: &Item) -> Value {
+    json!(item.age_ms.map(|_| Io::from(&item.window)))
+}
+
+/// Adds `io` and `process` to each of a list of servers or clients.
+fn add_figures(list: &mut Value, items: &[Item]) {
+    let items: BTreeMap<&str, &Item> = items.iter().map(|item| (item.id.as_str(), item)).collect();
+    for value in list.as_array_mut().into_iter().flatten() {
+        let item = items.get(value["id"].to_string().as_str());
+        value["io"] = item.map_or(Value::Null, |item| io_json(item));
+        value["process"] = json!(item.and_then(|item| {
+            let process = item.process.as_ref()?;
+            Some(json!({
+                "version": process.build, "uptime_seconds": process.uptime_ms / 1000,
+                "memory_bytes": process.memory_bytes, "cpu": (item.window.cpu * 1000.0).round() / 1000.0,
+            }))
+        }));
+    }
+}
+
+fn stat_json(Status { stat, figures, allocatable, .. }: &Status, details: &Details) -> Result<()> {
     let c = &stat.chunks;
     let states = chunk_states(stat);
     let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
@@ -145,13 +219,25 @@ fn stat_json(stat: &ClusterStat, details: &Details) -> Result<()> {
         value["rebuild_at_ns"] = json!(details.rebuild_at_ns(cs));
         value
     };
-    let value = json!({
+    let mut value = json!({
         "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
         "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
         "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
         "chunks": counts, "chunk_verdicts": verdicts,
         "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
     });
+    let disks = figures.all_disks();
+    value["allocatable"] = json!(allocatable.map(|it| it.free));
+    value["allocatable_capacity"] = json!(allocatable.map(|it| it.capacity));
+    value["replicas"] = json!(allocatable.map(|it| it.redundancy.to_string()));
+    value["io"] = io_json(&figures.cluster);
+    value["repair_io"] = json!(figures.cluster.age_ms.map(|_| json!({
+        "read_bytes_per_s": disks.repair_read_bytes_per_s.round(),
+        "write_bytes_per_s": disks.repair_write_bytes_per_s.round(),
+    })));
+    for (list, items) in [("mds", &figures.mds), ("cs", &figures.disks), ("clients", &figures.clients)] {
+        add_figures(&mut value[list], items);
+    }
     println!("{}", serde_json::to_string_pretty(&value)?);
     Ok(())
 }

@@ -255,3 +255,24 @@ fn the_stored_forms_do_not_change() {
     let settings: Settings = serde_json::from_str(stored).unwrap();
     assert_eq!((settings.space(0), settings.retention(), settings.validate()), (16 << 20, (7 * DAY, 2 * DAY), Ok(())));
 }
+
+#[test]
+fn a_damaged_byte_anywhere_causes_no_panic_and_no_invented_value() {
+    let intact = Memory::default();
+    intact.fill([60, 61, 130].into_iter(), UNLIMITED);
+    let used = |(block, bytes): (&u64, &Vec<u8>)| {
+        let (first, last) = (bytes.iter().position(|it| *it != 0), bytes.iter().rposition(|it| *it != 0));
+        (*block, first.unwrap_or(0)..=last.unwrap_or(0))
+    };
+    let places: Vec<_> = intact.blocks.borrow().iter().map(used).collect();
+    for (block, at) in places.into_iter().flat_map(|(block, range)| range.take(96).map(move |at| (block, at))) {
+        let device = intact.clone();
+        device.blocks.borrow_mut().get_mut(&block).unwrap()[at] ^= 0xd5;
+        let query =
+            Query { scope: Scope::Cluster, id: String::new(), from: START + HOUR, to: START + 3 * HOUR, points: 9 };
+        let mut reading = Reading::new(&query, &[]);
+        let _ = block_on(async { reading.read(&Archive::open(&device).await?).await });
+        assert!(reading.graph(true).series.read_iops.iter().flatten().all(|iops| (1.0..=2.0).contains(iops)));
+        let _ = device.update(START + 131 * 60, &recorded(START + 131 * 60..START + 131 * 60 + 1, |_| 2.0), UNLIMITED);
+    }
+}

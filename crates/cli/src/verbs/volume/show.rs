@@ -152,7 +152,8 @@ pub(super) async fn list(
     (cluster, cluster_id): (&Cluster, ClusterId),
     tags: &[String],
 ) -> Result<()> {
-    let volumes = cluster.volumes().await?;
+    let mut volumes = cluster.volumes().await?;
+    volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
     let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
     let wanted: Vec<_> = tags.iter().map(|word| super::settings::tag(word)).collect();
     let matches = |details: &VolumeDetails| {

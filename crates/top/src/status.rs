@@ -1,0 +1,100 @@
+//! What the screen shows, and how it is fetched.
+
+use cairn_service::{Error, Handle, Local};
+use cairn_telemetry::{Allocatable, Collector, Snapshot};
+use cairn_types::VolumeId;
+use cairn_wire::mds::{ClusterEvent, ClusterStat, LIST_MAX, MdsError, MdsReply, MdsRequest};
+use std::collections::BTreeMap;
+
+/// Events that are kept.
+const EVENTS_MAX: usize = 100;
+/// Volumes that are shown: the busiest.
+const VOLUMES_MAX: usize = 100;
+/// The names of volumes are asked for again after so many updates.
+const NAMES_UPDATES: u32 = 10;
+
+/// The cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct Status {
+    /// States and space.
+    pub stat: ClusterStat,
+    /// I/O figures.
+    pub figures: Snapshot,
+    /// Space for user data; none if it could not be read.
+    pub allocatable: Option<Allocatable>,
+    /// The newest events, oldest first.
+    pub events: Vec<ClusterEvent>,
+}
+
+fn unexpected() -> Error {
+    MdsError::Invalid("unexpected answer; do all nodes run the same release?".to_owned()).into()
+}
+
+/// Fetches one status after another.
+#[derive(Default)]
+pub(crate) struct Source {
+    collector: Collector,
+    events: Vec<ClusterEvent>,
+    /// Name and size.
+    volumes: BTreeMap<String, (String, u64)>,
+    updates: u32,
+}
+
+async fn events(handle: &Handle, after: u64, limit: usize) -> Result<Vec<ClusterEvent>, Error> {
+    match handle.call(MdsRequest::Events { after, limit: limit as u32 }).await? {
+        MdsReply::Events(page) => Ok(page),
+        _ => Err(unexpected()),
+    }
+}
+
+impl Source {
+    pub async fn fetch(&mut self, handle: &Handle) -> Result<Status, Error> {
+        let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await? else { return Err(unexpected()) };
+        let allocatable = async |local: Local| Ok::<_, Error>(cairn_telemetry::allocatable(&local.cluster).await?);
+        let allocatable = Some(handle.run(allocatable).await?);
+        self.collector.poll(handle).await?;
+        let mut figures = self.collector.snapshot(&stat);
+        figures.volumes.truncate(VOLUMES_MAX);
+        self.name_volumes(handle, &mut figures).await?;
+        self.read_events(handle).await?;
+        Ok(Status { stat: *stat, figures, allocatable, events: self.events.clone() })
+    }
+
+    async fn name_volumes(&mut self, handle: &Handle, figures: &mut Snapshot) -> Result<(), Error> {
+        self.updates = (self.updates + 1) % NAMES_UPDATES;
+        if self.updates == 0 {
+            self.volumes.clear();
+        }
+        for item in &mut figures.volumes {
+            if !self.volumes.contains_key(&item.id) {
+                let known = match handle.call(MdsRequest::VolumeGet { name: item.id.clone() }).await {
+                    Ok(MdsReply::Volume(info)) => (info.name, info.size),
+                    Err(error) if error.is_unavailable() => return Err(error),
+                    _ => (format!("{} (deleted)", VolumeId(item.id.parse().unwrap_or(0))), 0),
+                };
+                self.volumes.insert(item.id.clone(), known);
+            }
+            let (name, size) = &self.volumes[&item.id];
+            (item.name, item.capacity_bytes) = (name.clone(), Some(*size));
+        }
+        Ok(())
+    }
+
+    async fn read_events(&mut self, handle: &Handle) -> Result<(), Error> {
+        let mut after = self.events.last().map_or(0, |event| event.number);
+        if after == 0 {
+            // Finds the end of a long log without reading it.
+            for stride in (10..40).rev().map(|shift| 1u64 << shift) {
+                after +=
+                    if events(handle, after + stride + EVENTS_MAX as u64, 1).await?.is_empty() { 0 } else { stride };
+            }
+        }
+        loop {
+            let page = events(handle, after, LIST_MAX).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = last.number;
+            self.events.extend(page);
+            self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+        }
+    }
+}
