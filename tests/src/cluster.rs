@@ -50,6 +50,8 @@ pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
     let first = cairn_testkit::reserve_ports(16);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
+    // Tests count chunks, space and leases. `cairn metrics retention --space` switches the history on.
+    command.env("CAIRN_METRICS_HISTORY", "off");
     command
 }
 
@@ -256,6 +258,7 @@ impl Cluster {
             .env("PATH", std::env::join_paths(dirs).expect("no colon in a path"))
             .env("CAIRN_CLUSTER", "quickstart")
             .env("CAIRN_CONFIG_DIR", self.dir.join("etc"))
+            .env("CAIRN_METRICS_HISTORY", "off")
             .env("CAIRN_QUICKSTART_DIR", &self.dir);
         command
     }

@@ -1,4 +1,8 @@
-//! Metrics: the reports of all processes.
+//! Metrics: the reports of all processes, and the commands and routes that show them.
+
+mod commands;
+mod history;
+mod prometheus;
 
 use cairn_metrics::{Counter, Report, Source, gauge};
 use cairn_service::Handle;

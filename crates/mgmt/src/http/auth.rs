@@ -29,6 +29,7 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
     ("POST", "/jobs/{id}/retry"),
     ("GET", "/events/stream"),
     ("GET", "/usage"),
+    ("GET", "/metrics"),
 ];
 
 /// The only routes with which a viewer changes something: its own session and its own password.
