@@ -1,0 +1,169 @@
+//! Commands of the NVM command set: NVMe, section 6.
+
+use crate::command::{nvm, put, u32_at, u64_at};
+use crate::{Command, Connect, NamespaceInfo, Reply, Status};
+use cairn_env::Buf;
+use cairn_env::block::BlockOp;
+
+/// Most data of a fused Compare and Write, in bytes.
+const FUSED_SIZE_MAX: u64 = 4096;
+
+/// A valid I/O command. Offsets and lengths are in bytes.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Io {
+    /// Read, Write, Write Zeroes or Flush.
+    Block(BlockOp),
+    /// Compares the data at `offset` with `data`.
+    Compare { offset: u64, data: Buf },
+    /// Discards each offset and length.
+    Deallocate(Vec<(u64, u64)>),
+    /// Changes registrations or the reservation.
+    Reservation(ReservationCommand),
+    /// Asks for [`reservation_report`].
+    Report,
+}
+
+/// A type of reservation; the numbers are those of the standard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names are those of the standard")]
+pub enum ReservationType {
+    WriteExclusive = 1,
+    ExclusiveAccess = 2,
+    WriteExclusiveRegistrantsOnly = 3,
+    ExclusiveAccessRegistrantsOnly = 4,
+    WriteExclusiveAllRegistrants = 5,
+    ExclusiveAccessAllRegistrants = 6,
+}
+
+/// Reservation Register, Acquire or Release. `key` is the sender's current key; `None` ignores it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names are those of the standard")]
+pub enum ReservationCommand {
+    Register { new_key: u64 },
+    Unregister { key: Option<u64> },
+    Replace { key: Option<u64>, new_key: u64 },
+    Acquire { key: u64, kind: ReservationType },
+    Preempt { key: u64, victim: u64, kind: ReservationType },
+    Release { key: u64, kind: ReservationType },
+    Clear { key: u64 },
+}
+
+/// A host in a reservation report.
+#[derive(Clone, Copy, Debug)]
+pub struct Registrant {
+    /// Its host identifier.
+    pub host_id: [u8; 16],
+    /// Its key.
+    pub key: u64,
+    /// It holds the reservation.
+    pub is_holder: bool,
+}
+
+/// Checks a command and its data against its namespace, which is `None` if that is not active.
+///
+/// # Errors
+/// The status that refuses it.
+pub fn decode(command: &Command, data: Buf, namespace: Option<&NamespaceInfo>) -> Result<Io, Status> {
+    let active = || namespace.ok_or(Status::INVALID_NAMESPACE);
+    let writable = || active().and_then(|it| if it.read_only { Err(Status::WRITE_PROTECTED) } else { Ok(it) });
+    let blocks = u64::from(command.dword(12) & 0xffff) + 1;
+    let fua = command.dword(12) & 1 << 30 != 0;
+    let transfer = |namespace| {
+        let (offset, size) = range(namespace, command.qword(10), blocks)?;
+        command.expect_data_size(size)?;
+        if command.fuse() != 0 && size > FUSED_SIZE_MAX { Err(Status::INVALID_FIELD) } else { Ok(offset) }
+    };
+    Ok(match (command.opcode(), command.fuse()) {
+        (nvm::READ, 0) => Io::Block(BlockOp::Read { offset: transfer(active()?)?, len: command.data_size() as u32 }),
+        (nvm::WRITE, 0 | 2) => Io::Block(BlockOp::Write { offset: transfer(writable()?)?, data, fua }),
+        (nvm::COMPARE, 0 | 1) => Io::Compare { offset: transfer(active()?)?, data },
+        (_, 1..) => return Err(Status::INVALID_FIELD),
+        (nvm::FLUSH, _) => active().map(|_| Io::Block(BlockOp::Flush))?,
+        (nvm::WRITE_ZEROES, _) => {
+            let (offset, len) = range(writable()?, command.qword(10), blocks)?;
+            Io::Block(BlockOp::WriteZeroes { offset, len, fua })
+        }
+        // Without the Deallocate attribute, the ranges are only hints.
+        (nvm::DATASET_MANAGEMENT, _) if command.dword(11) & 4 == 0 => active().map(|_| Io::Deallocate(Vec::new()))?,
+        (nvm::DATASET_MANAGEMENT, _) => Io::Deallocate(ranges(command, &data, writable()?)?),
+        (nvm::RESERVATION_REGISTER | nvm::RESERVATION_ACQUIRE | nvm::RESERVATION_RELEASE, _) => {
+            Io::Reservation(active().and_then(|_| reservation(command, &data))?)
+        }
+        (nvm::RESERVATION_REPORT, _) => {
+            active()?;
+            command.expect_data_size((u64::from(command.dword(10)) + 1) * 4)?;
+            // Fabrics hosts have 128-bit identifiers, which only the extended structure can hold.
+            if command.dword(11) & 1 == 0 {
+                return Err(Status::HOST_ID_INCONSISTENT_FORMAT);
+            }
+            Io::Report
+        }
+        _ => return Err(Status::INVALID_OPCODE),
+    })
+}
+
+fn range(namespace: &NamespaceInfo, first: u64, blocks: u64) -> Result<(u64, u64), Status> {
+    let shift = namespace.block_size.trailing_zeros();
+    match first.checked_add(blocks) {
+        Some(end) if end <= namespace.size >> shift => Ok((first << shift, blocks << shift)),
+        _ => Err(Status::LBA_OUT_OF_RANGE),
+    }
+}
+
+fn ranges(command: &Command, data: &[u8], namespace: &NamespaceInfo) -> Result<Vec<(u64, u64)>, Status> {
+    let count = usize::from(command.dword(10) as u8) + 1;
+    let entries = data.get(..16 * count).ok_or(Status::SGL_LENGTH_INVALID)?.chunks(16);
+    let used = entries.filter(|entry| u32_at(entry, 4) > 0);
+    used.map(|entry| range(namespace, u64_at(entry, 8), u32_at(entry, 4).into())).collect()
+}
+
+fn reservation(command: &Command, data: &[u8]) -> Result<ReservationCommand, Status> {
+    use {ReservationCommand::*, ReservationType::*};
+    command.expect_data_size(if command.opcode() == nvm::RESERVATION_RELEASE { 8 } else { 16 })?;
+    let options = command.dword(10);
+    let (key, ignores_key) = (u64_at(data, 0), options & 8 != 0);
+    let checked_key = (!ignores_key).then_some(key);
+    let kind = || match (options >> 8) as u8 {
+        1 => Ok(WriteExclusive),
+        2 => Ok(ExclusiveAccess),
+        3 => Ok(WriteExclusiveRegistrantsOnly),
+        4 => Ok(ExclusiveAccessRegistrantsOnly),
+        5 => Ok(WriteExclusiveAllRegistrants),
+        6 => Ok(ExclusiveAccessAllRegistrants),
+        _ => Err(Status::INVALID_FIELD),
+    };
+    Ok(match (command.opcode(), options & 7) {
+        (nvm::RESERVATION_REGISTER, _) if options >> 30 == 1 => return Err(Status::INVALID_FIELD),
+        (nvm::RESERVATION_REGISTER, 0) => Register { new_key: u64_at(data, 8) },
+        (nvm::RESERVATION_REGISTER, 1) => Unregister { key: checked_key },
+        (nvm::RESERVATION_REGISTER, 2) => Replace { key: checked_key, new_key: u64_at(data, 8) },
+        _ if ignores_key => return Err(Status::INVALID_FIELD),
+        (nvm::RESERVATION_ACQUIRE, 0) => Acquire { key, kind: kind()? },
+        (nvm::RESERVATION_ACQUIRE, 1 | 2) => Preempt { key, victim: u64_at(data, 8), kind: kind()? },
+        (nvm::RESERVATION_RELEASE, 0) => Release { key, kind: kind()? },
+        (nvm::RESERVATION_RELEASE, 1) => Clear { key },
+        _ => return Err(Status::INVALID_FIELD),
+    })
+}
+
+/// The first `size` bytes of the Reservation Status Extended data structure.
+pub fn reservation_report(
+    generation: u32,
+    kind: Option<ReservationType>,
+    registrants: &[Registrant],
+    size: usize,
+) -> Reply {
+    let mut report = vec![0; 64 * (1 + registrants.len())];
+    put(&mut report, 0, &generation.to_le_bytes());
+    report[4] = kind.map_or(0, |kind| kind as u8);
+    put(&mut report, 5, &(registrants.len() as u16).to_le_bytes());
+    report[9] = 1; // PTPLS: reservations always persist.
+    for (registrant, entry) in registrants.iter().zip(report[64..].chunks_mut(64)) {
+        put(entry, 0, &Connect::ANY_CONTROLLER.to_le_bytes());
+        entry[2] = registrant.is_holder.into();
+        put(entry, 8, &registrant.key.to_le_bytes());
+        put(entry, 16, &registrant.host_id);
+    }
+    Reply::padded(&report, size)
+}
