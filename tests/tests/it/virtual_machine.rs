@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The program that boots a virtual machine, if there can be one.
-fn find_program() -> Option<PathBuf> {
+pub fn find_program() -> Option<PathBuf> {
     if let Some(program) = std::env::var_os("CAIRN_VMLAB") {
         return Some(program.into());
     }
@@ -15,7 +15,7 @@ fn find_program() -> Option<PathBuf> {
         cairn_tests::process::skip("a virtual machine is made for root only");
         return None;
     }
-    if !process::have_tools(&["qemu-system-x86_64", "busybox", "nbd-client", "mkfs.ext4", "apt-get"]) {
+    if !process::have_tools(&["qemu-system-x86_64", "busybox", "mkfs.ext4", "apt-get"]) {
         return None;
     }
     // Its kernel comes from Debian, which may be out of reach.
@@ -27,7 +27,7 @@ fn find_program() -> Option<PathBuf> {
     (tried.code == 0).then_some(program)
 }
 
-fn guest(program: &Path, share: &Path, commands: &str) -> Outcome {
+pub fn guest(program: &Path, share: &Path, commands: &str) -> Outcome {
     let mut command = Command::new(program);
     command.arg("--share").arg(share).arg("--").arg(commands);
     process::run(&mut command, HANGS)

@@ -1,14 +1,282 @@
-//! Commands for NVMe/TCP subsystems.
+//! `cairn nvme …`: NVMe/TCP subsystems, and the gateway that serves them.
 
-use crate::context::Context;
-use anyhow::Result;
+use super::nbd::stop_signal;
+use crate::context::{Context, block_on_config};
+use crate::exit::usage;
+use crate::units::VolumeSize;
+use anyhow::{Context as _, Result, bail};
+use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
+use cairn_export::Cluster;
+use cairn_nvme::config::{self, Gateway, NewNamespace, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_nvme::{Follower, PORT_DEFAULT, Server, ServerConfig};
+use cairn_service::{Handle, Local};
+use cairn_target::GatewayOptions;
+use cairn_types::format_size;
+use cairn_wire::mds::{MdsError, SessionKind};
 use clap::Subcommand;
+use serde::Serialize;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+/// How long operations in progress may take when the gateway is told to stop.
+const STOP_GRACE: Duration = Duration::from_secs(2);
 
 /// Commands for NVMe/TCP subsystems.
 #[derive(Subcommand, Debug)]
-pub enum NvmeCommand {}
+pub enum NvmeCommand {
+    /// Exports volumes through NVMe/TCP.
+    #[command(subcommand)]
+    Nvme(Action),
+}
+
+/// What `cairn nvme` does. A subsystem is given by its name or its NQN.
+#[derive(Subcommand, Debug)]
+pub enum Action {
+    /// Creates a subsystem, which is stopped until `start`.
+    Create {
+        /// A name that begins with `nqn.` is also the NQN; otherwise the NQN is generated.
+        name: String,
+        /// NQN of a host that may connect; several allowed. Without any, only loopback connections are accepted.
+        #[arg(long = "host", value_name = "NQN", value_delimiter = ',')]
+        hosts: Vec<String>,
+        /// Lets whoever reaches a gateway read and write the volumes.
+        #[arg(long, conflicts_with = "hosts")]
+        allow_any_host: bool,
+        /// Starts the subsystem at once.
+        #[arg(long)]
+        start: bool,
+    },
+    /// Lists the subsystems, or shows one.
+    List {
+        /// The subsystem to show.
+        name: Option<String>,
+    },
+    /// Changes who may use a subsystem. Hosts that lose access are disconnected.
+    #[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
+    Set {
+        /// The subsystem.
+        name: String,
+        /// Whether whoever reaches a gateway may read and write the volumes.
+        #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+        allow_any_host: Option<bool>,
+        /// Replaces the allowed hosts; an empty value removes all.
+        #[arg(long, group = "change", value_name = "NQN", value_delimiter = ',')]
+        hosts: Option<Vec<String>>,
+    },
+    /// Makes all gateways serve a subsystem.
+    Start {
+        /// The subsystem.
+        name: String,
+    },
+    /// Disconnects the hosts of a subsystem and closes its volumes.
+    Stop {
+        /// The subsystem.
+        name: String,
+    },
+    /// Deletes a stopped subsystem. Its volumes are kept.
+    Delete {
+        /// The subsystem.
+        name: String,
+        /// Deletes it even if it is running.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Adds a volume to a subsystem as a namespace.
+    NsAdd {
+        /// The subsystem.
+        name: String,
+        /// Name or id of the volume.
+        volume: String,
+        /// The namespace id, from 1 to 256. Default: the next one.
+        #[arg(long)]
+        id: Option<u32>,
+        /// Size of a logical block: 512 or 4096. Default: 512.
+        #[arg(long, value_name = "BYTES")]
+        block_size: Option<u32>,
+        /// Refuses writes.
+        #[arg(long)]
+        read_only: bool,
+    },
+    /// Grows the volume of a namespace. Connected hosts are notified.
+    NsGrow {
+        /// The subsystem.
+        name: String,
+        /// The namespace id.
+        id: u32,
+        /// The new size, or +SIZE.
+        #[arg(value_parser = VolumeSize::parse)]
+        size: VolumeSize,
+    },
+    /// Removes a namespace. Its volume is kept.
+    NsRemove {
+        /// The subsystem.
+        name: String,
+        /// The namespace id.
+        id: u32,
+    },
+    /// Allows hosts to connect to a subsystem.
+    HostAdd {
+        /// The subsystem.
+        name: String,
+        /// Host NQNs. A Linux host has its own in /etc/nvme/hostnqn.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+    },
+    /// Removes allowed hosts, and disconnects them.
+    HostRemove {
+        /// The subsystem.
+        name: String,
+        /// Host NQNs.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+    },
+    /// Lists the gateways.
+    Gateways,
+    /// Serves all running subsystems, and discovery, until it is stopped. Run it on several hosts for multipath.
+    Serve {
+        /// TCP address to listen on; several allowed.
+        #[arg(long, default_value = "127.0.0.1:4420", value_delimiter = ',')]
+        listen: Vec<String>,
+    },
+}
 
 /// Runs one of them.
-pub fn run(_: &Context, command: &NvmeCommand) -> Result<()> {
-    match *command {}
+pub fn run(context: &Context, NvmeCommand::Nvme(command): &NvmeCommand) -> Result<()> {
+    let Action::Serve { listen } = command else {
+        return context.with_cluster(async |client, cluster| {
+            configure(context, &Handle::attach(client, cluster), cluster, command).await
+        });
+    };
+    let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
+    // As a service it may start together with the whole cluster.
+    let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nvme")? };
+    let own_ip = context.own_ip()?;
+    block_on_config(config.clone(), async |client| serve(client, &config, &addresses, own_ip).await)
+}
+
+async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, command: &Action) -> Result<()> {
+    let running = |running| SubsystemChange { running: Some(running), ..SubsystemChange::default() };
+    let subsystem = match command {
+        Action::Create { name, hosts, allow_any_host, start } => {
+            let (name, hosts) = (name.clone(), hosts.clone());
+            config::create(handle, &NewSubsystem { name, hosts, allow_any_host: *allow_any_host, running: *start })
+                .await?
+        }
+        Action::List { name: Some(name) } => config::get(handle, name).await?,
+        Action::List { name: None } => return print(context, &config::list(handle).await?[..], print_list),
+        Action::Set { name, allow_any_host, hosts } => {
+            let hosts = hosts.as_ref().map(|hosts| hosts.iter().filter(|host| !host.is_empty()).cloned().collect());
+            config::update(handle, name, &SubsystemChange { running: None, allow_any_host: *allow_any_host, hosts })
+                .await?
+        }
+        Action::Start { name } => config::update(handle, name, &running(true)).await?,
+        Action::Stop { name } => config::update(handle, name, &running(false)).await?,
+        Action::Delete { name, force } => return Ok(config::delete(handle, name, *force).await?),
+        Action::NsAdd { name, volume, id, block_size, read_only } => {
+            let new = NewNamespace { volume: volume.clone(), id: *id, block_size: *block_size, read_only: *read_only };
+            config::add_namespace(handle, name, &new).await?;
+            config::get(handle, name).await?
+        }
+        Action::NsGrow { name, id, size } => {
+            let volume = config::get(handle, name).await?.namespace(*id)?.volume_id;
+            let info = cluster.volume(&volume.to_string()).await?;
+            let (size, _) = size.resolve(info.size).map_err(usage)?;
+            if size < info.size {
+                bail!("namespace {id} has {}, and `ns-grow` does not shrink it", format_size(info.size));
+            }
+            cairn_admin::volumes::grow(cluster, info.volume, size).await?;
+            config::get(handle, name).await?
+        }
+        Action::NsRemove { name, id } => config::remove_namespace(handle, name, *id).await?,
+        Action::HostAdd { name, hosts } => config::add_hosts(handle, name, hosts).await?,
+        Action::HostRemove { name, hosts } => config::remove_hosts(handle, name, hosts).await?,
+        Action::Gateways => return print(context, &config::gateways(handle).await?[..], print_gateways),
+        Action::Serve { .. } => unreachable!("`run` serves"),
+    };
+    print(context, &subsystem, print_subsystem)
+}
+
+fn print<T: Serialize + ?Sized>(context: &Context, value: &T, as_text: fn(&T)) -> Result<()> {
+    match context.json() {
+        true => println!("{}", serde_json::to_string_pretty(value)?),
+        false => as_text(value),
+    }
+    Ok(())
+}
+
+fn state(subsystem: &Subsystem) -> &'static str {
+    if subsystem.running { "running" } else { "stopped" }
+}
+
+fn access(subsystem: &Subsystem, hosts: String) -> String {
+    match subsystem {
+        Subsystem { allow_any_host: true, .. } => "any".to_owned(),
+        _ if subsystem.hosts.is_empty() => "loopback only".to_owned(),
+        _ => hosts,
+    }
+}
+
+fn print_list(subsystems: &[Subsystem]) {
+    let width = subsystems.iter().map(|it| it.name.len()).fold(16, usize::max);
+    println!("{:<width$} {:<8} {:<10} {:<13} NQN", "NAME", "STATE", "NAMESPACES", "HOSTS");
+    for it in subsystems {
+        let hosts = access(it, it.hosts.len().to_string());
+        println!("{:<width$} {:<8} {:<10} {hosts:<13} {}", it.name, state(it), it.namespaces.len(), it.nqn);
+    }
+}
+
+fn print_subsystem(subsystem: &Subsystem) {
+    println!("name   {}\nnqn    {}\nstate  {}", subsystem.name, subsystem.nqn, state(subsystem));
+    println!("hosts  {}", access(subsystem, subsystem.hosts.join("\n       ")));
+    if !subsystem.namespaces.is_empty() {
+        println!("\n{:<5} {:<10} {:<6} {:<11} VOLUME", "NSID", "SIZE", "BLOCK", "ACCESS");
+    }
+    for it in &subsystem.namespaces {
+        let size = it.size.map_or("-".to_owned(), |size| format_size(size).to_string());
+        let volume = it.volume.clone().unwrap_or_else(|| format!("(volume {} was deleted)", it.volume_id));
+        let mode = if it.read_only { "read-only" } else { "read-write" };
+        println!("{:<5} {size:<10} {:<6} {mode:<11} {volume}", it.id, it.block_size);
+    }
+}
+
+fn print_gateways(gateways: &[Gateway]) {
+    println!("{:<5} {:<6} {:<24} ADDRESSES", "PORT", "STATE", "HOST");
+    for it in gateways {
+        println!("{:<5} {:<6} {:<24} {}", it.port, if it.up { "up" } else { "down" }, it.host, it.addresses.join(" "));
+    }
+}
+
+async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAddr], own_ip: IpAddr) -> Result<()> {
+    // The first poll installs the handlers: whoever sees the gateway listen can stop it cleanly.
+    let mut stop = std::pin::pin!(stop_signal());
+    if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
+        return stopped;
+    }
+    let (mut listeners, mut portals) = (Vec::new(), Vec::new());
+    for address in addresses {
+        let failed = || format!("listen on {address}; is another server using that port?");
+        let listener = TcpListener::bind(address).await.with_context(failed)?;
+        let ip = if address.ip().is_unspecified() { own_ip } else { address.ip() };
+        portals.push(SocketAddr::new(ip, listener.local_addr()?.port()));
+        listeners.push(listener);
+    }
+    let local = Local { cluster: cairn_export::attach(&client), client };
+    let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
+    let gateway = cairn_target::Gateway::start(&local, config, options).await?;
+    let server = Server::new(ServerConfig { port: gateway.port(), ..ServerConfig::default() });
+    let handle = Handle::attach(&local.client, &local.cluster);
+    let follower = Follower::start(server.clone(), gateway.clone(), &handle).await?;
+    for listener in listeners {
+        eprintln!("serving NVMe/TCP on {}", listener.local_addr()?);
+        tokio::task::spawn_local(server.clone().serve(listener));
+    }
+    let stopped = tokio::select! {
+        biased;
+        stopped = stop => stopped,
+        () = follower.run() => Ok(()),
+    };
+    server.shutdown(STOP_GRACE).await;
+    gateway.stop().await;
+    local.client.revoked().map_or(stopped, |session| Err(MdsError::SessionRevoked(session).into()))
 }

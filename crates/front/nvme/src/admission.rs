@@ -1,0 +1,92 @@
+//! The Connect command: which controller a connection joins, if any.
+
+use crate::connection::Connection;
+use crate::controller::Controller;
+use crate::subsystem::Subsystem;
+use cairn_nvme_proto::{Connect, ConnectField, DISCOVERY_NQN, Reply, Request, Status};
+use std::rc::{Rc, Weak};
+
+/// The reply to a refused Connect, and the reason for the log.
+type Refusal = (Reply, &'static str);
+
+/// Handles a command on a connection that has no queue yet.
+pub(crate) fn connect(connection: &Rc<Connection>, Request { ticket, command, data, .. }: Request) {
+    let connect = match Connect::decode(&command, &data) {
+        Ok(connect) => connect,
+        Err(reply) => return connection.complete(ticket, &reply),
+    };
+    if connection.is_connecting.replace(true) {
+        return connection.complete(ticket, &Status::COMMAND_SEQUENCE_ERROR.into());
+    }
+    let connection = Rc::clone(connection);
+    tokio::task::spawn_local(async move {
+        connection.server.wait_until(|| connection.has_ended() || !has_old_operations(&connection, &connect)).await;
+        if connection.has_ended() {
+            return;
+        }
+        match admit(&connection, &connect) {
+            Ok(controller) => {
+                let reply = Reply::result(controller.id.into());
+                connection.join(controller, &connect);
+                connection.complete(ticket, &reply);
+            }
+            // `is_connecting` stays set: a connection gets one attempt, and so one line in the log.
+            Err((reply, reason)) => {
+                let Connect { host_nqn, subsystem_nqn, .. } = &connect;
+                tracing::warn!("refused host {host_nqn} at {} for {subsystem_nqn}: {reason}", connection.peer);
+                connection.complete(ticket, &reply);
+            }
+        }
+    });
+}
+
+/// True while an ended queue of the same host has operations in progress, which could overtake the new queue's.
+fn has_old_operations(connection: &Connection, connect: &Connect) -> bool {
+    let is_same = |it: &Controller| it.host_nqn == connect.host_nqn && it.subsystem.nqn == connect.subsystem_nqn;
+    let connections = connection.server.connections.borrow();
+    connections.values().any(|old| old.is_draining() && old.queue().is_some_and(|queue| is_same(&queue.controller)))
+}
+
+fn admit(connection: &Connection, connect: &Connect) -> Result<Rc<Controller>, Refusal> {
+    let server = &connection.server;
+    let subsystem = match connect.subsystem_nqn.as_str() {
+        DISCOVERY_NQN => Some(Rc::clone(&server.discovery)),
+        nqn => server.subsystems.borrow().get(nqn).cloned(),
+    };
+    let subsystem = subsystem.ok_or((ConnectField::SubsystemNqn.into(), "there is no such subsystem"))?;
+    if !subsystem.access.borrow().admits(&connect.host_nqn, connection.is_loopback()) {
+        return Err((Status::CONNECT_INVALID_HOST.into(), "it is not an allowed host; see `cairn nvme host-add`"));
+    }
+    let busy = |reason| (Status::CONNECT_CONTROLLER_BUSY.into(), reason);
+    if !subsystem.is_online.get() {
+        return Err(busy("the subsystem is stopped or still starting"));
+    }
+    if connect.queue_id != 0 {
+        return controller_of(&subsystem, connect);
+    }
+    let id = subsystem.allocate_controller_id(server.config.port).ok_or(busy("all controller ids are in use"))?;
+    if subsystem.nqn != DISCOVERY_NQN {
+        let (host, peer, nqn) = (&connect.host_nqn, connection.peer, &subsystem.nqn);
+        tracing::info!("host {host} at {peer} is connected to {nqn} (controller {id})");
+    }
+    Ok(Controller::new(Rc::clone(server), subsystem, id, connect))
+}
+
+fn controller_of(subsystem: &Subsystem, connect: &Connect) -> Result<Rc<Controller>, Refusal> {
+    let controller = subsystem.controllers.borrow().get(&connect.controller_id).and_then(Weak::upgrade);
+    let controller = controller.filter(|it| it.host_nqn == connect.host_nqn && it.host_id == connect.host_id);
+    // Without Do Not Retry: the controller may have ended while its host was still connecting queues.
+    let unknown = Reply { status: Status::CONNECT_INVALID_PARAMETERS.retryable(), ..ConnectField::ControllerId.into() };
+    let controller = controller.ok_or((unknown, "it has no controller with that id"))?;
+    let io_queues = controller.state.borrow().io_queues();
+    let is_taken = controller.queues.borrow().get(&connect.queue_id).and_then(Weak::upgrade);
+    if io_queues == 0 {
+        Err((Status::COMMAND_SEQUENCE_ERROR.into(), "the controller is not ready for I/O queues"))
+    } else if connect.queue_id > io_queues {
+        Err((ConnectField::QueueId.into(), "the queue id is too high"))
+    } else if is_taken.is_some_and(|queue| !queue.has_ended()) {
+        Err((Status::COMMAND_SEQUENCE_ERROR.into(), "the queue is connected already"))
+    } else {
+        Ok(controller)
+    }
+}

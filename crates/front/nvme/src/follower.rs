@@ -1,0 +1,119 @@
+//! Keeps a server in line with the cluster's configuration.
+
+use crate::config::{PREFIX, SubsystemRecord, is_not_found};
+use crate::{NamespaceSettings, Server};
+use cairn_service::{Error, Handle, Store, Subscription};
+use cairn_target::Gateway;
+use cairn_types::VolumeId;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// How often the gateways are looked at, and a failed update is tried again.
+const TICK: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub struct Follower {
+    server: Server,
+    gateway: Gateway,
+    store: Store,
+    changes: Subscription,
+    /// By NQN: each subsystem with the namespaces that have been dealt with.
+    applied: BTreeMap<String, SubsystemRecord>,
+}
+
+impl Follower {
+    /// Applies the current configuration. Accept connections only afterwards: a host that is told that its subsystem
+    /// does not exist stops reconnecting.
+    ///
+    /// # Errors
+    /// When the configuration cannot be read.
+    pub async fn start(server: Server, gateway: Gateway, handle: &Handle) -> Result<Self, Error> {
+        let changes = handle.subscribe().await?;
+        let mut follower = Self { server, gateway, store: handle.store(), changes, applied: BTreeMap::new() };
+        follower.apply().await?;
+        follower.publish_portals();
+        Ok(follower)
+    }
+
+    /// Applies every change, until the client has stopped or was revoked.
+    pub async fn run(mut self) {
+        let mut failure = None;
+        loop {
+            let has_changed = match tokio::time::timeout(TICK, self.changes.next()).await {
+                Ok(Ok(changes)) => changes.touches(PREFIX),
+                Ok(Err(_)) => return,
+                Err(_) => false,
+            };
+            if has_changed || failure.is_some() {
+                let previous = std::mem::replace(&mut failure, self.apply().await.err().map(|it| it.to_string()));
+                if let Some(error) = failure.as_ref().filter(|_| previous != failure) {
+                    tracing::warn!("cannot apply the NVMe configuration, and will try again: {error}");
+                }
+            }
+            self.publish_portals();
+        }
+    }
+
+    fn publish_portals(&self) {
+        let ports = self.gateway.ports();
+        let host = ports.iter().find(|port| port.id == self.gateway.port()).map(|port| &port.host);
+        let mut portals = Vec::new();
+        for port in ports.iter().filter(|port| port.is_up) {
+            let is_useful = |address: &&SocketAddr| !address.ip().is_loopback() || host == Some(&port.host);
+            portals.extend(port.portals.iter().filter(is_useful).map(|address| (port.id, *address)));
+        }
+        self.server.set_portals(portals);
+    }
+
+    async fn apply(&mut self) -> Result<(), Error> {
+        let stored = self.store.list::<SubsystemRecord>(PREFIX).await?;
+        let mut wanted: BTreeMap<_, _> = stored.into_iter().map(|it| (it.value.nqn.clone(), it.value)).collect();
+        // A stopped subsystem keeps no volume open.
+        wanted.values_mut().filter(|record| !record.running).for_each(|record| record.namespaces.clear());
+        // Access is withdrawn first, because that cannot fail or wait.
+        self.applied.retain(|nqn, old| {
+            let is_kept = wanted.get(nqn).is_some_and(|new| new.serial == old.serial);
+            if !is_kept {
+                self.server.remove_subsystem(nqn);
+            }
+            is_kept
+        });
+        for (nqn, new) in &wanted {
+            self.server.set_subsystem(nqn, &new.serial, &new.access());
+            if !new.running {
+                self.server.set_online(nqn, false);
+            }
+            let empty = || SubsystemRecord { namespaces: Vec::new(), ..new.clone() };
+            let old = self.applied.entry(nqn.clone()).or_insert_with(empty);
+            for removed in old.namespaces.extract_if(.., |namespace| !new.namespaces.contains(namespace)) {
+                self.server.detach(nqn, removed.id);
+            }
+        }
+        for new in wanted.values().filter(|record| record.running) {
+            self.open_namespaces(new).await?;
+            // Only now: a reconnecting host removes the block device of a namespace that it does not find.
+            self.server.set_online(&new.nqn, true);
+        }
+        Ok(())
+    }
+
+    async fn open_namespaces(&mut self, new: &SubsystemRecord) -> Result<(), Error> {
+        let opened = &mut self.applied.get_mut(&new.nqn).expect("every subsystem was entered").namespaces;
+        for namespace in &new.namespaces {
+            if opened.contains(namespace) {
+                continue;
+            }
+            let (id, block_size, read_only) = (namespace.id, namespace.block_size, namespace.read_only);
+            match self.gateway.open(VolumeId(namespace.volume), read_only).await {
+                Ok(unit) => self.server.attach(&new.nqn, NamespaceSettings { id, block_size, read_only }, unit),
+                Err(error) if is_not_found(&error) => {
+                    tracing::warn!("namespace {id} of NVMe subsystem {} is not served: {error}", new.name);
+                }
+                Err(error) => return Err(error),
+            }
+            opened.push(*namespace);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,142 @@
+//! A subsystem as one server has it: who may connect, its namespaces and its controllers.
+
+use crate::controller::Controller;
+use crate::reservations;
+use cairn_nvme_proto::{Event, NamespaceInfo};
+use cairn_target::{Notice, Unit};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::{Rc, Weak};
+
+/// Higher controller ids are reserved.
+const CONTROLLER_ID_MAX: u16 = 0xffef;
+
+/// Which hosts may connect to a subsystem.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Any host that connects from a loopback address.
+    Loopback,
+    /// The hosts with these NQNs, from any address.
+    Hosts(BTreeSet<String>),
+    /// Whoever reaches the port.
+    Anyone,
+}
+
+impl Access {
+    pub(crate) fn admits(&self, host_nqn: &str, is_loopback: bool) -> bool {
+        match self {
+            Self::Loopback => is_loopback,
+            Self::Hosts(hosts) => hosts.contains(host_nqn),
+            Self::Anyone => true,
+        }
+    }
+}
+
+/// How a unit is presented.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NamespaceSettings {
+    /// The namespace id.
+    pub id: u32,
+    /// 512 or 4096.
+    pub block_size: u32,
+    /// Writes are refused.
+    pub read_only: bool,
+}
+
+pub(crate) struct Namespace {
+    pub settings: NamespaceSettings,
+    pub unit: Rc<dyn Unit>,
+    identity: [u8; 16],
+}
+
+impl Namespace {
+    /// What an I/O command needs, which leaves out the ANA state.
+    pub fn geometry(&self) -> NamespaceInfo {
+        let NamespaceSettings { id, block_size, read_only } = self.settings;
+        NamespaceInfo {
+            id,
+            size: self.unit.size(),
+            block_size,
+            read_only,
+            identity: self.identity,
+            is_optimized: false,
+        }
+    }
+
+    pub fn info(&self, port: u16) -> NamespaceInfo {
+        NamespaceInfo { is_optimized: self.unit.optimized_port() == Some(port), ..self.geometry() }
+    }
+}
+
+pub(crate) struct Subsystem {
+    pub nqn: String,
+    pub serial: String,
+    pub access: RefCell<Access>,
+    /// False while it is stopped, or until its volumes are open: hosts are told to try again.
+    pub is_online: Cell<bool>,
+    pub namespaces: RefCell<BTreeMap<u32, Rc<Namespace>>>,
+    pub controllers: RefCell<BTreeMap<u16, Weak<Controller>>>,
+    controller_last: Cell<u8>,
+}
+
+impl Subsystem {
+    pub fn new(nqn: &str, serial: &str, access: Access) -> Rc<Self> {
+        Rc::new(Self {
+            nqn: nqn.to_owned(),
+            serial: serial.to_owned(),
+            access: RefCell::new(access),
+            is_online: Cell::new(false),
+            namespaces: RefCell::default(),
+            controllers: RefCell::default(),
+            controller_last: Cell::new(0),
+        })
+    }
+
+    /// A free controller id. Its high byte is the port, which makes it unique across gateways. Ids are handed out in
+    /// rotation, because a host may still know an ended controller by its id.
+    pub fn allocate_controller_id(&self, port: u16) -> Option<u16> {
+        let (controllers, last) = (self.controllers.borrow(), self.controller_last.get());
+        let mut ids = (0..=u8::MAX).map(|step| port << 8 | u16::from(last.wrapping_add(1).wrapping_add(step)));
+        ids.find(|id| *id <= CONTROLLER_ID_MAX && !controllers.contains_key(id))
+            .inspect(|id| self.controller_last.set(*id as u8))
+    }
+
+    pub fn live_controllers(&self) -> Vec<Rc<Controller>> {
+        self.controllers.borrow().values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub fn notify(&self, event: Event) {
+        self.live_controllers().iter().for_each(|controller| controller.notify(event));
+    }
+
+    pub fn attach(self: &Rc<Self>, mut settings: NamespaceSettings, unit: Rc<dyn Unit>) {
+        settings.read_only |= unit.read_only();
+        let (id, namespace) = (settings.id, Rc::new(Namespace { settings, identity: unit.identity(), unit }));
+        let (subsystem, attached) = (Rc::downgrade(self), Rc::downgrade(&namespace));
+        namespace.unit.watch(Box::new(move |notice| {
+            let subsystem = subsystem.upgrade().filter(|_| attached.strong_count() > 0);
+            subsystem.map(|subsystem| subsystem.pass_on(id, notice)).is_some()
+        }));
+        self.namespaces.borrow_mut().insert(id, namespace);
+        self.notify(Event::NamespaceChanged(id));
+    }
+
+    pub fn detach(&self, id: u32) {
+        let removed = self.namespaces.borrow_mut().remove(&id);
+        if removed.is_some() {
+            self.notify(Event::NamespaceChanged(id));
+        }
+    }
+
+    fn pass_on(&self, id: u32, notice: &Notice) {
+        match notice {
+            Notice::Resized => self.notify(Event::NamespaceChanged(id)),
+            Notice::PathsChanged => self.notify(Event::PathsChanged),
+            Notice::Reservation(nexus, attention) => {
+                for controller in self.live_controllers().iter().filter(|it| *it.nexus == *nexus) {
+                    controller.notify(Event::Reservation(id, reservations::event(*attention)));
+                }
+            }
+        }
+    }
+}

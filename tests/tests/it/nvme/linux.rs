@@ -1,0 +1,160 @@
+//! Linux's own NVMe/TCP host, in a virtual machine.
+
+use super::{Gateway, cluster_without_gateways, export, run, wait_until_optimized};
+use crate::virtual_machine::{find_program, guest};
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{HANGS, poll};
+use serde_json::Value;
+use std::path::Path;
+use std::time::Duration;
+
+/// `step NAME` waits until the test has done its part. `await` repeats a condition until it holds.
+const PRELUDE: &str = r#"
+set -eu
+trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; dmesg | tail -n 40 >&2' ERR
+step() { touch "/share/$1"; until [ -e "/share/$1.done" ]; do sleep 0.2; done; }
+await() { for _ in {1..600}; do if eval "$1"; then return; fi; sleep 0.2; done; echo "never: $1" >&2; false; }
+modprobe -a nvme-tcp crc32c_generic
+disk=/dev/nvme0n1
+"#;
+
+/// Runs a script in a guest, and `act` for each of its steps. Returns the script's output.
+fn converse(program: &Path, share: &Path, script: &str, steps: &[&str], mut act: impl FnMut(&str)) -> String {
+    std::fs::create_dir_all(share).expect("make a directory");
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| guest(program, share, &format!("{PRELUDE}{script}")));
+        for step in steps {
+            poll(step, HANGS, || (share.join(step).exists() || running.is_finished()).then_some(()));
+            if !running.is_finished() {
+                act(step);
+                std::fs::write(share.join(format!("{step}.done")), "").expect("write a file");
+            }
+        }
+        running.join().expect("the guest has ended").must_succeed("the guest")
+    })
+}
+
+const SINGLE_PATH: &str = r#"
+nvme discover $portal | grep -F "$nqn"
+nvme connect $portal -n $nqn --hdr-digest --data-digest --nr-io-queues 2 --keep-alive-tmo 30 --reconnect-delay 1
+await "[ -b $disk ]"
+[ "$(cat /sys/class/nvme/nvme0/queue_count)" = 3 ]
+nvme smart-log $disk > /dev/null
+
+head -c 4M /dev/urandom > /tmp/data
+dd if=/tmp/data of=$disk bs=1M oflag=direct status=none
+blkdiscard -f --offset 1M --length 1M $disk
+nvme write-zeroes $disk --start-block 4096 --block-count 2047
+dd if=/dev/zero of=/tmp/data bs=1M seek=1 count=2 conv=notrunc status=none
+dd if=$disk bs=1M count=4 iflag=direct status=none | cmp - /tmp/data
+
+mkfs.ext4 -q $disk; mount $disk /mnt
+for i in {1..20}; do head -c 300000 /dev/urandom > /mnt/$i; done
+md5sum /mnt/[0-9]* > /tmp/sums; fstrim /mnt; sync
+
+nvme resv-register $disk -n 1 --nrkey 17 --rrega 0
+nvme resv-acquire $disk -n 1 --crkey 17 --rtype 1 --racqa 0
+if nvme resv-acquire $disk -n 1 --crkey 18 --rtype 1 --racqa 0; then false; fi
+
+step grow
+await '[ "$(blockdev --getsize64 $disk)" = $((96 << 20)) ]'
+await '[ -b /dev/nvme0n2 ]'
+[ "$(blockdev --getss --getro /dev/nvme0n2 | tr '\n' ' ')" = "4096 1 " ]
+
+step restart
+echo after > /mnt/after; umount /mnt
+nvme resv-report $disk -n 1 --eds --numd 63 | tee /tmp/report
+grep -Eq 'rtype +: 1' /tmp/report; grep -Eq 'rkey +: (0x)?11' /tmp/report
+nvme resv-release $disk -n 1 --crkey 17 --rtype 1 --rrela 0
+nvme reset /dev/nvme0
+e2fsck -fn $disk; mount -o ro $disk /mnt; md5sum --quiet -c /tmp/sums; umount /mnt
+
+step remove
+await '[ ! -b /dev/nvme0n2 ]'
+nvme disconnect -n $nqn
+dmesg | grep nvme
+"#;
+
+#[test]
+#[ignore = "soak"]
+fn linux_formats_mounts_and_verifies_a_namespace() {
+    let Some(program) = find_program() else { return };
+    let mut cluster = cluster_without_gateways();
+    let nqn = export(&cluster, "64M");
+    run(&cluster, "nvme host-add disks nqn.2014-08.org.nvmexpress:uuid:6b1a3d9e-0000-4000-8000-000000000001");
+    let gateway = Gateway::start(&mut cluster, "gateway");
+    let script = format!("nqn={nqn} portal='-t tcp -a 10.0.2.2 -s {}'{SINGLE_PATH}", gateway.address.port());
+    let share = cluster.beside("share");
+    let act = |step: &str| match step {
+        "grow" => {
+            run(&cluster, "nvme ns-grow disks 1 96M");
+            run(&cluster, "volume create other 8M");
+            run(&cluster, "nvme ns-add disks other --block-size 4096 --read-only");
+        }
+        "restart" => {
+            cluster.kill(gateway.label);
+            gateway.restart(&mut cluster);
+        }
+        _ => drop(run(&cluster, "nvme ns-remove disks 2")),
+    };
+    eprintln!("{}", converse(&program, &share, &script, &["grow", "restart", "remove"], act));
+}
+
+/// Each round verifies with fio while a gateway is killed, until I/O has resumed and the gateway is back.
+const MULTIPATH: &str = r#"
+for port in $ports; do
+  nvme connect -t tcp -a 10.0.2.2 -s $port -n $nqn --keep-alive-tmo 30 --reconnect-delay 1
+done
+states() { cat /sys/class/nvme/nvme[01]/{state,nvme0c*n1/ana_state} 2> /dev/null | tr '\n' ' '; }
+writes() { awk '{ sum += $5 } END { print sum }' /sys/block/nvme0c*n1/stat; }
+progress() { local goal=$(($(writes) + 300)); await "[ \$(writes) -ge $goal ]"; }
+round() {
+  await "[ \"\$(states)\" = 'live live $2 ' ]"
+  rm -f /tmp/stop
+  fio --name=$1 --filename=$disk --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --bsrange=4k-128k --size=32M \
+    --time_based --runtime=1h --verify=crc32c --verify_backlog=64 --verify_fatal=1 --trigger-file=/tmp/stop \
+    --output-format=json --output=/share/$1.json &
+  progress; step kill-$1; progress; step restart-$1
+  await "[ \"\$(states)\" = 'live live $3 ' ]"
+  progress; touch /tmp/stop; wait $!
+}
+round first 'optimized non-optimized' 'non-optimized optimized'
+round second 'non-optimized optimized' 'optimized non-optimized'
+round forwarder 'optimized non-optimized' 'optimized non-optimized'
+nvme disconnect -n $nqn
+"#;
+
+/// The longest I/O of a fio run that had no error.
+fn longest_io(share: &Path, round: &str) -> Duration {
+    let text = std::fs::read_to_string(share.join(format!("{round}.json"))).expect("fio's report");
+    let report: Value = serde_json::from_str(&text[text.find('{').expect("JSON")..]).expect("JSON");
+    let job = &report["jobs"][0];
+    assert!(job["error"] == 0 && job["read"]["total_ios"].as_u64() > Some(0), "{job}");
+    let longest = |direction: &str| job[direction]["lat_ns"]["max"].as_u64().expect("a latency");
+    Duration::from_nanos(longest("read").max(longest("write")))
+}
+
+fn two_gateways(cluster: &mut Cluster, nqn: &str) -> [Gateway; 2] {
+    let first = Gateway::start(cluster, "first");
+    wait_until_optimized(&mut first.connect(nqn, 1).0);
+    [first, Gateway::start(cluster, "second")]
+}
+
+#[test]
+#[ignore = "soak"]
+fn fio_verifies_over_native_multipath_while_either_gateway_is_killed() {
+    let Some(program) = find_program() else { return };
+    let mut cluster = cluster_without_gateways();
+    let nqn = export(&cluster, "64M");
+    let [first, second] = two_gateways(&mut cluster, &nqn);
+    let script = format!("nqn={nqn} ports='{} {}'{MULTIPATH}", first.address.port(), second.address.port());
+    let share = cluster.beside("share");
+    let steps = ["kill-first", "restart-first", "kill-second", "restart-second", "kill-forwarder", "restart-forwarder"];
+    converse(&program, &share, &script, &steps, |step| {
+        let gateway = if step.ends_with("first") { &first } else { &second };
+        if step.starts_with("kill") { cluster.kill(gateway.label) } else { gateway.restart(&mut cluster) }
+    });
+    for round in ["first", "second", "forwarder"] {
+        eprintln!("kill -9 of the {round} gateway: the longest I/O took {:.1?}", longest_io(&share, round));
+    }
+}
