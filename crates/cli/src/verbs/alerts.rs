@@ -6,13 +6,12 @@ use super::placement::{self, Layout, Placement};
 use crate::context::unexpected;
 use crate::units::format_seconds;
 use anyhow::Result;
+use cairn_alerts::{Timeline, newest_events};
 use cairn_client::LocalClient;
 use cairn_types::{InodeId, MdsId};
-use cairn_wire::mds::{ClusterEvent, ClusterStat, CsInfo, CsState, LIST_MAX, MdsLag, MdsReply, MdsRequest, Severity};
+use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsLag, MdsReply, MdsRequest};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Event MDS-3001 repeats once a minute while allocations fail, so an older one is over.
-const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
 /// Events that are read at least: while a server is down, and otherwise.
 const EVENTS_WHILE_DOWN: u64 = 10_000;
 const EVENTS_OTHERWISE: u64 = 256;
@@ -23,11 +22,7 @@ const VOLUMES_NAMED_MAX: usize = 3;
 /// What `stat` needs besides the summary.
 #[derive(Default)]
 pub struct Details {
-    now_ns: u64,
-    /// The newest events, oldest first.
-    events: Vec<ClusterEvent>,
-    /// `mds.wd.offline_tout`; `None` when the cluster did not answer.
-    offline_after_ns: Option<u64>,
+    timeline: Timeline,
     /// One line for each placement that cannot be met.
     shortfalls: Vec<String>,
     /// Set when jobs wait and no agent runs.
@@ -46,40 +41,32 @@ impl Details {
     async fn try_fetch(client: &LocalClient, stat: &ClusterStat) -> Result<Self> {
         let config = placement::pairs(client, MdsRequest::ConfigList).await?;
         let any_down = stat.cs.iter().any(is_down) || down_mds(stat).next().is_some();
-        Ok(Self {
+        let timeline = Timeline {
             events: newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
             offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
+            now_ns: cairn_env_real::clock::wall_ns(),
+        };
+        Ok(Self {
+            timeline,
             shortfalls: if has_chunk_servers(stat) { shortfalls(client).await? } else { Vec::new() },
             missing_agent: super::job::missing_agent(&cairn_export::attach(client), stat).await?,
-            now_ns: cairn_env_real::clock::wall_ns(),
         })
     }
 
     /// When a chunk server went down. `None` if it is up, or if the events do not say: those of a flapping server are
     /// rate-limited.
     pub fn down_since_ns(&self, cs: &CsInfo) -> Option<u64> {
-        let states = self.events_about(cs.cs, &["MDS-4010", "MON-4013"]).filter(|_| is_down(cs));
-        states.fold(None, |since, event| match event.severity {
-            Severity::Info => None,
-            // The second form is that of release 0.1.0.
-            _ if event.text.contains("it is flapping") || event.text.contains("it comes and goes") => None,
-            _ if event.text.contains(" is offline;") => {
-                since.or(self.offline_after_ns.map(|after| event.wall_ns.saturating_sub(after)))
-            }
-            _ => Some(event.wall_ns),
-        })
+        self.timeline.down_since_ns(cs)
     }
 
     /// When an inactive chunk server is declared offline and its replicas are rebuilt. A new leader restarts the timer.
     pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<u64> {
-        let since = self.down_since_ns(cs).filter(|_| cs.state == CsState::Inactive)?;
-        let elected = self.events.iter().rfind(|event| event.code == "JRN-1036").map_or(0, |event| event.wall_ns);
-        Some(since.max(elected).saturating_add(self.offline_after_ns?))
+        self.timeline.rebuild_at_ns(cs)
     }
 
     /// True when writes wait for replicas, or have found no place for a new chunk within the last minute.
     pub fn writes_wait(&self, stat: &ClusterStat) -> bool {
-        stat.chunks.blocked + stat.chunks.offline > 0 || self.allocation_failure().is_some()
+        stat.chunks.blocked + stat.chunks.offline > 0 || self.timeline.allocation_failure().is_some()
     }
 
     /// The lines, most urgent first. They may contain users' text.
@@ -95,7 +82,7 @@ impl Details {
         if blocked > 0 {
             lines.push(format!("Writes are waiting on {}: fewer replicas than the minimum", chunks(blocked)));
         }
-        if let Some(event) = self.allocation_failure() {
+        if let Some(event) = self.timeline.allocation_failure() {
             let ago = self.ago(event.wall_ns);
             lines.push(format!("Writes that need space are waiting or failing (last seen {ago} ago): {}", event.text));
         }
@@ -109,10 +96,10 @@ impl Details {
     }
 
     fn cs_line(&self, stat: &ClusterStat, cs: &CsInfo) -> String {
-        let rebuild = match (cs.state, self.rebuild_at_ns(cs), self.offline_after_ns) {
+        let rebuild = match (cs.state, self.rebuild_at_ns(cs), self.timeline.offline_after_ns) {
             _ if stat.brake.is_some() => "automatic repair is suspended".to_owned(),
             (CsState::Inactive, Some(at), _) => {
-                let left = format_seconds(at.saturating_sub(self.now_ns) / SECOND_NS);
+                let left = format_seconds(at.saturating_sub(self.timeline.now_ns) / SECOND_NS);
                 format!("unless it returns, the rebuild of its replicas starts in about {left}")
             }
             (CsState::Inactive, None, Some(after)) => {
@@ -128,23 +115,7 @@ impl Details {
     }
 
     fn mds_line(&self, mds: MdsId) -> String {
-        let last = self.events_about(mds, &["JRN-1033", "JRN-1035", "MON-1039"]).last();
-        let since = last.filter(|event| event.severity != Severity::Info).map(|event| event.wall_ns);
-        format!("{mds} is down{}", self.since(since))
-    }
-
-    fn events_about(
-        &self,
-        server: impl std::fmt::Display,
-        codes: &'static [&str],
-    ) -> impl Iterator<Item = &ClusterEvent> {
-        let subject = format!("{server} ");
-        self.events.iter().filter(move |event| codes.contains(&event.code.as_str()) && event.text.starts_with(&subject))
-    }
-
-    fn allocation_failure(&self) -> Option<&ClusterEvent> {
-        let last = self.events.iter().rfind(|event| event.code == "MDS-3001");
-        last.filter(|event| self.now_ns.saturating_sub(event.wall_ns) < ALLOCATION_FAILURE_NS)
+        format!("{mds} is down{}", self.since(self.timeline.mds_down_since_ns(mds)))
     }
 
     fn since(&self, wall_ns: Option<u64>) -> String {
@@ -152,7 +123,7 @@ impl Details {
     }
 
     fn ago(&self, wall_ns: u64) -> String {
-        format_seconds(self.now_ns.saturating_sub(wall_ns) / SECOND_NS)
+        format_seconds(self.timeline.now_ns.saturating_sub(wall_ns) / SECOND_NS)
     }
 }
 
@@ -194,39 +165,13 @@ async fn shortfalls(client: &LocalClient) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// At least the newest `count` events, and at most twice as many, without reading a long log from its start.
-async fn newest_events(client: &LocalClient, count: u64) -> Result<Vec<ClusterEvent>> {
-    let page = async |after: u64, limit: u32| match client.call(MdsRequest::Events { after, limit }).await? {
-        MdsReply::Events(page) => Ok(page),
-        other => Err(unexpected(&other)),
-    };
-    // An exponential search for a number within `count` of the last event.
-    let (mut reached, mut step, mut growing) = (0, count, true);
-    while step >= count {
-        match page(reached + step, 1).await?.first() {
-            Some(event) => reached = event.number,
-            None => growing = false,
-        }
-        step = if growing { step * 2 } else { step / 2 };
-    }
-    let (mut after, mut events) = (reached.saturating_sub(count), Vec::new());
-    loop {
-        let more = page(after, LIST_MAX as u32).await?;
-        let is_last = more.len() < LIST_MAX;
-        after = more.last().map_or(after, |event| event.number);
-        events.extend(more);
-        if is_last {
-            return Ok(events);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::verbs::fixtures::{cluster, cs};
     use Severity::{Info, Warning};
     use cairn_types::HostId;
+    use cairn_wire::mds::{ClusterEvent, Severity};
 
     /// The details at second 1000, with these events at their seconds.
     fn details(events: &[(u64, Severity, &str, &str)]) -> Details {
@@ -238,7 +183,7 @@ mod tests {
             text: text.to_string(),
         };
         let (events, offline_after_ns) = (events.iter().map(event).collect(), Some(300 * SECOND_NS));
-        Details { now_ns: 1000 * SECOND_NS, events, offline_after_ns, shortfalls: Vec::new(), missing_agent: None }
+        Details { timeline: Timeline { now_ns: 1000 * SECOND_NS, events, offline_after_ns }, ..Details::default() }
     }
 
     fn server(state: CsState) -> CsInfo {

@@ -1,0 +1,168 @@
+//! Keeps one channel informed.
+//!
+//! There is no queue. The store holds what the channel was last notified of, and a message is the difference between
+//! that and the active alerts. A message takes three steps:
+//!
+//! 1. Set `sending`, in a transaction that only the leader can commit.
+//! 2. Send.
+//! 3. Store the outcome and clear `sending`. This needs no leadership, only that nobody has taken over the claim.
+//!
+//! A new leader that finds `sending` set waits for step 3. A message is repeated only if its sender dies or is cut off
+//! between steps 2 and 3, or if the receiver takes it without confirming.
+
+use super::{Engine, RETRY_PAUSE, backoff};
+use crate::channel::Channel;
+use crate::deliver::{self, Message, SEND_TIMEOUT};
+use crate::records::{self, DELIVERY, Delivery, notified_prefix};
+use crate::{Alert, Severity};
+use cairn_service::{Batch, Error, Stored};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// Alerts in one message, which must be recorded in one transaction.
+const ALERTS_MAX: usize = 100;
+/// How long the claim of another sender is respected.
+const CLAIM_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(10));
+const CLAIM_POLL_PERIOD: Duration = Duration::from_millis(500);
+
+/// The active alerts by id, each with whether it is silenced.
+pub type Situation = Arc<BTreeMap<String, (Alert, bool)>>;
+
+#[derive(Clone)]
+pub struct Courier {
+    pub engine: Engine,
+    pub fence: Batch,
+    pub channel: Stored<Channel>,
+}
+
+impl Courier {
+    pub async fn run(self, mut situation: watch::Receiver<Situation>) {
+        loop {
+            match self.round(&mut situation).await {
+                Ok(()) => continue,
+                Err(Error::Stopped) => return,
+                Err(Error::Conflict { .. }) => {}
+                Err(error) => tracing::warn!("deliver alerts to channel {}: {error}", self.channel.value.name),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn delivery_key(&self) -> String {
+        format!("{DELIVERY}{}", self.channel.value.name)
+    }
+
+    /// Waits until there is something to send, and makes one attempt.
+    async fn round(&self, situation: &mut watch::Receiver<Situation>) -> Result<(), Error> {
+        let (store, channel, key) = (self.engine.handle.store(), &self.channel.value, self.delivery_key());
+        let (delivery, revision) = self.await_claim().await?;
+        let notified = records::by_name(&store, &notified_prefix(&channel.name)).await?;
+        let guarded = self.fence.clone().expect(&key, revision).expect(&self.channel.key, self.channel.revision);
+        let alerts = loop {
+            let alerts = news(&situation.borrow_and_update(), &notified, channel.min_severity, crate::now());
+            if !alerts.is_empty() {
+                break alerts;
+            }
+            if delivery.failures > 0 || delivery.sending {
+                let idle = Delivery { sending: false, failures: 0, ..delivery };
+                return store.commit(guarded.put(&key, &idle)).await.map(drop);
+            }
+            situation.changed().await.map_err(|_| Error::Stopped)?;
+        };
+        // A task of its own, so that the outcome is stored even if this term ends meanwhile.
+        let attempt = tokio::spawn(self.clone().attempt(guarded, delivery, alerts));
+        if let failures @ 1.. = attempt.await.map_err(|_| Error::Stopped)?? {
+            sleep(backoff(failures)).await;
+        }
+        Ok(())
+    }
+
+    /// The delivery record and its revision, once no other sender is at work.
+    async fn await_claim(&self) -> Result<(Delivery, u64), Error> {
+        let deadline = Instant::now() + CLAIM_TIMEOUT;
+        loop {
+            match self.engine.handle.store().get::<Delivery>(&self.delivery_key()).await? {
+                Some(found) if found.value.sending && Instant::now() < deadline => sleep(CLAIM_POLL_PERIOD).await,
+                found => return Ok(found.map(|found| (found.value, found.revision)).unwrap_or_default()),
+            }
+        }
+    }
+
+    /// Returns the number of consecutive failures.
+    async fn attempt(self, guarded: Batch, before: Delivery, alerts: Vec<Alert>) -> Result<u32, Error> {
+        let (store, channel, key) = (self.engine.handle.store(), &self.channel.value, self.delivery_key());
+        let _in_flight = self.engine.sends.read().await;
+        let claim = store.commit(guarded.put(&key, &Delivery { sending: true, ..before.clone() })).await?;
+        let mut batch = Batch::new().expect(&key, claim);
+        let after =
+            match deliver::send(channel, Message::new(&self.engine.cluster, &channel.name, alerts.clone())).await {
+                Ok(()) => {
+                    for alert in &alerts {
+                        let key = format!("{}{}", notified_prefix(&channel.name), alert.id);
+                        batch = if alert.severity == Severity::Ok { batch.delete(key) } else { batch.put(key, alert) };
+                    }
+                    Delivery { last_delivery: Some(crate::now()), ..Delivery::default() }
+                }
+                Err(error) => {
+                    tracing::warn!("deliver alerts to channel {}: {error}", channel.name);
+                    let failures = before.failures.saturating_add(1);
+                    Delivery { sending: false, failures, last_error: Some(error), ..before }
+                }
+            };
+        let batch = batch.put(&key, &after);
+        loop {
+            match store.commit(batch.clone()).await {
+                Err(error) if error.is_unavailable() => sleep(RETRY_PAUSE).await,
+                outcome => return outcome.map(|_| after.failures),
+            }
+        }
+    }
+}
+
+/// What a channel has yet to hear, the most severe first. It hears the end of every alert that it was notified of.
+fn news(situation: &Situation, notified: &BTreeMap<String, Alert>, min_severity: Severity, now: u64) -> Vec<Alert> {
+    let is_news = |alert: &&Alert| match notified.get(&alert.id) {
+        Some(old) => old.severity != alert.severity,
+        None => alert.severity >= min_severity,
+    };
+    let audible = situation.values().filter(|(_, is_silenced)| !is_silenced).map(|(alert, _)| alert);
+    let ended = notified.values().filter(|alert| !situation.contains_key(&alert.id));
+    let mut all: Vec<Alert> = audible.filter(is_news).cloned().collect();
+    all.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+    all.extend(ended.map(|alert| records::resolved(alert, now)));
+    all.truncate(ALERTS_MAX);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Severity::{Critical, Ok, Warning};
+    use crate::fixtures::down_alert;
+
+    #[test]
+    fn a_channel_hears_each_change_that_is_not_silenced_or_below_its_severity() {
+        let alert = |severity| Alert { severity, ..down_alert(1025) };
+        // Active and whether silenced; last notified; the channel's minimum; the message.
+        for (active, notified, minimum, expected) in [
+            (Some((Warning, false)), None, Warning, Some(Warning)),
+            (Some((Warning, false)), Some(Warning), Warning, None),
+            (Some((Warning, true)), None, Warning, None),
+            (Some((Warning, false)), None, Critical, None),
+            (Some((Critical, false)), Some(Warning), Warning, Some(Critical)),
+            (Some((Critical, true)), Some(Warning), Warning, None),
+            (Some((Warning, false)), Some(Critical), Critical, Some(Warning)),
+            (None, Some(Warning), Critical, Some(Ok)),
+            (None, None, Warning, None),
+        ] {
+            let id = alert(Ok).id;
+            let situation = active.map(|(severity, silenced)| (id.clone(), (alert(severity), silenced)));
+            let before = notified.map(|severity| (id, alert(severity))).into_iter().collect();
+            let found = news(&Arc::new(situation.into_iter().collect()), &before, minimum, 0);
+            assert_eq!(found.first().map(|it| it.severity), expected, "{active:?} {notified:?} {minimum:?}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Builds the [`View`], reading again only what may have changed.
+
+use crate::error::or_empty;
+use crate::records::{self, DELIVERY, Delivery};
+use crate::timeline::SECOND_NS;
+use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
+use cairn_admin::placement::{Layout, Placement};
+use cairn_client::LocalClient;
+use cairn_service::{Change, Changes, Handle, Local};
+use cairn_types::InodeId;
+use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Events that are read at first: while a server is down, and otherwise.
+const EVENTS_WHILE_DOWN: u64 = 10_000;
+const EVENTS_OTHERWISE: u64 = 256;
+/// The events that the [`Timeline`] reads.
+const CODES: [&str; 7] = ["MDS-4010", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
+/// After a change of volumes, their placements are read again, but at most this often for each page of volumes.
+const SCAN_PERIOD: Duration = Duration::from_secs(10);
+const VOLUMES_NAMED_MAX: usize = 3;
+
+/// The volumes that share a placement.
+struct Group {
+    placement: Placement,
+    count: u64,
+    names: Vec<String>,
+}
+
+/// Follows one cluster.
+#[derive(Default)]
+pub struct Observer {
+    view: Option<View>,
+    last_event: Option<u64>,
+    has_current_jobs: bool,
+    has_current_groups: bool,
+    groups: Vec<Group>,
+    next_scan: Option<Instant>,
+    /// Checks the placement of the first page of volumes only.
+    is_brief: bool,
+}
+
+impl Observer {
+    /// A single view, without figures.
+    pub async fn once(handle: &Handle) -> Result<View, cairn_service::Error> {
+        Ok(Self { is_brief: true, ..Self::default() }.look(handle, None).await?.clone())
+    }
+
+    /// Notes what must be read again. Returns true when the rules should run soon.
+    pub fn note(&mut self, changes: &Changes) -> bool {
+        let any = |test: fn(&Change) -> bool| changes.missed || changes.changes.iter().any(|(_, change)| test(change));
+        self.has_current_jobs &= !any(|change| matches!(change, Change::Job(_)));
+        self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
+        any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
+    }
+
+    /// The current view.
+    pub async fn look(&mut self, handle: &Handle, figures: Option<Figures>) -> Result<&View, cairn_service::Error> {
+        let mut observer = std::mem::take(self);
+        let work = async move |local: Local| observer.read(&local).await.map(|view| (observer, view));
+        let (observer, view) = handle.run(work).await.map_err(|error| match error {
+            Error::Service(error) => error,
+            other => cairn_export::Error::Failed(other.to_string()).into(),
+        })?;
+        *self = observer;
+        let deliveries = or_empty(records::by_name::<Delivery>(&handle.store(), DELIVERY).await)?;
+        let failing = deliveries.into_iter().filter(|(_, delivery)| delivery.failures > 0);
+        let failing_channels = failing.filter_map(|(name, it)| Some(FailingChannel { name, error: it.last_error? }));
+        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), figures, ..view }))
+    }
+
+    async fn read(&mut self, local: &Local) -> Result<View, Error> {
+        let client = &local.client;
+        let (mut events, mut jobs) = self.view.take().map(|old| (old.timeline.events, old.jobs)).unwrap_or_default();
+        let stat = cairn_admin::cluster::stat(client).await?;
+        let any_down =
+            !stat.mds_silent.is_empty() || stat.cs.iter().any(|cs| !cs.state.serves() && cs.state != CsState::Dropped);
+        let newer = match self.last_event {
+            Some(after) => events_after(client, after).await?,
+            None => newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
+        };
+        self.last_event = newer.last().map(|event| event.number).or(self.last_event);
+        events.extend(newer.into_iter().filter(|event| CODES.contains(&event.code.as_str())));
+        events.drain(..events.len().saturating_sub(EVENTS_WHILE_DOWN as usize));
+        if !std::mem::replace(&mut self.has_current_jobs, true) {
+            jobs = local.cluster.jobs(false).await?;
+        }
+        let (level, leader_level) = match client.call(MdsRequest::Levels).await? {
+            MdsReply::Levels { cluster, leader, .. } => (cluster, leader),
+            other => return Err(Error::unexpected(&other)),
+        };
+        let config = match client.call(MdsRequest::ConfigList).await? {
+            MdsReply::Pairs(pairs) => pairs,
+            other => return Err(Error::unexpected(&other)),
+        };
+        let number = |key: &str| config.iter().find(|(name, _)| name == key)?.1.parse::<u64>().ok();
+        let offline_after_ns = number("mds.wd.offline_tout").map(|seconds| seconds * SECOND_NS);
+        Ok(View {
+            shortfalls: self.shortfalls(client).await?,
+            timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, offline_after_ns },
+            recovery_hold: number("mds.recovery.hold") == Some(1),
+            stat,
+            jobs,
+            level,
+            leader_level,
+            failing_channels: Vec::new(),
+            figures: None,
+        })
+    }
+
+    async fn shortfalls(&mut self, client: &LocalClient) -> Result<Vec<Shortfall>, Error> {
+        if !self.has_current_groups && self.next_scan.is_none_or(|at| Instant::now() >= at) {
+            self.scan(client).await?;
+        }
+        let layout = Layout::fetch(client).await?;
+        let root = layout.shortfall(Placement::of_inode(client, InodeId::ROOT).await?);
+        let mut all: Vec<Shortfall> =
+            root.map(|why| Shortfall { why, root: true, volume_count: 0, volumes: Vec::new() }).into_iter().collect();
+        for (why, group) in self.groups.iter().filter_map(|group| Some((layout.shortfall(group.placement)?, group))) {
+            match all.iter_mut().find(|same| same.why == why) {
+                Some(same) => {
+                    same.volume_count += group.count;
+                    same.volumes.extend(group.names.iter().take(VOLUMES_NAMED_MAX - same.volumes.len()).cloned());
+                }
+                None => {
+                    all.push(Shortfall { why, root: false, volume_count: group.count, volumes: group.names.clone() })
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    async fn scan(&mut self, client: &LocalClient) -> Result<(), Error> {
+        let (mut groups, mut after, mut pages) = (BTreeMap::new(), String::new(), 0);
+        loop {
+            let (volumes, end) = match client.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await? {
+                MdsReply::Volumes { volumes, end } => (volumes, end),
+                other => return Err(Error::unexpected(&other)),
+            };
+            pages += 1;
+            for info in &volumes {
+                let key = (info.redundancy.replicas(), info.redundancy.minimum(), info.failure_domain as u8, info.tier);
+                let empty = || Group { placement: Placement::of_volume(info), count: 0, names: Vec::new() };
+                let group = groups.entry(key).or_insert_with(empty);
+                group.count += 1;
+                group.names.extend((group.names.len() < VOLUMES_NAMED_MAX).then(|| info.name.clone()));
+            }
+            match volumes.last() {
+                Some(last) if !end && !self.is_brief => after = last.name.clone(),
+                _ => break,
+            }
+        }
+        (self.groups, self.has_current_groups) = (groups.into_values().collect(), true);
+        self.next_scan = Some(Instant::now() + SCAN_PERIOD * pages);
+        Ok(())
+    }
+}
+
+async fn event_page(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<ClusterEvent>, Error> {
+    match client.call(MdsRequest::Events { after, limit }).await? {
+        MdsReply::Events(page) => Ok(page),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+async fn events_after(client: &LocalClient, mut after: u64) -> Result<Vec<ClusterEvent>, Error> {
+    let mut events = Vec::new();
+    loop {
+        let more = event_page(client, after, LIST_MAX as u32).await?;
+        let is_last = more.len() < LIST_MAX;
+        after = more.last().map_or(after, |event| event.number);
+        events.extend(more);
+        if is_last {
+            return Ok(events);
+        }
+    }
+}
+
+/// At least the newest `count` events, and at most twice as many, without reading a long log from its start.
+///
+/// # Errors
+/// Those of the metadata servers.
+pub async fn newest_events(client: &LocalClient, count: u64) -> Result<Vec<ClusterEvent>, Error> {
+    // An exponential search for a number within `count` of the last event.
+    let (mut reached, mut step, mut growing) = (0, count, true);
+    while step >= count.max(1) {
+        match event_page(client, reached + step, 1).await?.first() {
+            Some(event) => reached = event.number,
+            None => growing = false,
+        }
+        step = if growing { step * 2 } else { step / 2 };
+    }
+    events_after(client, reached.saturating_sub(count)).await
+}

@@ -1,0 +1,212 @@
+//! The operations that the command line and the REST API share.
+
+use crate::channel::{Channel, check_name};
+use crate::deliver::{self, Message};
+use crate::error::or_empty;
+use crate::observer::Observer;
+use crate::records::{self, ACTIVE, CHANNELS, DELIVERY, Delivery, HOLDS, Hold, LEADER_KEY, Presence, SILENCES};
+use crate::{
+    ActiveAlert, Alert, ChannelChange, ChannelInfo, ChannelKind, Error, Finding, NewSilence, RULES, Rule, RuleInfo,
+    Severity, Silence,
+};
+use cairn_service::{Batch, Handle, Store, Stored};
+use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+const SILENCES_MAX: usize = 1000;
+const CHANNELS_MAX: usize = 32;
+const HOLD_SECONDS_MAX: u64 = 30 * 86_400;
+
+/// The active alerts.
+#[derive(Clone, Debug, Serialize)]
+pub struct AlertList {
+    /// The most severe first.
+    pub alerts: Vec<ActiveAlert>,
+    /// False when no management instance evaluates the rules. The list then shows every condition that holds now,
+    /// whatever its hold time, and nothing is delivered.
+    pub monitored: bool,
+}
+
+impl AlertList {
+    /// The one alert that is known while the metadata servers do not answer this host.
+    pub fn of_outage(cluster: &str, reason: &str) -> Self {
+        let alert = crate::outage_alert(cluster, &cairn_client::cluster::host_name(), reason, crate::now());
+        Self { alerts: vec![ActiveAlert { alert, silenced: false }], monitored: false }
+    }
+}
+
+/// The outcome of a test message.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = ChannelTest)]
+pub struct TestOutcome {
+    /// True when the receiver accepted it.
+    pub delivered: bool,
+    /// Why it did not.
+    pub error: Option<String>,
+}
+
+/// The alerts, silences and channels of a cluster. Every method fails as [`Handle::call`] does.
+#[derive(Clone, Debug)]
+pub struct Alerts {
+    pub(crate) handle: Handle,
+    store: Store,
+}
+
+impl Alerts {
+    /// Works through this client.
+    pub fn new(handle: &Handle) -> Self {
+        Self { handle: handle.clone(), store: handle.store() }
+    }
+
+    /// The alerts that a management instance has raised; `None` when no instance leads.
+    pub(crate) async fn raised(&self) -> Result<Option<Vec<Alert>>, Error> {
+        if or_empty(self.store.get::<Presence>(LEADER_KEY).await)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(records::by_name(&self.store, ACTIVE).await?.into_values().collect()))
+    }
+
+    /// The active alerts.
+    pub async fn list(&self) -> Result<AlertList, Error> {
+        let (raised, now) = (self.raised().await?, crate::now());
+        let monitored = raised.is_some();
+        let mut alerts = match raised {
+            Some(alerts) => alerts,
+            None => {
+                let view = Observer::once(&self.handle).await?;
+                crate::evaluate(&view).into_iter().map(|condition| condition.into_alert(now, now)).collect()
+            }
+        };
+        alerts.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        let silences = self.silences().await?;
+        let mark = |alert| ActiveAlert { silenced: silences.iter().any(|it| it.covers(&alert, now)), alert };
+        Ok(AlertList { alerts: alerts.into_iter().map(mark).collect(), monitored })
+    }
+
+    /// All rules with the hold times that apply in this cluster.
+    pub async fn catalogue(&self) -> Result<Vec<RuleInfo>, Error> {
+        let holds = or_empty(records::by_name::<Hold>(&self.store, HOLDS).await)?;
+        Ok(RULES.iter().map(|rule| rule.info(holds.get(rule.name).map(|hold| hold.seconds))).collect())
+    }
+
+    /// Sets the hold time of a rule, or restores its default.
+    pub async fn set_hold(&self, name: &str, seconds: Option<u64>) -> Result<RuleInfo, Error> {
+        let unknown = || Error::NotFound(format!("`{name}` is not an alert rule; `cairn alert catalogue` lists them"));
+        let (rule, key) = (Rule::named(name).ok_or_else(unknown)?, format!("{HOLDS}{name}"));
+        let batch = match seconds {
+            Some(seconds @ ..=HOLD_SECONDS_MAX) => Batch::new().put(key, &Hold { seconds }),
+            Some(_) => return Err(Error::Invalid("a hold time is at most 30 days".to_owned())),
+            None => Batch::new().delete(key),
+        };
+        self.store.commit(batch).await?;
+        Ok(rule.info(seconds))
+    }
+
+    /// The silences that have not ended, the oldest first.
+    pub async fn silences(&self) -> Result<Vec<Silence>, Error> {
+        let (all, now) = (or_empty(self.store.list::<Silence>(SILENCES).await)?, crate::now());
+        let mut all: Vec<Silence> = all.into_iter().map(|it| it.value).filter(|it| now < it.until).collect();
+        all.sort_by_key(|silence| silence.created);
+        Ok(all)
+    }
+
+    /// Creates a silence.
+    pub async fn silence(&self, request: NewSilence, created_by: &str) -> Result<Silence, Error> {
+        let silence = Silence::new(request, crate::random_id(), created_by, crate::now())?;
+        let all = self.store.list::<Silence>(SILENCES).await?;
+        let (ended, current): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.value.until <= silence.created);
+        if current.len() >= SILENCES_MAX {
+            return Err(Error::Refused(format!("a cluster has at most {SILENCES_MAX} silences")));
+        }
+        let batch = ended.into_iter().take(TRANSACTION_ITEMS_MAX - 1).fold(Batch::new(), |all, it| all.delete(it.key));
+        let key = format!("{SILENCES}{}", silence.id);
+        self.store.commit(batch.expect(&key, 0).put(&key, &silence)).await?;
+        Ok(silence)
+    }
+
+    /// Ends a silence.
+    pub async fn unsilence(&self, id: &str) -> Result<(), Error> {
+        if !self.silences().await?.iter().any(|silence| silence.id == id) {
+            return Err(Error::NotFound(format!("silence `{id}` does not exist or has ended")));
+        }
+        self.store.commit(Batch::new().delete(format!("{SILENCES}{id}"))).await?;
+        Ok(())
+    }
+
+    /// All channels, by name.
+    pub async fn channels(&self) -> Result<Vec<ChannelInfo>, Error> {
+        let channels: BTreeMap<String, Channel> = or_empty(records::by_name(&self.store, CHANNELS).await)?;
+        let mut deliveries: BTreeMap<String, Delivery> = or_empty(records::by_name(&self.store, DELIVERY).await)?;
+        Ok(channels.iter().map(|(name, it)| it.info(deliveries.remove(name).unwrap_or_default())).collect())
+    }
+
+    async fn channel(&self, name: &str) -> Result<Stored<Channel>, Error> {
+        let found = if check_name(name).is_ok() { self.store.get(&format!("{CHANNELS}{name}")).await? } else { None };
+        found.ok_or_else(|| Error::NotFound(format!("channel `{name}` does not exist")))
+    }
+
+    /// Creates a channel. It is told of the alerts that are active.
+    pub async fn add_channel(
+        &self,
+        name: &str,
+        kind: ChannelKind,
+        settings: ChannelChange,
+    ) -> Result<ChannelInfo, Error> {
+        let (channel, key) = (Channel::new(name, kind, settings)?, format!("{CHANNELS}{name}"));
+        if self.store.list::<Presence>(CHANNELS).await?.len() >= CHANNELS_MAX {
+            return Err(Error::Refused(format!("a cluster has at most {CHANNELS_MAX} channels")));
+        }
+        match self.store.commit(Batch::new().expect(&key, 0).put(&key, &channel)).await {
+            Err(cairn_service::Error::Conflict { .. }) => {
+                Err(Error::Exists(format!("channel `{name}` exists already")))
+            }
+            outcome => Ok(outcome.map(|_| channel.info(Delivery::default()))?),
+        }
+    }
+
+    /// Changes a channel.
+    pub async fn change_channel(&self, name: &str, change: ChannelChange) -> Result<ChannelInfo, Error> {
+        let old = self.channel(name).await?;
+        let new = old.value.changed(change)?;
+        let key = format!("{DELIVERY}{name}");
+        let mut delivery = self.store.get::<Delivery>(&key).await?.map(|it| it.value).unwrap_or_default();
+        let mut batch = Batch::new().expect(&old.key, old.revision).put(&old.key, &new);
+        if !new.enabled && delivery.failures > 0 {
+            // Nobody retries for a disabled channel, so nobody else would end its failure.
+            delivery = Delivery { sending: false, failures: 0, ..delivery };
+            batch = batch.put(key, &delivery);
+        }
+        self.store.commit(batch).await?;
+        Ok(new.info(delivery))
+    }
+
+    /// Deletes a channel and its delivery state.
+    pub async fn remove_channel(&self, name: &str) -> Result<(), Error> {
+        let channel = self.channel(name).await?;
+        self.store.commit(Batch::new().delete(channel.key).delete(format!("{DELIVERY}{name}"))).await?;
+        for part in self.store.list::<Presence>(&records::notified_prefix(name)).await?.chunks(TRANSACTION_ITEMS_MAX) {
+            self.store.commit(part.iter().fold(Batch::new(), |batch, it| batch.delete(&it.key))).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a test message from this process, even if the channel is disabled.
+    pub async fn test_channel(&self, cluster: &str, name: &str) -> Result<TestOutcome, Error> {
+        let (channel, now) = (self.channel(name).await?.value, crate::now());
+        let alert = Alert {
+            id: format!("test:{}", crate::random_id()),
+            rule: "test".to_owned(),
+            severity: Severity::Ok,
+            subject: crate::Subject::Channel(name.to_owned()).to_string(),
+            host: None,
+            summary: format!("Test of channel {name} from {}", cairn_client::cluster::host_name()),
+            since: now,
+            changed: now,
+            explanation: Finding::new(Severity::Ok, "An operator sent a test message.", "No action is needed."),
+        };
+        let error = deliver::send(&channel, Message::new(cluster, name, vec![alert])).await.err();
+        Ok(TestOutcome { delivered: error.is_none(), error })
+    }
+}

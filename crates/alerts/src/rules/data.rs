@@ -1,0 +1,197 @@
+//! Rules about redundancy, repair and space.
+
+use super::Condition;
+use crate::Severity::{Critical, SuperCritical, Warning};
+use crate::finding::count;
+use crate::{Finding, Severity, Shortfall, View};
+use cairn_wire::mds::CsInfo;
+
+/// Servers that one finding names.
+const NAMED_MAX: usize = 4;
+/// The same thresholds as the events MDS-3002 and MDS-3003.
+const FILL_WARNING_PERCENT: u64 = 80;
+const FILL_CRITICAL_PERCENT: u64 = 95;
+
+/// A sentence that names the chunk servers that are down, or nothing.
+fn down_sentence(view: &View) -> String {
+    let name = |cs: &CsInfo| format!("{} on {}", cs.cs, cs.location.host_name);
+    let names: Vec<String> = view.down_servers().take(NAMED_MAX).map(name).collect();
+    match view.down_servers().count() - names.len() {
+        _ if names.is_empty() => String::new(),
+        0 => format!(" Down: {}.", names.join(", ")),
+        more => format!(" Down: {} and {more} more.", names.join(", ")),
+    }
+}
+
+fn bring_back(view: &View, finding: Finding) -> Finding {
+    let explain = |it: Finding, cs: &CsInfo| {
+        it.run(format!("cairn explain {}", cs.cs.0), format!("See how to bring {} back", cs.cs))
+    };
+    view.down_servers().take(NAMED_MAX).fold(finding, explain)
+}
+
+pub(super) fn add_space(finding: Finding) -> Finding {
+    finding
+        .run("cairn volume list", "Look for volumes to delete")
+        .run("cairn snapshot list", "Look for snapshots to delete")
+        .run("cairn make-cs -r DIRECTORY", "Add a chunk server on a new disk, then start it")
+}
+
+pub(super) fn offline(view: &View) -> Vec<Condition> {
+    if view.stat.chunks.offline == 0 {
+        return Vec::new();
+    }
+    let chunks = count(view.stat.chunks.offline, "chunk");
+    let finding = match view.down_servers().next() {
+        Some(cs) => {
+            let cause = format!("No current replica of {chunks} is reachable.{}", down_sentence(view));
+            let effect = "Reads and writes of these chunks wait until a server with a current replica returns.";
+            bring_back(view, Finding::new(SuperCritical, cause, effect))
+                .run(format!("cairn rm-cs {} -f --dry-run", cs.cs.0), "List the affected files and volumes")
+        }
+        None => Finding::new(
+            SuperCritical,
+            format!("No server is down, so the last replicas of {chunks} were lost or declared lost."),
+            "I/O to these chunks fails. Delete the affected files and volumes, or discard the lost ranges, and restore \
+             them from a backup.",
+        )
+        .run("cairn get-event --code MDS-4014", "Show what was declared lost")
+        .run("cairn get-event --code MDS-5050", "Show when chunks went offline"),
+    };
+    Condition::of_cluster(format!("Reads and writes are waiting on {chunks}"), finding)
+}
+
+pub(super) fn blocked(view: &View) -> Vec<Condition> {
+    if view.stat.chunks.blocked == 0 {
+        return Vec::new();
+    }
+    let chunks = count(view.stat.chunks.blocked, "chunk");
+    let cause = format!("The number of current replicas is below the minimum for {chunks}.{}", down_sentence(view));
+    let effect = match (&view.stat.brake, &view.stat.stuck) {
+        (Some(why), _) | (_, Some(why)) => format!("Writes to these chunks wait, and repair cannot proceed: {why}."),
+        _ => "Writes to these chunks wait, and reads continue. They are repaired before all others.".to_owned(),
+    };
+    let finding = bring_back(view, Finding::new(SuperCritical, cause, effect)).run("cairn stat", "Follow the repair");
+    Condition::of_cluster(format!("Writes are waiting on {chunks}"), finding)
+}
+
+pub(super) fn degraded(view: &View) -> Vec<Condition> {
+    let lacking = view.stat.chunks.degraded + view.stat.chunks.urgent;
+    if lacking == 0 {
+        return Vec::new();
+    }
+    let chunks = count(lacking, "chunk");
+    let cause = format!("The number of replicas is below the configured one for {chunks}.{}", down_sentence(view));
+    let repair = if view.stat.chunks.replicating > 0 { "Repair is in progress." } else { "Repair is not running." };
+    let effect = format!("I/O continues, but these chunks survive fewer failures. {repair}");
+    let finding = bring_back(view, Finding::new(Warning, cause, effect)).run("cairn stat", "Follow the repair");
+    Condition::of_cluster(format!("Redundancy is reduced for {chunks}"), finding)
+}
+
+pub(super) fn damaged(view: &View) -> Vec<Condition> {
+    if view.stat.damaged == 0 {
+        return Vec::new();
+    }
+    let replicas = count(view.stat.damaged, "replica");
+    let finding = Finding::new(
+        Warning,
+        format!("Blocks of {replicas} failed their checksum, and no replacement is complete."),
+        "Reads use other replicas. A block that is corrupt in every replica fails with EIO until it is overwritten.",
+    )
+    .run("cairn get-event --code MDS-5001", "List the corrupt blocks and their servers")
+    .run("cairn get-event --code MDS-5011", "List the blocks that have no good replica");
+    Condition::of_cluster(format!("Corrupt blocks in {replicas}"), finding)
+}
+
+pub(super) fn suspended(view: &View) -> Vec<Condition> {
+    let Some(why) = &view.stat.brake else { return Vec::new() };
+    let finding = Finding::new(
+        Critical,
+        format!("Too many servers are offline: {why}. An outage of this size is usually a network failure."),
+        "No replica is rebuilt. I/O continues on chunks that have enough replicas.",
+    );
+    let key =
+        if why.contains("max_offline_cs_hosts") { "mds.wd.max_offline_cs_hosts" } else { "mds.wd.max_offline_cs" };
+    let finding = bring_back(view, finding)
+        .run(format!("cairn set-config {key}=NUMBER"), "If the servers are permanently lost, raise the limit");
+    Condition::of_cluster("Automatic repair is suspended", finding)
+}
+
+pub(super) fn stuck(view: &View) -> Vec<Condition> {
+    let Some(why) = view.stat.stuck.as_ref().filter(|_| view.stat.brake.is_none()) else { return Vec::new() };
+    let finding = Finding::new(
+        Warning,
+        format!("Chunks that lack replicas cannot get new ones: {why}.{}", down_sentence(view)),
+        "These chunks stay degraded until a server returns or is added.",
+    );
+    let finding = bring_back(view, finding)
+        .run("cairn make-cs -r DIRECTORY", "Add a chunk server in another failure domain, then start it");
+    Condition::of_cluster("Repair cannot proceed", finding)
+}
+
+pub(super) fn allocation(view: &View) -> Vec<Condition> {
+    let Some(event) = view.timeline.allocation_failure() else { return Vec::new() };
+    let finding = Finding::new(
+        Critical,
+        format!("A chunk could not be placed: {}.", event.text),
+        "Writes that need space wait on mounts and fail with ENOSPC on block volumes. Reads and deletes continue.",
+    )
+    .run("cairn stat", "Compare the free space and the active hosts with the replica count");
+    Condition::of_cluster("Writes that need space are waiting or failing", add_space(bring_back(view, finding)))
+}
+
+pub(super) fn placement(view: &View) -> Vec<Condition> {
+    let sentence = |it: &Shortfall| {
+        let mut names: Vec<String> = it.root.then(|| "the root directory".to_owned()).into_iter().collect();
+        names.extend(it.volumes.iter().map(|name| format!("volume {name}")));
+        if let more @ 1.. = it.volume_count.saturating_sub(it.volumes.len() as u64) {
+            names.push(count(more, "more volume"));
+        }
+        format!("For {}, {}.", names.join(", "), it.why)
+    };
+    if view.shortfalls.is_empty() || view.servers().next().is_none() {
+        return Vec::new();
+    }
+    let cause: Vec<String> = view.shortfalls.iter().take(NAMED_MAX).map(sentence).collect();
+    let finding = Finding::new(Warning, cause.join(" "), "The data does not get the redundancy that was configured.")
+        .run("cairn make-cs -r DIRECTORY", "Add a chunk server in another failure domain, then start it")
+        .run("cairn volume set VOLUME replicas=NUMBER", "Or lower the replica count of a volume")
+        .run("cairn set-attr -p / replicas=NUMBER", "Or lower the default for new files and volumes");
+    Condition::of_cluster("The cluster has too few failure domains", finding)
+}
+
+/// The severity and the percentage of something that is filling up.
+fn fill(used: u64, capacity: u64) -> Option<(Severity, u64)> {
+    match (u128::from(used) * 100).checked_div(u128::from(capacity))? as u64 {
+        percent @ FILL_CRITICAL_PERCENT.. => Some((Critical, percent)),
+        percent @ FILL_WARNING_PERCENT.. => Some((Warning, percent)),
+        _ => None,
+    }
+}
+
+pub(super) fn cluster_full(view: &View) -> Vec<Condition> {
+    let Some((severity, percent)) = fill(view.stat.used, view.stat.capacity) else { return Vec::new() };
+    let finding = Finding::new(
+        severity,
+        format!("{percent}% of {} raw capacity is used.", cairn_types::format_size(view.stat.capacity)),
+        "There may be too little space to rebuild a failed server. When the cluster is full, writes that need space \
+         wait or fail.",
+    );
+    Condition::of_cluster(format!("The cluster is {percent}% full"), add_space(finding))
+}
+
+pub(super) fn server_full(view: &View) -> Vec<Condition> {
+    let condition = |cs: &CsInfo| {
+        let (severity, percent) = fill(cs.stats.used, cs.stats.capacity)?;
+        let capacity = cairn_types::format_size(cs.stats.capacity);
+        let finding = Finding::new(
+            severity,
+            format!("{percent}% of the {capacity} of {} in tier {} is used.", cs.cs, cs.tier),
+            "A full server gets no new chunks, and writes wait while its growing replicas move to other servers. \
+             Rebalancing relieves it if its tier has emptier servers in suitable failure domains.",
+        )
+        .run("cairn get-event --code MDS-5042", "See whether failure domains prevent rebalancing");
+        Some(Condition::of_server(cs, &format!("is {percent}% full"), add_space(finding)))
+    };
+    view.servers().filter_map(condition).collect()
+}

@@ -1,0 +1,235 @@
+//! The catalogue of alert rules. Each rule is a pure function of a [`View`].
+
+mod data;
+mod performance;
+mod servers;
+mod upkeep;
+
+use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
+use crate::{Alert, Finding, Severity, Subject, View};
+use cairn_wire::mds::CsInfo;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+pub(crate) use upkeep::{failed_job, is_same_work};
+
+/// The rule that no [`View`] can show, because there is none without the metadata servers.
+pub(crate) const OUTAGE: &str = "metadata-unavailable";
+
+const MINUTE: u64 = 60;
+
+/// An alert rule.
+pub struct Rule {
+    /// Its name, which never changes.
+    pub name: &'static str,
+    /// The severities that its alerts can have.
+    pub severities: &'static [Severity],
+    /// How long a condition must last before it becomes an alert, unless an operator has set another time.
+    pub hold_seconds: u64,
+    /// When it applies.
+    pub description: &'static str,
+    check: Check,
+}
+
+enum Check {
+    State(fn(&View) -> Vec<Condition>),
+    Figures(fn(&View, &crate::Figures) -> Vec<Condition>),
+    Outage,
+}
+
+/// A rule as the catalogue lists it.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct RuleInfo {
+    /// Its name.
+    pub name: String,
+    /// The severities that its alerts can have.
+    pub severities: Vec<Severity>,
+    /// How long a condition must last before it becomes an alert.
+    pub hold_seconds: u64,
+    /// The hold time unless an operator sets another.
+    pub default_hold_seconds: u64,
+    /// When it applies.
+    pub description: String,
+}
+
+/// Something that a rule finds wrong.
+#[derive(Clone, Debug)]
+pub struct Condition {
+    /// Name of the rule.
+    pub rule: &'static str,
+    /// What it is about.
+    pub subject: Subject,
+    /// Host name of a chunk server.
+    pub host: Option<String>,
+    /// What is wrong, in one line.
+    pub summary: String,
+    /// Severity, cause, effect and remedies.
+    pub finding: Finding,
+}
+
+impl Condition {
+    fn new(subject: Subject, summary: impl Into<String>, finding: Finding) -> Self {
+        Self { rule: "", subject, host: None, summary: summary.into(), finding }
+    }
+
+    fn of_cluster(summary: impl Into<String>, finding: Finding) -> Vec<Self> {
+        vec![Self::new(Subject::Cluster, summary, finding)]
+    }
+
+    fn of_server(cs: &CsInfo, predicate: &str, finding: Finding) -> Self {
+        let summary = format!("{} on {} {predicate}", cs.cs, cs.location.host_name);
+        Self { host: Some(cs.location.host_name.clone()), ..Self::new(Subject::ChunkServer(cs.cs), summary, finding) }
+    }
+
+    /// The id of its alert.
+    pub fn id(&self) -> String {
+        self.subject.alert_id(self.rule)
+    }
+
+    pub(crate) fn into_alert(self, since: u64, changed: u64) -> Alert {
+        Alert {
+            id: self.id(),
+            rule: self.rule.to_owned(),
+            severity: self.finding.severity,
+            subject: self.subject.to_string(),
+            host: self.host,
+            summary: self.summary,
+            since,
+            changed,
+            explanation: self.finding,
+        }
+    }
+}
+
+impl Rule {
+    /// The rule with this name.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        RULES.iter().find(|rule| rule.name == name)
+    }
+
+    /// Its entry in the catalogue, with the hold time that an operator has set, if any.
+    pub fn info(&self, hold_seconds: Option<u64>) -> RuleInfo {
+        RuleInfo {
+            name: self.name.to_owned(),
+            severities: self.severities.to_vec(),
+            hold_seconds: hold_seconds.unwrap_or(self.hold_seconds),
+            default_hold_seconds: self.hold_seconds,
+            description: self.description.to_owned(),
+        }
+    }
+
+    pub(crate) fn needs_figures(&self) -> bool {
+        matches!(self.check, Check::Figures(_))
+    }
+}
+
+/// The conditions that hold in `view`, the most severe first.
+pub fn evaluate(view: &View) -> Vec<Condition> {
+    let mut all = Vec::new();
+    for rule in RULES {
+        let found = match (&rule.check, &view.figures) {
+            (Check::State(check), _) => check(view),
+            (Check::Figures(check), Some(figures)) => check(view, figures),
+            (Check::Figures(_), None) | (Check::Outage, _) => Vec::new(),
+        };
+        let complete =
+            |it: Condition| Condition { rule: rule.name, finding: it.finding.for_cluster(&view.stat.name), ..it };
+        all.extend(found.into_iter().map(complete));
+    }
+    all.sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
+    all
+}
+
+/// The alert for metadata servers that have not answered `observer`, a host name, since a time.
+pub fn outage_alert(cluster: &str, observer: &str, reason: &str, since: u64) -> Alert {
+    let finding = Finding::new(
+        SuperCritical,
+        format!("A majority of the metadata servers is down, or {observer} cannot reach them ({reason})."),
+        "Without a quorum, I/O to allocated chunks of open volumes continues. Opening, creating, resizing, repair and \
+         all other alerts wait. Everything resumes when a quorum returns.",
+    )
+    .run("cairn stat", "Show which metadata servers respond. Try it on another host too, to rule out the network")
+    .run("systemctl status 'cairn-mdsd@*'", "On each metadata server host, see whether the server runs")
+    .run("journalctl -u 'cairn-mdsd@*' -n 50", "On those hosts, read why it stopped")
+    .run("systemctl start cairn-mdsd.target", "On those hosts, start it")
+    .run("cairn recover-metadata --help", "Only if a majority of their directories is permanently lost");
+    let summary = format!("The metadata servers do not answer {observer}");
+    let condition = Condition::new(Subject::Cluster, summary, finding.for_cluster(cluster));
+    Condition { rule: OUTAGE, ..condition }.into_alert(since, since)
+}
+
+const fn rule(
+    name: &'static str,
+    severities: &'static [Severity],
+    hold_seconds: u64,
+    check: Check,
+    description: &'static str,
+) -> Rule {
+    Rule { name, severities, hold_seconds, description, check }
+}
+
+/// All rules.
+#[rustfmt::skip]
+pub static RULES: &[Rule] = &[
+    rule(OUTAGE, &[SuperCritical], 20, Check::Outage,
+        "The metadata servers have no quorum or cannot be reached."),
+    rule("chunks-offline", &[SuperCritical], 10, Check::State(data::offline),
+        "Some chunks have no reachable current replica, so their reads and writes wait."),
+    rule("writes-blocked", &[SuperCritical], 10, Check::State(data::blocked),
+        "Some chunks have fewer replicas than the minimum, so their writes wait."),
+    rule("io-latency", &[SuperCritical], MINUTE, Check::Figures(performance::io_latency),
+        "Reads or writes take more than 1 second on average across the cluster."),
+    rule("allocation-failing", &[Critical], 5, Check::State(data::allocation),
+        "A new chunk could not be placed within the last 75 seconds."),
+    rule("repair-suspended", &[Critical], 10, Check::State(data::suspended),
+        "Automatic repair is suspended because too many servers are offline."),
+    rule("chunk-server-down", &[Warning, Critical], 30, Check::State(servers::down),
+        "A chunk server is unreachable. Critical once it is offline or its disk has failed."),
+    rule("metadata-server-down", &[Warning, Critical], 30, Check::State(servers::mds_down),
+        "A metadata server is stopped or unreachable. Critical if one more failure would end the quorum."),
+    rule("metadata-disk-full", &[Warning, Critical], 10, Check::State(servers::mds_full),
+        "A metadata server is low on disk space. Critical if no majority has free space."),
+    rule("disk-errors", &[Warning, Critical], 5, Check::State(servers::disk_errors),
+        "A chunk server has a disk flag. Critical for any flag but a checksum error."),
+    rule("cluster-full", &[Warning, Critical], MINUTE, Check::State(data::cluster_full),
+        "The cluster is 80% full. Critical at 95%."),
+    rule("chunk-server-full", &[Warning, Critical], MINUTE, Check::State(data::server_full),
+        "A chunk server is 80% full. Critical at 95%."),
+    rule("space-forecast", &[Warning], 60 * MINUTE, Check::Figures(performance::forecast),
+        "At its current growth, the cluster will be full within 14 days."),
+    rule("repair-stuck", &[Warning], MINUTE, Check::State(data::stuck),
+        "Chunks lack replicas, and there is no place to rebuild them."),
+    rule("chunks-degraded", &[Warning], 30 * MINUTE, Check::State(data::degraded),
+        "Some chunks have fewer replicas than configured."),
+    rule("replicas-damaged", &[Warning], 5 * MINUTE, Check::State(data::damaged),
+        "Replicas with corrupt blocks have not been replaced."),
+    rule("placement-unmet", &[Warning], 5 * MINUTE, Check::State(data::placement),
+        "The root directory or a volume needs more failure domains than the cluster has."),
+    rule("no-chunk-servers", &[Warning], 5 * MINUTE, Check::State(servers::none),
+        "The cluster has no chunk server."),
+    rule("chunk-server-flapping", &[Warning], 5, Check::State(servers::flapping),
+        "A chunk server keeps disconnecting and returning."),
+    rule("metadata-server-lagging", &[Warning], 2 * MINUTE, Check::State(servers::mds_lagging),
+        "A metadata server responds, but is stale or resynchronizing."),
+    rule("disk-slow", &[Warning], 5 * MINUTE, Check::Figures(performance::slow_disks),
+        "Reads or writes of a chunk server take more than 200 milliseconds on average."),
+    rule("drain-stalled", &[Warning], 5 * MINUTE, Check::State(upkeep::drain),
+        "A chunk server is being removed, but no replica is being copied."),
+    rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),
+        "Jobs are waiting, and no agent is running."),
+    rule("job-failed", &[Warning], 5, Check::State(upkeep::jobs),
+        "A job of the last 7 days has failed and was not retried."),
+    rule("recovery-hold", &[Warning], 60 * MINUTE, Check::State(upkeep::recovery_hold),
+        "The hold that a metadata recovery sets is still in place."),
+    rule("upgrade-unfinished", &[Warning], 24 * 60 * MINUTE, Check::State(upkeep::upgrade),
+        "The metadata leader runs a newer release, and the upgrade is not finalized."),
+    rule("channel-failing", &[Warning], 5 * MINUTE, Check::State(upkeep::channels),
+        "Messages to a channel cannot be delivered."),
+    rule("health-unknown", &[Unknown], 30, Check::State(servers::health_unknown),
+        "The metadata leader has not heard from every chunk server since its election."),
+    rule("metrics-missing", &[Unknown], 2 * MINUTE, Check::Figures(performance::missing),
+        "A chunk server is in service, but reports no metrics while others do."),
+];
+
+#[cfg(test)]
+mod tests;

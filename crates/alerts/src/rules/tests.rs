@@ -1,0 +1,132 @@
+use super::*;
+use crate::fixtures::view;
+use crate::{FailingChannel, Figures, Latency, Shortfall};
+use cairn_types::{CsId, LayerId, Level, MdsId};
+use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
+use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsLag};
+
+fn event(view: &mut View, second: u64, code: &str, text: &str) {
+    let (wall_ns, severity) = (second * 1_000_000_000, cairn_wire::mds::Severity::Warning);
+    view.timeline.events.push(ClusterEvent { number: second, wall_ns, severity, code: code.into(), text: text.into() });
+}
+
+fn job(view: &mut View, state: JobState) {
+    let id = view.jobs.len() as u64 + 1;
+    let (kind, subject) = (JobKind::Merge { layer: LayerId(5), may_freeze: id == 1 }, "vm1".to_owned());
+    view.jobs.push(JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 });
+}
+
+fn figures(view: &mut View) -> &mut Figures {
+    let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
+    view.figures.insert(Figures { disks, ..Figures::default() })
+}
+
+fn ill(view: &mut View, ids: &[u64], no_room: bool, lag: MdsLag) {
+    view.stat.mds_ill.extend(ids.iter().map(|id| (MdsId(*id), MdsCondition { no_room, lag })));
+}
+
+/// A change to a healthy cluster, and the alerts that follow.
+type Case = (fn(&mut View), &'static str);
+
+#[rustfmt::skip]
+const CASES: &[Case] = &[
+    (|_| {}, ""),
+    (|v| { figures(v); }, ""),
+    (|v| v.stat.chunks.offline = 1, "chunks-offline SUPER-CRITICAL"),
+    (|v| v.stat.chunks.blocked = 1, "writes-blocked SUPER-CRITICAL"),
+    (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),
+    (|v| v.stat.damaged = 1, "replicas-damaged WARNING"),
+    (|v| event(v, 990, "MDS-3001", "no space"), "allocation-failing CRITICAL"),
+    (|v| event(v, 900, "MDS-3001", "no space"), ""),
+    (|v| v.stat.stuck = Some("why".into()), "repair-stuck WARNING"),
+    (|v| (v.stat.brake, v.stat.stuck) = (Some("why".into()), Some("why".into())), "repair-suspended CRITICAL"),
+    (|v| (v.stat.cs[0].state, v.stat.chunks.standby) = (CsState::Inactive, 7), "chunk-server-down:1025 WARNING"),
+    (|v| v.stat.cs[0].state = CsState::Offline, "chunk-server-down:1025 CRITICAL"),
+    (|v| v.stat.cs[0].state = CsState::Failed, "chunk-server-down:1025 CRITICAL"),
+    (|v| (v.stat.cs[0].state, v.stat.cs[0].stats.flags) = (CsState::Dropped, CsFlags::BROKEN), ""),
+    (|v| v.stat.cs[0].stats.flags = CsFlags::DAMAGED, "disk-errors:1025 WARNING"),
+    (|v| v.stat.cs[0].stats.flags = CsFlags::TIMEOUT, "disk-errors:1025 CRITICAL"),
+    (|v| event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping"), "chunk-server-flapping:1026 WARNING"),
+    (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
+    (|v| v.stat.cs.clear(), "no-chunk-servers WARNING"),
+    (|v| v.stat.mds_silent = vec![MdsId(2)], "metadata-server-down:2 CRITICAL"),
+    (|v| { v.stat.mds[1].voter = false; ill(v, &[2], false, MdsLag::Stopped) }, "metadata-server-down:2 WARNING"),
+    (|v| ill(v, &[2], false, MdsLag::Resync), "metadata-server-lagging:2 WARNING"),
+    (|v| ill(v, &[2], true, MdsLag::None), "metadata-disk-full:2 WARNING"),
+    (|v| ill(v, &[2, 3], true, MdsLag::None), "metadata-disk-full:2 CRITICAL, metadata-disk-full:3 CRITICAL"),
+    (|v| v.stat.used = 3199, ""),
+    (|v| v.stat.used = 3200, "cluster-full WARNING"),
+    (|v| v.stat.used = 3800, "cluster-full CRITICAL"),
+    (|v| v.stat.cs[0].stats.used = 800, "chunk-server-full:1025 WARNING"),
+    (|v| v.stat.cs[0].stats.used = 950, "chunk-server-full:1025 CRITICAL"),
+    (|v| v.stat.cs[0].stats.capacity = 0, ""),
+    (|v| v.shortfalls.push(Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }),
+        "placement-unmet WARNING"),
+    (|v| v.stat.cs[0].state = CsState::Draining, "drain-stalled:1025 WARNING"),
+    (|v| (v.stat.cs[0].state, v.stat.chunks.replicating) = (CsState::Draining, 1), ""),
+    (|v| job(v, JobState::Queued), "agent-missing WARNING"),
+    (|v| job(v, JobState::Failed), "job-failed:1 WARNING"),
+    (|v| { job(v, JobState::Failed); job(v, JobState::Done) }, ""),
+    (|v| { job(v, JobState::Failed); v.timeline.now_ns *= 1000 }, ""),
+    (|v| v.recovery_hold = true, "recovery-hold WARNING"),
+    (|v| v.level = Level::OLDEST_PEER, "upgrade-unfinished WARNING"),
+    (|v| v.failing_channels.push(FailingChannel { name: "a".into(), error: "b".into() }), "channel-failing:a WARNING"),
+    (|v| v.stat.health = ClusterHealth::Unknown, "health-unknown UNKNOWN"),
+    (|v| figures(v).cluster.write_us = 1.5e6, "io-latency SUPER-CRITICAL"),
+    (|v| figures(v).disks.get_mut(&CsId(1026)).unwrap().read_us = 3e5, "disk-slow:1026 WARNING"),
+    (|v| { figures(v).disks.remove(&CsId(1026)); }, "metrics-missing:1026 UNKNOWN"),
+    (|v| figures(v).full_at = Some(10 * 86_400), "space-forecast WARNING"),
+    (|v| figures(v).full_at = Some(20 * 86_400), ""),
+];
+
+fn conditions(change: impl FnOnce(&mut View)) -> Vec<Condition> {
+    let mut view = view();
+    change(&mut view);
+    evaluate(&view)
+}
+
+#[test]
+fn each_state_raises_exactly_its_alerts() {
+    for (index, (change, expected)) in CASES.iter().enumerate() {
+        let name = |it: &Condition| format!("{} {}", it.id(), it.finding.severity.label());
+        assert_eq!(conditions(change).iter().map(name).collect::<Vec<_>>().join(", "), *expected, "case {index}");
+    }
+}
+
+#[test]
+fn the_catalogue_lists_the_severities_that_each_rule_raises() {
+    let all: Vec<Condition> = CASES.iter().flat_map(|(change, _)| conditions(change)).collect();
+    assert!(all.iter().all(|condition| !condition.finding.commands.is_empty()));
+    for rule in RULES.iter().filter(|rule| rule.name != OUTAGE) {
+        let seen: std::collections::BTreeSet<_> =
+            all.iter().filter(|it| it.rule == rule.name).map(|it| it.finding.severity).collect();
+        assert_eq!(Vec::from_iter(seen), rule.severities, "{}", rule.name);
+    }
+}
+
+#[test]
+fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
+    let finding = |neighbor: CsState| {
+        let mut found = conditions(|view| {
+            view.stat.cs[1].location = view.stat.cs[0].location.clone();
+            (view.stat.cs[0].state, view.stat.cs[1].state) = (CsState::Inactive, neighbor);
+            event(view, 900, "MON-4013", "CS#1025 on node0 was stopped");
+        });
+        found.remove(0).finding
+    };
+    let alone = finding(CsState::Active);
+    assert!(alone.cause.contains("was stopped and has been down since 1970-01-01 00:15:00 UTC"), "{alone:?}");
+    assert!(alone.cause.contains("suspect the process") && alone.effect.contains("1970-01-01 00:20:00"), "{alone:?}");
+    assert!(finding(CsState::Inactive).cause.contains("suspect the host"));
+}
+
+#[test]
+fn each_disk_flag_has_its_own_remedy() {
+    for ((flag, letter, _), remedy) in
+        CsFlags::ALL.into_iter().zip(["replace-cs 1025", "doctor cs", "journalctl -k", "lsblk"])
+    {
+        let finding = conditions(|view| view.stat.cs[0].stats.flags = flag).remove(0).finding;
+        assert!(finding.cause.contains(&format!("(flag {letter})")), "{finding:?}");
+        assert!(finding.commands.iter().any(|it| it.command.contains(remedy)), "{finding:?}");
+    }
+}

@@ -1,0 +1,92 @@
+//! What the rules see of a cluster.
+
+use crate::Timeline;
+use cairn_types::{CsId, Level, MdsId};
+use cairn_wire::mds::jobs::JobInfo;
+use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsCondition, MdsLag};
+use std::collections::BTreeMap;
+
+/// The state of a cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The summary of the metadata leader.
+    pub stat: ClusterStat,
+    /// The current time and the newest events.
+    pub timeline: Timeline,
+    /// The jobs that the cluster remembers, by id.
+    pub jobs: Vec<JobInfo>,
+    /// Release level of the cluster.
+    pub level: Level,
+    /// Release level of the metadata leader.
+    pub leader_level: Level,
+    /// True while `mds.recovery.hold` is set.
+    pub recovery_hold: bool,
+    /// Placements that cannot be met.
+    pub shortfalls: Vec<Shortfall>,
+    /// Channels whose last delivery failed.
+    pub failing_channels: Vec<FailingChannel>,
+    /// Performance figures. Only a management instance has them.
+    pub figures: Option<Figures>,
+}
+
+/// A placement that needs more failure domains than the cluster has.
+#[derive(Clone, Debug)]
+pub struct Shortfall {
+    /// What is missing, what follows, and what helps.
+    pub why: String,
+    /// True when the root directory has this placement.
+    pub root: bool,
+    /// Number of block volumes that have it.
+    pub volume_count: u64,
+    /// Names of the first few of them.
+    pub volumes: Vec<String>,
+}
+
+/// A channel whose last delivery failed.
+#[derive(Clone, Debug)]
+pub struct FailingChannel {
+    /// Its name.
+    pub name: String,
+    /// The last error.
+    pub error: String,
+}
+
+/// Performance figures of the last few seconds.
+#[derive(Clone, Debug, Default)]
+pub struct Figures {
+    /// Latency that clients see.
+    pub cluster: Latency,
+    /// Latency of each chunk server that has reported recently.
+    pub disks: BTreeMap<CsId, Latency>,
+    /// When the cluster will be full at its current growth, in seconds since 1970.
+    pub full_at: Option<u64>,
+}
+
+/// Mean latencies in microseconds; zero without requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Latency {
+    /// Of reads.
+    pub read_us: f64,
+    /// Of writes.
+    pub write_us: f64,
+}
+
+impl View {
+    /// The chunk servers that have not been removed.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &CsInfo> {
+        self.stat.cs.iter().filter(|cs| cs.state != CsState::Dropped)
+    }
+
+    pub(crate) fn down_servers(&self) -> impl Iterator<Item = &CsInfo> {
+        self.servers().filter(|cs| !cs.state.serves())
+    }
+
+    pub(crate) fn mds_condition(&self, mds: MdsId) -> MdsCondition {
+        self.stat.mds_ill.iter().find(|(id, _)| *id == mds).map(|(_, condition)| *condition).unwrap_or_default()
+    }
+
+    pub(crate) fn is_mds_down(&self, mds: MdsId) -> bool {
+        self.stat.leader != Some(mds)
+            && (self.stat.mds_silent.contains(&mds) || self.mds_condition(mds).lag == MdsLag::Stopped)
+    }
+}

@@ -1,0 +1,184 @@
+//! `cairn alert channel …`: where alerts are delivered.
+
+use super::{print_json, print_table, with_alerts};
+use crate::context::Context;
+use anyhow::{Context as _, Result, bail, ensure};
+use cairn_alerts::{ChannelChange, ChannelInfo, ChannelKind, MailSecurity, Secret, Severity, utc};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+const FILE_SIZE_MAX: u64 = 64 << 10;
+
+/// Commands for delivery channels.
+#[derive(Subcommand, Debug)]
+pub enum ChannelCommand {
+    /// Lists the channels and the state of their delivery. Secrets are not shown.
+    List,
+    /// Creates a channel.
+    Add {
+        /// Name of the channel.
+        name: String,
+        /// How it delivers.
+        #[arg(value_parser = choice::<ChannelKind>(&["mail", "slack", "webhook"]))]
+        kind: ChannelKind,
+        /// Its settings.
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Changes the given settings of a channel. An empty value clears a setting.
+    Set {
+        /// Name of the channel.
+        name: String,
+        /// Its settings.
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Deletes a channel.
+    Delete {
+        /// Name of the channel.
+        name: String,
+    },
+    /// Sends a test message from this host. Exits with 1 if it is not accepted.
+    Test {
+        /// Name of the channel.
+        name: String,
+    },
+}
+
+/// Settings of a channel.
+#[derive(Args, Debug)]
+pub struct Settings {
+    /// Alerts below this severity are not sent. Default: warning.
+    #[arg(long, value_name = "SEVERITY")]
+    #[arg(value_parser = choice::<Severity>(&["warning", "unknown", "critical", "super-critical"]))]
+    min_severity: Option<Severity>,
+    /// Whether messages are sent. Default: true.
+    #[arg(long, value_name = "BOOL")]
+    enabled: Option<bool>,
+    /// Slack and webhook: the URL. Other users of this host can see it while the command runs.
+    #[arg(long, conflicts_with = "url_file", value_parser = |text: &str| Ok::<_, String>(Secret(text.to_owned())))]
+    url: Option<Secret>,
+    /// Slack and webhook: reads the URL from a file, or from standard input for `-`.
+    #[arg(long, value_name = "FILE")]
+    url_file: Option<PathBuf>,
+    /// Webhook: reads a bearer token from a file, or from standard input for `-`.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Mail: the SMTP server.
+    #[arg(long, value_name = "HOST")]
+    server: Option<String>,
+    /// Mail: its port. Default: 587 for starttls, 465 for tls, 25 for none.
+    #[arg(long)]
+    port: Option<u16>,
+    /// Mail: encryption. Default: starttls.
+    #[arg(long, value_parser = choice::<MailSecurity>(&["starttls", "tls", "none"]))]
+    security: Option<MailSecurity>,
+    /// Mail: the sender.
+    #[arg(long, value_name = "ADDRESS")]
+    from: Option<String>,
+    /// Mail: a recipient. Repeat it for several.
+    #[arg(long, value_name = "ADDRESS")]
+    to: Vec<String>,
+    /// Mail: the SMTP user.
+    #[arg(long, value_name = "NAME")]
+    username: Option<String>,
+    /// Mail: reads the SMTP password from a file, or from standard input for `-`.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// PEM certificates to trust instead of the public certificate authorities.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+}
+
+/// Parses one of `names` as the API does, with dashes for underscores.
+fn choice<T>(names: &'static [&'static str]) -> impl TypedValueParser<Value = T>
+where
+    T: serde::de::DeserializeOwned + Clone + Send + Sync + 'static,
+{
+    PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.replace('-', "_").into()))
+}
+
+/// The text of a file without its final line ending.
+fn read(path: &Path) -> Result<String> {
+    let contents = || {
+        let input: Box<dyn Read> =
+            if path == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
+        let mut bytes = Vec::new();
+        input.take(FILE_SIZE_MAX + 1).read_to_end(&mut bytes)?;
+        ensure!(bytes.len() as u64 <= FILE_SIZE_MAX, "it is larger than 64 KiB");
+        Ok(cairn_types::text::decode(&bytes)?.trim_end_matches(['\r', '\n']).to_owned())
+    };
+    contents().with_context(|| format!("read {}", path.display()))
+}
+
+impl Settings {
+    fn to_change(&self) -> Result<ChannelChange> {
+        let files = [&self.url_file, &self.token_file, &self.password_file, &self.ca_file];
+        if files.iter().filter(|path| path.as_deref() == Some(Path::new("-"))).count() > 1 {
+            return Err(crate::exit::usage("only one setting can be read from standard input"));
+        }
+        let text = |path: &Option<PathBuf>| path.as_deref().map(read).transpose();
+        Ok(ChannelChange {
+            enabled: self.enabled,
+            min_severity: self.min_severity,
+            url: text(&self.url_file)?.map(Secret).or_else(|| self.url.clone()),
+            token: text(&self.token_file)?.map(Secret),
+            server: self.server.clone(),
+            port: self.port,
+            security: self.security,
+            from: self.from.clone(),
+            to: Some(self.to.clone()).filter(|recipients| !recipients.is_empty()),
+            username: self.username.clone(),
+            password: text(&self.password_file)?.map(Secret),
+            ca_certificate: text(&self.ca_file)?,
+        })
+    }
+}
+
+pub(super) fn run(context: &Context, command: &ChannelCommand) -> Result<()> {
+    let print_one =
+        |channel: ChannelInfo| if context.json() { print_json(&channel) } else { print_channels(&[channel]) };
+    match command {
+        ChannelCommand::List => {
+            let channels = with_alerts(context, async |alerts| alerts.channels().await)?;
+            if context.json() { print_json(&channels) } else { print_channels(&channels) }
+        }
+        ChannelCommand::Add { name, kind, settings } => {
+            let settings = settings.to_change()?;
+            print_one(with_alerts(context, async |alerts| alerts.add_channel(name, *kind, settings).await)?)
+        }
+        ChannelCommand::Set { name, settings } => {
+            let change = settings.to_change()?;
+            print_one(with_alerts(context, async |alerts| alerts.change_channel(name, change).await)?)
+        }
+        ChannelCommand::Delete { name } => with_alerts(context, async |alerts| alerts.remove_channel(name).await),
+        ChannelCommand::Test { name } => {
+            let cluster = context.name()?;
+            let outcome = with_alerts(context, async |alerts| alerts.test_channel(cluster, name).await)?;
+            if context.json() {
+                print_json(&outcome)?;
+            }
+            if let Some(error) = outcome.error {
+                bail!("the test message to channel {name} was not delivered: {error}");
+            }
+            eprintln!("the test message to channel {name} was accepted");
+            Ok(())
+        }
+    }
+}
+
+fn print_channels(channels: &[ChannelInfo]) -> Result<()> {
+    let row = |it: &ChannelInfo| {
+        let state = match (&it.last_error, it.last_delivery) {
+            _ if !it.enabled => "disabled".to_owned(),
+            (Some(error), _) => format!("last attempt failed: {error}"),
+            (None, Some(at)) => format!("last delivery at {}", utc(at)),
+            (None, None) => "no alert sent yet".to_owned(),
+        };
+        [it.name.clone(), it.kind.name().to_owned(), it.min_severity.label().to_owned(), it.destination.clone(), state]
+    };
+    print_table(["NAME", "KIND", "MIN SEVERITY", "DESTINATION", "STATE"], channels.iter().map(row));
+    Ok(())
+}

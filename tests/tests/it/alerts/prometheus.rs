@@ -1,0 +1,43 @@
+//! The alert rules in `packaging/prometheus`.
+
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{HANGS, have_tools, poll, run};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/prometheus");
+
+fn read(file: &str) -> String {
+    std::fs::read_to_string(format!("{DIRECTORY}/{file}")).expect("read the file")
+}
+
+#[test]
+fn promtool_accepts_the_rules_and_each_passes_its_test() {
+    if !have_tools(&["promtool"]) {
+        return;
+    }
+    for line in
+        ["check rules cairn.rules.yml", "check config --syntax-only prometheus.yml", "test rules cairn.test.yml"]
+    {
+        run(Command::new("promtool").args(line.split(' ')).current_dir(DIRECTORY), HANGS).must_succeed(line);
+    }
+    let tests = read("cairn.test.yml");
+    for alert in read("cairn.rules.yml").lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(tests.contains(&format!("- alertname: {alert}\n")), "{alert} has no test");
+    }
+}
+
+#[test]
+fn every_metric_that_a_rule_uses_is_exported() {
+    let (cluster, rules) = (Cluster::shared(), read("cairn.rules.yml"));
+    let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let used: BTreeSet<&str> = words.filter(|word| word.starts_with("cairn_")).collect();
+    assert!(used.len() > 10, "{used:?}");
+    let api = Api::of(&cluster);
+    let scrape = || Some(api.get_root("/metrics").text).filter(|text| text.contains("cairn_disk_latency_seconds_sum"));
+    let metrics = poll("the chunk servers report", HANGS, scrape);
+    let exported: BTreeSet<&str> =
+        metrics.lines().filter_map(|line| line.trim_start_matches("# TYPE ").split(['{', ' ']).next()).collect();
+    assert_eq!(used.difference(&exported).collect::<Vec<_>>(), [&""; 0], "missing from /metrics");
+}
