@@ -58,7 +58,7 @@ pub enum Command {
     LegacyReserve,
     /// RELEASE(6) of SPC-2. A target also sends it when a nexus that may hold such a reservation is lost.
     LegacyRelease,
-    /// A reset of the unit or its target, which ends a reservation of SPC-2.
+    /// A reset of the unit or its target, which ends a reservation of SPC-2. See also [`reset_port`].
     Reset,
 }
 
@@ -121,6 +121,12 @@ pub struct Reservations {
     pub legacy_holder: Option<Nexus>,
 }
 
+/// A reset concerns every initiator on every port, so its attention is addressed to a nexus without a name. For that
+/// nexus this returns the port through which the reset came.
+pub fn reset_port(addressee: &Nexus) -> Option<u16> {
+    addressee.initiator.is_empty().then_some(addressee.port)
+}
+
 type Outcome = Result<Vec<(Nexus, Attention)>, Refusal>;
 
 impl Reservations {
@@ -157,7 +163,12 @@ impl Reservations {
         use Command::*;
         let own = self.key_of(nexus);
         let attentions = match command {
-            LegacyReserve | LegacyRelease | Reset => return self.legacy(nexus, command).map(|()| Vec::new()),
+            Reset => {
+                self.legacy_holder = None;
+                let everyone = Nexus { initiator: String::new(), port: nexus.port };
+                return Ok(vec![(everyone, Attention::ReservationReleased)]);
+            }
+            LegacyReserve | LegacyRelease => return self.legacy(nexus, command).map(|()| Vec::new()),
             _ if self.legacy_holder.is_some() => return Err(Refusal::Conflict),
             Register { key, .. } if key.is_some_and(|key| key != own.unwrap_or(0)) => return Err(Refusal::Conflict),
             Register { new_key, .. } => self.register(nexus, (new_key != 0).then_some(new_key))?,
@@ -252,7 +263,6 @@ impl Reservations {
     fn legacy(&mut self, nexus: &Nexus, command: Command) -> Result<(), Refusal> {
         let is_others = self.legacy_holder.as_ref().is_some_and(|holder| holder != nexus);
         match command {
-            Command::Reset => self.legacy_holder = None,
             // SPC-4, section 5.13.3: beside persistent reservations these do nothing for those who have access.
             _ if self.reservation.is_some() && self.allows(nexus, true) => {}
             _ if !self.registrations.is_empty() => return Err(Refusal::Conflict),
@@ -264,3 +274,6 @@ impl Reservations {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;
