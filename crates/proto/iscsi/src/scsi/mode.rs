@@ -1,0 +1,81 @@
+//! MODE SENSE and MODE SELECT (SPC-4, sections 6.11 to 6.14). No parameter can be changed.
+
+use super::{Command, Disk, Outcome, Sense, big_endian};
+
+const ALL_PAGES: u8 = 0x3f;
+const PAGES: [&[u8]; 4] = [
+    // Read-write error recovery.
+    &[0x01, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+    // Caching: the write cache is on.
+    &[0x08, 18, 0x04, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+    // Control: fixed sense data, unrestricted reordering, TASK ABORTED status, no limit on the busy period.
+    &[0x0a, 10, 0x02, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0],
+    // Informational exceptions: disabled.
+    &[0x1c, 10, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+];
+
+fn is_short(command: &Command) -> bool {
+    command.cdb[0] >> 5 == 0
+}
+
+fn length(command: &Command) -> u32 {
+    if is_short(command) { command.field(4, 1) } else { command.field(7, 2) }
+}
+
+pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
+    const CHANGEABLE: u8 = 1;
+    const SAVED: u8 = 3;
+    let (control, code) = (command.cdb[2] >> 6, command.cdb[2] & 0x3f);
+    if control == SAVED {
+        return Err(Sense::SAVING_NOT_SUPPORTED);
+    }
+    let mut pages = Vec::new();
+    for page in PAGES.into_iter().filter(|page| code == ALL_PAGES || code == page[0]) {
+        pages.extend(page.iter().enumerate().map(|(i, byte)| if control == CHANGEABLE && i >= 2 { 0 } else { *byte }));
+    }
+    if pages.is_empty() || !matches!(command.cdb[3], 0 | 0xff) {
+        return Err(Sense::invalid_field(if pages.is_empty() { 2 } else { 3 }));
+    }
+    let (count, size) = (disk.block_count(), disk.block_size.to_be_bytes());
+    let descriptor = if command.cdb[1] & 0x08 != 0 {
+        Vec::new()
+    } else if command.cdb[1] & 0x10 != 0 && !is_short(command) {
+        [&count.to_be_bytes()[..], &[0; 4], &size].concat()
+    } else {
+        [u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes(), size].concat()
+    };
+    // Write protection, and support of DPO and FUA.
+    let device = u8::from(disk.read_only) << 7 | 0x10;
+    let (described, rest) = (descriptor.len() as u8, (descriptor.len() + pages.len()) as u8);
+    let header = match is_short(command) {
+        true => vec![3 + rest, 0, device, described],
+        false => vec![0, 6 + rest, 0, device, u8::from(described == 16), 0, 0, described],
+    };
+    Ok(Outcome::parameters(&[header, descriptor, pages].concat(), length(command)))
+}
+
+/// Accepts a parameter list that changes nothing.
+pub(super) fn select(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
+    if command.cdb[1] & 0x01 != 0 {
+        return Err(Sense::invalid_field(1));
+    }
+    let mut list = command.parameter_list(length(command))?;
+    if list.is_empty() {
+        return Ok(Outcome::good(0));
+    }
+    let truncated = Sense::PARAMETER_LIST_LENGTH_ERROR;
+    let header = list.split_off(..if is_short(command) { 4 } else { 8 }).ok_or(truncated)?;
+    let described = big_endian(&header[if is_short(command) { 3 } else { 6 }..]) as usize;
+    let descriptor = list.split_off(..described).ok_or(truncated)?;
+    if descriptor.last_chunk::<3>().is_some_and(|size| big_endian(size) != u64::from(disk.block_size)) {
+        return Err(Sense::INVALID_FIELD_IN_PARAMETER_LIST);
+    }
+    while !list.is_empty() {
+        let size = 2 + usize::from(*list.get(1).ok_or(truncated)?);
+        let page = list.split_off(..size).ok_or(truncated)?;
+        if !PAGES.iter().any(|known| known[0] == page[0] & 0x7f && known[1..] == page[1..]) {
+            return Err(Sense::INVALID_FIELD_IN_PARAMETER_LIST);
+        }
+    }
+    Ok(Outcome::good(length(command)))
+}
