@@ -85,7 +85,7 @@ impl Password {
 }
 
 /// The first line without its line ending; `None` when the input is empty.
-fn first_line(input: impl BufRead) -> Result<Option<String>> {
+pub(crate) fn first_line(input: impl BufRead) -> Result<Option<String>> {
     let mut line = Vec::new();
     if input.take(PASSWORD_SIZE_MAX as u64 + 2).read_until(b'\n', &mut line)? == 0 {
         return Ok(None);

@@ -1,0 +1,55 @@
+//! `cairn iscsi serve`.
+
+use crate::context::{Context, block_on_config};
+use crate::verbs::nbd::stop_signal;
+use anyhow::{Context as _, Result};
+use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_service::Local;
+use cairn_wire::mds::{MdsError, SessionKind};
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+const REVOCATION_CHECK: Duration = Duration::from_secs(1);
+
+pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
+    let addresses = listen.iter().map(|text| crate::address::listen(text, cairn_iscsi::PORT_DEFAULT));
+    let addresses = addresses.collect::<Result<Vec<_>>>()?;
+    let mut config = context.client_config(SessionKind::Client, "iscsi")?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
+    let link_ip = context.own_ip()?;
+    block_on_config(config.clone(), async |client| {
+        // The first poll installs the handlers, so whoever sees the gateway listen can stop it cleanly.
+        let mut signal = std::pin::pin!(stop_signal());
+        if let std::task::Poll::Ready(stopped) = futures::poll!(&mut signal) {
+            return stopped;
+        }
+        let (mut listeners, mut bound) = (Vec::new(), Vec::new());
+        for address in addresses {
+            let listener = TcpListener::bind(address).await;
+            let listener =
+                listener.with_context(|| format!("listen on {address}; is another server using that port?"))?;
+            bound.push(listener.local_addr()?);
+            listeners.push(listener);
+        }
+        let local = Local { client: client.clone(), cluster: cairn_export::attach(&client) };
+        let on_ready = || bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
+        let stop = async {
+            tokio::select! {
+                _ = signal => {}
+                () = until_revoked(&client) => {}
+            }
+        };
+        let outcome = cairn_iscsi::serve(&local, &config, (listeners, link_ip), on_ready, stop).await;
+        match client.revoked() {
+            Some(session) => Err(MdsError::SessionRevoked(session).into()),
+            None => Ok(outcome?),
+        }
+    })
+}
+
+async fn until_revoked(client: &LocalClient) {
+    while client.revoked().is_none() {
+        tokio::time::sleep(REVOCATION_CHECK).await;
+    }
+}

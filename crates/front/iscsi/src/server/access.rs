@@ -1,0 +1,180 @@
+//! Who may use a target.
+
+use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
+use cairn_iscsi_proto::{Account, LoginError};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+/// An entry of an allow-list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Allowed {
+    /// An initiator's iSCSI name, in lower case.
+    Name(String),
+    /// The addresses that share a prefix of this many bits with an address.
+    Network(IpAddr, u8),
+}
+
+/// The bits of an address, aligned to the left, and their number.
+fn bits(address: IpAddr) -> (u128, u8) {
+    match address {
+        IpAddr::V4(address) => (u128::from(address.to_bits()) << 96, 32),
+        IpAddr::V6(address) => (address.to_bits(), 128),
+    }
+}
+
+impl Allowed {
+    fn matches(&self, initiator: &str, peer: IpAddr) -> bool {
+        match self {
+            Self::Name(name) => name == initiator,
+            Self::Network(network, prefix) => {
+                let ((network, size), (peer, peer_size)) = (bits(*network), bits(peer));
+                size == peer_size && (network ^ peer).leading_zeros() >= u32::from(*prefix)
+            }
+        }
+    }
+}
+
+/// True for a name of one of the three standard types, in lower case.
+pub(crate) fn is_iscsi_name(name: &str) -> bool {
+    ["iqn.", "eui.", "naa."].iter().any(|kind| name.starts_with(kind))
+        && (5..=NAME_SIZE_MAX).contains(&name.len())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':' | b'_'))
+}
+
+impl FromStr for Allowed {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let name = text.to_ascii_lowercase();
+        if is_iscsi_name(&name) {
+            return Ok(Self::Name(name));
+        }
+        let network = || {
+            let (address, prefix) = text.split_once('/').map_or((text, None), |(it, prefix)| (it, Some(prefix)));
+            let address = address.parse::<IpAddr>().ok()?.to_canonical();
+            let size = bits(address).1;
+            let prefix = prefix.map_or(Some(size), |prefix| prefix.parse().ok())?;
+            (prefix <= size).then_some(Self::Network(address, prefix))
+        };
+        network().ok_or_else(|| format!("{text:?} is neither an initiator name (iqn.…) nor an IP address or network"))
+    }
+}
+
+impl fmt::Display for Allowed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => f.write_str(name),
+            Self::Network(address, prefix) if *prefix == bits(*address).1 => write!(f, "{address}"),
+            Self::Network(address, prefix) => write!(f, "{address}/{prefix}"),
+        }
+    }
+}
+
+impl TryFrom<String> for Allowed {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Allowed> for String {
+    fn from(allowed: Allowed) -> Self {
+        allowed.to_string()
+    }
+}
+
+/// The two ends of a connection. IPv4 addresses are never in their IPv6 form.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ends {
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
+}
+
+impl Ends {
+    pub fn is_loopback(&self) -> bool {
+        self.local.ip().is_loopback() && self.peer.ip().is_loopback()
+    }
+}
+
+/// The access rules of a target. An empty list admits nobody, so that removing an entry never widens access.
+#[derive(Clone, Debug, Default)]
+pub struct Rules {
+    /// The local addresses on which it is offered; all of them if this is empty.
+    pub portals: Vec<IpAddr>,
+    /// With a list, an initiator must match one of its entries.
+    pub allow: Option<Vec<Allowed>>,
+    /// With a list, an initiator must pass CHAP with one of its accounts.
+    pub accounts: Option<Vec<Account>>,
+    /// Without either list, the target is offered beyond loopback all the same.
+    pub insecure_allow_any: bool,
+}
+
+impl Rules {
+    pub(crate) fn is_offered_on(&self, address: IpAddr) -> bool {
+        self.portals.is_empty() || self.portals.contains(&address)
+    }
+
+    /// Everything but CHAP.
+    pub(crate) fn admit(&self, initiator: &str, ends: Ends) -> Result<(), LoginError> {
+        let refusal = match &self.allow {
+            _ if !self.is_offered_on(ends.local.ip()) => "the target is not offered on this portal",
+            Some(list) if list.iter().any(|entry| entry.matches(initiator, ends.peer.ip())) => return Ok(()),
+            Some(_) => "the initiator is not on the target's allow-list",
+            None if self.accounts.is_some() || self.insecure_allow_any || ends.is_loopback() => return Ok(()),
+            None => "a target without CHAP or an allow-list is offered only on loopback; see `cairn iscsi set --help`",
+        };
+        Err(LoginError::Forbidden(refusal))
+    }
+
+    pub(crate) fn account(&self, user: &str) -> Option<&Account> {
+        self.accounts.iter().flatten().find(|account| account.initiator.user == user)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admits(rules: &Rules, initiator: &str, local: &str, peer: &str) -> bool {
+        let address = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 3260);
+        rules.admit(initiator, Ends { local: address(local), peer: address(peer) }).is_ok()
+    }
+
+    #[test]
+    fn beyond_loopback_a_target_needs_chap_or_an_allow_list() {
+        let remote = |rules: Rules| admits(&rules, "iqn.a", "192.0.2.1", "192.0.2.9");
+        assert!(admits(&Rules::default(), "iqn.a", "127.0.0.1", "127.0.0.1"));
+        assert!(admits(&Rules::default(), "iqn.a", "::1", "::1"));
+        assert!(!remote(Rules::default()));
+        assert!(remote(Rules { accounts: Some(Vec::new()), ..Rules::default() }));
+        assert!(remote(Rules { allow: Some(vec!["IQN.A".parse().unwrap()]), ..Rules::default() }));
+        assert!(remote(Rules { insecure_allow_any: true, ..Rules::default() }));
+        assert!(!remote(Rules { allow: Some(Vec::new()), insecure_allow_any: true, ..Rules::default() }));
+        let portals = vec!["192.0.2.2".parse().unwrap()];
+        assert!(!remote(Rules { portals, insecure_allow_any: true, ..Rules::default() }));
+    }
+
+    #[test]
+    fn networks_match_by_prefix_and_family() {
+        let cases = [
+            ("192.0.2.0/25", "192.0.2.127", true),
+            ("192.0.2.0/25", "192.0.2.128", false),
+            ("192.0.2.9", "192.0.2.9", true),
+            ("192.0.2.9", "192.0.2.8", false),
+            ("0.0.0.0/0", "2001:db8::1", false),
+            ("2001:db8::/32", "2001:db8::1", true),
+        ];
+        for (entry, peer, expected) in cases {
+            let allowed: Allowed = entry.parse().unwrap();
+            assert_eq!(allowed.to_string(), entry);
+            assert_eq!(allowed.matches("iqn.a", peer.parse().unwrap()), expected, "{entry} {peer}");
+        }
+        for bad in ["", "host", "192.0.2.0/33", "192.0.2.0/", "iqn.a b"] {
+            assert!(bad.parse::<Allowed>().is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Logical units, and the state that each session keeps for them.
+
+use super::Shared;
+use cairn_iscsi_proto::scsi::{Attention, Attentions, Disk};
+use cairn_target::Unit;
+use serde::{Deserialize, Serialize};
+use std::rc::Rc;
+
+/// The sector sizes that a LUN reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = IscsiSectorFormat)]
+pub enum SectorFormat {
+    /// Logical and physical sectors of 512 bytes.
+    #[default]
+    #[serde(rename = "512")]
+    Native512,
+    /// Logical sectors of 512 bytes in physical sectors of 4096 bytes.
+    #[serde(rename = "512e")]
+    Emulated512,
+    /// Logical and physical sectors of 4096 bytes.
+    #[serde(rename = "4096")]
+    Native4096,
+}
+
+impl std::fmt::Display for SectorFormat {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Native512 => "512",
+            Self::Emulated512 => "512e",
+            Self::Native4096 => "4096",
+        })
+    }
+}
+
+impl std::str::FromStr for SectorFormat {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.to_ascii_lowercase().as_str() {
+            "512" | "512n" => Ok(Self::Native512),
+            "512e" => Ok(Self::Emulated512),
+            "4096" | "4k" | "4kn" => Ok(Self::Native4096),
+            _ => Err("the sector size is 512, 512e or 4096"),
+        }
+    }
+}
+
+/// A logical unit to serve.
+#[derive(Clone)]
+pub struct LunSpec {
+    /// Its volume.
+    pub unit: Rc<dyn Unit>,
+    /// Its sector sizes.
+    pub format: SectorFormat,
+}
+
+pub(super) struct Lun {
+    pub unit: Rc<dyn Unit>,
+    format: SectorFormat,
+    identity: [u8; 16],
+}
+
+impl Lun {
+    /// From now on the unit's notices reach the sessions that see it.
+    pub fn new(server: &Rc<Shared>, LunSpec { unit, format }: LunSpec) -> Rc<Self> {
+        let lun = Rc::new(Self { identity: unit.identity(), unit, format });
+        let (server, weak) = (Rc::downgrade(server), Rc::downgrade(&lun));
+        lun.unit.watch(Box::new(move |notice| {
+            let Some((server, lun)) = server.upgrade().zip(weak.upgrade()) else { return false };
+            server.sessions().iter().for_each(|session| session.notice(&lun, notice));
+            true
+        }));
+        lun
+    }
+
+    pub fn is(&self, spec: &LunSpec) -> bool {
+        Rc::ptr_eq(&self.unit, &spec.unit) && self.format == spec.format
+    }
+
+    pub fn disk(&self) -> Disk {
+        let (block_size, physical_block_size) = match self.format {
+            SectorFormat::Native512 => (512, 512),
+            SectorFormat::Emulated512 => (512, 4096),
+            SectorFormat::Native4096 => (4096, 4096),
+        };
+        let (size, read_only) = (self.unit.size(), self.unit.read_only());
+        Disk { size, block_size, physical_block_size, read_only, identity: self.identity }
+    }
+}
+
+/// A LUN as one session sees it.
+pub(super) struct LunState {
+    /// `None` while its volume is not open.
+    pub lun: Option<Rc<Lun>>,
+    pub attentions: Attentions,
+    /// The session has sent RESERVE(6), which ends with it.
+    pub has_reserved: bool,
+}
+
+impl LunState {
+    pub fn new(lun: Option<Rc<Lun>>) -> Self {
+        let mut attentions = Attentions::default();
+        attentions.raise(Attention::PowerOnOrReset);
+        Self { lun, attentions, has_reserved: false }
+    }
+
+    pub fn is(&self, lun: Option<&Rc<Lun>>) -> bool {
+        self.lun.as_ref().map(Rc::as_ptr) == lun.map(Rc::as_ptr)
+    }
+}
