@@ -17,6 +17,7 @@ mod image_redb;
 mod listings;
 mod mds_core;
 mod meta_command;
+mod metric_report;
 mod nbd;
 mod raft_log;
 mod raft_message;
@@ -54,4 +55,5 @@ pub static TARGETS: &[Target] = &[
     listings::TARGET,
     backup::TARGET,
     snapshot_stream::TARGET,
+    metric_report::TARGET,
 ];
