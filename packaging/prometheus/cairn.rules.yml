@@ -9,7 +9,7 @@ groups:
         for: 2m
         labels: {severity: super_critical}
         annotations:
-          summary: "No management instance responds, so the state of the cluster is unknown and it sends no alerts."
+          summary: "No management instance can be scraped: all are down, or the metadata servers have no quorum."
           command: "cairn -c {{ $labels.cluster }} explain"
       - alert: CairnManagementInstanceDown
         expr: up{job="cairn"} == 0

@@ -22,7 +22,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: super_critical, cluster: "bad"}
             exp_annotations:
-              summary: "No management instance responds, so the state of the cluster is unknown and it sends no alerts."
+              summary: "No management instance can be scraped: all are down, or the metadata servers have no quorum."
               command: "cairn -c bad explain"
   - name: CairnManagementInstanceDown
     interval: 1m

@@ -174,7 +174,7 @@ fn channels_keep_their_secrets_and_follow_no_redirect() {
 fn explain_knows_each_kind_of_thing_and_the_api_says_the_same() {
     let (cluster, name) = (Cluster::shared(), "it's $x");
     let api = Api::of(&cluster);
-    cluster.cairn(&["volume", "create", name, "--size", "1M"]).must_succeed("create");
+    cluster.cairn(&["volume", "create", name, "1M"]).must_succeed("create");
     cluster.cairn(&["volume", "set", name, "iops-limit=100"]).must_succeed("set");
     let explained = cluster.json(&["explain", name]).expect("explain the volume");
     assert_eq!(explained, api.get("/explain?thing=it%27s%20%24x").expect(200));
