@@ -168,7 +168,8 @@ impl Volume {
     pub async fn close(self) -> Result<(), Error> {
         let shared = &self.0.shared;
         shared.is_closing.set(true);
-        let _working = shared.working.lock().await;
+        // A reader has nothing to finish, and may be waiting to get back a lease that it no longer needs.
+        let _working = if shared.mode == Some(LeaseMode::Shared) { None } else { Some(shared.working.lock().await) };
         shared.is_closing.set(false);
         let flushed = self.run(BlockOp::Flush).await.map(drop);
         if self.0.leave() {

@@ -206,6 +206,7 @@ impl Shared {
             if self.cluster.within(STEP_ASIDE_MAX, ended).await.is_none() {
                 self.abort(cut, "a read-only client was paused for too long").await?;
             }
+            self.ended()?;
             self.acquire(LeaseMode::Shared).await
         };
         returned.await.inspect_err(|_| self.finish(BlockError::Fenced))
