@@ -45,8 +45,15 @@ pub fn scratch() -> tempfile::TempDir {
     .expect("make a scratch directory")
 }
 
-/// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
+/// As [`whole_quickstart`], without the targets and their volumes.
 pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
+    let mut command = whole_quickstart(dir, cs_size);
+    command.arg("--no-targets");
+    command
+}
+
+/// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
+pub fn whole_quickstart(dir: &Path, cs_size: &str) -> Command {
     let first = cairn_testkit::reserve_ports(16);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);

@@ -23,7 +23,9 @@ impl SharedCluster {
         std::fs::create_dir(&scratch).map_err(|error| format!("create {}: {error}", scratch.display()))?;
         let first_port = cairn_testkit::reserve_ports(PORT_COUNT).to_string();
         let mut command = Command::new(cairn);
-        command.args(["quickstart", "--cs-size", "768M", "--first-port", &first_port, "--dir"]).arg(scratch.join("q"));
+        command
+            .args(["quickstart", "--no-targets", "--cs-size", "768M", "--first-port", &first_port, "--dir"])
+            .arg(scratch.join("q"));
         command.env("CAIRN_METRICS_HISTORY", "off");
         command.args(["--", "sh", "-c", "echo ready; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut quickstart = command.spawn().map_err(|error| format!("start {}: {error}", cairn.display()))?;

@@ -118,3 +118,24 @@ fn a_benchmark_tells_its_figures_beside_those_of_the_machine() {
     let shown = cluster.cairn(&["volume", "list"]).must_succeed("volume list");
     assert!(!shown.contains("bench-"), "nothing is left behind: {shown}");
 }
+
+#[test]
+fn the_demo_volumes_are_exported_through_iscsi_and_nvme_and_keep_their_data() {
+    crate::needs!("qemu-io");
+    let scratch = scratch();
+    let dir = scratch.path().join("q");
+    let against = |script: &str| {
+        let mut command = cairn_tests::cluster::whole_quickstart(&dir, "512M");
+        run(command.args(["--no-mount", "--", "sh", "-ec", script]), HANGS).must_succeed("quickstart")
+    };
+    against(r#"qemu-io -f raw -c 'write -P 7 4k 64k' "$CAIRN_ISCSI""#);
+    let said = against(
+        r#"qemu-io -f raw -c 'read -P 7 4k 64k' "$CAIRN_ISCSI"
+           cairn nvme list | grep -F "$CAIRN_NVME_NQN"
+           grep -x "serving NVMe/TCP on 127.0.0.1:$CAIRN_NVME_PORT" "$CAIRN_QUICKSTART_DIR/log/nvme.log"
+           grep CAIRN_ISCSI= "$CAIRN_QUICKSTART_DIR/env"
+           cairn volume list"#,
+    );
+    assert!(said.contains("read 65536/65536") && !said.contains("verification failed"), "{said}");
+    assert!(said.contains("demo-iscsi") && said.contains("demo-nvme"), "{said}");
+}

@@ -25,7 +25,7 @@ pub fn start(layout: &Layout, context: &Context, children: &mut Children<'_>) ->
         );
         return Ok(None);
     };
-    let listen = format!("127.0.0.1:{}", layout.api_port()?);
+    let listen = format!("127.0.0.1:{}", layout.service_ports()?.api);
     let url = format!("http://{listen}");
     children.start_front_end("mgmt", &url, &["mgmt", "--listen", &listen])?;
     children.wait_for_port("mgmt", &listen)?;

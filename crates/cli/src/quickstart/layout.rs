@@ -54,9 +54,31 @@ pub struct State {
     /// Port of the management service. Release 0.1.0 had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_port: Option<u16>,
+    /// Port of the iSCSI target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iscsi_port: Option<u16>,
+    /// Port of the NVMe/TCP target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme_port: Option<u16>,
+}
+
+/// Where the services listen.
+#[derive(Clone, Copy)]
+pub struct ServicePorts {
+    /// The management service.
+    pub api: u16,
+    /// The iSCSI target.
+    pub iscsi: u16,
+    /// The NVMe/TCP target.
+    pub nvme: u16,
 }
 
 impl State {
+    fn ports(&self) -> impl Iterator<Item = u16> {
+        let services = [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port];
+        self.mds_ports.iter().chain(&self.cs_ports).copied().chain(services.into_iter().flatten())
+    }
+
     fn from_text(text: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
         let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
@@ -90,7 +112,16 @@ impl State {
         let is_taken = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port);
         let mut free = free_ports(None)?.into_iter();
         let nbd_port = free.find(|port| !is_taken(port)).context("one port is left")?;
-        Ok(Self { cluster: cluster.clone(), mds_ports, cs_ports, nbd_port, cs_size, api_port: None })
+        Ok(Self {
+            cluster: cluster.clone(),
+            mds_ports,
+            cs_ports,
+            nbd_port,
+            cs_size,
+            api_port: None,
+            iscsi_port: None,
+            nvme_port: None,
+        })
     }
 }
 
@@ -100,6 +131,7 @@ pub struct Layout {
     pub dir: PathBuf,
     /// Its state.
     pub state: State,
+    service_ports: std::cell::OnceCell<ServicePorts>,
 }
 
 /// Holds a directory, made if it is not there, until the answer is dropped: two first starts at once would clear away
@@ -117,6 +149,10 @@ pub fn keep_others_out(dir: &Path) -> Result<File> {
 }
 
 impl Layout {
+    fn new(dir: PathBuf, state: State) -> Self {
+        Self { dir, state, service_ports: Default::default() }
+    }
+
     /// True when a complete cluster is there, or what is left of one.
     pub fn exists(dir: &Path) -> bool {
         let has_servers = || dir.join("etc").is_dir() && part_names().any(|name| dir.join(name).is_dir());
@@ -166,8 +202,10 @@ impl Layout {
             nbd_port: ports.next().context("one port is left")?,
             cs_size,
             api_port: ports.next(),
+            iscsi_port: ports.next(),
+            nvme_port: ports.next(),
         };
-        let layout = Self { dir, state };
+        let layout = Self::new(dir, state);
         let exe = std::env::current_exe()?;
         let link = layout.dir.join("bin/cairn");
         let _ = std::fs::remove_file(&link);
@@ -185,7 +223,7 @@ impl Layout {
             Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
         };
         let layout = match found {
-            Ok(state) => Self { dir, state },
+            Ok(state) => Self::new(dir, state),
             Err(wrong) => Self::restore(dir, &format!("{} {wrong}", path.display()))?,
         };
         // Left by a first start that a power cut ended late; without the state it would have all be made anew.
@@ -206,7 +244,7 @@ impl Layout {
                 quote::shell(dir.join("env"))
             )
         })?;
-        let layout = Self { dir, state };
+        let layout = Self::new(dir, state);
         layout.seal()?;
         eprintln!("{wrong}; it was recreated from the server directories");
         Ok(layout)
@@ -217,16 +255,27 @@ impl Layout {
         self.write_state(&self.state)
     }
 
-    /// The port of the management service. If the state names none, a free one is chosen and kept.
-    pub fn api_port(&self) -> Result<u16> {
-        if let Some(port) = self.state.api_port {
-            return Ok(port);
+    /// The ports of the services. Where the state names none, free ones are chosen and kept.
+    pub fn service_ports(&self) -> Result<ServicePorts> {
+        if let Some(ports) = self.service_ports.get() {
+            return Ok(*ports);
         }
-        let State { mds_ports, cs_ports, nbd_port, .. } = &self.state;
-        let is_ours = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port) || port == nbd_port;
-        let port = free_ports(None)?.into_iter().find(|port| !is_ours(port)).context("one port is left")?;
-        self.write_state(&State { api_port: Some(port), ..self.state.clone() })?;
-        Ok(port)
+        let mut state = self.state.clone();
+        let wanted = [&mut state.api_port, &mut state.iscsi_port, &mut state.nvme_port];
+        let mut ports = [0; 3];
+        let mut free = Vec::new();
+        if wanted.iter().any(|port| port.is_none()) {
+            free = free_ports(None)?;
+            free.retain(|port| self.state.ports().all(|ours| ours != *port));
+        }
+        for (port, kept) in ports.iter_mut().zip(wanted) {
+            *port = *kept.insert(kept.or_else(|| free.pop()).context("too few ports are free")?);
+        }
+        if state.ports().count() != self.state.ports().count() {
+            self.write_state(&state)?;
+        }
+        let [api, iscsi, nvme] = ports;
+        Ok(*self.service_ports.get_or_init(|| ServicePorts { api, iscsi, nvme }))
     }
 
     /// The file with the token of the API.
@@ -243,9 +292,8 @@ impl Layout {
 
     /// Refuses to start while something else listens on one of the ports.
     pub fn check_ports(&self) -> Result<()> {
-        let ports = self.state.mds_ports.iter().chain(&self.state.cs_ports).chain([&self.state.nbd_port]);
-        for port in ports.chain(&self.state.api_port) {
-            let addr = SocketAddr::from(([127, 0, 0, 1], *port));
+        for port in self.state.ports() {
+            let addr = SocketAddr::from(([127, 0, 0, 1], port));
             TcpListener::bind(addr).with_context(|| {
                 format!("port {port} is in use; is a process of {} still running?", self.dir.display())
             })?;
@@ -309,7 +357,13 @@ impl Layout {
     }
 
     /// Writes that file.
-    pub fn write_environment(&self, nbd_uri: &str, mounted: bool, api_url: Option<&str>) -> Result<()> {
+    pub fn write_environment(
+        &self,
+        nbd_uri: &str,
+        mounted: bool,
+        api_url: Option<&str>,
+        targets: &[(&str, String)],
+    ) -> Result<()> {
         let path = self.environment_file();
         let quoted = |text: &Path| format!("'{}'", text.display().to_string().replace('\'', r"'\''"));
         let mut text = format!(
@@ -324,6 +378,9 @@ impl Layout {
         );
         if mounted {
             text.push_str(&format!("export CAIRN_MOUNT={}\n", quoted(&self.mount_dir())));
+        }
+        for (name, value) in targets {
+            text.push_str(&format!("export {name}={}\n", quote::shell(value)));
         }
         if let Some(url) = api_url {
             // Everybody may read this file, so the token stays in its own.
@@ -393,7 +450,7 @@ fn part_names() -> impl Iterator<Item = String> {
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
 fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
-    const COUNT: usize = MDS_COUNT + CS_COUNT + 2;
+    const COUNT: usize = MDS_COUNT + CS_COUNT + 4;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
     let candidates: Vec<u16> = match first {
         Some(first) => (first..=u16::MAX).collect(),

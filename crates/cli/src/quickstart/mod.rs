@@ -1,13 +1,16 @@
 //! `cairn quickstart`: a whole cluster on this machine in seconds, made of the daemons an operator starts by hand.
 //!
-//! Three metadata servers, four chunk servers (each its own failure domain), a mount and an NBD export of the volume
-//! `demo`. With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
+//! Three metadata servers, four chunk servers (each its own failure domain), a mount, an NBD export of the volume
+//! `demo`, the management service, and iSCSI and NVMe/TCP targets.
+//!
+//! With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
 //! command's status.
 
 mod api;
 mod children;
 mod layout;
 mod startup;
+mod targets;
 
 use crate::context::Context;
 use crate::quote;
@@ -40,12 +43,15 @@ pub struct QuickstartArgs {
     /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
-    /// Uses the first nine free ports from this one up. Default: random ports from 15000 up.
+    /// Uses the first eleven free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Does not mount the file system.
     #[arg(long)]
     no_mount: bool,
+    /// Does not start the iSCSI and NVMe/TCP targets, and does not create their volumes.
+    #[arg(long)]
+    no_targets: bool,
     /// Runs this command against the cluster, then stops the cluster.
     #[arg(last = true)]
     command: Vec<std::ffi::OsString>,
@@ -88,11 +94,14 @@ fn start_and_serve(
     begun: Instant,
 ) -> Result<i32> {
     let mount = !args.no_mount && can_open_fuse();
-    layout.write_environment(&nbd_uri(layout), mount, None)?;
+    layout.write_environment(&nbd_uri(layout), mount, None, &[])?;
     let stat = Startup { layout, context, children, stop, fresh }.run()?;
     let api = api::start(layout, context, children)?;
+    // A cluster that is too old for the API is too old for the targets.
+    let has_targets = api.is_some() && !args.no_targets;
+    let targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
     let mounted = start_front_ends(layout, children, mount)?;
-    layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()))?;
+    layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
@@ -102,7 +111,7 @@ fn start_and_serve(
         return Ok(0);
     }
     eprintln!("cluster {} is up after {:.1} s: {health}", layout.state.cluster, begun.elapsed().as_secs_f64());
-    run_command(args, layout, children, mounted, api.as_ref(), stop)
+    run_command(args, layout, children, mounted, api.as_ref(), &targets, stop)
 }
 
 /// False, with a note, when this user cannot mount a FUSE file system.
@@ -164,13 +173,14 @@ fn run_command(
     children: &mut Children<'_>,
     mounted: bool,
     api: Option<&Api>,
+    targets: &[(&str, String)],
     stop: &children::StopFlag,
 ) -> Result<i32> {
     use std::os::unix::process::ExitStatusExt;
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     layout.environment(&mut command)?;
-    command.env("CAIRN_NBD", nbd_uri(layout));
+    command.env("CAIRN_NBD", nbd_uri(layout)).envs(targets.iter().cloned());
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
     }
@@ -227,6 +237,7 @@ fn print_welcome(
         lines.push(("cp -r /etc \"$CAIRN_MOUNT/\"".to_owned(), "files, three replicas each"));
     }
     lines.push(("qemu-img info $CAIRN_NBD".to_owned(), "the demo volume over NBD"));
+    lines.push(("cairn top".to_owned(), "live figures"));
     lines.push(("cairn volume create disk1 10G".to_owned(), "a volume of your own"));
     lines.push(("cairn snapshot create demo first".to_owned(), "a snapshot, while the volume is in use"));
     lines.push(("cairn volume clone demo@first copy".to_owned(), "a writable clone of it"));
