@@ -2,7 +2,7 @@
 
 use crate::Result;
 use cairn_export::Cluster;
-use cairn_wire::mds::jobs::{JobInfo, JobRequest};
+use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -15,6 +15,8 @@ pub struct Job {
     pub kind: &'static str,
     /// The volume or snapshot that it works on.
     pub subject: String,
+    /// For a flatten, the id of its volume.
+    pub volume_id: Option<u64>,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     pub state: &'static str,
     /// The client id of the agent that runs it.
@@ -35,6 +37,7 @@ impl From<&JobInfo> for Job {
             id: job.id,
             kind: job.kind.name(),
             subject: job.subject.clone(),
+            volume_id: if let JobKind::Flatten { volume } = job.kind { Some(volume.0) } else { None },
             state: job.state.name(),
             agent: job.owner.map(|owner| owner.0),
             done_bytes: job.done,

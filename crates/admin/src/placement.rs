@@ -107,5 +107,61 @@ fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
 
 fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
     let found = pairs.iter().find(|(other, _)| other == key).and_then(|(_, value)| value.parse().ok());
-    Ok(found.ok_or_else(|| cairn_export::Error::Failed(format!("the cluster did not report `{key}`")))?)
+    Ok(found.ok_or_else(|| cairn_export::Error::Failed(format!("the metadata servers sent no valid {key}")))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_types::{CsId, HostId};
+    use cairn_wire::mds::Location;
+
+    fn cs(id: u32, host: HostId) -> CsInfo {
+        CsInfo {
+            cs: CsId(id),
+            addr: "127.0.0.1:3001".parse().unwrap(),
+            location: Location { host, ..Location::default() },
+            tier: 0,
+            state: CsState::Active,
+            draining: false,
+            stats: Default::default(),
+            repository: "/cs".to_owned(),
+        }
+    }
+
+    /// Six chunk servers on three hosts, without racks.
+    fn layout() -> Layout {
+        let servers = (0..6).map(|n| cs(1025 + n, HostId([n as u8 / 2; 16]))).collect();
+        Layout { servers, strict_domain: true, strict_tier: false }
+    }
+
+    fn check(layout: &Layout, replicas: &str, domain: &str, tier: u8) -> String {
+        let placement = Placement { redundancy: replicas.parse().unwrap(), domain: domain.parse().unwrap(), tier };
+        layout.shortfall(placement).unwrap_or_default()
+    }
+
+    #[test]
+    fn too_few_failure_domains_are_reported_with_their_effect() {
+        let mut layout = layout();
+        assert_eq!(check(&layout, "3", "host", 0) + &check(&layout, "6", "disk", 2), "");
+        assert!(check(&layout, "7", "host", 0).contains("needs 7 hosts, but the cluster has 3: writes will wait"));
+        assert!(check(&layout, "4", "host", 0).contains("degraded with 3 of 4 replicas"));
+        assert!(check(&layout, "3", "rack", 0).contains("needs 3 racks, but the cluster has 1: writes will wait"));
+        for (server, row) in layout.servers.iter_mut().zip(["a", "b", "c"]) {
+            (server.location.row, server.location.rack) = (row.to_owned(), "1".to_owned());
+        }
+        assert_eq!(check(&layout, "3", "rack", 0), "", "racks of one name in different rows differ");
+    }
+
+    #[test]
+    fn parameters_and_leaving_servers_count() {
+        let advisory = Layout { strict_domain: false, ..layout() };
+        assert!(check(&advisory, "3", "rack", 0).contains("some replicas will share a rack"));
+        let strict = Layout { strict_tier: true, ..layout() };
+        assert!(check(&strict, "3", "host", 1).contains("3 hosts in tier 1, but the cluster has 0"));
+        let mut leaving = layout();
+        (leaving.servers[0].state, leaving.servers[1].draining) = (CsState::Dropped, true);
+        leaving.servers[2].state = CsState::Inactive;
+        assert!(check(&leaving, "3", "host", 0).contains("the cluster has 2"));
+    }
 }

@@ -128,6 +128,14 @@ pub async fn find(cluster: &Cluster, scope: &Scope, name: &str) -> Result<Volume
     if scope.allows(|key| details.tags.get(key).map(String::as_str)) { Ok(info) } else { Err(hidden()) }
 }
 
+/// All volumes by name, and their details in the same order. The volume of the metrics history is left out.
+pub async fn list(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
+    let mut volumes = cluster.volumes().await?;
+    volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
+    let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+    Ok((volumes, details))
+}
+
 /// The present state of a volume.
 pub async fn get(local: &Local, volume: VolumeId) -> Result<Volume> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;

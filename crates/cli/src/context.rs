@@ -182,6 +182,11 @@ impl Context {
         self.block_on(async |client| work(&client, &cairn_export::attach(&client)).await)
     }
 
+    /// As [`Context::block_on`], for the operations of `cairn_admin`.
+    pub fn with_local<T>(&self, work: impl AsyncFnOnce(&cairn_admin::Local) -> Result<T>) -> Result<T> {
+        self.block_on(async |client| work(&cairn_admin::Local { cluster: cairn_export::attach(&client), client }).await)
+    }
+
     /// One call, on a session of its own.
     pub fn call(&self, request: MdsRequest) -> Result<MdsReply> {
         self.block_on(async |client| Ok(client.call(request).await?))
@@ -245,18 +250,12 @@ pub fn block_on_config<T>(config: ClientConfig, work: impl AsyncFnOnce(LocalClie
 
 /// The summary of the cluster.
 pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
-    match client.call(MdsRequest::Stat).await? {
-        MdsReply::Stat(stat) => Ok(*stat),
-        other => Err(unexpected(&other)),
-    }
+    Ok(cairn_admin::cluster::stat(client).await?)
 }
 
 /// All metadata servers and all chunk servers.
 pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
-    match client.call(MdsRequest::Topology).await? {
-        MdsReply::Topology { mds, cs, .. } => Ok((mds, cs)),
-        other => Err(unexpected(&other)),
-    }
+    Ok(cairn_admin::cluster::topology(client).await?)
 }
 
 /// The volume called `name`.

@@ -3,16 +3,17 @@
 pub use super::events::{GetEventArgs, get_event};
 pub use super::stat::stat;
 
-use super::{alerts, placement};
-use crate::context::{Context, topology, unexpected};
+pub use cairn_admin::cluster::{health_word, state_word};
+pub(super) use cairn_admin::cluster::{mds_condition, mds_word};
+
+use super::placement;
+use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
-use anyhow::{Result, bail};
-use cairn_client::LocalClient;
-use cairn_types::{ClientId, Duration, HostId, InodeId};
-use cairn_wire::mds::{
-    ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsError, MdsInfo, MdsLag, MdsReply, MdsRequest,
-};
+use anyhow::Result;
+use cairn_admin::cluster::{MetadataServer, Server};
+use cairn_types::{ClientId, HostId, InodeId};
+use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo};
 use clap::Args;
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};
@@ -36,11 +37,6 @@ pub struct SetConfigArgs {
     pairs: Vec<String>,
 }
 
-/// How often `revoke` looks whether it is over, and how many times: as long as a chunk server may take to answer, and a
-/// little.
-const REVOKE_LOOK_EVERY: Duration = Duration::from_millis(100);
-const REVOKE_LOOKS_MAX: u32 = 160;
-
 /// Options of `revoke`.
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
@@ -53,35 +49,6 @@ fn stat_of(context: &Context) -> Result<ClusterStat> {
     context.block_on(async |client| crate::context::stat(&client).await)
 }
 
-/// Word for a state of a chunk server.
-pub fn state_word(state: CsState) -> &'static str {
-    match state {
-        CsState::Active => "active",
-        CsState::Inactive => "inactive",
-        CsState::Offline => "offline",
-        CsState::Draining => "draining",
-        CsState::Failed => "failed",
-        CsState::Dropped => "dropped",
-    }
-}
-
-pub(super) fn mds_condition(stat: &ClusterStat, server: &MdsInfo) -> MdsCondition {
-    let found = stat.mds_ill.iter().find(|(mds, _)| *mds == server.mds);
-    found.map(|(_, condition)| *condition).unwrap_or_default()
-}
-
-pub(super) fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
-    match mds_condition(stat, server).lag {
-        _ if stat.leader == Some(server.mds) => "leader",
-        lag if lag != MdsLag::Stopped && stat.mds_silent.contains(&server.mds) => "silent",
-        MdsLag::Stopped => "stopped",
-        MdsLag::Resync => "resyncing",
-        MdsLag::Behind | MdsLag::Silent => "stale",
-        MdsLag::None if server.voter => "follower",
-        MdsLag::None => "learner",
-    }
-}
-
 /// As [`mds_word`], for people. JSON keeps the value `silent`.
 pub(super) fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     match mds_word(stat, server) {
@@ -90,24 +57,8 @@ pub(super) fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     }
 }
 
-/// Word for the health of the cluster. One without chunk servers cannot store data, so it is not healthy.
-pub fn health_word(stat: &ClusterStat) -> &'static str {
-    match stat.health {
-        ClusterHealth::Healthy if !alerts::has_chunk_servers(stat) => "degraded",
-        ClusterHealth::Healthy => "healthy",
-        ClusterHealth::Degraded => "degraded",
-        ClusterHealth::Failed => "failed",
-        ClusterHealth::Unknown => "unknown",
-    }
-}
-
 pub(super) fn cs_json(cs: &CsInfo) -> serde_json::Value {
-    json!({
-        "id": cs.cs.0, "addr": cs.addr, "host": cs.location.host_name, "host_id": cs.location.host.to_string(),
-        "rack": cs.location.rack, "row": cs.location.row, "room": cs.location.room, "site": cs.location.site,
-        "state": state_word(cs.state), "tier": cs.tier, "capacity": cs.stats.capacity, "used": cs.stats.used,
-        "chunks": cs.stats.chunks, "flags": cs.stats.flags.to_string(), "repository": cs.repository,
-    })
+    json!(Server::from(cs))
 }
 
 /// True when an address is one of this machine.
@@ -129,10 +80,7 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
     let stat = stat_of(context)?;
     let (mds, cs) = services(&stat, args, context.host()?);
     if context.json() {
-        let mds: Vec<_> = mds
-            .iter()
-            .map(|m| json!({"id": m.mds.0, "addr": m.addr, "state": mds_word(&stat, m), "leader": stat.leader == Some(m.mds), "voter": m.voter, "no_room": mds_condition(&stat, m).no_room, "repository": m.repository}))
-            .collect();
+        let mds: Vec<_> = mds.iter().map(|server| MetadataServer::new(&stat, server)).collect();
         let cs: Vec<_> = cs.iter().map(|c| cs_json(c)).collect();
         println!("{}", serde_json::to_string_pretty(&json!({"mds": mds, "cs": cs}))?);
         return Ok(());
@@ -152,10 +100,7 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
 
 /// Runs `get-config`.
 pub fn get_config(context: &Context) -> Result<()> {
-    let pairs = match context.call(MdsRequest::ConfigList)? {
-        MdsReply::Pairs(pairs) => pairs,
-        other => return Err(unexpected(&other)),
-    };
+    let pairs = context.block_on(async |client| Ok(cairn_admin::config::values(&client).await?))?;
     if context.json() {
         let map: std::collections::BTreeMap<_, _> = pairs.into_iter().collect();
         println!("{}", serde_json::to_string_pretty(&map)?);
@@ -177,7 +122,7 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
         .collect::<Result<_>>()?;
     let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
     context.block_on(async |client| {
-        client.call(MdsRequest::ConfigSet { pairs }).await?;
+        cairn_admin::config::set(&client, pairs).await?;
         if affects_placement {
             placement::warn_if_unmet(&client, InodeId::ROOT).await;
         }
@@ -203,21 +148,10 @@ pub(super) fn utc(wall_ns: u64) -> String {
 /// Runs `revoke`.
 pub fn revoke(context: &Context, args: &RevokeArgs) -> Result<()> {
     let client = ClientId(args.client);
-    let silent = context.block_on(async |session| {
-        session.call(MdsRequest::SessionRevoke { client }).await?;
-        for look in 0..REVOKE_LOOKS_MAX {
-            // What is not known any more holds nothing, and all servers that are heard refuse it.
-            match session.call(MdsRequest::SessionRevoke { client }).await {
-                Err(MdsError::NotFound(_)) => return silent_servers(&session).await,
-                other => other?,
-            };
-            if look == 0 {
-                eprintln!("{client} is revoked; waiting up to 15 seconds until its leases are released");
-            }
-            tokio::time::sleep(REVOKE_LOOK_EVERY).await;
-        }
-        bail!("{client} is revoked, but its leases are not released yet; run this command again to wait for that")
-    })?;
+    let waiting = || eprintln!("{client} is revoked; waiting up to 15 seconds until its leases are released");
+    let silent =
+        context.block_on(async |session| Ok(cairn_admin::clients::revoke(&session, client, waiting).await?))?;
+    let silent: Vec<String> = silent.iter().map(|cs| format!("chunk server {}", cs.0)).collect();
     if !silent.is_empty() {
         eprintln!(
             "warning: {} could not be reached and did not fence the client. Chunks with a replica elsewhere are safe \
@@ -228,18 +162,12 @@ pub fn revoke(context: &Context, args: &RevokeArgs) -> Result<()> {
     Ok(())
 }
 
-/// Chunk servers that are not heard and not given up.
-async fn silent_servers(session: &LocalClient) -> Result<Vec<String>> {
-    let (_, cs) = topology(session).await?;
-    let silent = |info: &&CsInfo| matches!(info.state, CsState::Inactive | CsState::Offline);
-    Ok(cs.iter().filter(silent).map(|info| format!("chunk server {}", info.cs.0)).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::verbs::fixtures::{cluster, cs};
     use cairn_types::MdsId;
+    use cairn_wire::mds::{MdsCondition, MdsLag};
 
     const HERE: &str = "127.0.0.1";
     /// An address for documentation (RFC 5737), which no machine has.

@@ -6,6 +6,7 @@ use crate::exit::{self, usage};
 use crate::quote;
 use crate::verbs::{cluster, preflight, removal, waits};
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::servers;
 use cairn_cs::repository::OPTIONS_FILE;
 use cairn_cs::{CsIdentity, CsRunConfig, MakeCs};
 use cairn_types::{CsId, HostId};
@@ -348,11 +349,7 @@ fn replaced(cs: CsId, dir: &Path) -> Result<()> {
 }
 
 fn server(context: &Context, cs: CsId) -> Result<CsInfo> {
-    let found = match context.call(MdsRequest::Topology)? {
-        MdsReply::Topology { cs: servers, .. } => servers.into_iter().find(|info| info.cs == cs),
-        other => return Err(unexpected(&other)),
-    };
-    found.with_context(|| format!("{cs} does not exist; `cairn list-services` shows those that do"))
+    context.block_on(async |client| Ok(servers::find(&client, cs).await?))
 }
 
 /// What `make-cs` was told that only the daemon needs: `options.json` in the repository.
@@ -424,18 +421,12 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
     if args.dry_run {
         return removal::show(context, cs, args.force, args.lose_data);
     }
-    if !args.force && !args.cancel {
-        begin_drain(context, cs)?;
+    if args.force {
+        removal::drop_server(context, cs, args.lose_data)?;
+    } else if args.cancel {
+        context.block_on(async |client| Ok(servers::cancel_drain(&client, cs).await?))?;
     } else {
-        match (args.force, args.lose_data) {
-            (true, false) => removal::check(context, cs)?,
-            (true, true) => removal::tell_given_up(context, cs)?,
-            _ => {}
-        }
-        context.call(match args.lose_data {
-            true => MdsRequest::CsAbandon { cs },
-            false => MdsRequest::CsRemove { cs, force: args.force, cancel: args.cancel },
-        })?;
+        begin_drain(context, cs)?;
     }
     if args.wait && args.force {
         waits::until_copied(context, cs)?;
@@ -457,12 +448,8 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
 
 /// Begins to empty a server. One that is being emptied goes on, whatever has come to speak against it since.
 fn begin_drain(context: &Context, cs: CsId) -> Result<()> {
-    let info = server(context, cs)?;
-    if info.draining && info.state != CsState::Dropped {
-        return Ok(());
-    }
-    removal::check_drain(context, cs)?;
-    context.call(MdsRequest::CsRemove { cs, force: false, cancel: false })?;
+    let waits_for = context.block_on(async |client| Ok(servers::drain(&client, cs).await?))?;
+    waits_for.iter().for_each(|line| eprintln!("{line}"));
     Ok(())
 }
 

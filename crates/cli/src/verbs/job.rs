@@ -4,10 +4,11 @@ use crate::context::{Context, block_on_config};
 use crate::quote::escape;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
+use cairn_admin::jobs::{self, Job};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
 use cairn_types::format_size;
-use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobRequest, JobState};
+use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -61,11 +62,11 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
             Ok(())
         }
         JobVerb::Cancel { id } => {
-            cluster.job_call(JobRequest::Cancel { id: *id }).await?.iter().for_each(|job| print_one(context, job));
+            print_one(context, &jobs::cancel(cluster, *id).await?);
             Ok(())
         }
         JobVerb::Retry { id } => {
-            let jobs = cluster.job_call(JobRequest::Retry { id: *id }).await?;
+            let jobs = jobs::retry(cluster, *id).await?;
             if jobs.is_empty() {
                 eprintln!("the work of job {id} is no longer needed");
             }
@@ -98,7 +99,7 @@ pub(super) async fn report(
     warn_without_agent(client, cluster).await?;
     let jobs = match wait {
         true => self::wait(cluster, ids).await?,
-        false => futures::future::try_join_all(ids.iter().map(|id| cluster.job(*id))).await?,
+        false => jobs::get_all(cluster, ids).await?,
     };
     conclude(context, &jobs)
 }
@@ -164,11 +165,7 @@ pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) 
 }
 
 fn to_json(job: &JobInfo) -> Value {
-    json!({
-        "id": job.id, "kind": job.kind.name(), "subject": job.subject, "state": job.state.name(),
-        "agent": job.owner.map(|owner| owner.0), "done_bytes": job.done, "total_bytes": job.total, "error": job.error,
-        "created_ns": job.created_ns,
-    })
+    json!(Job::from(job))
 }
 
 fn progress(job: &JobInfo) -> String {

@@ -1,94 +1,9 @@
-//! Checks whether the chunk servers of the cluster can hold the replicas that a volume or a directory asks for.
-//!
-//! A placement that cannot be met is accepted, because servers may be added later, but it gets a warning. Only the
-//! topology counts here: a server that is full or down for the moment still counts as a place.
+//! Warns about a placement that the chunk servers cannot meet, and reads attributes as people type them.
 
-use crate::context::{topology, unexpected};
-use anyhow::{Context as _, Result};
+pub use cairn_admin::placement::{Layout, Placement};
+
 use cairn_client::LocalClient;
-use cairn_types::{FailureDomain, InodeId, Redundancy};
-use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest, VolumeInfo};
-use std::collections::BTreeSet;
-
-/// The attributes that decide where replicas go.
-#[derive(Clone, Copy, Debug)]
-pub struct Placement {
-    redundancy: Redundancy,
-    domain: FailureDomain,
-    tier: u8,
-}
-
-impl Placement {
-    /// The placement of a block volume.
-    pub fn of_volume(info: &VolumeInfo) -> Self {
-        Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
-    }
-
-    /// The placement of a file, a directory or a volume.
-    pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
-        let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
-        Ok(Self {
-            redundancy: value(&pairs, "replicas")?,
-            domain: value(&pairs, "failure-domain")?,
-            tier: value(&pairs, "tier")?,
-        })
-    }
-}
-
-/// The chunk servers and the parameters that placement follows.
-pub struct Layout {
-    servers: Vec<CsInfo>,
-    strict_domain: bool,
-    strict_tier: bool,
-}
-
-impl Layout {
-    /// Asks the cluster.
-    pub async fn fetch(client: &LocalClient) -> Result<Self> {
-        let (_, servers) = topology(client).await?;
-        let config = pairs(client, MdsRequest::ConfigList).await?;
-        Ok(Self {
-            servers,
-            strict_domain: value::<u64>(&config, "mds.alloc.strict_failure_domain")? != 0,
-            strict_tier: value::<u64>(&config, "mds.alloc.strict_tier")? != 0,
-        })
-    }
-
-    /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
-    pub fn shortfall(&self, placement: Placement) -> Option<String> {
-        let Placement { redundancy, domain, tier } = placement;
-        let stays = |cs: &&CsInfo| cs.state != CsState::Dropped && !cs.draining;
-        let usable = || self.servers.iter().filter(stays).filter(|cs| !self.strict_tier || cs.tier == tier);
-        let domains = usable().map(|cs| domain_of(cs, domain)).collect::<BTreeSet<_>>().len();
-        let (replicas, minimum) = (usize::from(redundancy.replicas()), usize::from(redundancy.minimum()));
-        if domains >= replicas {
-            return None;
-        }
-        let places = if self.strict_domain { domains } else { usable().count() };
-        let effect = if places < minimum {
-            "writes will wait or fail".to_owned()
-        } else if places < replicas {
-            format!("chunks will stay degraded with {places} of {replicas} replicas")
-        } else {
-            format!("some replicas will share a {domain}")
-        };
-        let in_tier = if self.strict_tier { format!(" in tier {tier}") } else { String::new() };
-        let advice = match domain {
-            _ if domains == 0 => format!("Add chunk servers{in_tier} with `cairn make-cs`"),
-            FailureDomain::Disk => "Add chunk servers, or lower replicas".to_owned(),
-            FailureDomain::Host => "Add hosts, or lower replicas or failure-domain".to_owned(),
-            _ => format!(
-                "Assign chunk servers to {domain}s with `cairn cs set-location --{domain}`, or lower replicas or \
-                 failure-domain"
-            ),
-        };
-        let plural = if replicas == 1 { "" } else { "s" };
-        Some(format!(
-            "replicas={redundancy} with failure-domain={domain} needs {replicas} {domain}{plural}{in_tier}, but the \
-             cluster has {domains}: {effect}. {advice}"
-        ))
-    }
-}
+use cairn_types::InodeId;
 
 /// Prints a warning when the placement of `inode` cannot be met. The change is already made, so this never fails.
 pub async fn warn_if_unmet(client: &LocalClient, inode: InodeId) {
@@ -112,75 +27,9 @@ pub fn normalize((key, value): (String, String)) -> (String, String) {
     (key, value)
 }
 
-/// Identifies the failure domain of a server. A rack is named within its row, a row within its room, and so on.
-fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
-    let at = &cs.location;
-    let path = |depth: usize| [&at.site, &at.room, &at.row, &at.rack].into_iter().take(depth).cloned().collect();
-    match level {
-        FailureDomain::Disk => vec![cs.cs.to_string()],
-        FailureDomain::Host => vec![at.host.to_string()],
-        FailureDomain::Rack => path(4),
-        FailureDomain::Row => path(3),
-        FailureDomain::Room => path(2),
-        FailureDomain::Site => path(1),
-    }
-}
-
-/// Sends a request that is answered with keys and values.
-pub(super) async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(String, String)>> {
-    match client.call(request).await? {
-        MdsReply::Pairs(pairs) => Ok(pairs),
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// The value of `key` among `pairs`.
-pub(super) fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
-    let found = pairs.iter().find(|(name, _)| name == key).and_then(|(_, value)| value.parse().ok());
-    found.with_context(|| format!("the metadata servers sent no valid {key}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verbs::fixtures::cs;
-    use cairn_types::HostId;
-
-    /// Six chunk servers on three hosts, without racks.
-    fn layout() -> Layout {
-        let servers = (0..6).map(|n| cs(1025 + n, "127.0.0.1", HostId([n as u8 / 2; 16]))).collect();
-        Layout { servers, strict_domain: true, strict_tier: false }
-    }
-
-    fn check(layout: &Layout, replicas: &str, domain: &str, tier: u8) -> String {
-        let placement = Placement { redundancy: replicas.parse().unwrap(), domain: domain.parse().unwrap(), tier };
-        layout.shortfall(placement).unwrap_or_default()
-    }
-
-    #[test]
-    fn too_few_failure_domains_are_reported_with_their_effect() {
-        let mut layout = layout();
-        assert_eq!(check(&layout, "3", "host", 0) + &check(&layout, "6", "disk", 2), "");
-        assert!(check(&layout, "7", "host", 0).contains("needs 7 hosts, but the cluster has 3: writes will wait"));
-        assert!(check(&layout, "4", "host", 0).contains("degraded with 3 of 4 replicas"));
-        assert!(check(&layout, "3", "rack", 0).contains("needs 3 racks, but the cluster has 1: writes will wait"));
-        for (server, row) in layout.servers.iter_mut().zip(["a", "b", "c"]) {
-            (server.location.row, server.location.rack) = (row.to_owned(), "1".to_owned());
-        }
-        assert_eq!(check(&layout, "3", "rack", 0), "", "racks of one name in different rows differ");
-    }
-
-    #[test]
-    fn parameters_and_leaving_servers_count() {
-        let advisory = Layout { strict_domain: false, ..layout() };
-        assert!(check(&advisory, "3", "rack", 0).contains("some replicas will share a rack"));
-        let strict = Layout { strict_tier: true, ..layout() };
-        assert!(check(&strict, "3", "host", 1).contains("3 hosts in tier 1, but the cluster has 0"));
-        let mut leaving = layout();
-        (leaving.servers[0].state, leaving.servers[1].draining) = (CsState::Dropped, true);
-        leaving.servers[2].state = CsState::Inactive;
-        assert!(check(&leaving, "3", "host", 0).contains("the cluster has 2"));
-    }
 
     #[test]
     fn attributes_are_sent_in_the_spelling_of_the_log() {

@@ -8,9 +8,10 @@ use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Result, bail};
+use cairn_admin::access::Scope;
+use cairn_admin::snapshots;
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
-use cairn_types::VolumeId;
 use cairn_wire::mds::layers::SnapshotInfo;
 use clap::Subcommand;
 use serde_json::json;
@@ -104,10 +105,7 @@ pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<()> {
         SnapshotVerb::List { volume, tree } => list::run(context, volume.as_deref(), *tree),
         SnapshotVerb::Info { snapshot, wait } => list::info(context, snapshot, *wait),
         SnapshotVerb::Rename { snapshot, new_name } => context.with_cluster(async |_, cluster| {
-            let old = cluster.snapshot(snapshot).await?;
-            let name = new_name.strip_prefix(&format!("{}@", old.volume_name)).unwrap_or(new_name);
-            cluster.rename_snapshot(old.layer, name).await?;
-            list::print_one(context, &cluster.snapshot_of(old.volume, name).await?)
+            list::print_one(context, &snapshots::rename(cluster, &cluster.snapshot(snapshot).await?, new_name).await?)
         }),
         SnapshotVerb::Delete { snapshots, yes } => delete(context, snapshots, *yes),
         SnapshotVerb::Diff { from, to } => {
@@ -123,9 +121,7 @@ pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<()> {
 /// Finds a snapshot, and finishes it if its creation was interrupted.
 pub(super) async fn finished(cluster: &Cluster, name: &str) -> Result<SnapshotInfo> {
     let snapshot = cluster.snapshot(name).await?;
-    if !snapshot.frozen {
-        cluster.finish_closing(snapshot.volume).await?;
-    }
+    snapshots::finish(cluster, &snapshot).await?;
     Ok(snapshot)
 }
 
@@ -142,14 +138,14 @@ fn create(context: &Context, words: &[String], group: bool) -> Result<()> {
         Some(split) => split,
     };
     context.with_cluster(async |_, cluster| {
-        let mut volumes: Vec<VolumeId> = Vec::new();
+        let mut volumes: Vec<String> = Vec::new();
         for word in names {
             let list = group && word.contains(',') && cluster.volume(word).await.is_err();
             for name in if list { word.split(',').map(str::trim).collect() } else { vec![*word] } {
-                volumes.push(cluster.volume(name).await?.volume);
+                volumes.push(name.to_owned());
             }
         }
-        let snapshots = cluster.create_snapshots(&volumes, name).await?;
+        let snapshots = snapshots::create(cluster, &Scope::ALL, &volumes, name).await?;
         if group && context.json() {
             return list::print_many(context, &snapshots);
         }

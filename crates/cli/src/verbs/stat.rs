@@ -5,6 +5,7 @@ use super::cluster::{cs_json, health_word, mds_condition, mds_label, mds_word, s
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
+use cairn_admin::cluster::chunk_states;
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_service::Handle;
@@ -140,26 +141,6 @@ fn full_line(stat: &ClusterStat) -> Option<String> {
     } else {
         (filling > 0).then(|| format!("Filling up: {filling} of {of} chunk servers are 80 % full or more"))
     }
-}
-
-/// Chunks by state, with what some in this state mean.
-fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
-    let c = &stat.chunks;
-    let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
-    [
-        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
-        ("standby", c.standby, verdict(c.standby, "WARN")),
-        ("degraded", c.degraded, verdict(c.degraded, "WARN")),
-        ("urgent", c.urgent, verdict(c.urgent, "WARN")),
-        ("blocked", c.blocked, verdict(c.blocked, "ERR")),
-        ("pending", c.pending, verdict(c.pending, "ERR")),
-        ("offline", c.offline, verdict(c.offline, "ERR")),
-        ("damaged", stat.damaged, verdict(stat.damaged, "WARN")),
-        ("replicating", c.replicating, "OK"),
-        ("overcommitted", c.overcommitted, "OK"),
-        ("deleting", c.deleting, "OK"),
-        ("void", c.void, "OK"),
-    ]
 }
 
 fn chunks_line(stat: &ClusterStat) -> String {

@@ -4,10 +4,9 @@ use super::volume::settings;
 use crate::context::Context;
 use crate::exit::usage;
 use anyhow::Result;
-use cairn_wire::mds::catalog::{CatalogRequest, Settings};
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_admin::templates::{self, Template};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// Commands for templates. A volume copies the settings when the template is applied to it.
 #[derive(Subcommand, Debug)]
@@ -44,31 +43,28 @@ pub enum TemplateVerb {
 
 /// Runs the command.
 pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
-    let (name, request) = match verb {
+    let templates = match verb {
         TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs } => {
             let change = settings::parse(pairs)?;
             if change.template.is_some() || !change.tags.is_empty() {
                 return Err(usage("a template holds neither tags nor another template"));
             }
             let create = matches!(verb, TemplateVerb::Create { .. });
-            (Some(name), Some(CatalogRequest::TemplateSet { name: name.clone(), settings: change.settings, create }))
+            context.with_cluster(async |_, cluster| {
+                Ok(vec![templates::set(cluster, name, change.settings, create).await?])
+            })?
         }
-        TemplateVerb::Delete { name } => (None, Some(CatalogRequest::TemplateDelete { name: name.clone() })),
-        TemplateVerb::Info { name } => (Some(name), None),
-        TemplateVerb::List => (None, None),
+        TemplateVerb::Delete { name } => {
+            return context.with_cluster(async |_, cluster| Ok(templates::delete(cluster, name).await?));
+        }
+        TemplateVerb::Info { name } => {
+            context.with_cluster(async |_, cluster| Ok(vec![templates::get(cluster, name).await?]))?
+        }
+        TemplateVerb::List => context.with_cluster(async |_, cluster| Ok(cluster.templates().await?))?,
     };
-    let mut templates = context.with_cluster(async |_, cluster| {
-        if let Some(request) = request {
-            cluster.call(MdsRequest::Catalog(request)).await?;
-        }
-        Ok(cluster.templates().await?)
-    })?;
-    templates.retain(|(other, _)| name.is_none_or(|name| name == other));
-    match (name, &templates[..]) {
-        _ if matches!(verb, TemplateVerb::Delete { .. }) => {}
-        (Some(name), []) => return Err(MdsError::NotFound(format!("template `{name}`")).into()),
-        (Some(_), [one]) if context.json() => println!("{:#}", to_json(one)),
-        _ if context.json() => println!("{:#}", templates.iter().map(to_json).collect::<Value>()),
+    match (verb, context.json()) {
+        (TemplateVerb::List, true) => println!("{:#}", json!(templates.iter().map(Template::from).collect::<Vec<_>>())),
+        (_, true) => println!("{:#}", json!(Template::from(&templates[0]))),
         _ => {
             println!("{:<24} SETTINGS", "NAME");
             for (name, settings) in &templates {
@@ -79,12 +75,4 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn to_json((name, settings): &(String, Settings)) -> Value {
-    json!({
-        "name": name, "replicas": settings.redundancy.map(|redundancy| redundancy.to_string()),
-        "failure_domain": settings.failure_domain.map(|domain| domain.name()), "tier": settings.tier,
-        "chunk_size": settings.chunk_size, "iops_limit": settings.iops_limit, "bandwidth_limit": settings.bandwidth_limit,
-    })
 }

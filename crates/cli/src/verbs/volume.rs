@@ -9,13 +9,11 @@ use crate::context::{Context, volume_of};
 use crate::exit::usage;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::volumes;
 use cairn_client::LocalClient;
-use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
-use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId, format_size};
-use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
-use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsRequest, VolumeInfo, VolumeOptions};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, format_size};
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
 use clap::Subcommand;
 use settings::NewVolumeArgs;
 
@@ -146,17 +144,18 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
             }
             (VolumeVerb::Rename { name, new_name }, _) => {
                 let volume = cluster.volume(name).await?.volume;
-                cluster.call(MdsRequest::VolumeRename { volume, name: new_name.clone() }).await?;
+                volumes::rename(cluster, volume, new_name.clone()).await?;
                 return show::one(context, shown, volume, None).await;
             }
-            (VolumeVerb::Set { name, .. }, _) => set(cluster, name, change).await?,
-            (VolumeVerb::Clone { snapshot, name, .. }, _) => {
-                let source = VolumeSource::Clone(super::snapshot::finished(cluster, snapshot).await?.layer);
-                let volume = create_volume(cluster, name.clone(), source, change).await?;
-                cluster.record_head(volume).await;
+            (VolumeVerb::Set { name, .. }, _) => {
+                let volume = cluster.volume(name).await?.volume;
+                volumes::set(cluster, volume, change).await?;
                 volume
             }
-            (_, Some((name, size))) => create_volume(cluster, name, VolumeSource::Empty(size), change).await?,
+            (VolumeVerb::Clone { snapshot, name, .. }, _) => {
+                volumes::clone(cluster, name.clone(), &cluster.snapshot(snapshot).await?, change).await?
+            }
+            (_, Some((name, size))) => volumes::create(cluster, name, size, change).await?,
             _ => unreachable!("handled above"),
         };
         placement::warn_if_unmet(client, InodeId(volume.0)).await;
@@ -177,42 +176,6 @@ fn name_and_size(first: &str, second: Option<VolumeSize>) -> Result<(Option<Stri
         Some(size) => Ok((Some(first.to_owned()), new_size(size, 0)?)),
         None => Ok((None, new_size(VolumeSize::parse(first).map_err(missing)?, 0)?)),
     }
-}
-
-async fn create_volume(
-    cluster: &Cluster,
-    name: Option<String>,
-    source: VolumeSource,
-    change: VolumeChange,
-) -> Result<VolumeId> {
-    let request = match (name, source) {
-        (Some(name), VolumeSource::Empty(size)) if settings::is_placement_only(&change) => {
-            let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
-            MdsRequest::VolumeCreate {
-                name,
-                size,
-                options: VolumeOptions { redundancy, failure_domain, tier, chunk_size },
-            }
-        }
-        (name, source) => MdsRequest::Catalog(CatalogRequest::Create { name, source, change }),
-    };
-    Ok(volume_of(cluster.call(request).await?)?.volume)
-}
-
-async fn set(cluster: &Cluster, name: &str, change: VolumeChange) -> Result<VolumeId> {
-    let volume = cluster.volume(name).await?.volume;
-    let request = if settings::is_placement_only(&change) {
-        let words = settings::words(&Settings { chunk_size: None, ..change.settings });
-        let words = words.into_iter().chain(change.settings.chunk_size.map(|bytes| ("chunk-size", bytes.to_string())));
-        MdsRequest::AttributesSet {
-            inode: InodeId(volume.0),
-            pairs: words.map(|(key, value)| (key.to_owned(), value)).collect(),
-        }
-    } else {
-        MdsRequest::Catalog(CatalogRequest::Change { volume, change })
-    };
-    cluster.call(request).await?;
-    Ok(volume)
 }
 
 async fn flatten(context: &Context, client: &LocalClient, cluster: &Cluster, name: &str, no_wait: bool) -> Result<()> {
@@ -240,21 +203,20 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
     }
     context.with_cluster(async |client, cluster| {
         if size < info.size {
-            shrink_to(client, cluster, &info, size).await?;
-        } else {
-            // Never with `shrink`: the volume may have grown since it was looked up.
-            cluster.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: false }).await?;
-            if cluster.has_layers().await? && cluster.chain(ChainOf::Volume(info.volume)).await?.marker.is_some() {
-                cluster.record_head(info.volume).await;
+            let opened = holder::open_or_wait(client, cluster, &info, false).await;
+            let open = opened.with_context(|| format!("open volume {}", info.name))?;
+            if let Some(note) = volumes::shrink(cluster, &info, open, size).await? {
+                eprintln!("note: {note}");
             }
+        } else {
+            volumes::grow(cluster, info.volume, size).await?;
         }
         show::one(context, (cluster, client.cluster().unwrap_or_default()), info.volume, None).await
     })
 }
 
 fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Result<()> {
-    let (old, new, lost) = (format_size(info.size), format_size(size), format_size(info.size - size));
-    let plan = format!("volume {} from {old} to {new} and discard its last {lost}", info.name);
+    let (old, new, plan) = (format_size(info.size), format_size(size), volumes::shrink_plan(info, size));
     if !shrink {
         bail!("this would shrink {plan}; add --shrink to do that, or write +SIZE to grow the volume by SIZE");
     }
@@ -267,33 +229,12 @@ fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Resu
     Ok(())
 }
 
-/// Shrinks a volume. What lies past the new end is discarded first, so that old data does not reappear when the volume
-/// grows again. The exclusive lease keeps others out in between.
-async fn shrink_to(client: &LocalClient, cluster: &Cluster, info: &VolumeInfo, size: u64) -> Result<()> {
-    let opened = holder::open_or_wait(client, cluster, info, false).await;
-    let volume = opened.with_context(|| format!("open volume {}", info.name))?;
-    // The question and the wait for the lease can take long.
-    if volume.size() != info.size {
-        bail!("volume {} was resized to {} in the meantime; it was not shrunk", info.name, format_size(volume.size()));
-    }
-    volume.run(BlockOp::Discard { offset: size, len: info.size - size }).await?;
-    // The new size is durable at once, and so must this be by then.
-    volume.run(BlockOp::Flush).await?;
-    cluster.call(MdsRequest::VolumeResize { volume: info.volume, size, shrink: true }).await?;
-    if let Err(error) = volume.refresh().await {
-        eprintln!("note: the header of volume {} was not updated: {error}", info.name);
-    }
-    Ok(volume.close().await?)
-}
-
 fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Result<()> {
     let (info, snapshots) = context.with_cluster(async |_, cluster| {
         let info = cluster.volume(name).await?;
-        Ok((info.clone(), cluster.snapshots(Some(info.volume)).await?))
+        let snapshots = volumes::plan_delete(cluster, &info, with_snapshots, "--snapshots").await?;
+        Ok((info, snapshots))
     })?;
-    if !snapshots.is_empty() && !with_snapshots {
-        bail!("volume {} has {} snapshot(s); delete them first, or add --snapshots", info.name, snapshots.len());
-    }
     if !yes {
         let what = if snapshots.is_empty() {
             "all its data".to_owned()
@@ -306,19 +247,7 @@ fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Res
             None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
         }
     }
-    context.with_cluster(async |client, cluster| {
-        // The snapshots must not go when the volume then cannot.
-        if !snapshots.is_empty()
-            && cluster.chain(ChainOf::Volume(info.volume)).await.is_ok_and(|chain| chain.layers[0].held)
-        {
-            bail!("volume {} is in use; nothing was deleted", info.name);
-        }
-        for snapshot in snapshots.iter().rev() {
-            cluster.delete_snapshot(snapshot.layer).await?;
-        }
-        let deleted = cluster.call_when_released(MdsRequest::VolumeDelete { volume: info.volume }).await;
-        holder::name_holder(client, &info.name, deleted).await.map(drop)
-    })
+    context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?))
 }
 
 fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
@@ -335,8 +264,8 @@ fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
             ),
         }
     }
-    context.with_cluster(async |client, cluster| {
-        holder::name_holder(client, volume, cluster.rollback(&snapshot).await).await?;
-        show::one(context, (cluster, client.cluster().unwrap_or_default()), snapshot.volume, None).await
+    context.with_local(async |local| {
+        volumes::rollback(local, &snapshot).await?;
+        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), snapshot.volume, None).await
     })
 }

@@ -30,6 +30,8 @@ enum VolumeSort {
 struct VolumeQuery {
     /// Only volumes whose name contains this text, in either case.
     search: Option<String>,
+    /// Only volumes that the client with this id has open for writing.
+    holder: Option<u64>,
     /// Default: `name`.
     #[param(inline)]
     sort: Option<VolumeSort>,
@@ -114,6 +116,7 @@ async fn list_volumes(
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
     let found = scan(&app, &caller.scope, move |mut volumes| {
         volumes.retain(|it| has_tags(&tags, |key| it.tag(key)));
+        volumes.retain(|it| query.holder.is_none_or(|id| it.info.holder.is_some_and(|(client, _)| client.0 == id)));
         volumes.retain(|it| search.is_empty() || it.info.name.to_lowercase().contains(&search));
         select(volumes, &query, &page)
     });

@@ -5,38 +5,11 @@ use crate::quote::escape;
 use crate::units::format_time;
 use crate::verbs::volume::show;
 use anyhow::Result;
+use cairn_admin::snapshots::Snapshot;
 use cairn_export::Cluster;
 use cairn_types::{LayerId, VolumeId, format_size};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
-use serde::Serialize;
 use std::collections::BTreeMap;
-
-#[derive(Serialize)]
-struct SnapshotJson<'a> {
-    id: u64,
-    global_id: String,
-    volume: &'a str,
-    volume_id: u64,
-    name: &'a str,
-    size: u64,
-    created_ns: u64,
-    parent_id: Option<u64>,
-    state: &'static str,
-}
-
-fn to_json(snapshot: &SnapshotInfo) -> SnapshotJson<'_> {
-    SnapshotJson {
-        id: snapshot.layer.0,
-        global_id: snapshot.label.id.to_string(),
-        volume: &snapshot.volume_name,
-        volume_id: snapshot.volume.0,
-        name: &snapshot.label.name,
-        size: snapshot.size,
-        created_ns: snapshot.label.created_ns,
-        parent_id: snapshot.parent.map(|parent| parent.0),
-        state: if snapshot.frozen { "ready" } else { "creating" },
-    }
-}
 
 fn full_name(snapshot: &SnapshotInfo) -> String {
     escape(&format!("{}@{}", snapshot.volume_name, snapshot.label.name)).into_owned()
@@ -44,20 +17,20 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
 
 pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo) -> Result<()> {
     if context.json() {
-        println!("{}", serde_json::to_string_pretty(&to_json(snapshot))?);
+        println!("{}", serde_json::to_string_pretty(&Snapshot::from(snapshot))?);
         return Ok(());
     }
     println!("snapshot        {}", full_name(snapshot));
     println!("global id       {}", snapshot.label.id);
     println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
     println!("created         {}", format_time(snapshot.label.created_ns));
-    println!("state           {}", to_json(snapshot).state);
+    println!("state           {}", Snapshot::from(snapshot).state);
     Ok(())
 }
 
 pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Result<()> {
     if context.json() {
-        println!("{}", serde_json::to_string_pretty(&snapshots.iter().map(to_json).collect::<Vec<_>>())?);
+        println!("{}", serde_json::to_string_pretty(&snapshots.iter().map(Snapshot::from).collect::<Vec<_>>())?);
         return Ok(());
     }
     let names: BTreeMap<LayerId, String> =
@@ -70,7 +43,7 @@ pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Resul
         lines.push(format!(
             "{:<32} {size:>10}  {created:<20}  {:<8}  {parent}",
             names[&snapshot.layer],
-            to_json(snapshot).state
+            Snapshot::from(snapshot).state
         ));
     }
     println!("{}", lines.join("\n"));
@@ -94,7 +67,7 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
         Ok((snapshot, ancestors, usage))
     })?;
     if context.json() {
-        let mut json = serde_json::to_value(to_json(&snapshot))?;
+        let mut json = serde_json::to_value(Snapshot::from(&snapshot))?;
         (json["ancestors"], json["space"]) = (ancestors.into(), show::usage_json(usage.as_ref()));
         println!("{}", serde_json::to_string_pretty(&json)?);
         return Ok(());
@@ -128,8 +101,7 @@ pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result
 
 /// The volumes that descend from a snapshot, with that snapshot.
 async fn heads(cluster: &Cluster) -> Result<Vec<(LayerId, String)>> {
-    let volumes = cluster.volumes().await?;
-    let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+    let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
     Ok(volumes.into_iter().zip(details).filter_map(|(info, details)| Some((details.parent?, info.name))).collect())
 }
 

@@ -74,6 +74,6 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
         };
         bar.finish_and_clear();
         let Some(received) = received else { bail!("interrupted") };
-        super::list::print_one(context, &crate::verbs::holder::name_holder(client, volume, received).await?)
+        super::list::print_one(context, &cairn_admin::volumes::name_holder(client, volume, received).await?)
     })
 }

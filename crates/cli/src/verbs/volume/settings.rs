@@ -2,12 +2,10 @@
 
 use crate::exit::usage;
 use anyhow::Result;
+use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use clap::Args;
-
-/// Lowest bandwidth limit, in bytes per second. A smaller number is most likely one that lacks its unit.
-const BANDWIDTH_MIN: u64 = 4096;
 
 /// Flags for the settings of a new volume.
 #[derive(Args, Debug)]
@@ -48,20 +46,10 @@ impl NewVolumeArgs {
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
         };
-        let tags = self.tag.iter().map(|word| tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
+        let tags =
+            self.tag.iter().map(|word| split_tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
         VolumeChange { template: self.template.clone(), settings, tags: tags.collect() }
     }
-}
-
-/// Splits `KEY[=VALUE]`.
-pub(super) fn tag(word: &str) -> (String, Option<String>) {
-    word.split_once('=').map_or((word.to_owned(), None), |(key, value)| (key.to_owned(), Some(value.to_owned())))
-}
-
-/// True when a cluster that is not upgraded yet can carry out the change.
-pub(super) fn is_placement_only(change: &VolumeChange) -> bool {
-    let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
-    change.template.is_none() && change.tags.is_empty() && iops_limit.or(bandwidth_limit).is_none()
 }
 
 fn failure_domain(text: &str) -> Result<FailureDomain, String> {

@@ -3,58 +3,16 @@
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
+use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::volumes::Volume;
 use cairn_export::Cluster;
 use cairn_layers::admin::{Space, Usage};
 use cairn_types::{ClusterId, Duration, GlobalId, VolumeId, format_size};
-use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
-use serde::Serialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// How long the space of a volume is counted, unless the user waits for it.
 const SPACE_PATIENCE: Duration = Duration::from_secs(5);
-
-#[derive(Serialize)]
-struct VolumeJson<'a> {
-    id: u64,
-    global_id: String,
-    name: &'a str,
-    size: u64,
-    chunk_size: u64,
-    replicas: String,
-    failure_domain: &'static str,
-    tier: u8,
-    chunks: u64,
-    created_ns: u64,
-    holder: Option<Value>,
-    parent: &'a Option<String>,
-    template: &'a Option<String>,
-    iops_limit: u64,
-    bandwidth_limit: u64,
-    tags: &'a BTreeMap<String, String>,
-}
-
-fn to_json<'a>(cluster: ClusterId, info: &'a VolumeInfo, details: &'a VolumeDetails) -> VolumeJson<'a> {
-    VolumeJson {
-        id: info.volume.0,
-        global_id: GlobalId { cluster, id: info.volume.0 }.to_string(),
-        name: &info.name,
-        size: info.size,
-        chunk_size: info.chunk_size,
-        replicas: info.redundancy.to_string(),
-        failure_domain: info.failure_domain.name(),
-        tier: info.tier,
-        chunks: info.chunks,
-        created_ns: info.created_ns,
-        holder: info.holder.map(|(client, epoch)| json!({"client": client.0, "epoch": epoch.0})),
-        parent: &details.parent_name,
-        template: &details.template,
-        iops_limit: details.limits.iops,
-        bandwidth_limit: details.limits.bandwidth,
-        tags: &details.tags,
-    }
-}
 
 /// Counts the space of a volume. It is left out, with a note, when the chunk servers do not answer in time.
 pub(crate) async fn space(cluster: &Cluster, volume: VolumeId, wait: bool) -> Option<Space> {
@@ -95,7 +53,7 @@ pub(super) async fn one(
     };
     let usage_of = |layer| space.as_ref().and_then(|space| space.snapshots.get(layer));
     if context.json() {
-        let mut json = serde_json::to_value(to_json(cluster_id, &info, &details))?;
+        let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details))?;
         if count_space.is_some() {
             json["space"] = usage_json(space.as_ref().map(|space| &space.volume));
             let entries =
@@ -152,18 +110,12 @@ pub(super) async fn list(
     (cluster, cluster_id): (&Cluster, ClusterId),
     tags: &[String],
 ) -> Result<()> {
-    let mut volumes = cluster.volumes().await?;
-    volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
-    let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
-    let wanted: Vec<_> = tags.iter().map(|word| super::settings::tag(word)).collect();
-    let matches = |details: &VolumeDetails| {
-        wanted.iter().all(|(key, value)| {
-            details.tags.get(key).is_some_and(|found| value.as_ref().is_none_or(|value| value == found))
-        })
-    };
+    let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
+    let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
+    let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));
     let listed = volumes.iter().zip(&details).filter(|(_, details)| matches(details));
     if context.json() {
-        let all: Vec<_> = listed.map(|(info, details)| to_json(cluster_id, info, details)).collect();
+        let all: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details.clone())).collect();
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
