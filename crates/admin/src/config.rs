@@ -48,7 +48,8 @@ pub async fn set(client: &LocalClient, pairs: Vec<(String, String)>) -> Result<(
     Ok(())
 }
 
-pub(crate) async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(String, String)>> {
+/// Sends a request that is answered with keys and values.
+pub async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(String, String)>> {
     match client.call(request).await? {
         MdsReply::Pairs(pairs) => Ok(pairs),
         other => Err(Error::unexpected(&other)),

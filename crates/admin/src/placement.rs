@@ -105,7 +105,8 @@ fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
     }
 }
 
-fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
+/// The value of `key` among `pairs`.
+pub fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
     let found = pairs.iter().find(|(other, _)| other == key).and_then(|(_, value)| value.parse().ok());
     Ok(found.ok_or_else(|| cairn_export::Error::Failed(format!("the metadata servers sent no valid {key}")))?)
 }

@@ -10,6 +10,7 @@ pub mod baseline;
 pub mod cpu;
 mod growth;
 pub mod load;
+mod management;
 mod recovery;
 pub mod report;
 mod snapshots;
@@ -66,10 +67,13 @@ pub struct BenchArgs {
     /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery` or `snapshots`
-    /// (always in a temporary one).
+    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots` or
+    /// `management` (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
+    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
+    scale: u8,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
@@ -131,7 +135,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery or snapshots"))),
+            "management" => management::run(cluster, args),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots or management"))),
         };
     }
     let shape = args.shape()?;

@@ -1,0 +1,117 @@
+//! Malformed requests, oversized ones, and clients that are too slow.
+
+use super::{MIB, create};
+use crate::needs;
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS, poll};
+use serde_json::json;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+fn connect(api: &Api) -> TcpStream {
+    let socket = TcpStream::connect(api.url.trim_start_matches("http://")).expect("connect");
+    socket.set_read_timeout(Some(HANGS)).expect("set a timeout");
+    socket
+}
+
+#[test]
+fn a_malformed_request_gets_a_problem_that_names_the_cause() {
+    let cluster = Cluster::shared();
+    let api = Api::of(&cluster);
+    for (body, cause) in [
+        ("{", "EOF"),
+        (r#"{"name":"bad","size":"1G"}"#, "size"),
+        (r#"{"name":"bad","size":-4096}"#, "size"),
+        (r#"{"name":"bad","size":1000}"#, "multiple of 4096"),
+        (r#"{"name":"bad","size":18446744073709547520}"#, "size"),
+        (r#"{"name":"bad"}"#, "either `size`"),
+        (r#"{"name":"bad","size":4096,"replica":"3"}"#, "unknown field `replica`"),
+        (r#"{"name":"bad","size":4096,"replicas":"0"}"#, "replicas"),
+        (r#"{"name":"bad","size":4096,"bandwidth_limit":200}"#, "at least 4096"),
+        (r#"{"name":"bad\nname","size":4096}"#, "control characters"),
+    ] {
+        let detail = api.send("POST", "/api/v1/volumes", Some(body)).expect_problem(400, "invalid");
+        assert!(detail.contains(cause), "{body}: {detail}");
+    }
+    api.get("/volumes/bad").expect_problem(404, "not_found");
+    for (path, cause) in [
+        ("/volumes?limit=0", "1 to 1000"),
+        ("/volumes?cursor=zz", "cursor"),
+        ("/volumes?sort=colour", "sort"),
+        ("/volumes/%ff", "UTF-8"),
+        ("/servers/x", "x"),
+        ("/usage", "tag"),
+        ("/events/stream?topic=weather", "no topic `weather`"),
+    ] {
+        assert!(api.get(path).expect_problem(400, "invalid").contains(cause), "{path}");
+    }
+    api.post("/users", json!({"name": "short", "password": "1234567", "role": "viewer"}))
+        .expect_problem(400, "invalid");
+    api.post("/users", json!({"name": "a b", "password": "12345678", "role": "viewer"})).expect_problem(400, "invalid");
+    api.post("/tokens", json!({"name": "t", "role": "admin", "tag": "a=b"})).expect_problem(400, "invalid");
+    api.get("/no-such-thing").expect_problem(404, "not_found");
+    api.put("/volumes", json!({})).expect_problem(405, "method_not_allowed");
+    api.send("POST", "/api/v1/volumes", None).expect_problem(415, "unsupported_media_type");
+
+    let padded = |size: usize| {
+        let body = json!({"name": "padded", "size": MIB}).to_string();
+        api.send("POST", "/api/v1/volumes", Some(&(" ".repeat(size - body.len()) + &body)))
+    };
+    assert!(padded(65_537).expect_problem(413, "too_large").contains("65536"));
+    padded(65_536).expect(201);
+
+    let name = "<img src=x onerror=alert(1)>\u{2028}id: 0";
+    let mut stream = api.stream("/events/stream?topic=volumes");
+    create(&api, name, json!({}));
+    stream.until(|event| event.data["name"] == name);
+}
+
+#[test]
+#[ignore = "soak"]
+fn clients_that_are_too_slow_are_disconnected() {
+    let cluster = Cluster::shared();
+    let api = Api::of(&cluster);
+    let [mut headers, mut body, mut reader] = [(); 3].map(|()| connect(&api));
+    headers.write_all(b"GET /api/v1/cluster HTTP/1.1\r\nHost:").expect("write");
+    body.write_all(b"POST /api/v1/session HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{").expect("write");
+    // Far more responses than the buffers of a socket hold.
+    let request = b"GET /api/v1/openapi.json HTTP/1.1\r\nHost: x\r\n\r\n";
+    reader.write_all(&request.repeat(1000)).expect("write");
+    api.get("/cluster").expect(200);
+
+    let mut answer = String::new();
+    headers.read_to_string(&mut answer).expect("the server closes the connection");
+    body.read_to_string(&mut answer).expect("the server closes the connection");
+    assert!(answer.contains("408") && answer.contains("did not arrive within 30 s"), "{answer}");
+    poll("the client that does not read is disconnected", HANGS, || reader.write_all(b"\r\n").err());
+}
+
+#[test]
+#[ignore = "soak"]
+fn schemathesis_finds_no_server_error() {
+    needs!("schemathesis");
+    let cluster = Cluster::start(10 * HANGS);
+    let api = Api::of(&cluster);
+    let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read the token");
+    let mut command = cluster.command("schemathesis");
+    command
+        .current_dir(cluster.beside(""))
+        .env("NO_PROXY", "*")
+        .arg("run")
+        .arg(format!("{}/api/v1/openapi.json", api.url));
+    command.args(["-H", &format!("Authorization: Bearer {}", token.trim()), "--max-examples", "15", "--no-color"]);
+    command.args(["--checks", "not_a_server_error,content_type_conformance,response_schema_conformance"]);
+    command.args(["--phases", "examples,coverage,fuzzing", "--suppress-health-check", "all", "--continue-on-failure"]);
+    command.args(["--seed", &cairn_testkit::seed(1).to_string()]);
+    // Streams do not end, and a channel would connect to the generated host.
+    command.args(["--exclude-path-regex", "/stream$|/channels"]);
+    // With ids that it has seen in responses, these would end the run's own token or take its servers away.
+    for operation in ["delete_token", "revoke_client", "drain_server"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
+    let outcome = process::run(&mut command, 9 * HANGS);
+    eprintln!("{}", outcome.stdout);
+    outcome.must_succeed("schemathesis");
+    api.get("/cluster").expect(200);
+}
