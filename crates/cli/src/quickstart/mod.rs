@@ -184,9 +184,11 @@ fn run_command(
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
     }
-    if let Some(api) = api {
-        command.env("CAIRN_API", &api.url).env("CAIRN_API_TOKEN", &api.token);
-    }
+    match api {
+        Some(api) => command.env("CAIRN_API", &api.url).env("CAIRN_API_TOKEN", &api.token),
+        // Inherited values would lead to another cluster.
+        None => command.env_remove("CAIRN_API").env_remove("CAIRN_API_TOKEN"),
+    };
     let mut running = match command.spawn() {
         Ok(running) => running,
         Err(error) => {

@@ -44,6 +44,7 @@ impl Intent {
         let token = token.map(|name| format!(" with token {name}")).unwrap_or_default();
         let peer = peer.map(|peer| format!(" from {peer}")).unwrap_or_default();
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+        let target: String = target.chars().take(TEXT_LENGTH_MAX / 2).collect();
         let text = format!("{}{peer}{token}: {} {target} {}", caller.name(), parts.method, redact(body));
         Self { key: format!("{PREFIX}{}", new_id()), text: text.trim_end().chars().take(TEXT_LENGTH_MAX).collect() }
     }

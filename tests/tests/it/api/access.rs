@@ -107,9 +107,10 @@ fn a_session_is_valid_on_every_instance_and_ends_with_its_user() {
 
     // The limit belongs to one instance, so the other tests do not notice it.
     for guess in ["1", "2", "3", "4", "5"] {
-        assert_eq!(log_in(&second, "ann", guess).expect_problem(401, "unauthenticated"), "wrong user or password");
+        assert_eq!(log_in(&second, "nobody", guess).expect_problem(401, "unauthenticated"), "wrong user or password");
     }
-    let refused = poll("logins are refused", HANGS, || Some(log_in(&second, "ann", "6")).filter(|it| it.status != 401));
+    let refused =
+        poll("logins are refused", HANGS, || Some(log_in(&second, "nobody", "6")).filter(|it| it.status != 401));
     refused.expect_problem(429, "rate_limited");
     assert!(refused.header("retry-after").parse::<u32>().is_ok());
     assert!(cluster.stop_by_hand("mgmt-sessions").success());

@@ -24,7 +24,7 @@ fn a_malformed_request_gets_a_problem_that_names_the_cause() {
         (r#"{"name":"bad","size":"1G"}"#, "size"),
         (r#"{"name":"bad","size":-4096}"#, "size"),
         (r#"{"name":"bad","size":1000}"#, "multiple of 4096"),
-        (r#"{"name":"bad","size":18446744073709547520}"#, "size"),
+        (r#"{"name":"bad","size":18446744073709547520}"#, "at most"),
         (r#"{"name":"bad"}"#, "either `size`"),
         (r#"{"name":"bad","size":4096,"replica":"3"}"#, "unknown field `replica`"),
         (r#"{"name":"bad","size":4096,"replicas":"0"}"#, "replicas"),

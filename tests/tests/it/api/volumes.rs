@@ -31,7 +31,7 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
 
     let resize = |body| api.post("/volumes/api-life/resize", body);
     assert_eq!(resize(json!({"size": 16 * MIB})).expect(200)["size"], 16 * MIB);
-    assert!(resize(json!({"size": MIB})).expect_problem(409, "refused").contains("discard its last 15 MiB"));
+    assert!(resize(json!({"size": MIB})).expect_problem(409, "refused").contains("discard its last 15.0 MiB"));
     resize(json!({"size": 1000, "shrink": true})).expect_problem(400, "invalid");
     assert_eq!(resize(json!({"size": 4 * MIB, "shrink": true})).expect(200)["size"], 4 * MIB);
 
