@@ -1,4 +1,4 @@
-//! Paging. A cursor holds the sort key of the last item, so paging neither skips nor repeats items that stay as they are.
+//! Paging. A cursor holds the sort key of the last item, so unchanged items are neither skipped nor repeated.
 
 use super::problem::{ApiResult, Problem};
 use cairn_admin::access::{hex, unhex};
