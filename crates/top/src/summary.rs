@@ -75,7 +75,7 @@ pub fn repair_and_sync(figures: &Snapshot) -> [String; 2] {
 pub fn io_totals(figures: &Snapshot) -> String {
     let clients = || figures.clients.iter().filter_map(|client| client.totals.as_ref());
     let sum = |counter: Counter| clients().map(|totals| totals.counters[counter] as f64).sum::<f64>();
-    let part = |bytes, ops| format!("{} ({} ops)", size(sum(bytes)), format::count(sum(ops)));
+    let part = |bytes, ops| format!("{} ({} ops)", size(sum(bytes)), format::count(sum(ops)).replace(".0", ""));
     let (read, write) = (part(Counter::ReadBytes, Counter::Reads), part(Counter::WriteBytes, Counter::Writes));
     format!("IO total: read {read}, write {write}")
 }

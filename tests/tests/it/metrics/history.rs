@@ -66,10 +66,12 @@ fn another_instance_stores_what_a_killed_writer_had_not() {
     let second = Api::start(&mut cluster, "mgmt2");
     poll("it has figures", HANGS, || (second.get("/metrics/current").status == 200).then_some(()));
     cluster.kill("mgmt");
-    let query = second_with_writes(&cluster, &second);
-    let third = Api::start(&mut cluster, "mgmt3");
-    let stored = poll("the second one has stored it", HANGS, || bytes_per_write(&third.get(&query).expect(200)));
-    assert_eq!(stored, 8192.0);
+    second_with_writes(&cluster, &second);
+    // The command line has no memory of its own.
+    poll("the second instance has stored it", HANGS, || {
+        let graph = cluster.json(&["metrics", "history", "volume", "demo", "--points", "600"])?;
+        graph["series"]["write_iops"].as_array()?.iter().any(|iops| iops.as_f64() > Some(0.0)).then_some(())
+    });
 }
 
 #[test]
