@@ -19,6 +19,7 @@ mod mds_core;
 mod meta_command;
 mod metric_report;
 mod nbd;
+mod nvme;
 mod raft_log;
 mod raft_message;
 mod repository;
@@ -40,6 +41,7 @@ pub static TARGETS: &[Target] = &[
     control::CS_REPLY,
     raft_message::TARGET,
     nbd::TARGET,
+    nvme::TARGET,
     store_disk::TARGET,
     cs_tag::TARGET,
     raft_log::TARGET,
