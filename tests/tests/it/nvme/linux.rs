@@ -8,12 +8,17 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-/// `step NAME` waits until the test has done its part. `await` repeats a condition until it holds.
+/// `step NAME` waits until the test has done its part. `await` repeats a condition until it holds. The loops use only
+/// built-in commands, because starting processes would take most of an emulated processor.
 const PRELUDE: &str = r#"
 set -eu
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; dmesg | tail -n 40 >&2' ERR
-step() { touch "/share/$1"; until [ -e "/share/$1.done" ]; do sleep 0.2; done; }
-await() { for _ in {1..600}; do if eval "$1"; then return; fi; sleep 0.2; done; echo "never: $1" >&2; false; }
+mkfifo /tmp/never; exec 9<> /tmp/never
+await() {
+  for _ in {1..600}; do if eval "$1"; then return; fi; read -rt 0.5 -u 9 || true; done
+  echo "never: $1" >&2; false
+}
+step() { : > "/share/$1"; await "[ -e /share/$1.done ]"; }
 modprobe -a nvme-tcp crc32c_generic
 disk=/dev/nvme0n1
 "#;
@@ -105,17 +110,26 @@ const MULTIPATH: &str = r#"
 for port in $ports; do
   nvme connect -t tcp -a 10.0.2.2 -s $port -n $nqn --keep-alive-tmo 30 --reconnect-delay 1
 done
-states() { cat /sys/class/nvme/nvme[01]/{state,nvme0c*n1/ana_state} 2> /dev/null | tr '\n' ' '; }
-writes() { awk '{ sum += $5 } END { print sum }' /sys/block/nvme0c*n1/stat; }
-progress() { local goal=$(($(writes) + 300)); await "[ \$(writes) -ge $goal ]"; }
+paths_are() {
+  local file word words=
+  for file in /sys/class/nvme/nvme[01]/state /sys/class/nvme/nvme[01]/nvme0c*n1/ana_state; do
+    read -r word < $file && words+="$word "
+  done 2> /dev/null
+  [ "$words" = "live live $* " ]
+}
+count_writes() {
+  local file fields; writes=0
+  for file in /sys/block/nvme0c*n1/stat; do read -ra fields < $file; writes=$((writes + fields[4])); done
+}
+progress() { count_writes; await "count_writes; [ \$writes -ge $((writes + 150)) ]"; }
 round() {
-  await "[ \"\$(states)\" = 'live live $2 ' ]"
+  await "paths_are $2"
   rm -f /tmp/stop
-  fio --name=$1 --filename=$disk --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --bsrange=4k-128k --size=32M \
-    --time_based --runtime=1h --verify=crc32c --verify_backlog=64 --verify_fatal=1 --trigger-file=/tmp/stop \
-    --output-format=json --output=/share/$1.json &
+  fio --name=$1 --filename=$disk --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --size=32M \
+    --bssplit=4k/95:128k/5 --time_based --runtime=1h --verify=crc32c --verify_backlog=64 --verify_fatal=1 \
+    --trigger-file=/tmp/stop --output-format=json --output=/share/$1.json &
   progress; step kill-$1; progress; step restart-$1
-  await "[ \"\$(states)\" = 'live live $3 ' ]"
+  await "paths_are $3"
   progress; touch /tmp/stop; wait $!
 }
 round first 'optimized non-optimized' 'non-optimized optimized'
