@@ -15,6 +15,7 @@ mod recovery;
 pub mod report;
 mod snapshots;
 mod suite;
+mod targets;
 
 use crate::context::Context as Cluster;
 use crate::exit::usage;
@@ -58,6 +59,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 1)]
     jobs: u32,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
+    /// With `--suite targets`: size of each volume (default 256M).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
@@ -67,8 +69,8 @@ pub struct BenchArgs {
     /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots` or
-    /// `management` (always in a temporary one).
+    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
+    /// `management` or `targets` (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -136,7 +138,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "recovery" => recovery::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots or management"))),
+            "targets" => targets::run(cluster, args),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management or targets"))),
         };
     }
     let shape = args.shape()?;
