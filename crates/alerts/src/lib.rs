@@ -28,7 +28,7 @@ pub use alert::{ActiveAlert, Alert, Severity, Subject};
 pub use cairn_admin::Error;
 pub use channel::{ChannelChange, ChannelInfo, ChannelKind, MailSecurity, Secret};
 pub use engine::{Engine, FigureSource};
-pub use explain::{Explanation, event_codes, explain_offline, explain_outage};
+pub use explain::{Explanation, event_codes, explain_offline, explain_outage, explain_subject};
 pub use finding::{Finding, Remedy};
 pub use observer::newest_events;
 pub use operations::{AlertList, Alerts, TestOutcome};

@@ -140,7 +140,7 @@ impl Observer {
                 other => return Err(Error::unexpected(&other)),
             };
             pages += 1;
-            for info in &volumes {
+            for info in volumes.iter().filter(|info| info.name != cairn_metrics::HISTORY_VOLUME) {
                 let key = (info.redundancy.replicas(), info.redundancy.minimum(), info.failure_domain as u8, info.tier);
                 let empty = || Group { placement: Placement::of_volume(info), count: 0, names: Vec::new() };
                 let group = groups.entry(key).or_insert_with(empty);

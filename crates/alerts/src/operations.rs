@@ -52,12 +52,20 @@ pub struct TestOutcome {
 pub struct Alerts {
     pub(crate) handle: Handle,
     store: Store,
+    /// The start of each transaction that makes a change.
+    audit: Batch,
 }
 
 impl Alerts {
     /// Works through this client.
     pub fn new(handle: &Handle) -> Self {
-        Self { handle: handle.clone(), store: handle.store() }
+        Self { handle: handle.clone(), store: handle.store(), audit: Batch::new() }
+    }
+
+    /// The same, with the events of `audit` committed together with each change.
+    #[must_use]
+    pub fn audited(self, audit: Batch) -> Self {
+        Self { audit, ..self }
     }
 
     /// The alerts that a management instance has raised; `None` when no instance leads.
@@ -96,9 +104,9 @@ impl Alerts {
         let unknown = || Error::NotFound(format!("`{name}` is not an alert rule; `cairn alert catalogue` lists them"));
         let (rule, key) = (Rule::named(name).ok_or_else(unknown)?, format!("{HOLDS}{name}"));
         let batch = match seconds {
-            Some(seconds @ ..=HOLD_SECONDS_MAX) => Batch::new().put(key, &Hold { seconds }),
+            Some(seconds @ ..=HOLD_SECONDS_MAX) => self.audit.clone().put(key, &Hold { seconds }),
             Some(_) => return Err(Error::Invalid("a hold time is at most 30 days".to_owned())),
-            None => Batch::new().delete(key),
+            None => self.audit.clone().delete(key),
         };
         self.store.commit(batch).await?;
         Ok(rule.info(seconds))
@@ -120,7 +128,8 @@ impl Alerts {
         if current.len() >= SILENCES_MAX {
             return Err(Error::Refused(format!("a cluster has at most {SILENCES_MAX} silences")));
         }
-        let batch = ended.into_iter().take(TRANSACTION_ITEMS_MAX - 1).fold(Batch::new(), |all, it| all.delete(it.key));
+        let batch =
+            ended.into_iter().take(TRANSACTION_ITEMS_MAX - 1).fold(self.audit.clone(), |all, it| all.delete(it.key));
         let key = format!("{SILENCES}{}", silence.id);
         self.store.commit(batch.expect(&key, 0).put(&key, &silence)).await?;
         Ok(silence)
@@ -131,7 +140,7 @@ impl Alerts {
         if !self.silences().await?.iter().any(|silence| silence.id == id) {
             return Err(Error::NotFound(format!("silence `{id}` does not exist or has ended")));
         }
-        self.store.commit(Batch::new().delete(format!("{SILENCES}{id}"))).await?;
+        self.store.commit(self.audit.clone().delete(format!("{SILENCES}{id}"))).await?;
         Ok(())
     }
 
@@ -158,7 +167,7 @@ impl Alerts {
         if self.store.list::<Presence>(CHANNELS).await?.len() >= CHANNELS_MAX {
             return Err(Error::Refused(format!("a cluster has at most {CHANNELS_MAX} channels")));
         }
-        match self.store.commit(Batch::new().expect(&key, 0).put(&key, &channel)).await {
+        match self.store.commit(self.audit.clone().expect(&key, 0).put(&key, &channel)).await {
             Err(cairn_service::Error::Conflict { .. }) => {
                 Err(Error::Exists(format!("channel `{name}` exists already")))
             }
@@ -172,7 +181,7 @@ impl Alerts {
         let new = old.value.changed(change)?;
         let key = format!("{DELIVERY}{name}");
         let mut delivery = self.store.get::<Delivery>(&key).await?.map(|it| it.value).unwrap_or_default();
-        let mut batch = Batch::new().expect(&old.key, old.revision).put(&old.key, &new);
+        let mut batch = self.audit.clone().expect(&old.key, old.revision).put(&old.key, &new);
         if !new.enabled && delivery.failures > 0 {
             // Nobody retries for a disabled channel, so nobody else would end its failure.
             delivery = Delivery { sending: false, failures: 0, ..delivery };
@@ -185,7 +194,7 @@ impl Alerts {
     /// Deletes a channel and its delivery state.
     pub async fn remove_channel(&self, name: &str) -> Result<(), Error> {
         let channel = self.channel(name).await?;
-        self.store.commit(Batch::new().delete(channel.key).delete(format!("{DELIVERY}{name}"))).await?;
+        self.store.commit(self.audit.clone().delete(channel.key).delete(format!("{DELIVERY}{name}"))).await?;
         for part in self.store.list::<Presence>(&records::notified_prefix(name)).await?.chunks(TRANSACTION_ITEMS_MAX) {
             self.store.commit(part.iter().fold(Batch::new(), |batch, it| batch.delete(&it.key))).await?;
         }

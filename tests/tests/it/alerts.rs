@@ -166,7 +166,8 @@ fn channels_keep_their_secrets_and_follow_no_redirect() {
     }
     assert!(!shown.contains("SECRET"), "{shown}");
     assert!(api.patch("/channels/quiet", json!({"enable": true})).text.contains("unknown field `enable`"));
-    api.delete("/channels/quiet").expect(204);
+    done(&cluster, "alert channel delete quiet");
+    assert!(done(&cluster, "get-event --code API-1001 -n 10000").contains("cairn alert channel delete quiet"));
     api.delete("/channels/quiet").expect(404);
 }
 

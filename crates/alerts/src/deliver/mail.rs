@@ -3,7 +3,7 @@
 use super::Message;
 use crate::MailSecurity;
 use crate::channel::{Channel, is_host_name};
-use lettre::message::header::{ContentType, HeaderName, HeaderValue};
+use lettre::message::header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0};
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
@@ -26,6 +26,7 @@ pub(super) fn compose(channel: &Channel, message: &Message) -> Result<lettre::Me
         // A mail reader would decode a name that looks like an encoded word (RFC 2047).
         .subject(message.title().replace("=?", "= ?"))
         .raw_header(automatic)
+        .header(MIME_VERSION_1_0)
         .header(ContentType::TEXT_PLAIN);
     for recipient in &channel.to {
         mail = mail.to(recipient.parse()?);

@@ -105,6 +105,7 @@ mod tests {
         let sent = String::from_utf8(mail.formatted()).unwrap();
         let headers = sent.split("\r\n\r\n").next().unwrap();
         assert!(headers.contains("Content-Type: text/plain") && !headers.contains("\nBcc"), "{headers}");
+        assert!(headers.contains("MIME-Version: 1.0"), "{headers}");
         assert_eq!(message.text().lines().count(), with_host_name("a").text().lines().count());
     }
 

@@ -167,7 +167,7 @@ static EVENTS: &[Entry] = &[
         "It can be the base of the next incremental stream.", &[SNAPSHOTS]),
     ("MDS-6010", Critical, "A job failed for the fifth time.",
         "It is not retried automatically. No data is lost.", &[("cairn explain job-failed", NOW)]),
-    ("API-1001", Ok, "A user made a change through the REST API.",
+    ("API-1001", Ok, "A user made a change through the REST API or the command line.",
         "This audit record names the user and the request.", &[]),
     ("API-1002", Warning, "A change through the REST API failed in a way that leaves its outcome unknown.",
         "It may have taken effect, wholly or in part. Check before you repeat it.", &[CLUSTER]),

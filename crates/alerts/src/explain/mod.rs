@@ -70,6 +70,16 @@ pub fn explain_offline(thing: &str) -> Option<Explanation> {
     events::explain(thing.trim(), None).or_else(of_rule)
 }
 
+/// Explains the cluster, a server or a job from a view alone. `None` when the view has no such subject.
+pub fn explain_subject(view: &View, subject: &Subject) -> Option<Explanation> {
+    things::explain(subject, view, &conditions(view))
+}
+
+fn conditions(view: &View) -> Vec<Alert> {
+    let now = view.timeline.now_ns / crate::timeline::SECOND_NS;
+    crate::evaluate(view).into_iter().map(|condition| condition.into_alert(now, now)).collect()
+}
+
 /// The explanation of anything while the metadata servers do not answer this host.
 pub fn explain_outage(cluster: &str, thing: Option<&str>, reason: &str) -> Explanation {
     let alert = crate::outage_alert(cluster, &cairn_client::cluster::host_name(), reason, crate::now());
@@ -125,8 +135,7 @@ impl Alerts {
 
     /// Every condition that holds now, and the raised alerts that a single view cannot show.
     async fn current(&self, view: &View) -> Result<Vec<Alert>, Error> {
-        let now = crate::now();
-        let mut all: Vec<Alert> = crate::evaluate(view).into_iter().map(|it| it.into_alert(now, now)).collect();
+        let mut all = conditions(view);
         for alert in self.raised().await?.unwrap_or_default() {
             let is_unseen = alert.rule == "placement-unmet" || Rule::named(&alert.rule).is_none_or(Rule::needs_figures);
             if is_unseen && all.iter().all(|seen| seen.id != alert.id) {

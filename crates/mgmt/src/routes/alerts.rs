@@ -2,15 +2,19 @@
 
 use crate::prelude::*;
 use cairn_alerts::{
-    ActiveAlert, Alerts, ChannelChange, ChannelInfo, ChannelKind, Engine, Explanation, NewSilence, RuleInfo, Silence,
-    TestOutcome,
+    ActiveAlert, Alerts, ChannelChange, ChannelInfo, ChannelKind, Engine, Explanation, Figures, Latency, NewSilence,
+    RuleInfo, Silence, TestOutcome,
 };
+use cairn_telemetry::Rates;
 use std::cmp::Reverse;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const FORECAST_PERIOD: Duration = Duration::from_secs(600);
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What these routes keep in memory.
 pub struct State {
@@ -32,9 +36,13 @@ pub async fn run(app: App) {
         }
     };
     let address = stat.mds.first().and_then(|mds| reachable_address(app.addr, mds.addr).ok()).unwrap_or(app.addr);
-    let engine = Engine::new(app.handle.clone(), &stat.name, address, Arc::new(|| None));
+    let (forecast, full_at) = watch::channel(None);
+    let source = app.clone();
+    let engine =
+        Engine::new(app.handle.clone(), &stat.name, address, Arc::new(move || figures(&source, (*full_at.borrow())?)));
     tokio::select! {
         () = engine.clone().run() => {}
+        () = follow_forecast(&app, forecast) => {}
         () = app.stopping() => {}
     }
     engine.finish().await;
@@ -48,6 +56,27 @@ fn reachable_address(listening: SocketAddr, mds: SocketAddr) -> std::io::Result<
     let socket = UdpSocket::bind((listening.ip(), 0))?;
     socket.connect(mds)?;
     Ok(SocketAddr::new(socket.local_addr()?.ip().to_canonical(), listening.port()))
+}
+
+/// Publishes when the cluster will be full. The outer `None` lasts until the first attempt has ended.
+async fn follow_forecast(app: &App, full_at: watch::Sender<Option<Option<u64>>>) {
+    loop {
+        let previous = full_at.borrow().flatten();
+        let forecast = tokio::time::timeout(FORECAST_TIMEOUT, app.metrics.forecast(app)).await;
+        full_at.send_replace(Some(if let Ok(Ok(forecast)) = forecast { forecast.full_at } else { previous }));
+        tokio::time::sleep(FORECAST_PERIOD).await;
+    }
+}
+
+fn figures(app: &App, full_at: Option<u64>) -> Option<Figures> {
+    let snapshot = app.metrics.snapshot()?;
+    let latency = |rates: &Rates| Latency {
+        read_us: rates.read_latency_us().unwrap_or(0.0),
+        write_us: rates.write_latency_us().unwrap_or(0.0),
+    };
+    let reporting = snapshot.disks.iter().filter(|disk| disk.age_ms.is_some());
+    let disks = reporting.filter_map(|disk| Some((cairn_types::CsId(disk.id.parse().ok()?), latency(&disk.window))));
+    Some(Figures { cluster: latency(&snapshot.cluster.window), disks: disks.collect(), full_at })
 }
 
 /// The routes below `/api/v1`.

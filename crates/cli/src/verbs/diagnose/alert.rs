@@ -1,7 +1,8 @@
 //! `cairn alert …`: active alerts, rules and silences.
 
-use super::{channel, is_outage, outage_error, print_json, print_table, with_alerts};
+use super::{change, channel, is_outage, outage_error, print_json, print_table, with_alerts};
 use crate::context::Context;
+use crate::quote::shell;
 use crate::units::{format_seconds, seconds};
 use anyhow::Result;
 use cairn_alerts::{ActiveAlert, AlertList, NewSilence, RULES, RuleInfo, Silence, utc};
@@ -66,17 +67,23 @@ pub(super) fn run(context: &Context, command: &AlertCommand) -> Result<()> {
         AlertCommand::List => list(context),
         AlertCommand::Catalogue => print_rules(context, RULES.iter().map(|rule| rule.info(None)).collect()),
         AlertCommand::Hold { rule, duration, reset } => {
-            let rules = with_alerts(context, async |alerts| match rule {
-                Some(rule) if duration.is_some() || *reset => Ok(vec![alerts.set_hold(rule, *duration).await?]),
-                _ => alerts.catalogue().await,
-            })?;
+            let rules = match rule {
+                Some(rule) if duration.is_some() || *reset => {
+                    let command =
+                        format!("hold {rule} {}", duration.map_or("--reset".to_owned(), |it| format!("{it}s")));
+                    vec![change(context, &command, async |alerts| alerts.set_hold(rule, *duration).await)?]
+                }
+                _ => with_alerts(context, async |alerts| alerts.catalogue().await)?,
+            };
             let shown: Vec<_> =
                 rules.into_iter().filter(|it| rule.as_ref().is_none_or(|rule| *rule == it.name)).collect();
             anyhow::ensure!(!shown.is_empty(), "there is no such rule; `cairn alert catalogue` lists them");
             print_rules(context, shown)
         }
         AlertCommand::Silence(args) => silence(context, args),
-        AlertCommand::Unsilence { id } => with_alerts(context, async |alerts| alerts.unsilence(id).await),
+        AlertCommand::Unsilence { id } => {
+            change(context, &format!("unsilence {id}"), async |alerts| alerts.unsilence(id).await)
+        }
         AlertCommand::Silences => {
             let silences = with_alerts(context, async |alerts| alerts.silences().await)?;
             if context.json() { print_json(&silences) } else { print_silences(&silences) }
@@ -144,7 +151,11 @@ fn silence(context: &Context, args: &SilenceArgs) -> Result<()> {
     let uid = nix::unistd::getuid();
     let user = nix::unistd::User::from_uid(uid).ok().flatten().map_or_else(|| uid.to_string(), |user| user.name);
     let author = format!("{user}@{}", cairn_client::cluster::host_name());
-    let silence = with_alerts(context, async |alerts| alerts.silence(request, &author).await)?;
+    let matchers = [("", &args.alert), ("--subject ", &args.subject), ("--host ", &args.host)];
+    let given = matchers.iter().filter_map(|(option, value)| Some(format!("{option}{}", shell(value.as_ref()?))));
+    let selection = if args.all { "--all".to_owned() } else { given.collect::<Vec<_>>().join(" ") };
+    let command = format!("silence {selection} --for {}s", args.duration);
+    let silence = change(context, &command, async |alerts| alerts.silence(request, &author).await)?;
     if context.json() { print_json(&silence) } else { print_silences(&[silence]) }
 }
 

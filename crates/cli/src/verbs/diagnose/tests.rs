@@ -1,5 +1,5 @@
 use crate::verbs::fixtures::{cluster, cs};
-use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Timeline, View};
+use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
 use cairn_types::{CsId, HostId, LayerId, Level, MdsId};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsInfo, MdsLag, Severity};
@@ -67,6 +67,25 @@ fn all_findings() -> Vec<Finding> {
     conditions.into_iter().map(|it| it.finding).chain(events).chain([outage.explanation]).collect()
 }
 
+/// The findings about servers and jobs in each state, some of which no rule reports.
+fn subject_findings() -> Vec<Finding> {
+    use JobState::{Cancelled, Cancelling, Failed, Queued, Running};
+    let mut view = troubled();
+    view.stat.cs[4].state = CsState::Dropped;
+    let job = |(id, state): (u64, JobState)| {
+        // Job 6 continues the work of job 5.
+        JobInfo {
+            id,
+            state,
+            kind: JobKind::Merge { layer: LayerId(id.min(5)), may_freeze: true },
+            ..view.jobs[0].clone()
+        }
+    };
+    view.jobs = (1..).zip([Queued, Running, Cancelling, Cancelled, Failed, Failed]).map(job).collect();
+    let subjects = (1025..1030).map(|id| Subject::ChunkServer(CsId(id))).chain((1..=6).map(Subject::Job));
+    subjects.flat_map(|subject| cairn_alerts::explain_subject(&view, &subject).unwrap().findings).collect()
+}
+
 /// The arguments that a shell makes of each command.
 fn split(commands: &BTreeSet<String>) -> Vec<Vec<String>> {
     let mut script = "systemd-escape() { printf %s \"$2\"; }\n".to_owned();
@@ -79,7 +98,8 @@ fn split(commands: &BTreeSet<String>) -> Vec<Vec<String>> {
 
 #[test]
 fn every_suggested_command_is_quoted_for_the_shell_and_accepted_by_the_parser() {
-    let commands = all_findings().into_iter().flat_map(|it| it.commands).map(|it| it.command).collect();
+    let findings = all_findings().into_iter().chain(subject_findings());
+    let commands = findings.flat_map(|it| it.commands).map(|it| it.command).collect();
     let lines = split(&commands);
     assert_eq!(lines.len(), commands.len());
     for words in lines {
