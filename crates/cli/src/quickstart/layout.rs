@@ -480,8 +480,17 @@ mod tests {
 
     fn layout_in(dir: &Path) -> Layout {
         let (mds_ports, cs_ports) = (vec![1, 2, 3], vec![4, 5, 6, 7]);
-        let state = State { cluster: "quickstart".into(), mds_ports, cs_ports, nbd_port: 8, cs_size: 32 << 20 };
-        Layout { dir: std::fs::canonicalize(dir).unwrap(), state }
+        let state = State {
+            cluster: "quickstart".into(),
+            mds_ports,
+            cs_ports,
+            nbd_port: 8,
+            cs_size: 32 << 20,
+            api_port: None,
+            iscsi_port: None,
+            nvme_port: None,
+        };
+        Layout::new(std::fs::canonicalize(dir).unwrap(), state)
     }
 
     #[test]
@@ -532,7 +541,7 @@ mod tests {
         let dir = scratch.path().join("two\nlines");
         std::fs::create_dir(&dir).unwrap();
         let layout = layout_in(&dir);
-        layout.write_environment("nbd://127.0.0.1:8/demo", false).unwrap();
+        layout.write_environment("nbd://127.0.0.1:8/demo", false, None, &[]).unwrap();
         let text = std::fs::read_to_string(layout.environment_file()).unwrap();
         let second = text.lines().nth(1).unwrap();
         assert!(second.starts_with("export CAIRN_CLUSTER=quickstart"), "{text}");
