@@ -1,0 +1,96 @@
+// Sizes, rates and times as text, and sizes from text. Units are binary, as on the command line.
+
+export const NONE = "–";
+
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+const grouped = new Intl.NumberFormat("en-US");
+
+type Maybe = number | null | undefined;
+
+/** About three significant digits, without trailing zeros. */
+function short(value: number): string {
+  return String(Number(value.toFixed(value >= 100 ? 0 : value >= 10 ? 1 : 2)));
+}
+
+export function count(value: Maybe): string {
+  return value == null ? NONE : grouped.format(Math.round(value));
+}
+
+export function plural(value: number, noun: string): string {
+  return `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+}
+
+export function bytes(value: Maybe): string {
+  if (value == null) return NONE;
+  let unit = 0;
+  for (; value >= 1023.5 && unit < UNITS.length - 1; unit++) value /= 1024;
+  return `${unit === 0 ? Math.round(value) : short(value)} ${UNITS[unit]}`;
+}
+
+export function bandwidth(value: Maybe): string {
+  return value == null ? NONE : `${bytes(value)}/s`;
+}
+
+export function rate(value: Maybe): string {
+  if (value == null) return NONE;
+  return value >= 1e6
+    ? `${short(value / 1e6)}M`
+    : value >= 1e3
+      ? `${short(value / 1e3)}k`
+      : value >= 10
+        ? count(value)
+        : short(value);
+}
+
+export function latency(us: Maybe): string {
+  if (us == null) return NONE;
+  return us >= 1e6 ? `${short(us / 1e6)} s` : us >= 1e3 ? `${short(us / 1e3)} ms` : `${Math.round(us)} µs`;
+}
+
+export function duration(seconds: number): string {
+  const whole = Math.max(0, Math.round(seconds));
+  if (whole < 60) return `${whole} s`;
+  if (whole < 3600) return `${Math.floor(whole / 60)} min`;
+  if (whole < 2 * 86400) return `${Math.round(whole / 3600)} h`;
+  return plural(Math.round(whole / 86400), "day");
+}
+
+/** Unix seconds as `2030-01-31 14:05:09` in the browser's time zone. */
+export function dateTime(seconds: number): string {
+  const local = new Date(seconds * 1000 - new Date(seconds * 1000).getTimezoneOffset() * 60_000);
+  return Number.isNaN(local.getTime()) ? NONE : local.toISOString().slice(0, 19).replace("T", " ");
+}
+
+export function capitalize(text: string): string {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+/** A message of the server, which is a lowercase fragment, as a sentence. */
+export function sentence(text: string): string {
+  return capitalize(text) + (/[.!?]$/.test(text) ? "" : ".");
+}
+
+/** Bytes from `10G`, `1.5 TiB` or `4096`; undefined for anything else. */
+export function parseSize(text: string): number | undefined {
+  const match = /^(\d+(?:\.\d+)?)\s*(?:([KMGTP])(?:iB?|B)?|B)?$/i.exec(text.trim());
+  if (!match) return undefined;
+  const size = Math.ceil(Number(match[1]) * 1024 ** (match[2] ? "KMGTP".indexOf(match[2].toUpperCase()) + 1 : 0));
+  return Number.isSafeInteger(size) ? size : undefined;
+}
+
+/** A size without rounding, in the largest unit that divides it: the form for commands and input fields. */
+export function exactSize(size: number): string {
+  let unit = 0;
+  for (; size > 0 && size % 1024 === 0 && unit < 5; unit++) size /= 1024;
+  return `${size}${["", "K", "M", "G", "T", "P"][unit]}`;
+}
+
+/** A whole number from text; undefined for anything else. */
+export function parseCount(text: string): number | undefined {
+  return /^\d{1,15}$/.test(text.trim()) ? Number(text) : undefined;
+}
+
+/** The items of a comma-separated list. */
+export function parseList(text: string): string[] {
+  return text.split(",").flatMap((item) => item.trim() || []);
+}

@@ -1,0 +1,116 @@
+// The event log and the audit trail, newest first. Each page of the log has its URL.
+
+import { keepPreviousData } from "@tanstack/react-query";
+import { type Schemas, api, call, useLive } from "../api/client";
+import { setParameters, useChoice, useParameter } from "../lib/browser";
+import { cairn } from "../lib/command";
+import { dateTime } from "../lib/format";
+import { Button, Segments } from "../ui/Button";
+import { Dialog, openDialog } from "../ui/dialogs";
+import { Copyable } from "../ui/display";
+import { Search } from "../ui/fields";
+import { Explanation } from "../ui/Findings";
+import { Empty, Loaded, Page, Panel, Tabs } from "../ui/layout";
+import { State } from "../ui/states";
+import { type Columns, Table } from "../ui/Table";
+
+type Event = Schemas["Event"];
+
+const PAGE_SIZE = 100;
+
+function columnsOf(audit: boolean): Columns<Event> {
+  return [
+    {
+      title: "Time",
+      width: 180,
+      cell: (event) => <span className="figure muted">{dateTime(event.wall_ns / 1e9)}</span>,
+    },
+    audit
+      ? { title: "User", width: 170, cell: ({ user }) => user }
+      : { title: "Severity", width: 100, cell: ({ severity }) => <State state={severity} /> },
+    {
+      title: audit ? "Change" : "Event",
+      kind: "wrap",
+      cell: ({ text, user }) => (audit && user ? text.slice(user.length + 1) : text),
+    },
+    {
+      title: "Code",
+      kind: "actions",
+      width: 110,
+      cell: ({ code }) => (
+        <Button label={`Explain ${code}`} onClick={() => openDialog(<ExplainCode code={code} />)}>
+          <code>{code}</code>
+        </Button>
+      ),
+    },
+  ];
+}
+
+export function Events({ audit }: { audit: boolean }) {
+  const [severity] = useChoice("severity", ["all", "warning", "error"]);
+  const code = useParameter("code").trim().toUpperCase() || undefined;
+  const cursor = useParameter("before") || undefined;
+  const query = { audit, severity: severity === "all" ? undefined : severity, code, cursor, limit: PAGE_SIZE };
+  const read = () => call(api.GET("/events", { params: { query } }));
+  const events = useLive(["events", query], cursor ? [] : ["events"], read, { placeholderData: keepPreviousData });
+  const next = events.data?.next_cursor;
+  const turn = (before: string) => setParameters({ before }, { replace: false });
+  const isFiltered = Boolean(query.severity ?? code ?? cursor);
+  const empty = (
+    <Empty title={isFiltered ? "No event matches" : audit ? "No changes yet" : "No events yet"}>
+      {next
+        ? "Older events may match."
+        : audit && "Every change that is made through the API or the console is recorded here."}
+    </Empty>
+  );
+  return (
+    <Page title="Events and audit">
+      <Tabs label="Logs" tabs={{ "/events": "Events", "/audit": "Audit" }} />
+      <div className="row">
+        {!audit && (
+          <>
+            <Search name="code" label="Code, such as MDS-1001" resets="before" />
+            <Segments
+              label="Severity"
+              value={severity}
+              options={{ all: "All", warning: "Warnings and errors", error: "Errors" }}
+              onChange={(value) => setParameters({ severity: value === "all" ? "" : value, before: "" })}
+            />
+          </>
+        )}
+        <span className="push" />
+        <Button blocked={!cursor && "These are the newest entries."} onClick={() => turn("")}>
+          Newest
+        </Button>
+        <Button blocked={!next && "There are no older entries."} onClick={() => turn(next ?? "")}>
+          Older
+        </Button>
+      </div>
+      <Panel>
+        <Loaded query={events}>
+          {({ items }) => (
+            <Table
+              label="Entries"
+              columns={columnsOf(audit)}
+              rows={items}
+              rowKey={({ number }) => number}
+              empty={empty}
+            />
+          )}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function ExplainCode({ code }: { code: string }) {
+  return (
+    <Dialog title={`Event ${code}`}>
+      <Explanation thing={code} />
+      <div>
+        <p className="caption">The same on the command line</p>
+        <Copyable text={cairn("explain", [code])} />
+      </div>
+    </Dialog>
+  );
+}

@@ -1,0 +1,215 @@
+// The first page: health, capacity, performance, alerts and jobs.
+
+import { Link } from "wouter";
+import { type Schemas, api, call, useError, useLive } from "../api/client";
+import { useAlerts, useCluster, useExplanation, useJobs } from "../api/queries";
+import { Performance } from "../charts/Performance";
+import { clock } from "../lib/browser";
+import { bytes, capitalize, count, dateTime, duration, plural } from "../lib/format";
+import { useStore } from "../lib/store";
+import { Badge, Figures, Meter, When } from "../ui/display";
+import { Finding, Prose } from "../ui/Findings";
+import { Empty, Loaded, Page, Panel } from "../ui/layout";
+import { State } from "../ui/states";
+import { byUrgency } from "./alerts/Alerts";
+import { Progress } from "./Jobs";
+
+type Cluster = Schemas["Cluster"];
+
+/** Rows in each of the short lists. */
+const ROWS_MAX = 5;
+const FORECAST_PERIOD_MS = 15_000;
+
+export function Overview() {
+  const cluster = useCluster();
+  return (
+    <Page title="Overview">
+      <div className="columns">
+        <Panel title="Health">
+          <Health />
+        </Panel>
+        <Panel title="Capacity">
+          <Loaded query={cluster}>{(data) => <Capacity cluster={data} />}</Loaded>
+        </Panel>
+      </div>
+      <Performance scope="cluster" />
+      <div className="columns">
+        <ActiveAlerts />
+        <RunningJobs />
+      </div>
+    </Page>
+  );
+}
+
+function Health() {
+  const query = useCluster();
+  // Without the metadata servers the last known health says nothing, but the explanation still helps.
+  const isUnknown = useError(query) !== null;
+  const explanation = useExplanation().data;
+  const cluster = isUnknown ? undefined : query.data;
+  if (!cluster && !isUnknown) return <Loaded query={query}>{() => null}</Loaded>;
+  const [worst, ...others] = explanation?.findings ?? [];
+  return (
+    <div className="body stack spread">
+      <div className="stack tight">
+        <p className="headline" role="status">
+          <State state={cluster?.health ?? "unknown"} />
+        </p>
+        {worst ? (
+          <Finding finding={worst} folded />
+        ) : (
+          <p className="muted">{cluster && explanation ? <Prose text={explanation.summary} /> : "\u00a0"}</p>
+        )}
+        {others.length > 0 && (
+          <details>
+            <summary>{plural(others.length, "more finding")}</summary>
+            <div className="stack">
+              {others.map((finding, index) => (
+                <Finding key={index} finding={finding} folded />
+              ))}
+            </div>
+          </details>
+        )}
+      </div>
+      {cluster && <Counts cluster={cluster} />}
+    </div>
+  );
+}
+
+function Counts({ cluster: { counts, chunks, chunk_verdicts: verdicts, volumes } }: { cluster: Cluster }) {
+  const up = (some: number, all: number) => (
+    <Link href="/hosts" className={some < all ? "warn" : undefined}>{`${count(some)} of ${count(all)}`}</Link>
+  );
+  const unusual = Object.entries(chunks).filter(
+    ([state, number]) => number > 0 && !["total", "healthy", "void"].includes(state),
+  );
+  return (
+    <div className="stack tight">
+      <Figures>
+        {{
+          "Disks up": up(counts.servers_up, counts.servers),
+          "Metadata servers": up(counts.metadata_servers_up, counts.metadata_servers),
+          Volumes: <Link href="/volumes">{count(volumes)}</Link>,
+          Clients: <Link href="/clients">{count(counts.clients)}</Link>,
+          Chunks: count(chunks.total),
+        }}
+      </Figures>
+      {unusual.length > 0 && (
+        <div>
+          {unusual.map(([state, number]) => (
+            <Badge
+              key={state}
+              tone={verdicts[state] === "ERR" ? "bad" : verdicts[state] === "WARN" ? "warn" : undefined}
+            >
+              {`${plural(number, "chunk")} ${state}`}
+            </Badge>
+          ))}
+        </div>
+      )}
+    </div>
+  );
+}
+
+function Capacity({ cluster: { used, capacity, provisioned } }: { cluster: Cluster }) {
+  const read = () => call(api.GET("/metrics/forecast"));
+  const query = useLive(["forecast"], ["servers"], read, { refetchInterval: FORECAST_PERIOD_MS });
+  const forecast = query.data;
+  const error = useError(query);
+  const now = useStore(clock);
+  return (
+    <div className="body stack spread">
+      <div className="stack tight">
+        <p className="headline">
+          {bytes(used)} <span className="muted">used of {bytes(capacity)} raw</span>
+        </p>
+        <Meter label="Raw space used" value={used} total={capacity} />
+        <p className="muted">
+          {forecast ? outlook(forecast, now) : error ? "The forecast is not available." : "\u00a0"}
+        </p>
+      </div>
+      <Figures>
+        {{
+          "Free for data": <span title="After replication and the reserve">{bytes(forecast?.allocatable_bytes)}</span>,
+          "Raw free": bytes(Math.max(0, capacity - used)),
+          Provisioned: <span title="The sum of the sizes of all volumes">{bytes(provisioned)}</span>,
+        }}
+      </Figures>
+    </div>
+  );
+}
+
+function outlook({ growth_bytes_per_day: growth, full_at: full }: Schemas["Forecast"], now: number): string {
+  if (growth == null) return "The forecast needs an hour of history.";
+  if (growth <= 0) return "Usage is not growing.";
+  const end =
+    full == null
+      ? "not full within ten years"
+      : `full in about ${duration(full - now)}, on ${dateTime(full).slice(0, 10)}`;
+  return `Growing by ${bytes(growth)} a day: ${end}.`;
+}
+
+function more(href: string, total: number | undefined, noun: string) {
+  return (
+    <Link href={href}>{total !== undefined && total > ROWS_MAX ? `All ${count(total)} ${noun}` : `All ${noun}`}</Link>
+  );
+}
+
+function ActiveAlerts() {
+  const alerts = useAlerts();
+  return (
+    <Panel title="Active alerts" aside={more("/alerts", alerts.data?.length, "alerts")}>
+      <Loaded query={alerts}>
+        {(all) =>
+          all.length === 0 ? (
+            <Empty title="No active alerts" />
+          ) : (
+            <ul className="list">
+              {byUrgency(all)
+                .slice(0, ROWS_MAX)
+                .map((alert) => (
+                  <li key={alert.id} className="alert">
+                    <State state={alert.severity} />
+                    <span>
+                      <Prose text={alert.summary} /> {alert.silenced && <Badge>Silenced</Badge>}
+                    </span>
+                    <span className="muted">
+                      <When seconds={alert.since} />
+                    </span>
+                  </li>
+                ))}
+            </ul>
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+function RunningJobs() {
+  const jobs = useJobs(true);
+  const runningFirst = (a: Schemas["Job"], b: Schemas["Job"]) =>
+    Number(b.state === "running") - Number(a.state === "running") || a.id - b.id;
+  return (
+    <Panel title="Running jobs" aside={more("/jobs", jobs.data?.length, "jobs")}>
+      <Loaded query={jobs}>
+        {(all) =>
+          all.length === 0 ? (
+            <Empty title="No job is running" />
+          ) : (
+            <ul className="list">
+              {all
+                .toSorted(runningFirst)
+                .slice(0, ROWS_MAX)
+                .map((job) => (
+                  <li key={job.id} className="job">
+                    <span className="clip">{`${capitalize(job.kind)} of ${job.subject}`}</span>
+                    <Progress job={job} />
+                  </li>
+                ))}
+            </ul>
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}

@@ -1,0 +1,131 @@
+// The tokens with which programs call the API.
+
+import { useContext } from "react";
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { type Role, SessionContext } from "../../api/session";
+import { cairn } from "../../lib/command";
+import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
+import { Copyable, None, When } from "../../ui/display";
+import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { AccessTabs, RoleField, TITLE, useUsers } from "./shared";
+
+type Token = Schemas["Token"];
+
+const LIFETIME_DAYS = ["1", "7", "30", "90", "365"];
+
+const COLUMNS: Columns<Token> = [
+  { title: "Name", cell: ({ name }) => name },
+  { title: "Id", width: 160, cell: ({ id }) => <code>{id}</code> },
+  { title: "User", width: 120, cell: ({ user }) => user ?? <None /> },
+  { title: "Role", width: 90, cell: ({ role }) => role },
+  { title: "Volumes", cell: ({ tag }) => (tag ? <span className="badge">{tag}</span> : <None>All</None>) },
+  { title: "Created", width: 110, cell: (token) => <When seconds={token.created_ns / 1e9} /> },
+  {
+    title: "Expires",
+    width: 110,
+    cell: ({ expires_ns: ns }) => (ns ? <When seconds={ns / 1e9} /> : <None>Never</None>),
+  },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 90,
+    cell: (token) => (
+      <Action needs="admin" danger label={`Delete ${token.name}`} dialog={<DeleteToken token={token} />}>
+        Delete
+      </Action>
+    ),
+  },
+];
+
+export function Tokens() {
+  const tokens = useLive(["tokens"], ["users"], () => everything((page) => api.GET("/tokens", page)));
+  const create = (
+    <Action needs="admin" primary dialog={<CreateToken />}>
+      Create token
+    </Action>
+  );
+  const empty = <Empty title="No tokens">A token lets a program call the API.</Empty>;
+  return (
+    <Page title={TITLE} actions={create}>
+      <AccessTabs />
+      <Panel>
+        <Loaded query={tokens}>
+          {(rows) => <Table label="Tokens" columns={COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function CreateToken() {
+  const [name, tag, days, owner] = [useField(""), useField(""), useField(""), useField("")];
+  const role = useField<Role>("viewer");
+  const users = useUsers().data?.map((user) => user.name) ?? [];
+  // By default a token belongs to the user who creates it, if that is a user.
+  const self = useContext(SessionContext)?.user;
+  const fallback = users.find((user) => user === self);
+  const user = owner.value || fallback;
+  const lifetimes = LIFETIME_DAYS.map((count) => [count, `After ${count} day${count === "1" ? "" : "s"}`] as const);
+  const run = async () => {
+    const expires_in_seconds = days.value ? Number(days.value) * 86_400 : undefined;
+    const body = { name: name.value, role: role.value, user, tag: tag.value || undefined, expires_in_seconds };
+    const { token } = await call(api.POST("/tokens", { body }));
+    openDialog(
+      <Dialog title={`Token ${name.value}`}>
+        <p>Copy the token now. The cluster does not store it, so it cannot be shown again.</p>
+        <Copyable text={token} />
+      </Dialog>,
+    );
+    return undefined;
+  };
+  return (
+    <ActionDialog
+      title="Create a token"
+      submit="Create"
+      blocked={
+        name.value === ""
+          ? "Enter a name."
+          : role.value === "admin" && tag.value !== "" && "An admin token cannot be limited to a tag."
+      }
+      command={cairn("token create", [name.value || "NAME"], {
+        role: role.value,
+        user,
+        tag: tag.value,
+        "expires-in": days.value && `${days.value}d`,
+      })}
+      run={run}
+    >
+      <Fields>
+        <TextField label="Name" placeholder="backup" {...name} />
+        <SelectField
+          label="Belongs to"
+          options={[["", fallback ?? "No user"], ...users.filter((other) => other !== fallback)]}
+          {...owner}
+        />
+      </Fields>
+      <RoleField {...role} />
+      <Fields>
+        <TextField label="Only volumes with the tag" placeholder="KEY=VALUE" {...tag} />
+        <SelectField label="Expires" options={[["", "Never"], ...lifetimes]} {...days} />
+      </Fields>
+    </ActionDialog>
+  );
+}
+
+function DeleteToken({ token: { id, name } }: { token: Token }) {
+  const isOwn = useContext(SessionContext)?.token === name;
+  return (
+    <ActionDialog
+      title={`Delete token ${name}`}
+      submit="Delete"
+      loses={`Programs that use this token lose access at once.${isOwn ? " You logged in with a token of this name, so you may be logged out." : ""}`}
+      command={cairn("token delete", [id])}
+      run={async () => {
+        await call(api.DELETE("/tokens/{id}", { params: { path: { id } } }));
+        return `Deleted token ${name}.`;
+      }}
+    />
+  );
+}

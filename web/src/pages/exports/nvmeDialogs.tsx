@@ -1,0 +1,134 @@
+// The dialogs that change an NVMe/TCP subsystem.
+
+import { navigate } from "wouter/use-browser-location";
+import { type Schemas, api, call } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { parseList } from "../../lib/format";
+import { ActionDialog } from "../../ui/dialogs";
+import { Notice } from "../../ui/display";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { VolumeField } from "../volumes/VolumeField";
+import { OPEN_TO_ALL, without } from "./shared";
+
+export type Subsystem = Schemas["NvmeSubsystem"];
+
+export const subsystemUrl = (name: string) => `/exports/nvme/${encodeURIComponent(name)}`;
+
+const at = (name: string) => ({ params: { path: { name } } });
+
+/** Creates a subsystem, or changes who may use one. */
+export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
+  const nameField = useField(subsystem?.name ?? "");
+  const hostsField = useField(subsystem?.hosts.join(", ") ?? "");
+  const any = useField(subsystem?.allow_any_host ?? false);
+  const name = nameField.value;
+  const body = { hosts: any.value ? [] : parseList(hostsField.value), allow_any_host: any.value };
+  const isNarrower =
+    subsystem && !any.value && (subsystem.allow_any_host || without(subsystem.hosts, body.hosts).length > 0);
+  return (
+    <ActionDialog
+      title={subsystem ? `Access to ${name}` : "Create a subsystem"}
+      submit={subsystem ? "Save" : "Create"}
+      blocked={name === "" && "Enter a name."}
+      loses={isNarrower && "Hosts that lose access are disconnected, and their I/O fails."}
+      command={
+        subsystem
+          ? cairn("nvme set", [name], { "allow-any-host": String(any.value), hosts: [body.hosts.join(",")] })
+          : cairn("nvme create", [name || "NAME"], { host: body.hosts, "allow-any-host": any.value })
+      }
+      run={async () => {
+        if (subsystem) await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body }));
+        else navigate(subsystemUrl((await call(api.POST("/nvme/subsystems", { body: { name, ...body } }))).name));
+        return subsystem ? `Changed the access to ${name}.` : `Created subsystem ${name}. It is stopped.`;
+      }}
+    >
+      {!subsystem && <TextField label="Name" {...nameField} />}
+      <Checkbox label="Allow any host" {...any} />
+      {any.value ? (
+        <Notice tone="warn">{OPEN_TO_ALL}</Notice>
+      ) : (
+        <TextField
+          label="Allowed hosts"
+          hint="NQNs, separated by commas. Without any, only loopback connections are accepted."
+          {...hostsField}
+        />
+      )}
+    </ActionDialog>
+  );
+}
+
+export function SetRunning({ name, running }: { name: string; running: boolean }) {
+  return (
+    <ActionDialog
+      title={`${running ? "Start" : "Stop"} ${name}`}
+      submit={running ? "Start" : "Stop"}
+      loses={
+        !running && "Connected hosts are disconnected, and their I/O fails. What they have not written yet is lost."
+      }
+      command={cairn(running ? "nvme start" : "nvme stop", [name])}
+      run={async () => {
+        await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body: { running } }));
+        return `${running ? "Started" : "Stopped"} ${name}.`;
+      }}
+    >
+      {running && <p>All gateways will serve this subsystem.</p>}
+    </ActionDialog>
+  );
+}
+
+export function DeleteSubsystem({ name }: { name: string }) {
+  return (
+    <ActionDialog
+      title={`Delete subsystem ${name}`}
+      submit="Delete"
+      loses="Its namespace ids and its list of hosts are lost. Its volumes are kept."
+      command={cairn("nvme delete", [name])}
+      run={async () => {
+        await call(api.DELETE("/nvme/subsystems/{name}", at(name)));
+        navigate("/exports/nvme", { replace: true });
+        return `Deleted subsystem ${name}.`;
+      }}
+    />
+  );
+}
+
+export function AddNamespace({ name }: { name: string }) {
+  const [volume, blockSize, readOnly] = [useField(""), useField("512"), useField(false)];
+  return (
+    <ActionDialog
+      title={`Add a namespace to ${name}`}
+      submit="Add"
+      blocked={volume.value === "" && "Enter a volume."}
+      command={cairn("nvme ns-add", [name, volume.value || "VOLUME"], {
+        "block-size": blockSize.value,
+        "read-only": readOnly.value,
+      })}
+      run={async () => {
+        const body = { volume: volume.value, block_size: Number(blockSize.value), read_only: readOnly.value };
+        const { id } = await call(api.POST("/nvme/subsystems/{name}/namespaces", { ...at(name), body }));
+        return `Added ${volume.value} as namespace ${id}.`;
+      }}
+    >
+      <Fields>
+        <VolumeField {...volume} />
+        <SelectField label="Block size" options={["512", "4096"]} {...blockSize} />
+      </Fields>
+      <Checkbox label="Read-only" {...readOnly} />
+    </ActionDialog>
+  );
+}
+
+export function RemoveNamespace({ name, id }: { name: string; id: number }) {
+  return (
+    <ActionDialog
+      title={`Remove namespace ${id} from ${name}`}
+      submit="Remove"
+      loses="Hosts lose this disk at once, with what they have not written to it yet. The volume is kept."
+      command={cairn("nvme ns-remove", [name, id])}
+      run={async () => {
+        await call(api.DELETE("/nvme/subsystems/{name}/namespaces/{id}", { params: { path: { name, id } } }));
+        return `Removed namespace ${id}.`;
+      }}
+    />
+  );
+}

@@ -1,0 +1,192 @@
+// The snapshot tree of a volume, and the dialogs that act on a snapshot.
+
+import { Link } from "wouter";
+import { type Schemas, api, call } from "../../api/client";
+import { volumeUrl } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { bytes, dateTime, plural } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Badge, None } from "../../ui/display";
+import { TextField, useField } from "../../ui/fields";
+import { Empty } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { CreateVolume, type Volume, at } from "./dialogs";
+import { type Row, type Snapshot, lineage } from "./lineage";
+
+interface TreeProps {
+  volume: Volume;
+  snapshots: Snapshot[];
+  space: Schemas["VolumeSpace"] | undefined;
+  /** Why the volume cannot be rolled back now. */
+  inUse: string | false;
+}
+
+export function SnapshotTree({ volume, snapshots, space, inUse }: TreeProps) {
+  const head = snapshots.find((snapshot) => fullName(snapshot) === volume.parent);
+  const spaces = new Map(space?.snapshots.map(({ name, space }) => [name, space]));
+  const spaceOf = ({ thing }: Row) =>
+    thing.kind === "snapshot" ? spaces.get(thing.snapshot.name) : thing.kind === "now" ? space?.space : undefined;
+  const ofSnapshot = (text: (snapshot: Snapshot) => string) => (row: Row) =>
+    row.thing.kind === "snapshot" && text(row.thing.snapshot);
+  const columns: Columns<Row> = [
+    { title: "Name", cell: (row) => <Name row={row} /> },
+    { title: "Taken", width: 160, kind: "number", cell: ofSnapshot((it) => dateTime(it.created_ns / 1e9)) },
+    { title: "Size", width: 90, kind: "number", cell: ofSnapshot(({ size }) => bytes(size)) },
+    {
+      title: "Exclusive",
+      width: 90,
+      kind: "number",
+      cell: (row) => row.thing.kind !== "clone" && bytes(spaceOf(row)?.exclusive),
+    },
+    {
+      title: "Shared",
+      width: 90,
+      kind: "number",
+      cell: (row) => row.thing.kind !== "clone" && bytes(spaceOf(row)?.shared),
+    },
+    {
+      title: "Actions",
+      kind: "actions",
+      width: 230,
+      cell: (row) => {
+        if (row.thing.kind !== "snapshot") return null;
+        const { snapshot } = row.thing;
+        return (
+          <>
+            <Action
+              needs="operator"
+              label={`Clone ${snapshot.name}`}
+              dialog={<CreateVolume snapshot={fullName(snapshot)} />}
+            >
+              Clone
+            </Action>
+            <Action
+              needs="operator"
+              label={`Roll back to ${snapshot.name}`}
+              blocked={inUse}
+              dialog={<RollBack volume={volume} snapshot={snapshot} head={head} />}
+            >
+              Roll back
+            </Action>
+            <Action
+              needs="operator"
+              danger
+              label={`Delete ${snapshot.name}`}
+              dialog={<DeleteSnapshot snapshot={snapshot} exclusive={spaceOf(row)?.exclusive} />}
+            >
+              Delete
+            </Action>
+          </>
+        );
+      },
+    },
+  ];
+  const rows = snapshots.length > 0 ? lineage(snapshots, head?.id) : [];
+  const empty = (
+    <Empty title="No snapshots">A snapshot keeps the volume’s content at one instant. Nothing is copied.</Empty>
+  );
+  return <Table label="Snapshots" columns={columns} rows={rows} rowKey={({ key }) => key} empty={empty} />;
+}
+
+function fullName({ volume, name }: Snapshot): string {
+  return `${volume}@${name}`;
+}
+
+const LANE_WIDTH = 16;
+
+function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
+  const xOf = (index: number) => index * LANE_WIDTH + 5.5;
+  const x = xOf(lane);
+  const path = [
+    ...passing.map((index) => `M${xOf(index)} 0V36`),
+    above === "same lane" ? `M${x} 0V18` : above === "previous lane" ? `M${xOf(lane - 1)} 0V10q0 8 8 8H${x}` : "",
+    below ? `M${x} 18V36` : "",
+  ];
+  return (
+    <>
+      <svg className={`lineage ${thing.kind}`} width={x + 14} height={36} aria-hidden>
+        <path d={path.join("")} />
+        <circle cx={x} cy={18} r={3.5} />
+      </svg>
+      {thing.kind === "snapshot" ? (
+        <>
+          {thing.snapshot.name} {thing.snapshot.state !== "ready" && <Badge>Being created</Badge>}
+        </>
+      ) : thing.kind === "clone" ? (
+        <>
+          <Link href={volumeUrl(thing.clone.id)}>{thing.clone.name}</Link> <span className="aside">clone</span>
+        </>
+      ) : (
+        <None>Current content</None>
+      )}
+    </>
+  );
+}
+
+export function CreateSnapshot({ volume }: { volume: Volume }) {
+  const name = useField(
+    dateTime(Date.now() / 1000)
+      .replace(" ", "-")
+      .replaceAll(":", ""),
+  );
+  return (
+    <ActionDialog
+      title={`Take a snapshot of ${volume.name}`}
+      submit="Take snapshot"
+      blocked={name.value === "" && "Enter a name."}
+      command={cairn("snapshot create", [volume.name, name.value || "NAME"])}
+      run={async () => {
+        await call(api.POST("/volumes/{volume}/snapshots", { ...at(volume), body: { name: name.value } }));
+        return `Took snapshot ${name.value}.`;
+      }}
+    >
+      <p>
+        The snapshot is as consistent as a disk after a power loss. For a cleaner image, freeze the file system first.
+      </p>
+      <TextField label="Name" {...name} />
+    </ActionDialog>
+  );
+}
+
+function RollBack({ volume, snapshot, head }: { volume: Volume; snapshot: Snapshot; head?: Snapshot }) {
+  const since = head ? `snapshot ${head.name} (${dateTime(head.created_ns / 1e9)})` : "its last snapshot";
+  return (
+    <ActionDialog
+      title={`Roll ${volume.name} back to ${snapshot.name}`}
+      submit="Roll back"
+      loses={`Everything that was written to the volume since ${since} is lost for good. To keep it, take a snapshot first.`}
+      command={cairn("volume rollback", [fullName(snapshot)])}
+      run={async () => {
+        await call(api.POST("/volumes/{volume}/rollback", { ...at(volume), body: { snapshot: snapshot.name } }));
+        return `Rolled ${volume.name} back to ${snapshot.name}.`;
+      }}
+    >
+      <p>
+        The volume gets the content and the size ({bytes(snapshot.size)}) that it had at{" "}
+        {dateTime(snapshot.created_ns / 1e9)}. All snapshots are kept.
+      </p>
+    </ActionDialog>
+  );
+}
+
+function DeleteSnapshot({ snapshot, exclusive }: { snapshot: Snapshot; exclusive?: number }) {
+  const path = { volume: String(snapshot.volume_id), name: snapshot.name };
+  return (
+    <ActionDialog
+      title={`Delete ${fullName(snapshot)}`}
+      submit="Delete"
+      loses={`The volume’s content of ${dateTime(snapshot.created_ns / 1e9)} can no longer be restored or cloned, and exports of this snapshot fail.`}
+      command={cairn("snapshot delete", [fullName(snapshot)])}
+      run={async () => {
+        await call(api.DELETE("/volumes/{volume}/snapshots/{name}", { params: { path } }));
+        return `Deleted snapshot ${snapshot.name}.`;
+      }}
+    >
+      <p>
+        The volume and its other snapshots are not affected
+        {snapshot.clones.length > 0 && `, nor is the data of ${plural(snapshot.clones.length, "clone")}`}.
+        {Boolean(exclusive) && ` A job frees up to ${bytes(exclusive)}.`}
+      </p>
+    </ActionDialog>
+  );
+}

@@ -1,0 +1,105 @@
+// Templates: named sets of volume settings.
+
+import { type Schemas, api, call } from "../../api/client";
+import { useTemplates } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { None } from "../../ui/display";
+import { TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { describeLimits, useSettings } from "./settings";
+import { VolumeTabs } from "./Volumes";
+
+type Template = Schemas["Template"];
+
+const UNSET = <None>Default</None>;
+
+const COLUMNS: Columns<Template> = [
+  { title: "Name", cell: ({ name }) => name },
+  { title: "Replicas", width: 110, cell: ({ replicas }) => replicas ?? UNSET },
+  { title: "Failure domain", width: 140, cell: (row) => row.failure_domain ?? UNSET },
+  { title: "Tier", width: 100, cell: ({ tier }) => tier ?? UNSET },
+  { title: "Limits", cell: (row) => describeLimits(row) || <None /> },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 130,
+    cell: (template) => (
+      <>
+        <Action needs="operator" label={`Edit ${template.name}`} dialog={<EditTemplate template={template} />}>
+          Edit
+        </Action>
+        <Action
+          needs="operator"
+          danger
+          label={`Delete ${template.name}`}
+          dialog={<DeleteTemplate name={template.name} />}
+        >
+          Delete
+        </Action>
+      </>
+    ),
+  },
+];
+
+export function Templates() {
+  const create = (
+    <Action needs="operator" primary dialog={<EditTemplate />}>
+      Create template
+    </Action>
+  );
+  const empty = (
+    <Empty title="No templates">A template is a named set of placement settings and limits for new volumes.</Empty>
+  );
+  return (
+    <Page title="Volumes" actions={create}>
+      <VolumeTabs />
+      <Panel>
+        <Loaded query={useTemplates()}>
+          {(rows) => (
+            <Table label="Templates" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />
+          )}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function EditTemplate({ template }: { template?: Template }) {
+  const field = useField(template?.name ?? "");
+  const name = field.value;
+  const { placementFields, limitFields, changes, pairs, problem } = useSettings(template);
+  return (
+    <ActionDialog
+      title={template ? `Edit template ${name}` : "Create a template"}
+      submit={template ? "Save" : "Create"}
+      blocked={name === "" ? "Enter a name." : problem || (template && pairs.length === 0 && "Nothing is changed yet.")}
+      command={cairn(template ? "template set" : "template create", [name || "NAME", ...pairs])}
+      run={async () => {
+        if (template) await call(api.PATCH("/templates/{name}", { params: { path: { name } }, body: changes }));
+        else await call(api.POST("/templates", { body: { name, ...changes } }));
+        return `Saved template ${name}.`;
+      }}
+    >
+      {template ? <p>Existing volumes keep their settings.</p> : <TextField label="Name" {...field} />}
+      {placementFields}
+      {limitFields}
+    </ActionDialog>
+  );
+}
+
+function DeleteTemplate({ name }: { name: string }) {
+  return (
+    <ActionDialog
+      title={`Delete template ${name}`}
+      submit="Delete"
+      loses="New volumes can no longer use this template. Existing volumes keep their settings."
+      command={cairn("template delete", [name])}
+      run={async () => {
+        await call(api.DELETE("/templates/{name}", { params: { path: { name } } }));
+        return `Deleted template ${name}.`;
+      }}
+    />
+  );
+}

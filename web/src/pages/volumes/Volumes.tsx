@@ -1,0 +1,148 @@
+// The list of volumes. The server searches and sorts; the browser holds only the pages near the rows in view.
+
+import { keepPreviousData, useQueries, useQuery } from "@tanstack/react-query";
+import { useCallback, useState } from "react";
+import { Link } from "wouter";
+import { api, call, live } from "../../api/client";
+import { clientUrl, useClients, volumeUrl } from "../../api/queries";
+import { useSeesCluster } from "../../api/session";
+import { useRateColumns } from "../../charts/rates";
+import { setParameters, useChoice, useParameter, useSettled } from "../../lib/browser";
+import { bytes, parseList, plural } from "../../lib/format";
+import { Button } from "../../ui/Button";
+import { Action } from "../../ui/dialogs";
+import { None, When } from "../../ui/display";
+import { Search } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel, Tabs } from "../../ui/layout";
+import { type Columns, VirtualTable } from "../../ui/Table";
+import { CreateVolume, type Volume } from "./dialogs";
+import { tagText } from "./settings";
+
+export function VolumeTabs() {
+  return (
+    useSeesCluster() && (
+      <Tabs label="Volumes and templates" tabs={{ "/volumes": "Volumes", "/templates": "Templates" }} />
+    )
+  );
+}
+
+const PAGE_SIZE = 200;
+/** While the scroll bar is dragged, pages that only pass by are not requested. */
+const SCROLL_PAUSE_MS = 40;
+
+type Sort = "name" | "size" | "created";
+
+interface Filter {
+  search?: string;
+  tag: string[];
+  sort: Sort;
+  order: "asc" | "desc";
+}
+
+function pageQuery(filter: Filter, page: number) {
+  const query = { ...filter, offset: page * PAGE_SIZE, limit: PAGE_SIZE };
+  const read = async () => ({ filter, ...(await call(api.GET("/volumes", { params: { query } }))) });
+  return { ...live(["volumes", query], ["volumes"], read), gcTime: 30_000 };
+}
+
+export function Volumes() {
+  const [sort] = useChoice("sort", ["name", "size", "created"]);
+  const [order] = useChoice("order", ["asc", "desc"]);
+  const search = useParameter("search") || undefined;
+  const tag = parseList(useParameter("tag"));
+  const first = useQuery({ ...pageQuery({ search, tag, sort, order }, 0), placeholderData: keepPreviousData });
+  const columns = useColumns(sort, order);
+  const create = (
+    <Action needs="operator" primary dialog={<CreateVolume />}>
+      Create volume
+    </Action>
+  );
+  const isFiltered = search !== undefined || tag.length > 0;
+  return (
+    <Page title="Volumes" actions={create}>
+      <VolumeTabs />
+      <div className="row">
+        <Search name="search" label="Search by name" />
+        <Search name="tag" label="Filter by tag: KEY=VALUE" />
+        <span className="muted push" role="status">
+          {first.data && plural(first.data.total ?? 0, isFiltered ? "matching volume" : "volume")}
+        </span>
+      </div>
+      <Panel>
+        <Loaded query={first}>
+          {({ filter, total }) =>
+            total ? (
+              <Rows key={JSON.stringify(filter)} filter={filter} total={total} columns={columns} />
+            ) : isFiltered ? (
+              <Empty
+                title="No volume matches"
+                action={<Button onClick={() => setParameters({ search: "", tag: "" })}>Clear the filters</Button>}
+              />
+            ) : (
+              <Empty title="No volumes yet">A volume is a block device that uses space only as it is written.</Empty>
+            )
+          }
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function Rows({ filter, total, columns }: { filter: Filter; total: number; columns: Columns<Volume> }) {
+  const [firstPage, setFirstPage] = useState(0);
+  const onRange = useCallback((start: number) => setFirstPage(Math.floor(start / PAGE_SIZE)), []);
+  const settled = useSettled(firstPage, SCROLL_PAUSE_MS);
+  const numbers = [settled - 1, settled, settled + 1].filter((page) => page >= 0 && page * PAGE_SIZE < total);
+  const pages = useQueries({ queries: numbers.map((page) => pageQuery(filter, page)) });
+  const rowAt = (index: number) =>
+    pages[numbers.indexOf(Math.floor(index / PAGE_SIZE))]?.data?.items[index % PAGE_SIZE];
+  return <VirtualTable label="Volumes" columns={columns} total={total} rowAt={rowAt} onRange={onRange} />;
+}
+
+function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
+  const clients = new Map(useClients().data?.map((client) => [client.id, client]));
+  const seesCluster = useSeesCluster();
+  const rates = useRateColumns<Volume>("volume", ({ id }) => id);
+  const by = (key: Sort) => {
+    const isDescending = key === sort ? order === "asc" : key !== "name";
+    return {
+      direction: key !== sort ? undefined : order === "asc" ? ("ascending" as const) : ("descending" as const),
+      toggle: () => setParameters({ sort: key === "name" ? "" : key, order: isDescending ? "desc" : "" }),
+    };
+  };
+  return [
+    { title: "Name", sort: by("name"), cell: ({ id, name }) => <Link href={volumeUrl(id)}>{name}</Link> },
+    { title: "Size", sort: by("size"), width: 84, kind: "number", cell: ({ size }) => bytes(size) },
+    { title: "Replicas", width: 88, cell: ({ replicas }) => replicas },
+    { title: "Tags", cell: ({ tags }) => <Tags tags={tags} /> },
+    {
+      title: "In use by",
+      width: 130,
+      cell: ({ holder }) => {
+        const client = holder && clients.get(holder.client);
+        if (client) return <Link href={clientUrl(client.id)}>{client.host}</Link>;
+        return holder ? `CL#${holder.client}` : <None />;
+      },
+    },
+    seesCluster && rates.iops,
+    seesCluster && rates.bandwidth,
+    {
+      title: "Created",
+      sort: by("created"),
+      width: 130,
+      kind: "number",
+      cell: (row) => <When seconds={row.created_ns / 1e9} />,
+    },
+  ];
+}
+
+/** Each tag leads to the volumes that have it. */
+export function Tags({ tags }: { tags: Volume["tags"] }) {
+  return Object.entries(tags)
+    .map(tagText)
+    .map((tag) => (
+      <Link key={tag} className="badge" href={`/volumes?${new URLSearchParams({ tag })}`}>
+        {tag}
+      </Link>
+    ));
+}

@@ -1,0 +1,239 @@
+// The dialogs that create, change and delete a volume.
+
+import { navigate } from "wouter/use-browser-location";
+import { type Schemas, api, call } from "../../api/client";
+import { useTemplates, volumeUrl } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { bytes, exactSize, plural } from "../../lib/format";
+import { Button } from "../../ui/Button";
+import { ActionDialog } from "../../ui/dialogs";
+import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { SIZE_FORM, parseTags, parseVolumeSize, tagText, useSettings } from "./settings";
+
+export type Volume = Schemas["Volume"];
+
+const NO_CHANGE = "Nothing is changed yet.";
+
+/** The path parameters of a volume's routes. An id still means the same volume after a rename. */
+export function at(volume: Pick<Volume, "id">) {
+  return { params: { path: { volume: String(volume.id) } } };
+}
+
+/** Creates an empty volume, or a clone of `snapshot`, which is written VOLUME@NAME. */
+export function CreateVolume({ snapshot }: { snapshot?: string }) {
+  const [name, sizeText, template, tagsText] = [useField(""), useField(""), useField(""), useField("")];
+  const settings = useSettings();
+  const templates = useTemplates().data ?? [];
+  const size = parseVolumeSize(sizeText.value);
+  const tags = parseTags(tagsText.value);
+  const options = { template: template.value, ...settings.options, tag: Object.entries(tags).map(tagText) };
+  const shownName = name.value || "NAME";
+  const run = async () => {
+    const source = snapshot ? { snapshot } : { size };
+    const body = { name: name.value, ...source, template: template.value || undefined, tags, ...settings.changes };
+    const volume = await call(api.POST("/volumes", { body }));
+    navigate(volumeUrl(volume.id));
+    return `Created volume ${volume.name}.`;
+  };
+  return (
+    <ActionDialog
+      title={snapshot ? `Clone ${snapshot}` : "Create a volume"}
+      submit={snapshot ? "Clone" : "Create"}
+      blocked={name.value === "" ? "Enter a name." : !snapshot && !size ? "Enter a size." : settings.problem}
+      command={
+        snapshot
+          ? cairn("volume clone", [snapshot, shownName], options)
+          : cairn("volume create", [shownName, size ? exactSize(size) : "SIZE"], options)
+      }
+      run={run}
+    >
+      {snapshot && <p>The clone shares the snapshot’s data and uses space only for what is written to it.</p>}
+      <Fields>
+        <TextField label="Name" {...name} />
+        {!snapshot && (
+          <TextField
+            label="Size"
+            placeholder="10G"
+            hint="Space is used only as it is written"
+            error={!size && SIZE_FORM}
+            {...sizeText}
+          />
+        )}
+      </Fields>
+      <Fields>
+        <TextField label="Tags" placeholder="env=prod, team=db" {...tagsText} />
+        {templates.length > 0 && (
+          <SelectField label="Template" options={[["", "None"], ...templates.map(({ name }) => name)]} {...template} />
+        )}
+      </Fields>
+      <details>
+        <summary>Placement and limits</summary>
+        <div className="stack">
+          {settings.placementFields}
+          {settings.limitFields}
+        </div>
+      </details>
+    </ActionDialog>
+  );
+}
+
+export function ResizeVolume({ volume, inUse }: { volume: Volume; inUse: string | false }) {
+  const text = useField(exactSize(volume.size));
+  const size = parseVolumeSize(text.value);
+  const shrink = size !== undefined && size < volume.size;
+  return (
+    <ActionDialog
+      title={`Resize ${volume.name}`}
+      submit={shrink ? "Shrink" : "Resize"}
+      blocked={!size ? "Enter a size." : size === volume.size ? NO_CHANGE : shrink && inUse}
+      loses={
+        shrink &&
+        `The last ${bytes(volume.size - size)} of the volume are discarded for good. Shrink the file system on it first.`
+      }
+      confirmWord={shrink ? volume.name : undefined}
+      command={cairn("volume resize", [volume.name, size ? exactSize(size) : "SIZE"], { shrink })}
+      run={async () => {
+        await call(api.POST("/volumes/{volume}/resize", { ...at(volume), body: { size: size ?? 0, shrink } }));
+        return `Resized ${volume.name} to ${bytes(size)}.`;
+      }}
+    >
+      <TextField label="New size" hint={`Now ${bytes(volume.size)}`} error={!size && SIZE_FORM} {...text} />
+    </ActionDialog>
+  );
+}
+
+export function SetLimits({ volume }: { volume: Volume }) {
+  const { limitFields, changes, pairs, problem } = useSettings(volume);
+  return (
+    <ActionDialog
+      title={`Limits of ${volume.name}`}
+      submit="Save"
+      blocked={problem || (pairs.length === 0 && NO_CHANGE)}
+      command={cairn("volume set", [volume.name, ...(pairs.length > 0 ? pairs : ["KEY=VALUE"])])}
+      run={async () => {
+        await call(api.PATCH("/volumes/{volume}", { ...at(volume), body: changes }));
+        return `Changed the limits of ${volume.name}.`;
+      }}
+    >
+      <p>Limits apply at once, also while the volume is in use.</p>
+      {limitFields}
+    </ActionDialog>
+  );
+}
+
+export function EditVolume({ volume }: { volume: Volume }) {
+  const name = useField(volume.name);
+  const { placementFields, changes, pairs, problem } = useSettings(volume);
+  const rows = useField(Object.entries(volume.tags));
+  const change = (index: number, row: [string, string]) => rows.onChange(rows.value.with(index, row));
+
+  const before = new Map(Object.entries(volume.tags));
+  const after = new Map(rows.value.filter(([key]) => key !== ""));
+  const tags: [string, string | null][] = [
+    ...[...before.keys()].filter((key) => !after.has(key)).map((key): [string, null] => [key, null]),
+    ...[...after].filter(([key, value]) => before.get(key) !== value),
+  ];
+  const allPairs = [...pairs, ...tags.map(([key, value]) => `tag.${key}=${value ?? ""}`)];
+  const isRenamed = name.value !== volume.name;
+  const commands = [
+    allPairs.length > 0 && cairn("volume set", [volume.name, ...allPairs]),
+    isRenamed && cairn("volume rename", [volume.name, name.value]),
+  ].filter(Boolean);
+  const emptyTag = tags.find(([, value]) => value === "");
+  return (
+    <ActionDialog
+      title={`Edit ${volume.name}`}
+      submit="Save"
+      blocked={
+        (name.value === "" && "Enter a name.") ||
+        (emptyTag && `Enter a value for the tag ${emptyTag[0]}.`) ||
+        problem ||
+        (commands.length === 0 && NO_CHANGE)
+      }
+      command={commands.join("\n") || cairn("volume set", [volume.name, "KEY=VALUE"])}
+      run={async () => {
+        const body = { ...changes, name: isRenamed ? name.value : undefined, tags: Object.fromEntries(tags) };
+        await call(api.PATCH("/volumes/{volume}", { ...at(volume), body }));
+        return `Changed ${name.value}.`;
+      }}
+    >
+      <TextField label="Name" {...name} />
+      {placementFields}
+      <div className="field" role="group" aria-label="Tags">
+        <strong>Tags</strong>
+        {rows.value.map(([key, value], index) => (
+          <div key={index} className="row fill">
+            <input
+              aria-label={`Key of tag ${index + 1}`}
+              placeholder="Key"
+              value={key}
+              onChange={(e) => change(index, [e.target.value, value])}
+            />
+            <input
+              aria-label={`Value of tag ${index + 1}`}
+              placeholder="Value"
+              value={value}
+              onChange={(e) => change(index, [key, e.target.value])}
+            />
+            <Button
+              quiet
+              label={`Remove tag ${index + 1}`}
+              onClick={() => rows.onChange(rows.value.toSpliced(index, 1))}
+            >
+              Remove
+            </Button>
+          </div>
+        ))}
+        <div>
+          <Button onClick={() => rows.onChange([...rows.value, ["", ""]])}>Add tag</Button>
+        </div>
+      </div>
+    </ActionDialog>
+  );
+}
+
+export function FlattenVolume({ volume }: { volume: Volume }) {
+  return (
+    <ActionDialog
+      title={`Flatten ${volume.name}`}
+      submit="Flatten"
+      command={cairn("volume flatten", [volume.name], { "no-wait": true })}
+      run={async () => {
+        const { jobs } = await call(api.POST("/volumes/{volume}/flatten", at(volume)));
+        if (jobs.length === 0) return `${volume.name} has nothing to flatten.`;
+        return `Flattening ${volume.name}. The progress is under Jobs.`;
+      }}
+    >
+      <p>
+        A job copies shared data into a clone, so that it no longer depends on its origin; the copy takes space. It also
+        frees what deleted snapshots have left. The volume stays usable.
+      </p>
+    </ActionDialog>
+  );
+}
+
+export function DeleteVolume({ volume, snapshots }: { volume: Volume; snapshots: string[] }) {
+  const withSnapshots = snapshots.length > 0;
+  const names = snapshots.slice(0, 8).join(", ") + (snapshots.length > 8 ? ", …" : "");
+  return (
+    <ActionDialog
+      title={`Delete ${volume.name}`}
+      submit="Delete"
+      loses={
+        <>
+          All data on this volume of {bytes(volume.size)} is lost for good.
+          {withSnapshots &&
+            ` Its ${plural(snapshots.length, "snapshot")} will be deleted too: ${names}. Clones keep working.`}
+        </>
+      }
+      confirmWord={volume.name}
+      command={cairn("volume delete", [volume.name], { snapshots: withSnapshots })}
+      run={async () => {
+        const params = { ...at(volume).params, query: { snapshots: withSnapshots } };
+        await call(api.DELETE("/volumes/{volume}", { params }));
+        navigate("/volumes", { replace: true });
+        return `Deleted volume ${volume.name}.`;
+      }}
+    />
+  );
+}

@@ -1,0 +1,116 @@
+// The settings that volumes and templates share: their fields, their request body and their command-line form.
+
+import { bandwidth, count, exactSize, parseCount, parseList, parseSize } from "../../lib/format";
+import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+
+export interface Settings {
+  replicas?: string | null;
+  failure_domain?: string | null;
+  tier?: number | null;
+  iops_limit?: number | null;
+  bandwidth_limit?: number | null;
+}
+
+const DOMAINS = ["disk", "host", "rack", "row", "room", "site"];
+const TIERS = ["0", "1", "2", "3"];
+export const SIZE_FORM = "Enter a size such as 512M, 10G or 1.5T.";
+const BLOCK_SIZE = 4096;
+
+/** A volume's size from text, rounded up to whole blocks; undefined unless it is a positive size. */
+export function parseVolumeSize(text: string): number | undefined {
+  const size = parseSize(text);
+  return size ? Math.ceil(size / BLOCK_SIZE) * BLOCK_SIZE : undefined;
+}
+
+/** Fields for settings that start at `initial`. `changes` has only what differs from that. */
+export function useSettings(initial: Settings = {}) {
+  const replicas = useField(initial.replicas ?? "");
+  const domain = useField(initial.failure_domain ?? "");
+  const tier = useField(String(initial.tier ?? ""));
+  const iops = useField(initial.iops_limit ? String(initial.iops_limit) : "");
+  const bytes = useField(initial.bandwidth_limit ? exactSize(initial.bandwidth_limit) : "");
+
+  // A limit that is cleared becomes 0, which removes it.
+  const limit = (text: string, parse: typeof parseCount, before?: number | null) =>
+    text.trim() === "" ? (before ? 0 : undefined) : parse(text);
+  const ifChanged = <T,>(value: T, before: T | null) => (value === before ? undefined : value);
+  const changes = {
+    replicas: ifChanged(replicas.value.trim() || undefined, initial.replicas),
+    failure_domain: ifChanged(domain.value || undefined, initial.failure_domain),
+    tier: ifChanged(parseCount(tier.value), initial.tier),
+    iops_limit: ifChanged(limit(iops.value, parseCount, initial.iops_limit), initial.iops_limit),
+    bandwidth_limit: ifChanged(limit(bytes.value, parseSize, initial.bandwidth_limit), initial.bandwidth_limit),
+  };
+  const options = {
+    replicas: changes.replicas,
+    "failure-domain": changes.failure_domain,
+    tier: changes.tier,
+    "iops-limit": changes.iops_limit,
+    "bandwidth-limit": changes.bandwidth_limit === undefined ? undefined : exactSize(changes.bandwidth_limit),
+  };
+  const errors = {
+    replicas: !/^(\d+(:\d+)?)?$/.test(replicas.value.trim()) && "Enter replicas as 3 or 3:2.",
+    iops: iops.value.trim() !== "" && parseCount(iops.value) === undefined && "Enter the IOPS limit as a whole number.",
+    bytes: bytes.value.trim() !== "" && parseSize(bytes.value) === undefined && "Enter the bandwidth as, say, 200M.",
+  };
+  const orDefault = (values: string[], before: unknown) =>
+    before == null ? [["", "Default"] as const, ...values] : values;
+  return {
+    changes,
+    /** As options of `volume create`. */
+    options,
+    /** As operands of `volume set` and the template commands. */
+    pairs: Object.entries(options).flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`)),
+    problem: errors.replicas || errors.iops || errors.bytes,
+    placementFields: (
+      <Fields>
+        <TextField
+          label="Replicas"
+          placeholder="Default"
+          hint="3, or 3:2 with a minimum"
+          error={errors.replicas}
+          {...replicas}
+        />
+        <SelectField label="Failure domain" options={orDefault(DOMAINS, initial.failure_domain)} {...domain} />
+        <SelectField label="Tier" options={orDefault(TIERS, initial.tier)} {...tier} />
+      </Fields>
+    ),
+    limitFields: (
+      <Fields>
+        <TextField
+          label="IOPS limit"
+          placeholder="No limit"
+          hint="Operations per second"
+          error={errors.iops}
+          {...iops}
+        />
+        <TextField
+          label="Bandwidth limit"
+          placeholder="No limit"
+          hint="Bytes per second, such as 200M"
+          error={errors.bytes}
+          {...bytes}
+        />
+      </Fields>
+    ),
+  };
+}
+
+export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes }: Settings): string {
+  return [iops && `${count(iops)} IOPS`, bytes && bandwidth(bytes)].filter(Boolean).join(", ");
+}
+
+export function tagText([key, value]: [string, string]): string {
+  return value === "" ? key : `${key}=${value}`;
+}
+
+/** `KEY[=VALUE]` as its key and value. */
+export function splitTag(text: string): [string, string] {
+  const [key = "", ...value] = text.split("=");
+  return [key.trim(), value.join("=").trim()];
+}
+
+/** Tags from `env=prod, backup`. */
+export function parseTags(text: string): Record<string, string> {
+  return Object.fromEntries(parseList(text).map(splitTag));
+}

@@ -1,0 +1,63 @@
+// Decides between the login page and the console.
+
+import { useQuery } from "@tanstack/react-query";
+import { useEffect } from "react";
+import { messageOf, refusals, useError } from "../api/client";
+import { SessionContext, logIn, readSession, takeLinkToken } from "../api/session";
+import { Store, useStore } from "../lib/store";
+import { Failure, Panel } from "../ui/layout";
+import { Login } from "./Login";
+import { Shell } from "./Shell";
+
+const RETRY_MS = 3000;
+
+/** The state of a login by link. */
+const link = new Store<{ isPending: boolean; error?: string }>({ isPending: false });
+
+function followLink(): void {
+  const token = takeLinkToken();
+  if (token === undefined) return;
+  link.set({ isPending: true });
+  logIn({ token }).then(
+    () => link.set({ isPending: false }),
+    (error) => link.set({ isPending: false, error: `This link did not log you in. ${messageOf(error)}` }),
+  );
+}
+
+followLink();
+// A link that is opened in a tab which already shows the console does not load the page again.
+addEventListener("hashchange", followLink);
+
+export function App() {
+  const { isPending, error: linkError } = useStore(link);
+  const { data, error, refetch } = useQuery({
+    queryKey: ["session"],
+    queryFn: readSession,
+    enabled: !isPending,
+    meta: { topics: ["users"] },
+    refetchInterval: ({ state }) => state.data === undefined && RETRY_MS,
+  });
+  useEffect(() => refusals.subscribe(() => void refetch({ cancelRefetch: false })), [refetch]);
+
+  const lastError = useError({ data, error });
+
+  if (isPending) return null;
+  if (data) {
+    return (
+      <SessionContext value={data}>
+        <Shell session={data} />
+      </SessionContext>
+    );
+  }
+  if (data === null) return <Login notice={linkError} />;
+  return (
+    lastError && (
+      <main className="login">
+        <h1>Cairn</h1>
+        <Panel>
+          <Failure error={lastError} retry={refetch} />
+        </Panel>
+      </main>
+    )
+  );
+}

@@ -1,0 +1,62 @@
+// The login page. The address stays as it is, so the user lands on the view that was asked for.
+
+import { type FormEvent, useEffect, useState } from "react";
+import { messageOf, queryClient } from "../api/client";
+import { logIn } from "../api/session";
+import { Segments } from "../ui/Button";
+import { TextField, useField } from "../ui/fields";
+
+export function Login({ notice }: { notice?: string }) {
+  const [method, setMethod] = useState<"password" | "token">("password");
+  const [user, password, token] = [useField(""), useField(""), useField("")];
+  const [error, setError] = useState(notice);
+  const [isRunning, setRunning] = useState(false);
+  useEffect(() => {
+    document.title = "Log in · Cairn";
+    queryClient.removeQueries({ predicate: ({ queryKey }) => queryKey[0] !== "session" });
+  }, []);
+
+  const submit = (event: FormEvent) => {
+    event.preventDefault();
+    if (isRunning) return;
+    setRunning(true);
+    setError(undefined);
+    logIn(method === "token" ? { token: token.value.trim() } : { user: user.value.trim(), password: password.value })
+      .catch((failure) => setError(messageOf(failure)))
+      .finally(() => setRunning(false));
+  };
+  return (
+    <main className="login">
+      <div className="row">
+        <img src="/favicon.svg" alt="" width={24} height={24} />
+        <h1>Log in to Cairn</h1>
+      </div>
+      <form className="panel stack" onSubmit={submit}>
+        <Segments
+          label="Log in with"
+          value={method}
+          options={{ password: "Password", token: "Token" }}
+          onChange={setMethod}
+        />
+        {method === "password" ? (
+          <>
+            <TextField label="User" autoComplete="username" autoFocus {...user} />
+            <TextField label="Password" type="password" autoComplete="current-password" {...password} />
+          </>
+        ) : (
+          <TextField label="Token" type="password" {...token} />
+        )}
+        {error && (
+          <p role="alert" className="notice bad">
+            {error}
+          </p>
+        )}
+        <button className="button primary">{isRunning ? "Logging in…" : "Log in"}</button>
+      </form>
+      <p className="muted">
+        There is no default account. To make the first one, run <code>cairn user create NAME --role admin</code> on a
+        host of the cluster.
+      </p>
+    </main>
+  );
+}

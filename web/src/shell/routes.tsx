@@ -1,0 +1,105 @@
+// Every view's URL, and the sections of the navigation.
+
+import { Link, Redirect, Route, Switch } from "wouter";
+import { useSeesCluster } from "../api/session";
+import { Tokens } from "../pages/access/Tokens";
+import { Users } from "../pages/access/Users";
+import { Alerts, Catalogue } from "../pages/alerts/Alerts";
+import { Channels } from "../pages/alerts/Channels";
+import { Silences } from "../pages/alerts/Silences";
+import { ClientPage, Clients } from "../pages/Clients";
+import { Events } from "../pages/Events";
+import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
+import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
+import { DiskPage, HostPage } from "../pages/hosts/details";
+import { Hosts } from "../pages/hosts/Hosts";
+import { Jobs } from "../pages/Jobs";
+import { Overview } from "../pages/Overview";
+import { Settings } from "../pages/Settings";
+import { Templates } from "../pages/volumes/Templates";
+import { VolumePage } from "../pages/volumes/VolumePage";
+import { Volumes } from "../pages/volumes/Volumes";
+import { Empty, Page, Panel } from "../ui/layout";
+
+interface Section {
+  href: string;
+  title: string;
+  /** The key that opens it after `g`. */
+  key: string;
+  /** Other top-level paths that belong to it. */
+  also?: string[];
+  /** Who sees it, if not every user. `anyone` includes tokens that are limited to a tag. */
+  audience?: "admins" | "anyone";
+}
+
+export const SECTIONS: Section[][] = [
+  [
+    { href: "/", title: "Overview", key: "o" },
+    { href: "/hosts", title: "Hosts and disks", key: "h", also: ["/disks"] },
+    { href: "/volumes", title: "Volumes", key: "v", also: ["/templates"], audience: "anyone" },
+    { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
+    { href: "/clients", title: "Clients", key: "c" },
+  ],
+  [
+    { href: "/alerts", title: "Alerts", key: "a" },
+    { href: "/jobs", title: "Jobs", key: "j", audience: "anyone" },
+    { href: "/events", title: "Events and audit", key: "e", also: ["/audit"] },
+  ],
+  [
+    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens"], audience: "admins" },
+    { href: "/settings", title: "Settings", key: "s" },
+  ],
+];
+
+/** The name at the end of the path. The router's own parameters leave characters such as `:` and `@` encoded. */
+function lastSegment(): string {
+  const segment = location.pathname.split("/").findLast(Boolean) ?? "";
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
+export function Routes() {
+  const seesCluster = useSeesCluster();
+  return (
+    <Switch>
+      <Route path="/">{seesCluster ? <Overview /> : <Redirect to="/volumes" replace />}</Route>
+      <Route path="/hosts" component={Hosts} />
+      <Route path="/hosts/:id">{({ id }) => <HostPage id={id} />}</Route>
+      <Route path="/disks/:id">{({ id }) => <DiskPage id={id} />}</Route>
+      <Route path="/volumes" component={Volumes} />
+      <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
+      <Route path="/templates" component={Templates} />
+      <Route path="/exports">
+        <Redirect to="/exports/iscsi" replace />
+      </Route>
+      <Route path="/exports/iscsi" component={Iscsi} />
+      <Route path="/exports/iscsi/:name">{() => <TargetPage name={lastSegment()} />}</Route>
+      <Route path="/exports/nvme" component={Nvme} />
+      <Route path="/exports/nvme/:name">{() => <SubsystemPage name={lastSegment()} />}</Route>
+      <Route path="/clients" component={Clients} />
+      <Route path="/clients/:id">{({ id }) => <ClientPage id={id} />}</Route>
+      <Route path="/alerts" component={Alerts} />
+      <Route path="/alerts/silences" component={Silences} />
+      <Route path="/alerts/channels" component={Channels} />
+      <Route path="/alerts/rules" component={Catalogue} />
+      <Route path="/jobs" component={Jobs} />
+      <Route path="/events">{() => <Events audit={false} />}</Route>
+      <Route path="/audit">{() => <Events audit />}</Route>
+      <Route path="/users" component={Users} />
+      <Route path="/tokens" component={Tokens} />
+      <Route path="/settings" component={Settings} />
+      <Route>
+        <Page title="Not found">
+          <Panel>
+            <Empty title="The console has no page at this address">
+              Go to the <Link href="/">overview</Link>.
+            </Empty>
+          </Panel>
+        </Page>
+      </Route>
+    </Switch>
+  );
+}

@@ -1,0 +1,173 @@
+// Actions: a button opens a dialog, which shows the equivalent command, makes the request and reports the result.
+
+import { type FormEvent, Fragment, type ReactNode, useEffect, useId, useRef, useState } from "react";
+import { messageOf, refresh } from "../api/client";
+import { type Role, useMay } from "../api/session";
+import { Store, useStore } from "../lib/store";
+import { Button, type ButtonProps, classes } from "./Button";
+import { Copyable, Notice } from "./display";
+
+const TOAST_MS = 5000;
+
+// The dialog is kept apart from its button, so that it outlives the row from which it was opened.
+const current = new Store<{ id: number; content: ReactNode } | undefined>(undefined);
+const toasts = new Store<{ id: number; text: string }[]>([]);
+let lastId = 0;
+
+export function openDialog(content: ReactNode): void {
+  current.set({ id: ++lastId, content });
+}
+
+export function closeDialog(): void {
+  current.set(undefined);
+}
+
+export function toast(text: string): void {
+  const id = ++lastId;
+  toasts.set([...toasts.get().slice(-2), { id, text }]);
+  setTimeout(() => toasts.set(toasts.get().filter((other) => other.id !== id)), TOAST_MS);
+}
+
+/** Draws the open dialog and the recent results. */
+export function Overlays() {
+  const dialog = useStore(current);
+  useEffect(() => closeDialog, []);
+  return (
+    <>
+      <Fragment key={dialog?.id}>{dialog?.content}</Fragment>
+      <div className="toasts" role="status">
+        {useStore(toasts).map(({ id, text }) => (
+          <p key={id}>{text}</p>
+        ))}
+      </div>
+    </>
+  );
+}
+
+interface ActionProps extends Omit<ButtonProps, "onClick"> {
+  /** The least role that may do this. Other users do not see the button. */
+  needs: Role;
+  dialog: ReactNode;
+}
+
+export function Action({ needs, dialog, ...button }: ActionProps) {
+  return useMay(needs) && <Button {...button} onClick={() => openDialog(dialog)} />;
+}
+
+interface DialogProps {
+  title: string;
+  children: ReactNode;
+  footer?: ReactNode;
+  onSubmit?: () => void;
+}
+
+export function Dialog({ title, children, footer, onSubmit }: DialogProps) {
+  const id = useId();
+  const element = useRef<HTMLDialogElement>(null);
+  useEffect(() => {
+    const opener = document.activeElement;
+    element.current?.showModal();
+    // Without a field the focus is on the harmless button.
+    element.current?.querySelector<HTMLElement>("input, select, footer button")?.focus();
+    return () => {
+      if (opener instanceof HTMLElement) opener.focus();
+    };
+  }, []);
+  const submit = (event: FormEvent) => {
+    event.preventDefault();
+    onSubmit?.();
+  };
+  return (
+    <dialog ref={element} aria-labelledby={id} onClose={closeDialog}>
+      <form onSubmit={submit}>
+        <div className="content stack">
+          <h2 id={id}>{title}</h2>
+          {children}
+        </div>
+        <footer className="row">{footer ?? <Button onClick={closeDialog}>Close</Button>}</footer>
+      </form>
+    </dialog>
+  );
+}
+
+interface ActionDialogProps {
+  title: string;
+  /** The text of the button that carries the action out. */
+  submit: string;
+  /** The command that does the same. */
+  command: string;
+  /** Makes the request and returns a sentence about the result, if it does not open another dialog. */
+  run: () => Promise<string | undefined>;
+  /** What will be lost. It makes the action a destructive one. */
+  loses?: ReactNode;
+  /** A word that the user must type first. */
+  confirmWord?: string;
+  /** Why the action cannot be carried out yet. */
+  blocked?: string | false | null;
+  children?: ReactNode;
+}
+
+export function ActionDialog(props: ActionDialogProps) {
+  const { title, submit, command, run, loses, confirmWord, children } = props;
+  const id = useId();
+  const [typed, setTyped] = useState("");
+  const [isRunning, setRunning] = useState(false);
+  const [error, setError] = useState<string>();
+  const isConfirmed = confirmWord === undefined || typed === confirmWord;
+  const blocked = isRunning ? "Working…" : props.blocked || (!isConfirmed && "Type the confirmation first.");
+
+  const carryOut = async () => {
+    const dialog = current.get();
+    setRunning(true);
+    setError(undefined);
+    try {
+      const result = await run();
+      if (current.get() === dialog) closeDialog();
+      if (result) toast(result);
+    } catch (failure) {
+      if (current.get() === dialog) setError(messageOf(failure));
+      else toast(`${title} failed. ${messageOf(failure)}`);
+    }
+    setRunning(false);
+    refresh();
+  };
+
+  const footer = (
+    <>
+      <span id={id} className="muted">
+        {blocked}
+      </span>
+      <Button onClick={closeDialog}>{isRunning ? "Close" : "Cancel"}</Button>
+      <button
+        className={classes("button primary", Boolean(loses) && "danger")}
+        aria-disabled={blocked ? true : undefined}
+        aria-describedby={id}
+      >
+        {submit}
+      </button>
+    </>
+  );
+  return (
+    <Dialog title={title} footer={footer} onSubmit={blocked ? undefined : () => void carryOut()}>
+      {children}
+      {loses && <Notice tone="bad">{loses}</Notice>}
+      {confirmWord !== undefined && (
+        <div className="field">
+          <label htmlFor={`${id}-word`}>
+            Type <code>{confirmWord}</code> to confirm
+          </label>
+          <input id={`${id}-word`} autoComplete="off" value={typed} onChange={(e) => setTyped(e.target.value)} />
+        </div>
+      )}
+      <div role="group" aria-label="Command line">
+        <p className="caption">The same on the command line</p>
+        <Copyable text={command} />
+      </div>
+      {error && (
+        <div role="alert" className="notice bad" ref={(element) => element?.scrollIntoView({ block: "center" })}>
+          {error}
+        </div>
+      )}
+    </Dialog>
+  );
+}

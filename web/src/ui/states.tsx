@@ -1,0 +1,40 @@
+// The cluster's words for states and severities, each with its color.
+
+import { capitalize } from "../lib/format";
+import { Status, type Tone } from "./display";
+
+const TONES: Record<string, Tone> = {
+  healthy: "ok",
+  active: "ok",
+  leader: "ok",
+  follower: "ok",
+  done: "ok",
+  ok: "ok",
+  draining: "busy",
+  learner: "busy",
+  resyncing: "busy",
+  running: "busy",
+  cancelling: "busy",
+  degraded: "warn",
+  inactive: "warn",
+  stale: "warn",
+  stopped: "warn",
+  warning: "warn",
+  unknown: "warn",
+  failed: "bad",
+  offline: "bad",
+  silent: "bad",
+  error: "bad",
+  critical: "bad",
+  super_critical: "bad",
+};
+
+const NAMES: Record<string, string> = { silent: "Unreachable", super_critical: "Super-critical", ok: "OK" };
+
+export function nameOf(state: string): string {
+  return NAMES[state] ?? capitalize(state);
+}
+
+export function State({ state }: { state: string }) {
+  return <Status tone={TONES[state] ?? "idle"}>{nameOf(state)}</Status>;
+}
