@@ -31,6 +31,9 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
         };
         println!("testing {filter}");
         steps::build(root)?;
+        if changed.iter().any(|file| is_console_source(file) || file.starts_with("crates/mgmt/")) {
+            crate::web::lint(root)?;
+        }
         steps::gate_tests(root, &["--no-tests=warn".to_owned(), "-E".to_owned(), filter])
     })
 }
@@ -64,7 +67,14 @@ fn test_filter(root: &Path, changed: &[String]) -> Option<String> {
     } else if is_global || changed.iter().any(|file| is_product_source(file)) {
         filter += &format!(" | (package(={SYSTEM_TESTS}) & {SMOKE_TESTS})");
     }
+    if changed.iter().any(|file| is_console_source(file)) {
+        filter += &format!(" | (package(={SYSTEM_TESTS}) & test(/^console::/))");
+    }
     Some(filter)
+}
+
+fn is_console_source(file: &str) -> bool {
+    file.starts_with("web/")
 }
 
 /// True for a file that can change the `cairn` executable.
@@ -74,6 +84,7 @@ fn is_product_source(file: &str) -> bool {
 
 /// The name in the nearest package manifest above `file`.
 fn package_of(root: &Path, file: &str) -> Option<String> {
+    let file = if is_console_source(file) { "crates/console/build.rs" } else { file };
     Path::new(file).ancestors().skip(1).find_map(|dir| {
         let manifest = std::fs::read_to_string(root.join(dir).join("Cargo.toml")).ok()?;
         let package = manifest.lines().skip_while(|line| *line != "[package]");
@@ -102,6 +113,11 @@ mod tests {
     fn documents_select_nothing_and_workspace_files_select_every_crate() {
         assert_eq!(filter(&["README.md", "docs/testing.md"]), None);
         assert!(filter(&["Cargo.lock"]).unwrap().contains("all()"));
+    }
+
+    #[test]
+    fn a_change_to_the_console_selects_the_browser_tests() {
+        assert!(filter(&["web/src/main.tsx"]).unwrap().contains("test(/^console::/)"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub fn run(root: &Path) -> ExitCode {
         steps::require_nextest()?;
         steps::lint(root)?;
         steps::build(root)?;
+        crate::web::lint(root)?;
         steps::gate_tests(root, &[])
     })
 }

@@ -10,6 +10,7 @@ mod shared_cluster;
 mod soak;
 mod steps;
 mod tidy;
+mod web;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

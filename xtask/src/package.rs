@@ -49,7 +49,9 @@ fn target_dir() -> PathBuf {
 }
 
 fn build_release(root: &Path) -> Result<PathBuf> {
-    output(Command::new("cargo").args(["build", "--release", "--locked", "--package", "cairn"]).current_dir(root))?;
+    let mut cargo = Command::new("cargo");
+    cargo.args(["build", "--release", "--locked", "--package", "cairn"]).env("CAIRN_CONSOLE_REQUIRED", "1");
+    output(cargo.current_dir(root))?;
     Ok(target_dir().join("release/cairn"))
 }
 

@@ -94,7 +94,7 @@ pub fn lint(root: &Path) -> Outcome {
 }
 
 /// True when a linter is missing, which only CI treats as a failure.
-fn is_skipped(linter: &str) -> bool {
+pub fn is_skipped(linter: &str) -> bool {
     let skipped = Command::new(linter).arg("--version").output().is_err() && !cairn_testkit::is_ci();
     if skipped {
         println!("skipped: {linter} is not installed");
@@ -125,8 +125,9 @@ fn is_shell_script(path: &Path) -> bool {
     interpreter.split(['/', ' ']).any(|word| word == "sh" || word == "bash")
 }
 
-/// Builds the executables and the tests.
+/// Builds the executables and the tests, and installs the packages of the console's tests.
 pub fn build(root: &Path) -> Outcome {
+    crate::web::install(root)?;
     timed("build", || run(cargo(root, "build").args(["--bins", "--tests", "--features", FEATURES, "--quiet"])))
 }
 

@@ -1,0 +1,336 @@
+// Drives Chromium against a real quickstart cluster. The steps build on each other.
+
+import assert from "node:assert/strict";
+import { hostname } from "node:os";
+import {
+  act,
+  button,
+  cancel,
+  commandOf,
+  heading,
+  launch,
+  link,
+  loaded,
+  newPage,
+  open,
+  relay,
+  setting,
+  shell,
+  submit,
+  violations,
+} from "./harness.js";
+
+const API = setting("CAIRN_API");
+const TOKEN = setting("CAIRN_API_TOKEN");
+/** A chunk server of the cluster that this test may kill. */
+const VICTIM_PID = Number(setting("CAIRN_TEST_CS_PID"));
+
+const MARKUP = "<img src=x onerror=alert(1)>";
+const NQN = "nqn.2014-08.org.example:web";
+const PASSWORD = "correct horse";
+
+const incidents = [];
+const browser = await launch();
+const page = await newPage(browser, incidents);
+
+const health = () => page.getByRole("region", { name: "Health" });
+const row = (text) => page.getByRole("row").filter({ hasText: text });
+
+/** Follows links by their names, without loading the page again. */
+async function visit(on, section, ...names) {
+  await on.getByRole("navigation", { name: "Sections" }).getByRole("link", { name: section }).click();
+  for (const name of names)
+    await on
+      .getByRole("main")
+      .getByRole("link", { name, exact: typeof name === "string" })
+      .first()
+      .click();
+  await loaded(on);
+}
+
+const steps = {
+  async "without a session there is only the login page"() {
+    await page.goto(`${API}/volumes#token=wrong`);
+    await page.getByRole("alert").getByText("This link did not log you in").waitFor();
+    incidents.push(...(await violations(page)));
+  },
+
+  async "the link logs in and leaves no trace of its token"() {
+    const response = await page.goto(`${API}/#token=${TOKEN}`);
+    assert.match(response.headers()["content-security-policy"], /default-src 'none'; script-src 'self';/);
+    await health().getByText("Healthy", { exact: true }).waitFor();
+    assert.equal(page.url(), `${API}/`);
+    const entries = await page.evaluate(() => window.navigation.entries().map(({ url }) => url));
+    assert.deepEqual(entries, [`${API}/volumes`, `${API}/`]);
+    const [cookie, ...others] = await page.context().cookies();
+    assert.deepEqual([cookie.httpOnly, cookie.sameSite, others], [true, "Strict", []]);
+    const readable = await page.evaluate(() => [document.cookie, localStorage.length, sessionStorage.length]);
+    assert.deepEqual(readable, ["", 0, 0]);
+    await page.evaluate(() => (window.isSameDocument = true));
+  },
+
+  async "a volume with markup in its name is created, snapshotted and cloned"() {
+    await visit(page, "Volumes");
+    const dialog = await open(page, "Create volume", { Name: MARKUP, Size: "1G", Tags: "env=test" });
+    assert.equal(await commandOf(dialog), `cairn volume create '${MARKUP}' 1G --tag env=test`);
+    incidents.push(...(await violations(page)));
+    await submit(dialog);
+    await heading(page, MARKUP).waitFor();
+    await act(page, "Take snapshot", { Name: "first" });
+    await act(page, "Clone first", { Name: "copy" });
+    await heading(page, "copy").waitFor();
+    await link(page, `${MARKUP}@first`).click();
+    await link(page.getByRole("table", { name: "Snapshots" }), "copy").waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
+    assert.equal(JSON.parse(await shell("cairn -o json volume info copy")).parent, `${MARKUP}@first`);
+  },
+
+  async "a volume is resized, limited, tagged and rolled back"() {
+    await act(page, "Resize", { "New size": "2G" });
+    await act(page, "Limits", { "IOPS limit": "500", "Bandwidth limit": "20M" });
+    await act(page, "Edit", { "Value of tag 1": "prod" });
+    const info = async () => JSON.parse(await shell(`cairn -o json volume info '${MARKUP}'`));
+    const { size, iops_limit: iops, bandwidth_limit: bandwidth, tags } = await info();
+    assert.deepEqual([size, iops, bandwidth, tags], [2 ** 31, 500, 20 * 2 ** 20, { env: "prod" }]);
+    const dialog = await open(page, "Roll back to first");
+    await dialog.getByText("since snapshot first").waitFor();
+    await submit(dialog);
+    assert.equal((await info()).size, 2 ** 30);
+  },
+
+  async "the command of a dialog does the same in a shell, and the list follows by itself"() {
+    const name = `-it's $(a) "b" 100%`;
+    await visit(page, "Volumes");
+    const command = await commandOf(await open(page, "Create volume", { Name: name, Size: "1.5G" }));
+    await cancel(page);
+    await shell(command);
+    await row(name).getByText("1.5 GiB").waitFor();
+
+    await page.keyboard.press("/");
+    await page.keyboard.type("100%");
+    await page.getByText("1 matching volume").waitFor();
+    assert.equal(new URL(page.url()).searchParams.get("search"), "100%");
+
+    await link(page, name).click();
+    await loaded(page);
+    const dialog = await open(page, "Delete");
+    await dialog.getByText("is lost for good").waitFor();
+    assert.ok(await button(dialog, "Delete").isDisabled());
+    await dialog.getByRole("textbox").fill(name);
+    await button(dialog, "Delete").click();
+    await heading(page, "Volumes").waitFor();
+    assert.ok(!(await shell("cairn volume list")).includes("100%"));
+  },
+
+  async "a disabled button says why"() {
+    await visit(page, "Volumes", "demo");
+    await page.getByText("In use", { exact: true }).waitFor();
+    await button(page, "Delete").focus();
+    await page.getByRole("tooltip").getByText("The volume is in use by").waitFor();
+    await page.keyboard.press("Enter");
+    assert.equal(await page.getByRole("dialog").count(), 0);
+  },
+
+  async "templates, silences, channels, users, tokens and settings are changed"() {
+    await visit(page, "Volumes", "Templates");
+    await act(page, "Create template", { Name: "gold", Replicas: "3:2", "IOPS limit": "900" });
+    await row("gold").getByText("900 IOPS").waitFor();
+    await visit(page, "Alerts", "Silences");
+    await act(page, "Create silence", { Host: "elsewhere", Comment: MARKUP });
+    await row(MARKUP).waitFor();
+    await visit(page, "Alerts", "Channels");
+    await act(page, "Add channel", { Name: "hook", Kind: { option: "webhook" }, URL: `${API}/nowhere` });
+    const edit = await open(page, "Edit hook");
+    await edit.getByRole("checkbox").uncheck();
+    await submit(edit);
+    await row("hook").getByText("Disabled").waitFor();
+    await visit(page, "Users and tokens");
+    await act(page, "Create user", { Name: "vera", Password: PASSWORD, "Once more": PASSWORD });
+    await visit(page, "Users and tokens", "Tokens");
+    await act(page, "Create token", { Name: "backup", Expires: { option: "30" } });
+    const secret = await page.getByRole("dialog", { name: "Token backup" }).locator("code").textContent();
+    await cancel(page);
+    const session = await fetch(`${API}/api/v1/session`, { headers: { authorization: `Bearer ${secret}` } });
+    assert.equal((await session.json()).role, "viewer");
+    await visit(page, "Settings");
+    await act(page, "Change mds.wd.offline_tout", { Value: "3000" });
+    await row("mds.wd.offline_tout").getByText("Changed").waitFor();
+    await visit(page, "Events and audit", "Audit");
+    await row("vera").first().waitFor();
+  },
+
+  async "a volume is exported over iSCSI"() {
+    await visit(page, "Exports");
+    await act(page, "Create account", { User: "initiator", Secret: PASSWORD });
+    const dialog = await open(page, "Create target", { Name: "web" });
+    await dialog.getByLabel("Require CHAP").check();
+    await dialog.getByLabel("CHAP accounts").fill("initiator");
+    await submit(dialog);
+    await act(page, "Add LUN", { Volume: "copy" });
+    await link(page.getByRole("table", { name: "LUNs" }), "copy").waitFor();
+    assert.deepEqual(JSON.parse(await shell("cairn -o json iscsi list --target web")).users, ["initiator"]);
+  },
+
+  async "a volume is exported over NVMe"() {
+    await visit(page, "Exports", "NVMe/TCP");
+    await act(page, "Create subsystem", { Name: NQN, "Allowed hosts": `${NQN}-host` });
+    await act(page, "Add namespace", { Volume: MARKUP });
+    await link(page.getByRole("table", { name: "Namespaces" }), MARKUP).waitFor();
+    assert.deepEqual(JSON.parse(await shell(`cairn -o json nvme list ${NQN}`)).hosts, [`${NQN}-host`]);
+  },
+
+  async "a drain shows its dry run first"() {
+    await visit(page, "Hosts and disks", /^CS#/);
+    const dialog = await open(page, "Drain and remove");
+    await dialog.getByRole("group", { name: "Dry run" }).getByText("would move").waitFor();
+    await shell(`${await commandOf(dialog)} --help`);
+    incidents.push(...(await violations(page)));
+    await cancel(page);
+  },
+
+  async "the overview turns degraded without a reload when a chunk server is killed"() {
+    await visit(page, "Overview");
+    await health().getByText("Healthy", { exact: true }).waitFor();
+    process.kill(VICTIM_PID, "SIGKILL");
+    await health().getByText("Degraded", { exact: true }).waitFor();
+    await health().getByText("3 of 4").waitFor();
+    await health()
+      .getByText(/CS#\d+/)
+      .first()
+      .waitFor();
+    assert.ok(await page.evaluate(() => window.isSameDocument));
+  },
+
+  async "every page passes axe in both themes and fits 1280 pixels"() {
+    await tour(page, PAGES, async () => {
+      incidents.push(...(await violations(page)));
+      await page.emulateMedia({ colorScheme: "dark" });
+      await page.locator("html[data-theme=dark]").waitFor();
+      incidents.push(...(await violations(page, ["color-contrast"])));
+      await page.emulateMedia({ colorScheme: "light" });
+      await page.locator("html[data-theme=light]").waitFor();
+      const tooWide = await page.evaluate(() =>
+        [document.documentElement, ...document.querySelectorAll(".scroll")].some(
+          (box) => box.scrollWidth > box.clientWidth,
+        ),
+      );
+      if (tooWide) incidents.push(`${page.url()} scrolls sideways`);
+    });
+  },
+
+  async "a viewer logs in with a password and sees no action"() {
+    const viewer = await newPage(browser, incidents);
+    await viewer.goto(`${API}/settings?show=changed`);
+    await viewer.getByLabel("User").fill("vera");
+    await viewer.getByLabel("Password").fill(PASSWORD);
+    await viewer.keyboard.press("Enter");
+    await viewer.getByText("mds.wd.offline_tout").first().waitFor();
+    const forAdmins = (path) => path[0] === "Users and tokens" || path[1] === "Channels";
+    await tour(
+      viewer,
+      PAGES.filter((path) => !forAdmins(path)),
+      async () => {
+        const names = await viewer.locator("main .button").allTextContents();
+        assert.deepEqual(
+          names.filter((name) => !/^(Copy|Try again|Newest|Older|[A-Z]+-\d+)$/.test(name)),
+          [],
+          viewer.url(),
+        );
+        assert.equal(await viewer.getByRole("link", { name: /^(Users and tokens|Channels)$/ }).count(), 0);
+      },
+    );
+    await shell("cairn user delete vera");
+    await heading(viewer, "Log in to Cairn").waitFor();
+    await viewer.context().close();
+  },
+
+  async "a list of 100,000 volumes draws and requests only what is in view"() {
+    // Only this route is simulated, with copies of a real volume.
+    const sample = await (await page.request.get(`${API}/api/v1/volumes/demo`)).json();
+    const offsets = new Set();
+    const isList = ({ pathname, searchParams }) =>
+      pathname === "/api/v1/volumes" && searchParams.get("search") === "vm";
+    await page.route(isList, (route) => {
+      const query = new URL(route.request().url()).searchParams;
+      const offset = Number(query.get("offset"));
+      offsets.add(offset);
+      const items = Array.from({ length: Number(query.get("limit")) }, (_, at) => ({
+        ...sample,
+        name: `vm${offset + at}`,
+      }));
+      return route.fulfill({ json: { items, total: 100_000, next_cursor: null } });
+    });
+    await page.goto(`${API}/volumes?search=vm`);
+    await link(page, "vm0").waitFor();
+    await page.locator(".virtual").evaluate((list) => list.scrollTo(0, list.scrollHeight));
+    await link(page, "vm99999").waitFor();
+    assert.ok((await page.locator("tr").count()) < 100);
+    assert.ok(offsets.size <= 5, `requested ${[...offsets]}`);
+    await page.unrouteAll({ behavior: "ignoreErrors" });
+  },
+
+  async "a lost connection is shown, and what was missed appears when it is back"() {
+    const network = await relay(API);
+    await page.goto(`${network.url}/volumes`);
+    await link(page, "demo").waitFor();
+    network.cut();
+    await page.getByText("Connection lost").waitFor();
+    await shell("cairn volume create meanwhile 1G");
+    network.restore();
+    await link(page, "meanwhile").waitFor();
+    await page.getByText("Connection lost").waitFor({ state: "detached" });
+    await button(page, "Log out").click();
+    await heading(page, "Log in to Cairn").waitFor();
+    assert.deepEqual(await page.context().cookies(), []);
+  },
+};
+
+/** Every page, as the links that lead to it. */
+const PAGES = [
+  ["Overview"],
+  ["Hosts and disks"],
+  ["Hosts and disks", /^CS#/],
+  ["Hosts and disks", hostname()],
+  ["Volumes"],
+  ["Volumes", MARKUP],
+  ["Volumes", "Templates"],
+  ["Exports"],
+  ["Exports", "web"],
+  ["Exports", "NVMe/TCP"],
+  ["Exports", "NVMe/TCP", NQN],
+  ["Clients"],
+  ["Clients", /^CL#/],
+  ["Alerts"],
+  ["Alerts", "Silences"],
+  ["Alerts", "Channels"],
+  ["Alerts", "Rules"],
+  ["Jobs"],
+  ["Events and audit"],
+  ["Events and audit", "Audit"],
+  ["Users and tokens"],
+  ["Users and tokens", "Tokens"],
+  ["Settings"],
+];
+
+async function tour(on, pages, check) {
+  for (const path of pages) {
+    await visit(on, ...path);
+    assert.notEqual(await on.locator("h1").textContent(), "Error in the console", on.url());
+    await check();
+  }
+}
+
+try {
+  for (const [name, step] of Object.entries(steps)) {
+    const started = performance.now();
+    console.log(`${name} ...`);
+    await step();
+    assert.ok(incidents.length === 0, incidents.join("\n"));
+    console.log(`  ok in ${((performance.now() - started) / 1000).toFixed(1)} s`);
+  }
+} catch (error) {
+  console.error(`${page.url()} shows:\n${await page.locator("body").innerText()}`);
+  throw error;
+} finally {
+  await browser.close();
+}

@@ -1,0 +1,76 @@
+// Tests of the modules that need no browser.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { readFileSync } from "node:fs";
+import test from "node:test";
+import { transformWithEsbuild } from "vite";
+
+/** Imports a TypeScript module that imports only types. */
+async function load(path) {
+  const { code } = await transformWithEsbuild(readFileSync(new URL(`../src/${path}`, import.meta.url), "utf8"), path);
+  return import(`data:text/javascript,${encodeURIComponent(code)}`);
+}
+
+const { cairn, quote } = await load("lib/command.ts");
+const { bytes, exactSize, parseSize } = await load("lib/format.ts");
+const { lineage } = await load("pages/volumes/lineage.ts");
+const { treeOf } = await load("pages/hosts/tree.ts");
+
+test("a shell reads each quoted word as it was", () => {
+  const words = ["", "a b", "it's", '"$HOME"', "`id`", "$(id)", "a\\b", "*", "~", "#x", "{a,b}", "!!", "é\n;", "k=v"];
+  const printed = execFileSync("sh", ["-c", `printf '%s\\0' ${words.map(quote).join(" ")}`], { encoding: "utf8" });
+  assert.deepEqual(printed.split("\0").slice(0, -1), words);
+});
+
+test("names and values that start with a dash are not read as options", () => {
+  const options = { tag: ["-a", "b"], tier: 0, template: "", shrink: false, f: true };
+  assert.equal(
+    cairn("volume create", ["-x", "1G"], options),
+    "cairn volume create --tag=-a --tag b --tier 0 -f -- -x 1G",
+  );
+});
+
+test("sizes are parsed and written without loss", () => {
+  assert.deepEqual(["4096", "10G", "1.5 TiB", " 2mb "].map(parseSize), [
+    4096,
+    10 * 2 ** 30,
+    1.5 * 2 ** 40,
+    2 * 2 ** 20,
+  ]);
+  for (const text of ["", "G", "-1G", "1e3", "1,5G", "10X", "9000P"]) assert.equal(parseSize(text), undefined, text);
+  for (const size of [0, 4096, 2 ** 30 + 4096, 3 * 2 ** 40]) assert.equal(parseSize(exactSize(size)), size);
+  assert.deepEqual([0, 1023, 2 ** 20 - 1, 1536].map(bytes), ["0 B", "1023 B", "1 MiB", "1.5 KiB"]);
+});
+
+const snapshot = (id, parent, clones = []) => ({
+  id,
+  parent_id: parent,
+  created_ns: id,
+  clones: clones.map((id) => ({ id })),
+});
+const drawn = (rows) => rows.map(({ lane, key }) => `${"  ".repeat(lane)}${key}`);
+
+test("after a rollback the abandoned snapshots are a branch", () => {
+  const snapshots = [snapshot(1, null), snapshot(2, 1, [9]), snapshot(3, 2), snapshot(4, 1)];
+  const rows = lineage(snapshots, 4);
+  assert.deepEqual(drawn(rows), ["snapshot 1", "  snapshot 2", "    clone 9", "  snapshot 3", "snapshot 4", "now"]);
+  assert.deepEqual(rows[2].passing, [0, 1]);
+});
+
+test("a long chain stays in one lane, also if it starts in another volume", () => {
+  const rows = lineage(
+    Array.from({ length: 20_000 }, (_, at) => snapshot(at + 1, at)),
+    20_000,
+  );
+  assert.equal(rows.filter(({ lane }) => lane === 0).length, 20_001);
+});
+
+test("the tree has only the failure domains that are in use", () => {
+  const host = (name, rack, id) => ({ id: name, name, site: "", room: "", row: "", rack, servers: [{ id }] });
+  const rows = treeOf([host("h10", "a", 1), host("h2", "a", 2), host("h3", "", 3)]);
+  assert.deepEqual(
+    rows.map(({ depth, name }) => `${depth} ${name}`),
+    ["0 (not set)", "1 h3", "2 CS#3", "0 a", "1 h2", "2 CS#2", "1 h10", "2 CS#1"],
+  );
+});
