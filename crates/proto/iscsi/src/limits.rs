@@ -13,7 +13,7 @@ pub const LOGIN_PDUS_MAX: u32 = 32;
 /// Most data that an initiator sends for a command before it is asked: `FirstBurstLength`.
 pub const FIRST_BURST_MAX: u32 = 256 << 10;
 /// Most data of one command, as the Block Limits page reports it.
-pub const TRANSFER_MAX: u32 = 4 << 20;
+pub const TRANSFER_MAX: u32 = 8 << 20;
 /// Commands that a session may have outstanding.
 pub const WINDOW: u32 = 128;
 /// Immediate commands beyond the window, and separately task management requests, that may be outstanding.

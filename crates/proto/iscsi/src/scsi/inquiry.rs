@@ -97,7 +97,10 @@ fn block_limits(disk: &Disk) -> Vec<u8> {
     set(&mut page, 12, blocks(OPTIMAL_TRANSFER));
     set(&mut page, 20, blocks(UNMAP_MAX));
     set(&mut page, 24, UNMAP_RANGES_MAX.to_be_bytes());
-    set(&mut page, 28, blocks(GRANULARITY));
+    // One block needs no mention. With it, QEMU 7.2 aborts on an unaligned status request of its own.
+    if disk.block_size < GRANULARITY {
+        set(&mut page, 28, blocks(GRANULARITY));
+    }
     set(&mut page, 32, [ALIGNMENT_IS_VALID]);
     set(&mut page, 40, blocks(WRITE_SAME_MAX));
     page[4..].to_vec()
