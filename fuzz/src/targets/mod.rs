@@ -14,6 +14,7 @@ mod cutter;
 mod data;
 mod frames;
 mod image_redb;
+mod iscsi;
 mod listings;
 mod mds_core;
 mod meta_command;
@@ -42,6 +43,7 @@ pub static TARGETS: &[Target] = &[
     raft_message::TARGET,
     nbd::TARGET,
     nvme::TARGET,
+    iscsi::TARGET,
     store_disk::TARGET,
     cs_tag::TARGET,
     raft_log::TARGET,
