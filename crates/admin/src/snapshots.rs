@@ -65,7 +65,11 @@ pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
 pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
     let mut ids = Vec::new();
     for volume in volumes {
-        ids.push(volumes::find(cluster, scope, volume).await?.volume);
+        let info = volumes::find(cluster, scope, volume).await?;
+        if info.name == cairn_metrics::HISTORY_VOLUME {
+            return Err(crate::Error::Refused("the volume of the metrics history cannot have snapshots".to_owned()));
+        }
+        ids.push(info.volume);
     }
     Ok(cluster.create_snapshots(&ids, name).await?)
 }

@@ -86,7 +86,8 @@ impl Shared {
     /// True when the initiator of a command may have repeated it on another path, and written newer data since.
     pub fn may_be_superseded(&self, arrived: Instant) -> bool {
         self.now();
-        arrived < self.doubtful_before.get() && self.is_multipath()
+        // An NBD client has one path and does not retry.
+        arrived < self.doubtful_before.get() && self.own_port.is_some() && self.is_multipath()
     }
 
     pub fn route(&self, link: LinkId, path: &Rc<Path>) {

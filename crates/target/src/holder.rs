@@ -59,6 +59,8 @@ pub(crate) struct Holder {
     forwarders: RefCell<BTreeMap<u64, (u64, LinkId)>>,
     /// Writes were acknowledged that are not durable.
     is_dirty: Cell<bool>,
+    /// A flush of this gateway's own was told that writes may be lost; the next flush of an initiator fails for it.
+    has_lost_writes: Cell<bool>,
     is_serving: Cell<bool>,
 }
 
@@ -81,6 +83,7 @@ impl Holder {
             in_flight: RefCell::default(),
             forwarders: RefCell::default(),
             is_dirty: Cell::new(false),
+            has_lost_writes: Cell::new(false),
             is_serving: Cell::new(true),
         })
     }
@@ -107,11 +110,21 @@ impl Holder {
         self.gateway.is_multipath() || !self.forwarders.borrow().is_empty()
     }
 
+    /// Makes the volume accept I/O up to a new size.
+    pub async fn follow_size(&self, size: u64) {
+        if self.volume.size() != size {
+            let _ = self.volume.refresh().await;
+        }
+    }
+
     /// Flushes what was written while this gateway was the only one.
     pub async fn flush_if_shared(&self) -> Result<(), cairn_export::Error> {
         if self.is_dirty.get() && self.writes_through() {
             self.drain().await;
-            self.volume.run(BlockOp::Flush).await?;
+            match self.volume.run(BlockOp::Flush).await {
+                Err(cairn_export::Error::Block(BlockError::LostWrites)) => self.has_lost_writes.set(true),
+                flushed => drop(flushed?),
+            }
             self.is_dirty.set(false);
         }
         Ok(())
@@ -121,6 +134,9 @@ impl Holder {
         match action {
             Action::Block(op) if !self.reservations.borrow().allows(nexus, is_write(&op)) => {
                 done(Some(Err(Refusal::Conflict.into())));
+            }
+            Action::Block(BlockOp::Flush) if self.has_lost_writes.take() => {
+                done(Some(Err(BlockError::LostWrites.into())))
             }
             Action::Block(op) => self.submit(op, done),
             Action::ReadReservations => {

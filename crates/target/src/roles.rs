@@ -101,7 +101,10 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
         path.wake.notified().await;
         if holder.is_serving() && path.is_wanted() {
             // A failure ends with the lease, or is made up for at the next change.
-            let _ = read_volume(path).await;
+            if let Ok(info) = gateway.local.cluster.volume(&path.volume.0.to_string()).await {
+                holder.follow_size(info.size).await;
+                path.set_size(info.size);
+            }
             let _ = holder.flush_if_shared().await;
         }
     }

@@ -96,7 +96,7 @@ fn qemu_writes_and_verifies_volumes_of_each_sector_size() {
     if !process::have_tools(&["qemu-img", "qemu-io"]) {
         return;
     }
-    let mut cluster = Cluster::shared();
+    let mut cluster = cluster_without_gateway();
     // Without a target name the driver refuses the URL before it connects anywhere.
     if process::run(cluster.command("qemu-img").args(["info", "iscsi://"]), HANGS).stderr.contains("Unknown protocol") {
         return process::skip("QEMU has no iSCSI driver; install qemu-block-extra");

@@ -136,7 +136,10 @@ fn reservations_hold_on_every_path_and_survive_a_change_of_holder() {
         b.hears(Notice::Reservation(Nexus::clone(&b.nexus), Attention::RegistrationPreempted)).await;
         assert_eq!(b.swap(1, 2).await, conflict);
 
-        cluster.cairn(&["volume", "resize", "reserved", "2M"]).must_succeed("resize");
+        a.client
+            .call(cairn_wire::mds::MdsRequest::VolumeResize { volume, size: 2 << 20, shrink: false })
+            .await
+            .expect("resize");
         b.hears(Notice::Resized).await;
         assert_eq!(b.unit.size(), 2 << 20);
 

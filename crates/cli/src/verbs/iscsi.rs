@@ -94,7 +94,7 @@ pub enum Iscsi {
         /// The target.
         #[command(flatten)]
         name: TargetName,
-        /// Number of the LUN, 0 to 255. Default: the lowest free one from 1.
+        /// Number of the LUN, 0 to 255. Default: the next free one after the last that was added, from 1.
         #[arg(short, long)]
         lun: Option<u8>,
         /// Name or id of the volume. With --size, the name of the new volume; by default TARGET-lunN.

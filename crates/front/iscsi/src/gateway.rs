@@ -127,7 +127,7 @@ impl Volume {
     async fn open(gateway: &Gateway, (id, read_only): VolumeKey, known: Option<Rc<dyn Unit>>) -> Self {
         let opened = match known {
             Some(unit) => Ok(unit),
-            None => gateway.open(VolumeId(id), read_only).await,
+            None => gateway.open(VolumeId(id), read_only).await.inspect(|unit| release_stale(unit, gateway.port())),
         };
         let error = match &opened {
             Ok(unit) if matches!(timeout(REACH_WAIT, unit.reservations()).await, Ok(Ok(_))) => None,
@@ -256,4 +256,14 @@ fn chap(account: &Account) -> cairn_iscsi_proto::Account {
         initiator: credentials(&account.user, &account.secret),
         target: account.mutual.as_ref().map(|mutual| credentials(&mutual.user, &mutual.secret)),
     }
+}
+
+/// Ends a RESERVE(6) that an earlier process of this gateway left. It asks before any session can send a command.
+fn release_stale(unit: &Rc<dyn Unit>, port: u16) {
+    let (state, unit) = (unit.reservations(), Rc::clone(unit));
+    tokio::task::spawn_local(async move {
+        if let Some(stale) = state.await.ok().and_then(|it| it.legacy_holder).filter(|it| it.port == port) {
+            let _ = unit.reserve(&Rc::new(stale), cairn_target::reservations::Command::LegacyRelease).await;
+        }
+    });
 }

@@ -30,6 +30,10 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
     let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
     // Read before any refusal: closing a socket with unread data resets it, and the client may lose the response.
     let body = read(body).await?;
+    // Serde would read a struct from an array too, and the audit event could not name its fields.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(Problem::invalid("a body is a JSON object"));
+    }
     if route == "/session" && parts.method == Method::POST {
         auth::check_origin(&parts.headers)?;
         return Ok(handle(parts, body, next).await);

@@ -14,7 +14,7 @@ use cairn_client::{LocalVolume, SizeRule};
 use cairn_env::block::BlockError;
 use cairn_metrics::HISTORY_VOLUME;
 use cairn_service::{Error, Handle, Local};
-use cairn_types::VolumeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, VolumeOptions};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -50,9 +50,22 @@ async fn find(local: &Local, create: bool) -> Result<Option<VolumeId>, Error> {
         other => other?,
     };
     match reply {
+        MdsReply::Volume(info) if create => follow_root(local, info.volume).await.map(|()| Some(info.volume)),
         MdsReply::Volume(info) => Ok(Some(info.volume)),
         _ => Err(crate::space::unexpected().into()),
     }
+}
+
+/// No list shows the volume, so nobody would remember it when they change the redundancy of the cluster.
+async fn follow_root(local: &Local, volume: VolumeId) -> Result<(), Error> {
+    let (inode, get) = (InodeId(volume.0), |inode| local.client.call(MdsRequest::AttributesGet { inode }));
+    if let (MdsReply::Pairs(mut pairs), MdsReply::Pairs(own)) = (get(InodeId::ROOT).await?, get(inode).await?) {
+        pairs.retain(|pair| pair.0 != "chunk-size" && !own.contains(pair));
+        if !pairs.is_empty() {
+            local.client.call(MdsRequest::AttributesSet { inode, pairs }).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn release(volume: LocalVolume) {

@@ -16,6 +16,7 @@ fn second_with_writes(cluster: &Cluster, api: &Api) -> String {
         let item = &reply.json()["items"][0];
         let time = item["time"].as_u64().filter(|_| item["write_iops"].as_f64() > Some(0.0))?;
         Some(format!("/metrics/history?scope=volume&id=demo&from={time}&to={time}"))
+            .filter(|query| bytes_per_write(&api.get(query).expect(200)).is_some())
     })
 }
 
@@ -33,6 +34,13 @@ fn history_survives_a_restart_and_its_volume_stays_out_of_sight() {
     let query = second_with_writes(&cluster, &api);
     let before = api.get(&query).expect(200);
     assert_eq!(bytes_per_write(&before), Some(8192.0), "{before}");
+    // The command line shows only what is stored.
+    poll("the second is stored", HANGS, || {
+        let graph = cluster.json(&["metrics", "history", "volume", "demo", "--last", "30m", "--points", "2000"])?;
+        let at = graph["times"].as_array()?.iter().position(|time| *time == before["times"][0])?;
+        (graph["series"]["write_iops"][at].as_f64() > Some(0.0)).then_some(())
+    });
+    cluster.cairn(&["snapshot", "create", ".cairn-metrics", "s"]).must_fail("a snapshot", 1, "cannot have snapshots");
 
     cluster.stop();
     cluster.start_again();

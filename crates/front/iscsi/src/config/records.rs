@@ -25,6 +25,9 @@ pub(crate) struct Target {
     pub insecure_allow_any: bool,
     /// Sorted by number.
     pub luns: Vec<Lun>,
+    /// The LUN that was added last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_lun: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -71,7 +71,7 @@ pub struct TargetChange {
 #[schema(as = NewIscsiLun)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewLun {
-    /// Its number; by default the lowest free one from 1.
+    /// Its number; by default the next free one after the last that was added, from 1.
     pub lun: Option<u8>,
     /// The name or id of the volume. With `size` it is the name of the new volume, by default `TARGET-lunN`.
     pub volume: Option<String>,
@@ -149,7 +149,11 @@ impl Configuration {
         match wanted {
             Some(number) if is_free(&number) => Ok(number),
             Some(number) => Err(exists(format!("LUN {number} of target {}", target.name))),
-            None => (1..=u8::MAX).find(is_free).ok_or_else(|| refused(format!("{} has no free LUN", target.name))),
+            // A connected initiator would take a new volume under a number just freed for the old one.
+            None => (0..=u8::MAX)
+                .map(|step| target.last_lun.unwrap_or(0).wrapping_add(1).wrapping_add(step))
+                .find(|number| *number != 0 && is_free(number))
+                .ok_or_else(|| refused(format!("{} has no free LUN", target.name))),
         }
     }
 
@@ -161,6 +165,7 @@ impl Configuration {
                 return Err(refused(format!("volume {} is LUN {} of {} already", volume.name, other.lun, target.name)));
             }
         }
+        self.target(name)?.last_lun = Some(lun);
         let luns = &mut self.target(name)?.luns;
         luns.push(Lun { lun, volume: volume.volume.0, sector_size: new.sector_size, read_only: new.read_only });
         luns.sort_by_key(|it| it.lun);

@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// An initiator that has vanished is noticed after a minute.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// An initiator that has vanished is noticed before it repeats its writes on another path.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// Size of the receive buffer: one read takes in 32 writes of 4 KiB and more.
 const INPUT_SIZE: usize = 160 << 10;
 /// Bytes read beyond the current data segment while large ones arrive.
