@@ -120,6 +120,9 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
     blue.post("/volumes", json!({"name": "x", "size": MIB, "tags": {"api-tenant": "red"}}))
         .expect_problem(403, "forbidden");
     blue.post("/volumes", json!({"name": ".cairn-metrics", "size": MIB})).expect_problem(400, "invalid");
+    let global_id = format!("{}.7", "ab".repeat(16));
+    blue.post("/volumes", json!({"name": global_id, "size": MIB})).expect_problem(400, "invalid");
+    blue.post("/volumes/blue-own/resize", json!([4096, true])).expect_problem(400, "invalid");
     blue.post("/volumes", json!({"name": "x", "snapshot": "red-secret@s"})).expect_problem(404, "not_found");
     blue.post("/snapshots", json!({"name": "g", "volumes": ["blue-own", "red-secret"]}))
         .expect_problem(404, "not_found");
