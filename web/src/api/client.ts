@@ -48,7 +48,9 @@ export const refusals = new Store(0);
 /** The body of a successful answer. Anything else throws an `ApiError`. */
 export async function call<T>(request: Promise<{ data?: T; error?: unknown; response: Response }>): Promise<T> {
   const { data, error, response } = await request.catch((failure: unknown) => {
-    throw failure instanceof ApiError ? failure : new ApiError(0, "The management service did not answer.");
+    if (failure instanceof ApiError) throw failure;
+    const isTimeout = failure instanceof DOMException && failure.name === "TimeoutError";
+    throw new ApiError(0, isTimeout ? "The request timed out." : "The management service did not answer.");
   });
   if (response.ok) return data as T;
   if (response.status === 401 && !response.url.endsWith("/session")) refusals.set(refusals.get() + 1);

@@ -57,6 +57,10 @@ function Health() {
         </p>
         {worst ? (
           <Finding finding={worst} folded />
+        ) : isUnknown ? (
+          <p className="muted">
+            To see which servers answer, run <code>cairn explain</code> on a host of the cluster.
+          </p>
         ) : (
           <p className="muted">{cluster && explanation ? <Prose text={explanation.summary} /> : "\u00a0"}</p>
         )}
