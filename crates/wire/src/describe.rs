@@ -38,7 +38,9 @@ pub fn describe(frame: &Frame) -> String {
         FrameKind::MdsCall => shown(decode::<Call>("call", &frame.prefix)),
         FrameKind::MdsReply => shown(decode::<Result<MdsReply, MdsError>>("reply", &frame.prefix)),
         FrameKind::MdsPush => shown(decode::<Push>("push", &frame.prefix)),
-        FrameKind::Auth | FrameKind::Raft | FrameKind::Image => format!("{} bytes", frame.prefix.len()),
+        FrameKind::Auth | FrameKind::Raft | FrameKind::Image | FrameKind::Forward => {
+            format!("{} bytes", frame.prefix.len())
+        }
     };
     let cut = text.char_indices().nth(LENGTH_MAX).map_or(text.len(), |(at, _)| at);
     format!("{:?} {}: {}", frame.kind, frame.id, &text[..cut])

@@ -73,12 +73,14 @@ pub enum FrameKind {
     Raft = 9,
     /// A piece of a state image between metadata servers, [`crate::mds::ImagePiece`].
     Image = 10,
+    /// A message between the gateways of a volume, opaque here.
+    Forward = 11,
 }
 
 impl FrameKind {
     fn from_byte(byte: u8) -> Option<Self> {
         use FrameKind::*;
-        [Auth, MdsCall, MdsReply, MdsPush, CsCall, CsReply, Data, DataReply, Raft, Image]
+        [Auth, MdsCall, MdsReply, MdsPush, CsCall, CsReply, Data, DataReply, Raft, Image, Forward]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
     }

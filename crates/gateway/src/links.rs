@@ -67,7 +67,13 @@ impl Links {
 
     pub fn send(&self, link: LinkId, id: u64, message: &impl Serialize, payload: Buf) {
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
-        self.effect(NetEffect::Send { link, kind: FrameKind::Data, id, prefix: cairn_wire::encode(message), payload });
+        self.effect(NetEffect::Send {
+            link,
+            kind: FrameKind::Forward,
+            id,
+            prefix: cairn_wire::encode(message),
+            payload,
+        });
     }
 
     pub fn close(&self, link: LinkId) {
