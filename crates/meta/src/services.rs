@@ -97,12 +97,7 @@ impl<K: Kv> Meta<K> {
         ServiceReply::Entries { entries, end: true }
     }
 
-    /// True when the transaction adds a key that outlives its session.
-    pub(crate) fn service_grows(&self, transaction: &Transaction) -> bool {
-        let is_new = |key: &str| self.kv.get(&row_key(key)).is_none();
-        transaction.writes.iter().any(|write| matches!(write, Write::Put { key, ephemeral: false, .. } if is_new(key)))
-    }
-
+    /// A shortage of metadata space does not refuse it: logins, audit records and alerts are needed to end one.
     pub(crate) fn service_commit(&mut self, client: ClientId, transaction: Transaction) -> Answer {
         check(&transaction)?;
         for (key, expected) in transaction.conditions {

@@ -12,7 +12,6 @@ use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
 use cairn_wire::mds::layers::LayerRequest;
-use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
 
 /// Figures for the event about a change.
@@ -64,7 +63,6 @@ impl<K: Kv> Meta<K> {
             SetXattr { .. } => true,
             Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
             Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
-            Service(ServiceRequest::Commit(transaction)) => self.service_grows(transaction),
             _ => false,
         }
     }
