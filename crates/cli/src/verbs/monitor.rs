@@ -130,7 +130,8 @@ fn history(context: &Context, args: &HistoryArgs) -> Result<()> {
     if series.read_iops.iter().chain(&series.used_bytes).all(Option::is_none) {
         bail!("no history was stored for this in the last {}; `cairn mgmt` records it", format_seconds(args.last));
     }
-    let columns: [(&str, _, fn(f64) -> String); 8] = [
+    type Format = fn(f64) -> String;
+    let columns: [(&str, _, Format); 8] = [
         ("READ", &series.read_bytes_per_s, format::bytes),
         ("WRITE", &series.write_bytes_per_s, format::bytes),
         ("RD_OPS", &series.read_iops, format::count),

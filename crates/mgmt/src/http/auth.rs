@@ -44,6 +44,25 @@ pub fn session_cookie(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns the caller, and the secret that the caller has presented.
 pub async fn authenticate(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {
+    tokio::select! {
+        caller = read_credential(core, method, headers) => caller,
+        () = quorum_is_lost(core) => Err(Problem::unavailable("the metadata servers do not answer; see `cairn explain`")),
+    }
+}
+
+/// Waits until a request has waited for a while, and the session of this instance is not being renewed either.
+async fn quorum_is_lost(core: &Core) {
+    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(8);
+    loop {
+        tokio::time::sleep(PATIENCE).await;
+        let ask = async |local: cairn_service::Local| Ok::<_, cairn_service::Error>(local.client.is_served());
+        if !core.handle.run(ask).await.unwrap_or(false) {
+            return;
+        }
+    }
+}
+
+async fn read_credential(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
         let token =

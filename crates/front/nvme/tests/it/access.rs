@@ -73,7 +73,7 @@ fn discovery_lists_only_the_paths_that_a_host_may_use() {
     target.inside(|it| it.server.set_portals(portals));
     let mut host = Host::connect(&Options::new(target.address, DISCOVERY_NQN, 1)).unwrap();
     let own = format!("1 {} {NQN}", target.address);
-    assert_eq!(discover(&mut host), [own.clone()]);
+    assert_eq!(discover(&mut host), std::slice::from_ref(&own));
     allow(&target, &[1]);
     assert_eq!(host.event().unwrap(), 0x70_f002);
     assert_eq!(discover(&mut host), [own, format!("2 192.0.2.1:4420 {NQN}")]);
