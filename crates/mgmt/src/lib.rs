@@ -6,6 +6,7 @@
 mod app;
 pub mod cache;
 mod console;
+pub mod exports;
 pub mod http;
 mod routes;
 

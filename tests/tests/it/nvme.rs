@@ -109,9 +109,15 @@ fn a_gateway_follows_the_configuration_without_a_restart() {
     let (_host, mut queue) = gateway.connect(&nqn, 2);
     run(&cluster, "nvme stop disks");
     queue.receive().expect_err("the hosts of a stopped subsystem are disconnected");
-    poll("the volume is closed and can be deleted", HANGS, || {
-        (cluster.cairn(&["volume", "delete", "renamed", "--yes"]).code == 0).then_some(())
-    });
+    // The command line refuses to delete an exported volume, but a program that uses the client library can.
+    let volume = cairn_types::VolumeId(run(&cluster, "volume info renamed")["id"].as_u64().expect("an id"));
+    let delete = async || {
+        let client = cairn_client::LocalClient::connect(cluster.client_config()).await.ok()?;
+        let deleted = client.call(cairn_wire::mds::MdsRequest::VolumeDelete { volume }).await;
+        let _ = client.close().await;
+        deleted.ok()
+    };
+    poll("the volume is closed and can be deleted", HANGS, || cairn_env_real::block_on_local(delete()).ok()?);
     assert_eq!(run(&cluster, "nvme start disks")["namespaces"][0]["volume"], Value::Null);
     assert!(gateway.connect(&nqn, 2).0.namespaces().expect("a list").is_empty());
     assert!(cluster.stop_by_hand("gateway").success());
@@ -172,6 +178,7 @@ fn wrong_nvme_commands_name_their_cause_and_change_nothing() {
     }
     assert_eq!(run(&cluster, &format!("nvme list {name}")), before);
     run(&cluster, &format!("nvme start {name}"));
+    cluster.cairn(&["volume", "delete", "nvme-refusals", "--yes"]).must_fail("delete", 1, "is an NVMe namespace");
     cluster.cairn(&["nvme", "delete", name]).must_fail("delete", 1, "stop it first");
     run(&cluster, &format!("nvme delete {name} --force"));
     assert!(run(&cluster, "nvme list").as_array().expect("a list").iter().all(|it| it["name"] != name));

@@ -126,9 +126,12 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     if let Some((holder, _)) = info.holder {
         let session = view.stat.clients.iter().find(|session| session.client == holder);
         let who = session.map_or_else(String::new, |it| format!(" ({} on {})", it.purpose, it.host_name));
-        let effect =
-            "No other client can write to it, and it cannot be deleted or rolled back, until that one closes it.";
-        let finding = note(format!("{holder}{who} has it open for writing."), effect);
+        let effect = "Until that client closes it, only gateways that share it can write to it, and it cannot be \
+            deleted or rolled back.";
+        let mut finding = note(format!("{holder}{who} has it open for writing."), effect);
+        if let Some(kind @ ("iscsi" | "nvme")) = session.and_then(|it| it.purpose.split(' ').next()) {
+            finding = finding.run(format!("cairn {kind} list"), "Find its export, and stop that to release it");
+        }
         found.push(finding.run(
             format!("cairn revoke {}", holder.0),
             "Only if you cannot stop that client: fence it from all its volumes",

@@ -247,7 +247,10 @@ fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Res
             None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
         }
     }
-    context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?))
+    context.with_local(async |local| {
+        cairn_mgmt::exports::refuse_exported(local, &info).await?;
+        Ok(volumes::delete(local, &info, &snapshots).await?)
+    })
 }
 
 fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {

@@ -329,6 +329,13 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
         return Err(invalid(format!("a namespace id is between 1 and {NAMESPACE_ID_MAX}, not {id}")));
     }
     let info = volume(handle, new.volume.clone()).await?;
+    // A host refuses one namespace identity in two subsystems.
+    for other in list(handle).await? {
+        if let Some(old) = other.namespaces.iter().find(|it| it.volume_id == info.volume.0) {
+            let text = format!("volume `{}` is namespace {} of `{}` already", info.name, old.id, other.name);
+            return Err(MdsError::Refused(text).into());
+        }
+    }
     let mut id = 0;
     let add = |record: &mut SubsystemRecord| {
         let name = &record.name;

@@ -173,6 +173,7 @@ async fn delete_volume(
     Query(query): Query<DeleteQuery>,
 ) -> ApiResult<StatusCode> {
     with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        crate::exports::refuse_exported(&local, &info).await?;
         let snapshots =
             volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
         volumes::delete(&local, &info, &snapshots).await.map(|()| StatusCode::NO_CONTENT)
