@@ -177,7 +177,7 @@ impl FrameHeader {
         let field = |field, value: u64| FrameError::Field { field, value };
         let kind = FrameKind::from_byte(header.kind).ok_or_else(|| field("kind", u64::from(header.kind)))?;
         let (prefix, payload) = (header.prefix_len.get() as usize, header.payload_len.get() as usize);
-        let carries_data = matches!(kind, FrameKind::Data | FrameKind::DataReply);
+        let carries_data = matches!(kind, FrameKind::Data | FrameKind::DataReply | FrameKind::Forward);
         let prefix_max = if authenticated { FRAME_PREFIX_MAX } else { FRAME_UNAUTHENTICATED_MAX };
         if prefix > prefix_max {
             return Err(field("prefix_len", prefix as u64));
