@@ -4,7 +4,7 @@ import globals from "globals";
 import typescript from "typescript-eslint";
 
 export default typescript.config(
-  { ignores: ["dist", "src/api/schema.d.ts"] },
+  { ignores: ["dist", "generated"] },
   js.configs.recommended,
   {
     files: ["src/**/*.{ts,tsx}"],

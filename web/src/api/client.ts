@@ -5,7 +5,7 @@ import createClient from "openapi-fetch";
 import { useState } from "react";
 import { sentence } from "../lib/format";
 import { Store } from "../lib/store";
-import type { components, paths } from "./schema";
+import type { components, paths } from "../../generated/schema";
 
 export type Schemas = components["schemas"];
 
