@@ -151,14 +151,11 @@ pub fn check_size(size: u64) -> Result<()> {
     Ok(())
 }
 
-/// Whoever owned a volume of this name would own the metrics history, or be taken for another volume.
+/// Whoever owned a volume of this name would own the metrics history.
 fn check_not_reserved(name: Option<&str>) -> Result<()> {
     match name {
         Some(name @ cairn_metrics::HISTORY_VOLUME) => {
             Err(Error::Invalid(format!("the name `{name}` is reserved for the metrics history")))
-        }
-        Some(name) if GlobalId::parse(name).is_some() => {
-            Err(Error::Invalid("a volume's name cannot have the form of a global id".to_owned()))
         }
         _ => Ok(()),
     }

@@ -9,6 +9,17 @@ use cairn_wire::mds::catalog::{TAG_SIZE_MAX, VolumeChange};
 pub struct Scope(Option<(String, String)>);
 
 impl Scope {
+    /// A name wins over a global id, so a limited caller could pass its volume off as another one.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when a limited caller chooses a name that has the form of a global id.
+    pub fn check_name(&self, name: &str) -> Result<()> {
+        if self.is_limited() && cairn_types::GlobalId::parse(name).is_some() {
+            return Err(Error::Invalid("a token that is limited to a tag cannot use a global id as a name".to_owned()));
+        }
+        Ok(())
+    }
+
     /// All volumes.
     pub const ALL: Self = Self(None);
 

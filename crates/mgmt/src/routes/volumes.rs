@@ -114,6 +114,7 @@ async fn create_volume(
     let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
     scope.apply(&mut change)?;
+    scope.check_name(&new.name)?;
     let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
     let created = app.run(async move |local| {
         let volume = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
@@ -150,6 +151,7 @@ async fn update_volume(
     let (name, change) =
         (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
     caller.scope.check(&change)?;
+    name.iter().try_for_each(|name| caller.scope.check_name(name))?;
     let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {
