@@ -10,7 +10,7 @@ mod volumes;
 
 pub use counters::{BOUNDS_US, BUCKETS, Counter, Counters, Kind, Totals};
 pub use meter::{Figures, Meter, Span, WINDOW_SECONDS};
-pub use report::{DecodeError, Report, Source, VOLUMES_MAX, gauge};
+pub use report::{Body, DecodeError, Report, Source, VOLUMES_MAX, gauge};
 pub use volumes::{ClientMeters, Operation};
 
 /// The block volume that holds the history of the metrics. Listings leave it out.

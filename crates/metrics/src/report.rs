@@ -85,8 +85,9 @@ pub enum DecodeError {
     Malformed,
 }
 
+/// A report as it is sent. It is public for the schema lock.
 #[derive(Serialize, Deserialize)]
-struct Body<'a> {
+pub struct Body<'a> {
     build: &'a str,
     gauges: Vec<(&'a str, u64)>,
     counter_names: Vec<&'a str>,

@@ -45,12 +45,13 @@ pub struct Usage {
     pub oldest: Option<u64>,
 }
 
+/// One ring in the header of the history volume. It is public for the schema lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
-    pub head: u64,
-    pub tail: u64,
+    pub(super) head: u64,
+    pub(super) tail: u64,
     /// The finer tier has been averaged into this one up to this segment number.
-    pub built: u64,
+    pub(super) built: u64,
 }
 
 /// Where a segment is.

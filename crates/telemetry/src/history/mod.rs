@@ -13,7 +13,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use archive::Usage;
+pub use archive::{Ring, Usage};
 pub use query::{Columns, Graph, POINTS_MAX, Query};
+pub use segment::Series;
 pub use service::History;
 pub use settings::Settings;

@@ -49,11 +49,11 @@ pub fn slots(present: u64) -> impl Iterator<Item = usize> {
 pub struct Series([Vec<f32>; COLUMNS]);
 
 impl Series {
-    pub fn constant(sample: &Sample) -> Self {
+    pub(super) fn constant(sample: &Sample) -> Self {
         Self(sample.map(|value| vec![value]))
     }
 
-    pub fn get(&self, slot: usize) -> Sample {
+    pub(super) fn get(&self, slot: usize) -> Sample {
         self.0.each_ref().map(|column| *column.get(if column.len() == 1 { 0 } else { slot }).unwrap_or(&f32::NAN))
     }
 
@@ -69,14 +69,14 @@ impl Series {
         }
     }
 
-    pub fn mean(&self, present: u64) -> Sample {
+    pub(super) fn mean(&self, present: u64) -> Sample {
         let mut mean = Mean::default();
         slots(present).for_each(|slot| mean.add(&self.get(slot), 1));
         mean.get()
     }
 
     /// None unless `bytes` are what the directory says.
-    pub fn decode(bytes: &[u8], checksum: u32) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8], checksum: u32) -> Option<Self> {
         (crc32c(bytes) == checksum).then(|| postcard::from_bytes(bytes).ok())?
     }
 }

@@ -35,9 +35,15 @@ fn every_metric_that_a_rule_uses_is_exported() {
     let used: BTreeSet<&str> = words.filter(|word| word.starts_with("cairn_")).collect();
     assert!(used.len() > 10, "{used:?}");
     let api = Api::of(&cluster);
-    let scrape = || Some(api.get_root("/metrics").text).filter(|text| text.contains("cairn_disk_latency_seconds_sum"));
-    let metrics = poll("the chunk servers report", HANGS, scrape);
-    let exported: BTreeSet<&str> =
-        metrics.lines().filter_map(|line| line.trim_start_matches("# TYPE ").split(['{', ' ']).next()).collect();
-    assert_eq!(used.difference(&exported).collect::<Vec<_>>(), [&""; 0], "missing from /metrics");
+    // It has samples only while a disk has a fault.
+    let conditional = "cairn_disk_flag";
+    assert!(cluster.cairn(&["metrics", "catalogue"]).must_succeed("catalogue").contains(conditional));
+    // The latency of the cluster has samples once a client has done something.
+    let mut nbd = cluster.nbd();
+    poll("every metric of the rules is in /metrics", HANGS, || {
+        nbd.read_at(&mut [0; 512], 0).expect("read");
+        let metrics = api.get_root("/metrics").text;
+        let exported: BTreeSet<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+        used.difference(&exported).eq([&conditional]).then_some(())
+    });
 }

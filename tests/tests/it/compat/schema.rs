@@ -13,7 +13,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it.
-const NOT_POSTCARD: &[&str] = &["HolderRecord", "Instant", "PortRecord", "Problem", "RecoveredVolume", "Report"];
+const NOT_POSTCARD: &[&str] = &[
+    "Columns",
+    "Forecast",
+    "Graph",
+    "HolderRecord",
+    "Instant",
+    "Io",
+    "PortRecord",
+    "Problem",
+    "RecoveredVolume",
+    "Report",
+    "Scope",
+];
 
 /// Crates that define postcard types without depending on postcard.
 const INDIRECT_USERS: &[&str] = &["layers", "target", "types"];
@@ -31,6 +43,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_layers::stream::format::Begin,
         cairn_meta::recover::FoundHeader,
         cairn_meta::versioned::CutStage,
+        cairn_metrics::Body<'static>,
         cairn_target::message::ForwardAction,
         cairn_target::message::ForwardAnswer,
         cairn_target::message::ForwardError,
@@ -40,6 +53,8 @@ fn trace_all(schema: &mut Schema) {
         cairn_target::reservations::Command,
         cairn_target::reservations::Kind,
         cairn_target::reservations::Refusal,
+        cairn_telemetry::history::Ring,
+        cairn_telemetry::history::Series,
         cairn_wire::mds::catalog::CatalogReply,
         cairn_wire::mds::catalog::CatalogRequest,
         cairn_wire::mds::catalog::VolumeSource,
@@ -118,7 +133,7 @@ impl Schema {
         types.chain(schema.records).collect()
     }
 
-    fn trace<T: DeserializeOwned>(&mut self) -> Format {
+    fn trace<T: serde::Deserialize<'static>>(&mut self) -> Format {
         let hint = "if two types have the same name, give the new one #[serde(rename = \"...\")]";
         let traced = self.tracer.trace_simple_type::<T>();
         traced.unwrap_or_else(|error| panic!("trace {}: {error}; {hint}", std::any::type_name::<T>())).0
