@@ -28,6 +28,7 @@ pub mod reactor;
 mod ring;
 mod socket;
 mod sys;
+mod timer;
 
 pub use awake::keep_cores_awake;
 /// The path of [`coroutine`] in release 0.1.0.

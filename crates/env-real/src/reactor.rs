@@ -14,6 +14,7 @@ use crate::metrics::DiskMeter;
 use crate::ring::Ring;
 use crate::socket::Listener;
 use crate::sys;
+use crate::timer::Timer;
 use cairn_env::DiskDone;
 use cairn_stdx::repeats::Repeats;
 use cairn_types::{ClusterId, Duration, Instant, NodeId};
@@ -220,6 +221,7 @@ impl<P: Process + 'static> Reactor<P> {
     pub fn start(config: ReactorConfig, process: P) -> io::Result<Reactor<P>> {
         sys::tune_allocator();
         sys::raise_file_limit();
+        let timer = Timer::new()?;
         sys::ask_for_short_slices(SLICE);
         let inner = Rc::new(Inner {
             ring_ready: OnceCell::new(),
@@ -266,7 +268,7 @@ impl<P: Process + 'static> Reactor<P> {
             reactor.0.spawn(Rc::clone(&reactor.0).accept_links(Listener::Tcp(listener)));
         }
         reactor.0.spawn(Rc::clone(&reactor.0).run_turns());
-        reactor.0.spawn(Rc::clone(&reactor.0).run_timer());
+        reactor.0.spawn(Rc::clone(&reactor.0).run_timer(timer));
         reactor.0.state().step(clock::now(), Event::Start);
         reactor.0.schedule_turn();
         Ok(reactor)
@@ -586,20 +588,22 @@ impl<P: Process + 'static> Inner<P> {
         }
     }
 
-    async fn run_timer(self: Rc<Self>) {
+    async fn run_timer(self: Rc<Self>, mut timer: Timer) {
         loop {
             let at = self.timer_at.get();
             if at == Instant(u64::MAX) {
                 self.timer_changed.notified().await;
                 continue;
             }
-            let wait = at.saturating_since(clock::monotonic());
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
+            let slept = tokio::select! {
+                slept = timer.sleep_until(at) => slept,
                 () = self.timer_changed.notified() => continue,
-            }
+            };
             self.timer_at.set(Instant(u64::MAX));
             let state = &mut *self.state.borrow_mut();
+            if let Err(error) = slept {
+                return self.halt(state, Stopped::Fatal(format!("wait for the timer: {error}")));
+            }
             let now = clock::now();
             self.step_completions(state, now);
             if let Some(ring) = &mut state.ring {
