@@ -1,7 +1,7 @@
 //! Applies the change feed to the cache and announces each change to the streams.
 
 use super::notice::{self, Distinct, LOOKUPS_MAX, Notices};
-use super::{Cache, CachedVolume, STAT_AGE_MAX, Volumes};
+use super::{Cache, CachedVolume, Volumes};
 use crate::Core;
 use cairn_admin::{Error, Local, Result};
 use cairn_service::{Change, Subscription};
@@ -48,7 +48,7 @@ async fn announce_summaries(cache: &Cache) {
     };
     let mut announced = None;
     loop {
-        tokio::time::sleep(STAT_AGE_MAX).await;
+        tokio::time::sleep(super::summary::AGE_MAX).await;
         if cache.notices.receiver_count() == 0 {
             announced = None;
             continue;

@@ -5,6 +5,7 @@
 
 mod follower;
 pub(crate) mod notice;
+mod summary;
 mod volumes;
 
 pub(crate) use follower::follow;
@@ -12,18 +13,16 @@ pub use volumes::{CachedVolume, Volumes};
 
 use crate::http::problem::{ApiResult, Problem};
 use cairn_service::{Handle, Local, Subscription};
-use cairn_telemetry::{Allocatable, allocatable};
+use cairn_telemetry::Allocatable;
 use cairn_types::ClusterId;
 use cairn_wire::mds::ClusterStat;
 use notice::Notices;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
-use tokio::sync::{Mutex, broadcast, watch};
-use tokio::time::Instant;
+use summary::Summary;
+use tokio::sync::{broadcast, watch};
 
-/// The figures of heartbeats are not in the change feed, so the summary is fetched again at this age.
-const STAT_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long a reader waits for the cache to catch up with this instance's writes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 /// Batches of notices that a stream may fall behind before it is told to resynchronize.
@@ -38,16 +37,8 @@ pub struct Cache {
     position: watch::Sender<u64>,
     /// The position of the latest write through this instance.
     written: AtomicU64,
-    stat: Mutex<Option<FetchedStat>>,
-    /// Rises with each change that may affect the summary.
-    stat_generation: AtomicU64,
+    summary: Arc<Summary>,
     notices: broadcast::Sender<Arc<Notices>>,
-}
-
-struct FetchedStat {
-    stat: ApiResult<(Arc<ClusterStat>, Allocatable)>,
-    generation: u64,
-    time: Instant,
 }
 
 impl Cache {
@@ -61,8 +52,7 @@ impl Cache {
             volumes: Arc::new(RwLock::new(handle.run(Volumes::load).await?)),
             position: watch::Sender::new(changes.position()),
             written: AtomicU64::new(0),
-            stat: Mutex::new(None),
-            stat_generation: AtomicU64::new(0),
+            summary: Summary::new(handle.clone()),
             notices: broadcast::Sender::new(NOTICES_BACKLOG_MAX),
         };
         Ok((cache, changes))
@@ -107,21 +97,7 @@ impl Cache {
     /// # Errors
     /// When the metadata servers do not answer.
     pub async fn stat_and_space(&self) -> ApiResult<(Arc<ClusterStat>, Allocatable)> {
-        let wanted = self.stat_generation.load(Ordering::SeqCst);
-        let mut cached = self.stat.lock().await;
-        if let Some(fetched) = cached.as_ref().filter(|it| it.generation >= wanted && it.time.elapsed() < STAT_AGE_MAX)
-        {
-            return fetched.stat.clone();
-        }
-        let generation = self.stat_generation.load(Ordering::SeqCst);
-        let fetch = async |local: Local| {
-            let (stat, space) = futures::join!(cairn_admin::cluster::stat(&local.client), allocatable(&local.cluster));
-            Ok::<_, cairn_admin::Error>((Arc::new(stat?), space?))
-        };
-        // A failure is kept too, so that the callers in the queue do not each wait for a timeout.
-        let stat = self.handle.run(fetch).await.map_err(Problem::from);
-        *cached = Some(FetchedStat { stat: stat.clone(), generation, time: Instant::now() });
-        stat
+        self.summary.get().await
     }
 
     /// Records a write through this instance. The command at `position` must be one that the feed reports.
@@ -131,7 +107,7 @@ impl Cache {
     }
 
     fn expire_stat(&self) {
-        self.stat_generation.fetch_add(1, Ordering::SeqCst);
+        self.summary.expire();
     }
 
     /// A position, and a receiver that gets at least the notices after it.
