@@ -11,6 +11,7 @@ pub mod cpu;
 mod growth;
 pub mod load;
 mod management;
+mod overhead;
 mod recovery;
 pub mod report;
 mod snapshots;
@@ -70,7 +71,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management` or `targets` (always in a temporary one).
+    /// `management`, `overhead` or `targets` (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -138,8 +139,9 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "recovery" => recovery::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
+            "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management or targets"))),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management, overhead or targets"))),
         };
     }
     let shape = args.shape()?;

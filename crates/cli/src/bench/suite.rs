@@ -66,7 +66,7 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
     let exe = std::env::current_exe()?;
     let dir = raw_dir(args).join(format!("cairn-bench-{}", std::process::id()));
     let mut command = std::process::Command::new(&exe);
-    let no_targets = (args.suite.as_deref() != Some("targets")).then_some("--no-targets");
+    let no_targets = (!matches!(args.suite.as_deref(), Some("targets" | "overhead"))).then_some("--no-targets");
     command.arg("quickstart").args(no_targets).args(options).arg("--dir").arg(&dir).arg("--").arg(&exe);
     if cluster.json() {
         command.args(["-o", "json"]);
