@@ -1,0 +1,1 @@
+"""The OpenNebula datastore and transfer drivers for Cairn."""

@@ -1,0 +1,70 @@
+"""The Cinder driver against a real cluster, with stand-ins for Cinder. `test_cinder_manager` uses the real one."""
+
+import importlib
+import sys
+import unittest
+from types import SimpleNamespace
+from unittest import mock
+
+from support import CHAP_SECRET, DEAD_URL, URL, api, cinder_io, names, new_chap_user, new_token
+
+
+class BackendError(Exception):
+    def __init__(self, data):
+        super().__init__(data)
+
+
+class VolumeDriver:
+    def __init__(self, configuration):
+        self.configuration = configuration
+
+
+cinder = mock.MagicMock()
+cinder.volume.driver.VolumeDriver = VolumeDriver
+cinder.exception.VolumeBackendAPIException = BackendError
+cinder.coordination.synchronized = lambda name: lambda function: function
+sys.modules.update({"cinder": cinder, "cinder.volume": cinder.volume, "oslo_config": cinder, "oslo_log": cinder})
+CairnDriver = importlib.import_module("cairn_cinder.driver").CairnDriver
+
+
+def new_driver(url):
+    settings = {"cairn_api_urls": [url], "cairn_api_token": new_token()[1], "cairn_api_retries": 0}
+    chap = {"use_chap_auth": True, "chap_username": new_chap_user(), "chap_password": CHAP_SECRET}
+    driver = CairnDriver(mock.Mock(cairn_api_ca_file=None, **settings, **chap))
+    driver.do_setup(None)
+    return driver
+
+
+def new_volume(name, size):
+    return SimpleNamespace(id=name, name_id=name, size=size, project_id="project", volume_type_id=None)
+
+
+class DriverTest(unittest.TestCase):
+    def test_data_is_read_back_from_a_clone(self):
+        driver, host = new_driver(URL), {"initiator": "iqn.2026-01.org.example:host"}
+        attachments = cinder.objects.VolumeAttachmentList.get_all_by_volume_id
+        attachments.return_value = [SimpleNamespace(connector=host, instance_uuid="instance", created_at=0)]
+        origin, clone = new_volume("origin", 1), new_volume("clone", 2)
+        driver.check_for_setup_error()
+        driver.create_volume(origin)
+        self.assertTrue(cinder_io(driver.initialize_connection(origin, host)["data"], host, "write -P 7 0 64k"))
+        self.assertEqual(api("GET", "/volumes/cinder-origin")["tags"]["vm"], "instance")
+        driver.create_cloned_volume(clone, origin)
+        data = driver.initialize_connection(clone, host)["data"]
+        self.assertTrue(cinder_io(data, host, "read -P 7 0 64k", "read -P 0 1536M 64k"))
+        self.assertFalse(cinder_io(data, {"initiator": "iqn.2026-01.org.example:other"}, "read 0 512"))
+        for volume in (origin, clone):
+            driver.terminate_connection(volume, host)
+            self.assertNotIn(f"cinder-{volume.id}", names("/iscsi/targets"))
+            driver.delete_volume(volume)
+            self.assertNotIn(f"cinder-{volume.id}", names("/volumes"))
+        with self.assertRaisesRegex(BackendError, "not_found"):
+            driver.initialize_connection(origin, host)
+
+    def test_an_unreachable_api_is_an_error_of_cinder(self):
+        with self.assertRaisesRegex(BackendError, "does not answer"):
+            new_driver(DEAD_URL).create_volume(new_volume("never", 1))
+
+
+if __name__ == "__main__":
+    unittest.main(warnings="ignore")
