@@ -1,5 +1,6 @@
 //! `cairn volume …`: block volumes.
 
+mod libvirt;
 pub(crate) mod settings;
 pub(crate) mod show;
 
@@ -115,6 +116,8 @@ pub enum VolumeVerb {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Prints the `<disk>` element with which a libvirt domain uses a volume, over NBD or iSCSI.
+    LibvirtXml(libvirt::DiskArgs),
 }
 
 /// Runs the command.
@@ -130,6 +133,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
         VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
         VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
+        VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
         _ => {}
     }
     context.with_cluster(async |client, cluster| {
