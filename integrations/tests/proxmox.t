@@ -8,6 +8,7 @@ use File::Temp     qw(tempdir);
 use FindBin        qw($Bin);
 use IPC::Open2     qw(open2);
 use JSON::PP       qw(decode_json encode_json);
+use POSIX          qw(_exit);
 use Test::More;
 
 use PVE::Storage::Custom::CairnPlugin;
@@ -18,14 +19,13 @@ my $MIB     = 1 << 20;
 my $plugin  = 'PVE::Storage::Custom::CairnPlugin';
 my $scratch = tempdir('pve-XXXX', DIR => '/tmp', CLEANUP => 1);
 my $scfg    = { type => 'cairn', 'cairn-cluster' => $ENV{CAIRN_CLUSTER} };
-my $path    = "$Bin/proxmox:$ENV{PATH}";
-local $ENV{PATH} = $path;
+local $ENV{PATH} = "$Bin/proxmox:$ENV{PATH}";
+local $PVE::Storage::Custom::CairnPlugin::CLOSE_SECONDS = 300;
 
 # Makes the following calls those of a node, which has sockets and units of its own.
 sub on_node ($node) {
     mkdir "$scratch/$node";
-    ## no critic (RequireLocalizedPunctuationVars ProhibitPackageVars ProhibitNoWarnings)
-    no warnings 'once';
+    ## no critic (RequireLocalizedPunctuationVars)
     $ENV{UNITS} = $PVE::Storage::Custom::CairnPlugin::RUN_DIR = "$scratch/$node";
     return;
 }
@@ -92,11 +92,22 @@ is($disk,                                                  'vm-100-disk-0', 'a d
 is(scalar $plugin->volume_size_info($scfg, 'fast', $disk), 8 * $MIB,        'its size is rounded up');
 is_deeply(cairn(qw(volume info), "pve:fast:$disk")->{tags}, { vm => 'pve-100' }, 'it is tagged with its machine');
 
+subtest 'concurrent activations' => sub {
+    my $activate = sub { error_of(sub { $plugin->activate_volume('fast', $scfg, $disk) }) ne 'no error' };
+    my @children = map { fork || _exit($activate->() ? 1 : 0) } 1 .. 3;
+    is_deeply([map { waitpid($_, 0) && $? } @children], [0, 0, 0], 'all succeed');
+    is(scalar(() = units()), 1, 'with one server');
+};
+
 subtest 'live migration' => sub {
     my $source = start_guest($disk);
     ok($source->('write -P 1 0 1M'), 'the guest writes');
     $plugin->volume_snapshot($scfg, 'fast', $disk, 'first');
-    $plugin->deactivate_volume('fast', $scfg, $disk);
+    {
+        local $PVE::Storage::Custom::CairnPlugin::CLOSE_SECONDS = 0;
+        $plugin->deactivate_volume('fast', $scfg, $disk);
+        like(error_of(sub { $plugin->volume_snapshot_rollback($scfg, 'fast', $disk, 'first') }), qr/in use/, 'busy');
+    }
     ok($source->('write -P 2 0 4k'), 'a deactivation by another task does not take its disk');
     like(error_of(sub { $plugin->volume_resize($scfg, 'fast', $disk, 16 * $MIB, 1) }), qr/shut/, 'no resize meanwhile');
     on_node('b');

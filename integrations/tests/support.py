@@ -38,12 +38,15 @@ def new_chap_user():
     return api("POST", "/iscsi/accounts", {"user": f"test-{os.urandom(4).hex()}", "secret": CHAP_SECRET})["user"]
 
 
-def qemu_io(portal, iqn, initiator, user, secret, *commands):
-    """Runs commands on LUN 1 as an iSCSI initiator, and returns whether all of them succeeded."""
+def qemu_io_command(portal, iqn, initiator, user, secret, *commands):
     options = f"driver=iscsi,transport=tcp,portal={portal},target={iqn},lun=1,initiator-name={initiator}"
     command = ["qemu-io", "--object", f"secret,id=chap,data={secret}", "--image-opts"]
-    command += [f"{options},user={user},password-secret=chap", *(f"--cmd={it}" for it in commands)]
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+    return [*command, f"{options},user={user},password-secret=chap", *(f"--cmd={it}" for it in commands)]
+
+
+def qemu_io(*arguments):
+    """Runs commands on LUN 1 as an iSCSI initiator, and returns whether all of them succeeded."""
+    return subprocess.run(qemu_io_command(*arguments), capture_output=True, check=False).returncode == 0
 
 
 def cinder_io(data, connector, *commands):

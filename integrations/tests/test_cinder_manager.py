@@ -1,7 +1,9 @@
 """Cinder's real VolumeManager, on SQLite and without a message broker, drives the driver against a real cluster."""
 
 import logging
+import subprocess
 import tempfile
+import time
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +15,7 @@ from cinder.common import config
 from cinder.db import migration
 from oslo_config import cfg
 
-from support import CHAP_SECRET, DEAD_URL, URL, api, cinder_io, names, new_chap_user, new_token
+from support import CHAP_SECRET, DEAD_URL, URL, api, cinder_io, names, new_chap_user, new_token, qemu_io_command
 
 GIB = 1 << 30
 HOST_A, HOST_B = ({"initiator": f"iqn.2026-01.org.example:{name}", "host": name} for name in "ab")
@@ -216,6 +218,18 @@ class ManagerTest(unittest.TestCase):
             driver.terminate_connection(volume, None, force=True)
             self.assertEqual(names("/iscsi/targets"), self.before[1])
             list(pool.map(driver.delete_volume, [volume] * 4))
+
+    def test_a_volume_with_a_connected_initiator_is_busy(self):
+        volume, driver = self.create(), self.manager.driver
+        data = driver.initialize_connection(volume, HOST_A)["data"]
+        login = data["target_portal"], data["target_iqn"], HOST_A["initiator"], data["auth_username"], CHAP_SECRET
+        with subprocess.Popen(qemu_io_command(*login), stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as initiator:
+            while not api("GET", f"/iscsi/targets/cinder-{volume.id}")["sessions"]:
+                self.assertIsNone(initiator.poll())
+                time.sleep(0.05)
+            self.assertRaises(exception.VolumeIsBusy, driver.delete_volume, volume)
+            self.assertTrue(cinder_io(data, HOST_A, "read 0 4k"))
+        driver.terminate_connection(volume, HOST_A)
 
     def test_a_volume_that_was_deleted_in_cairn_fails_and_can_be_deleted(self):
         volume = self.create()

@@ -145,7 +145,7 @@ class Transfer:
             if export := exports.find(self._client, disk.volume):
                 _on_host(disk.host, "detach", export.iqn)
             try:
-                exports.withdraw(self._client, disk.volume)
+                exports.withdraw(self._client, disk.volume, force=True)
                 volumes.roll_back(self._client, disk.volume, snapshot)
             finally:
                 # OpenNebula reverts only disks of machines that are powered off or suspended, and so have a host.

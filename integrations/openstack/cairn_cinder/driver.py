@@ -164,8 +164,8 @@ class CairnDriver(driver.VolumeDriver):
     @coordination.synchronized(VOLUME_LOCK)
     def initialize_connection(self, volume: Any, connector: Connector) -> dict[str, Any]:
         with _reporting(f"attach {_name(volume)}"):
-            export = exports.grant(self._client, _name(volume), connector["initiator"], self._chap_user)
             self._tag_instance(volume, _attachments(volume))
+            export = exports.grant(self._client, _name(volume), connector["initiator"], self._chap_user)
         data = {
             "volume_id": volume.id,
             "target_discovered": False,

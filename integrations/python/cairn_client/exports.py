@@ -5,6 +5,7 @@ Each step is safe to repeat. The caller must not run two steps on one volume at 
 
 import ipaddress
 import re
+import time
 from dataclasses import dataclass
 
 from . import volumes
@@ -22,6 +23,8 @@ from .generated.api.iscsi import (
 from .generated.models import IscsiTarget, IscsiTargetChange, NewIscsiLun, NewIscsiTarget
 
 LUN = 1
+RELEASE_SECONDS_MAX = 30
+"""Longer than the lease of a gateway that has died."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,10 @@ def withdraw(client: Client, volume: str, *, force: bool = False) -> None:
         if not force:
             stop_iscsi_target.sync(volume, client=client)
         delete_iscsi_target.sync(volume, client=client, force=force)
+        # The gateways close the volume in the background. Until then it can be neither deleted nor rolled back.
+        deadline = time.monotonic() + RELEASE_SECONDS_MAX
+        while volumes.get(client, volume).holder and time.monotonic() < deadline:
+            time.sleep(0.1)
 
 
 def _checked(initiator: str) -> str:

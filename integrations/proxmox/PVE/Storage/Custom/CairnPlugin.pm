@@ -16,14 +16,14 @@ use PVE::Tools qw(file_get_contents file_set_contents lock_file run_command);
 
 use parent qw(PVE::Storage::Plugin);
 
-our $RUN_DIR = '/run/cairn-pve';
+our $RUN_DIR       = '/run/cairn-pve';
+our $CLOSE_SECONDS = 5;                  # How long a server may take to notice that its clients have left.
 
 my $API_VERSION_MAX   = 15;
 my $BLOCK_SIZE        = 4096;
 my $BASE_SNAPSHOT     = '__base__';
 my $COMMAND_SECONDS   = 50;           # Proxmox VE aborts what holds a storage lock for 60 s.
 my $START_SECONDS     = 45;           # A shared server waits 30 s for a volume that another client holds.
-my $CLOSE_SECONDS     = 2;
 my $RECONNECT_SECONDS = 300;
 my $POLL_SECONDS      = 0.05;
 
@@ -334,7 +334,8 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
         my ($volid, $owner) = ("$storeid:$volname", ($class->parse_volname($volname))[2]);
         next if $vollist ? !any { $_ eq $volid } $vollist->@* : defined $vmid && $owner ne $vmid;
         my ($size, $created_ns) = $volumes->{$volname}->@{qw(size created_ns)};
-        push @images, { volid => $volid, vmid => $owner, format => 'raw', size => $size, ctime => int $created_ns / 1e9 };
+        my $ctime = int $created_ns / 1e9;
+        push @images, { volid => $volid, vmid => $owner, format => 'raw', size => $size, ctime => $ctime };
     }
     return \@images;
 }
