@@ -34,6 +34,9 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
         if changed.iter().any(|file| is_console_source(file) || file.starts_with("crates/mgmt/")) {
             crate::web::lint(root)?;
         }
+        if changed.iter().any(|file| is_plug_in_source(file) || file.starts_with("crates/mgmt/")) {
+            crate::integrations::check_types(root)?;
+        }
         steps::gate_tests(root, &["--no-tests=warn".to_owned(), "-E".to_owned(), filter])
     })
 }
@@ -56,9 +59,11 @@ fn changed_files(root: &Path, base: &str) -> Result<Vec<String>, String> {
 fn test_filter(root: &Path, changed: &[String]) -> Option<String> {
     let packages: BTreeSet<String> = changed.iter().filter_map(|file| package_of(root, file)).collect();
     let is_global = changed.iter().any(|file| GLOBAL.iter().any(|path| Path::new(file).starts_with(path)));
+    let has_plug_in = changed.iter().any(|file| is_plug_in_source(file));
+    let plug_in_tests = has_plug_in.then(|| format!("(package(={SYSTEM_TESTS}) & test(/^integrations::/))"));
     let dependants = match (is_global, packages.is_empty()) {
         (true, _) => "all()".to_owned(),
-        (false, true) => return None,
+        (false, true) => return plug_in_tests,
         (false, false) => packages.iter().map(|name| format!("rdeps(={name})")).collect::<Vec<_>>().join(" | "),
     };
     let mut filter = format!("(({dependants}) - package(={SYSTEM_TESTS}))");
@@ -70,7 +75,14 @@ fn test_filter(root: &Path, changed: &[String]) -> Option<String> {
     if changed.iter().any(|file| is_console_source(file)) {
         filter += &format!(" | (package(={SYSTEM_TESTS}) & test(/^console::/))");
     }
+    if let Some(tests) = plug_in_tests {
+        filter += &format!(" | {tests}");
+    }
     Some(filter)
+}
+
+fn is_plug_in_source(file: &str) -> bool {
+    file.starts_with("integrations/")
 }
 
 fn is_console_source(file: &str) -> bool {
@@ -118,6 +130,13 @@ mod tests {
     #[test]
     fn a_change_to_the_console_selects_the_browser_tests() {
         assert!(filter(&["web/src/main.tsx"]).unwrap().contains("test(/^console::/)"));
+    }
+
+    #[test]
+    fn a_change_to_a_plug_in_selects_the_tests_of_the_plug_ins() {
+        for files in [&["integrations/dev"][..], &["integrations/dev", "models/src/lib.rs"]] {
+            assert!(filter(files).unwrap().contains("test(/^integrations::/)"));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub fn run(root: &Path) -> ExitCode {
         steps::lint(root)?;
         steps::build(root)?;
         crate::web::lint(root)?;
+        crate::integrations::check_types(root)?;
         steps::gate_tests(root, &[])
     })
 }

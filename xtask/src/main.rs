@@ -3,6 +3,7 @@
 mod check;
 mod ci;
 mod fuzz;
+mod integrations;
 mod package;
 mod requirements;
 mod schema;

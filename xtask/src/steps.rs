@@ -81,7 +81,7 @@ pub fn finish(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
     }
 }
 
-/// Formatting, style, the requirements map, shellcheck, flake8 and clippy.
+/// Formatting, style, the requirements map, shellcheck, flake8, ruff, perlcritic and clippy.
 pub fn lint(root: &Path) -> Outcome {
     timed("format", || run(Command::new("cargo").args(["fmt", "--all", "--check"]).current_dir(root)))?;
     timed("style and requirements", || {
@@ -90,6 +90,7 @@ pub fn lint(root: &Path) -> Outcome {
     })?;
     timed("shellcheck", || shellcheck(root))?;
     timed("flake8", || flake8(root))?;
+    crate::integrations::lint(root)?;
     timed("clippy", || run(cargo(root, "clippy").args(["--all-targets", "--quiet", "--", "-D", "warnings"])))
 }
 
@@ -125,10 +126,12 @@ fn is_shell_script(path: &Path) -> bool {
     interpreter.split(['/', ' ']).any(|word| word == "sh" || word == "bash")
 }
 
-/// Builds the executables and the tests, and installs the packages of the console's tests.
+/// Builds the executables and the tests, installs the packages of the console's tests, and generates the Python
+/// client.
 pub fn build(root: &Path) -> Outcome {
     crate::web::install(root)?;
-    timed("build", || run(cargo(root, "build").args(["--bins", "--tests", "--features", FEATURES, "--quiet"])))
+    timed("build", || run(cargo(root, "build").args(["--bins", "--tests", "--features", FEATURES, "--quiet"])))?;
+    crate::integrations::generate(root)
 }
 
 /// Fails early, with advice, if nextest is missing.

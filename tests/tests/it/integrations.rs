@@ -1,0 +1,108 @@
+//! The plug-ins in `integrations/`, whose own tests run against a real cluster here, and `volume libvirt-xml`.
+
+use crate::needs;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS, poll};
+use std::path::Path;
+
+/// A cluster with an iSCSI gateway, and the port of that. Other tests must not meet the gateway.
+fn cluster_with_gateway() -> (Cluster, u16) {
+    let mut cluster = Cluster::start_sized(4 * HANGS, "512M");
+    let port = cairn_testkit::reserve_port();
+    cluster.run_by_hand("gateway", &["iscsi", "serve", "--listen", &format!("127.0.0.1:{port}")]);
+    let log = cluster.dir().join("log/gateway.log");
+    let is_serving = |text: &String| text.contains("serving iSCSI on");
+    poll("the gateway serves", HANGS, || std::fs::read_to_string(&log).ok().filter(is_serving));
+    (cluster, port)
+}
+
+fn run_suite(cluster: &Cluster, name: &str) {
+    let mut command = cluster.command(Path::new(env!("CARGO_MANIFEST_DIR")).join("../integrations/dev"));
+    command.args(["test", name]).env("CAIRN_BIN", process::binary());
+    process::run(&mut command, 4 * HANGS).must_succeed(name);
+}
+
+#[test]
+fn the_python_client_pages_fails_over_and_repeats_safely() {
+    needs!("python3");
+    run_suite(&Cluster::shared(), "client");
+}
+
+#[test]
+fn the_cinder_driver_attaches_and_clones_a_volume() {
+    needs!("python3", "qemu-io");
+    run_suite(&cluster_with_gateway().0, "cinder_driver");
+}
+
+#[test]
+#[ignore = "soak"]
+fn cinders_volume_manager_drives_the_installed_package() {
+    needs!("python3", "qemu-io");
+    run_suite(&cluster_with_gateway().0, "cinder_manager");
+}
+
+#[test]
+fn the_opennebula_drivers_clone_migrate_and_snapshot_disks() {
+    needs!("python3", "qemu-io", "qemu-img", "mkfs.ext4");
+    run_suite(&cluster_with_gateway().0, "opennebula");
+}
+
+#[test]
+fn the_proxmox_plug_in_serves_disks_to_qemu_on_two_nodes() {
+    needs!("prove", "qemu-io", "qemu-img");
+    run_suite(&Cluster::start_sized(4 * HANGS, "512M"), "proxmox");
+}
+
+/// Has libvirt validate and parse a domain with these disks, and returns the domain as libvirt understood it.
+fn define(cluster: &Cluster, disks: &[&[&str]]) -> String {
+    let print = |words: &&[&str]| cluster.cairn(&[&["volume", "libvirt-xml"], *words].concat()).must_succeed("print");
+    let disks: String = disks.iter().map(print).collect();
+    let domain = format!(
+        "<domain type='test'><name>guest</name><memory>65536</memory><os><type>hvm</type></os>\
+         <devices>{disks}</devices></domain>"
+    );
+    let path = cluster.beside("domain.xml");
+    std::fs::write(&path, domain).expect("write the domain");
+    let script = format!("define --validate {}; dumpxml guest", path.display());
+    cluster.tool("virsh", &["--connect", "test:///default", &script], HANGS)
+}
+
+#[test]
+fn libvirt_accepts_the_disk_elements() {
+    needs!("virsh");
+    let (cluster, port) = cluster_with_gateway();
+    let done = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(line);
+    let name = "a<b>&'c\"";
+    done(&format!("volume create {name} 8M"));
+    done(&format!("snapshot create {name} monday"));
+    let secret = cluster.beside("secret");
+    std::fs::write(&secret, "twelve-bytes-or-more").expect("write the secret");
+    done(&format!("iscsi account-create -u kvm --secret-file {}", secret.display()));
+    let iqn = done("iscsi create -n guest -u kvm");
+    done("iscsi lun-add -t guest -l 3 -s 8M --sector-size 4096");
+
+    let snapshot = format!("{name}@monday");
+    let over_socket = [snapshot.as_str(), "--unix", "/run/a&b.sock", "--target", "vdb"];
+    let domain = define(&cluster, &[&[name], &over_socket, &["guest-lun3", "--iscsi", "--target", "sda"]]);
+    for expected in [
+        "<source protocol='nbd' name='a&lt;b&gt;&amp;&apos;c&quot;'>",
+        "<host name='127.0.0.1' port='10809'/>",
+        "<host transport='unix' socket='/run/a&amp;b.sock'/>",
+        &format!("<source protocol='iscsi' name='{}/3'>", iqn.trim()),
+        &format!("<host name='127.0.0.1' port='{port}'/>"),
+        "<secret type='iscsi' usage='cairn-kvm'/>",
+        "<blockio logical_block_size='4096' physical_block_size='4096'/>",
+        "<target dev='sda' bus='scsi'/>",
+    ] {
+        assert!(domain.contains(expected), "{expected} is missing from {domain}");
+    }
+    assert_eq!(domain.matches("<readonly/>").count(), 1, "only the snapshot is read-only: {domain}");
+
+    let print = |words: &[&str]| cluster.cairn(&[&["volume", "libvirt-xml"], words].concat());
+    print(&["missing"]).must_fail("no such volume", 1, "missing");
+    print(&[name, "--iscsi"]).must_fail("no LUN", 1, "is not an iSCSI LUN");
+    print(&[snapshot.as_str(), "--iscsi"]).must_fail("a snapshot", 1, "clone it");
+    print(&[name, "--unix", "relative"]).must_fail("a relative path", 2, "absolute path");
+    print(&[name, "--target", "hda"]).must_fail("an unknown bus", 2, "such as vda");
+    print(&[name, "--nbd", "0.0.0.0"]).must_fail("a wildcard", 2, "address of the server");
+}
