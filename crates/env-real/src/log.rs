@@ -158,6 +158,8 @@ pub fn init() {
         }
         None => Targets::new().with_default(Level::INFO),
     };
+    // The S3 library logs every refused request as an error, and signatures at the level `debug`.
+    let filter = filter.with_target("s3s", tracing::level_filters::LevelFilter::OFF);
     if tracing::subscriber::set_global_default(tracing_subscriber::registry().with(AsLines(emit)).with(filter)).is_ok()
     {
         let _ = INSTALLED.set(());

@@ -1,0 +1,55 @@
+//! The XML documents that configure a bucket. They are stored in the syntax of S3, which does not change.
+
+use crate::error::Result;
+use cairn_objects::catalog::Bucket;
+use s3s::dto::{BucketLifecycleConfiguration, CORSConfiguration, ObjectLockConfiguration, Tagging};
+use s3s::xml;
+
+/// The name of the bucket policy, which is JSON.
+pub const POLICY: &str = "policy";
+/// The metadata servers hold all documents, so they must stay small.
+const SIZE_MAX: usize = 64 << 10;
+
+pub trait Document: xml::Serialize + for<'xml> xml::Deserialize<'xml> {
+    const NAME: &'static str;
+}
+
+impl Document for CORSConfiguration {
+    const NAME: &'static str = "cors";
+}
+
+impl Document for BucketLifecycleConfiguration {
+    const NAME: &'static str = "lifecycle";
+}
+
+impl Document for ObjectLockConfiguration {
+    const NAME: &'static str = "object-lock";
+}
+
+impl Document for Tagging {
+    const NAME: &'static str = "tagging";
+}
+
+pub fn has<T: Document>(bucket: &Bucket) -> bool {
+    bucket.documents.contains_key(T::NAME)
+}
+
+pub fn parse<T: Document>(text: &[u8]) -> xml::DeResult<T> {
+    T::deserialize(&mut xml::Deserializer::new(text))
+}
+
+pub fn get<T: Document>(bucket: &Bucket) -> Result<Option<T>> {
+    let document = bucket.documents.get(T::NAME).map(|text| parse(text.as_bytes())).transpose();
+    document.map_err(|error| fail!(InternalError, "the stored {} configuration is unreadable: {error}", T::NAME))
+}
+
+pub fn set<T: Document>(bucket: &mut Bucket, document: &T) -> Result {
+    let mut text = Vec::new();
+    document.serialize(&mut xml::Serializer::new(&mut text)).map_err(|error| fail!(MalformedXML, "{error}"))?;
+    if text.len() > SIZE_MAX {
+        return Err(fail!(InvalidRequest, "the {} configuration is larger than {SIZE_MAX} bytes", T::NAME));
+    }
+    parse::<T>(&text).map_err(|error| fail!(MalformedXML, "{error}"))?;
+    bucket.documents.insert(T::NAME.to_owned(), String::from_utf8_lossy(&text).into_owned());
+    Ok(())
+}

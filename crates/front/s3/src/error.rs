@@ -1,0 +1,69 @@
+//! Turns the errors of the store into those of S3.
+
+use cairn_objects::Error;
+use hyper::StatusCode;
+use s3s::{S3Error, S3ErrorCode};
+
+/// A [`Failure`] with an error code of S3 and a message.
+macro_rules! fail {
+    ($code:ident, $($message:tt)+) => {
+        $crate::error::Failure(s3s::S3Error::with_message(s3s::S3ErrorCode::$code, format!($($message)+)))
+    };
+}
+
+/// An error for the client.
+#[derive(Debug)]
+pub struct Failure(pub S3Error);
+
+pub type Result<T = ()> = std::result::Result<T, Failure>;
+
+impl Failure {
+    /// An error whose code `s3s` does not have.
+    pub fn custom(status: StatusCode, code: &'static str, message: &'static str) -> Self {
+        Self(S3Error::with_message(S3ErrorCode::Custom(code.into()), message)).with_status(status)
+    }
+
+    pub fn with_status(mut self, status: StatusCode) -> Self {
+        self.0.set_status_code(status);
+        self
+    }
+
+    pub fn denied() -> Self {
+        fail!(AccessDenied, "Access Denied")
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let code = match error {
+            Error::NotOwner(_) | Error::Interrupted(_) | Error::Unavailable(_) | Error::BodyExpired => {
+                tracing::warn!("a request failed: {error}");
+                return fail!(ServiceUnavailable, "the store is not available; try again");
+            }
+            Error::Damaged(_) => {
+                tracing::error!("a request failed: {error}");
+                return fail!(InternalError, "stored data is damaged; see the log of the gateway");
+            }
+            Error::NoSpace => {
+                let message = "no space is left in the cluster";
+                return Self::custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", message);
+            }
+            Error::NoSuchBucket => S3ErrorCode::NoSuchBucket,
+            Error::NoSuchKey => S3ErrorCode::NoSuchKey,
+            Error::NoSuchVersion => S3ErrorCode::NoSuchVersion,
+            Error::NoSuchUpload => S3ErrorCode::NoSuchUpload,
+            Error::InvalidPart => S3ErrorCode::InvalidPart,
+            Error::PreconditionFailed => S3ErrorCode::PreconditionFailed,
+            Error::Locked => S3ErrorCode::AccessDenied,
+            Error::BucketClosed | Error::Conflict => S3ErrorCode::OperationAborted,
+            Error::BucketNotEmpty => S3ErrorCode::BucketNotEmpty,
+        };
+        Self(S3Error::with_message(code, error.to_string()))
+    }
+}
+
+impl From<cairn_service::Error> for Failure {
+    fn from(error: cairn_service::Error) -> Self {
+        Error::from(error).into()
+    }
+}

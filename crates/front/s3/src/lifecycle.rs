@@ -1,0 +1,254 @@
+//! Lifecycle rules: expiry of objects, old versions and delete markers, and abort of stale uploads. Each gateway
+//! applies them to its own shards. Every deletion is conditional, so a concurrent write is never lost to one.
+
+use crate::attributes::{DAY_MS, format_time, millis};
+use crate::documents;
+use crate::error::Result;
+use cairn_objects::catalog::Bucket;
+use cairn_objects::model::{Condition, Grantee, Object, Which};
+use cairn_objects::{After, Entry, Error, Kind, Listing, Objects, now_ms};
+use s3s::dto::{BucketLifecycleConfiguration, LifecycleRule, Tag, TimestampFormat};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const RULES_MAX: usize = 1000;
+const PASSES_PER_DAY: u32 = 24;
+
+/// The objects that a rule is about.
+struct Filter<'a> {
+    prefix: &'a str,
+    tags: Vec<&'a Tag>,
+    larger_than: Option<i64>,
+    smaller_than: Option<i64>,
+}
+
+impl<'a> Filter<'a> {
+    fn of(rule: &'a LifecycleRule) -> Self {
+        let (filter, and) = (rule.filter.as_ref(), rule.filter.as_ref().and_then(|it| it.and.as_ref()));
+        let prefix = rule.prefix.as_deref().or(filter.and_then(|it| it.prefix.as_deref()));
+        Self {
+            prefix: prefix.or(and.and_then(|it| it.prefix.as_deref())).unwrap_or_default(),
+            tags: filter
+                .and_then(|it| it.tag.as_ref())
+                .into_iter()
+                .chain(and.and_then(|it| it.tags.as_ref()).into_iter().flatten())
+                .collect(),
+            larger_than: filter
+                .and_then(|it| it.object_size_greater_than)
+                .or(and.and_then(|it| it.object_size_greater_than)),
+            smaller_than: filter
+                .and_then(|it| it.object_size_less_than)
+                .or(and.and_then(|it| it.object_size_less_than)),
+        }
+    }
+
+    fn selects(&self, key: &str, object: &Object) -> bool {
+        let has = |tag: &&Tag| {
+            let wanted = (tag.key.clone().unwrap_or_default(), tag.value.clone().unwrap_or_default());
+            object.attributes.tags.contains(&wanted)
+        };
+        key.starts_with(self.prefix)
+            && self.tags.iter().all(has)
+            && self.larger_than.is_none_or(|size| object.size.cast_signed() > size)
+            && self.smaller_than.is_none_or(|size| object.size.cast_signed() < size)
+    }
+}
+
+/// Checks rules, and gives an id to those without one.
+pub fn validate(rules: &mut [LifecycleRule]) -> Result {
+    if rules.is_empty() || rules.len() > RULES_MAX {
+        return Err(fail!(MalformedXML, "a lifecycle configuration has 1 to {RULES_MAX} rules"));
+    }
+    let mut ids = BTreeSet::new();
+    for rule in rules {
+        let id = rule.id.get_or_insert_with(|| crate::digests::hex(&cairn_env_real::random_bytes::<12>()));
+        if id.len() > 255 || !ids.insert(id.clone()) {
+            return Err(fail!(InvalidArgument, "the id of a rule is unique and has at most 255 characters"));
+        }
+        let prefixes = [&rule.prefix, &rule.filter.as_ref().and_then(|it| it.prefix.clone())];
+        let and_prefix = rule.filter.as_ref().and_then(|it| it.and.as_ref()?.prefix.as_ref());
+        if !["Enabled", "Disabled"].contains(&rule.status.as_str())
+            || prefixes.into_iter().flatten().chain(and_prefix).count() > 1
+        {
+            return Err(fail!(MalformedXML, "a rule has at most one prefix, and the status Enabled or Disabled"));
+        }
+        if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
+            return Err(fail!(NotImplemented, "transitions are not supported: there is one storage class"));
+        }
+        let days = [
+            rule.expiration.as_ref().map(|it| it.days.unwrap_or(1)),
+            rule.noncurrent_version_expiration.as_ref().map(|it| it.noncurrent_days.unwrap_or(0)),
+            rule.abort_incomplete_multipart_upload.as_ref().map(|it| it.days_after_initiation.unwrap_or(0)),
+        ];
+        if days.iter().flatten().min().is_none_or(|days| *days < 1) {
+            return Err(fail!(InvalidArgument, "a rule needs an action, and its number of days must be positive"));
+        }
+        if rule.expiration.as_ref().is_some_and(|it| {
+            it.date.as_ref().is_some_and(|date| !millis(date).is_multiple_of(DAY_MS) || it.days.is_some())
+        }) {
+            return Err(fail!(InvalidArgument, "an expiration has either days or a date at midnight UTC"));
+        }
+    }
+    Ok(())
+}
+
+/// The enabled rules of a bucket.
+struct Rules {
+    rules: Vec<LifecycleRule>,
+    day_ms: u64,
+}
+
+impl Rules {
+    fn of(bucket: &Bucket, day_ms: u64) -> Result<Self> {
+        let mut rules = documents::get::<BucketLifecycleConfiguration>(bucket)?.map(|it| it.rules).unwrap_or_default();
+        rules.retain(|rule| rule.status.as_str() == "Enabled");
+        Ok(Self { rules, day_ms })
+    }
+
+    fn selecting<'a>(&'a self, key: &'a str, object: &'a Object) -> impl Iterator<Item = &'a LifecycleRule> {
+        self.rules.iter().filter(move |rule| Filter::of(rule).selects(key, object))
+    }
+
+    /// So many days later, and then the next midnight.
+    fn after(&self, ms: u64, days: i32) -> u64 {
+        (ms + u64::from(days.unsigned_abs()) * self.day_ms).next_multiple_of(self.day_ms)
+    }
+
+    /// When the latest version of a key expires, and by which rule.
+    fn expiry<'a>(&'a self, key: &'a str, object: &'a Object) -> Option<(u64, &'a str)> {
+        let time = |rule: &'a LifecycleRule| {
+            let expiration = rule.expiration.as_ref()?;
+            let time =
+                expiration.date.as_ref().map(millis).or(expiration.days.map(|it| self.after(object.modified_ms, it)));
+            Some((time?, rule.id.as_deref().unwrap_or_default()))
+        };
+        self.selecting(key, object).filter_map(time).min()
+    }
+
+    fn is_due(&self, key: &str, object: &Object, age: Age, now: u64) -> bool {
+        let is_over = |since, days: Option<i32>| days.is_some_and(|days| self.after(since, days) <= now);
+        let mut rules = self.selecting(key, object);
+        match age {
+            Age::Latest => self.expiry(key, object).is_some_and(|(time, _)| time <= now),
+            Age::LoneMarker => rules
+                .filter_map(|rule| rule.expiration.as_ref())
+                .any(|it| it.expired_object_delete_marker == Some(true) || is_over(object.modified_ms, it.days)),
+            Age::Noncurrent { since_ms, newer } => rules
+                .filter_map(|rule| rule.noncurrent_version_expiration.as_ref())
+                .any(|it| is_over(since_ms, it.noncurrent_days) && newer >= it.newer_noncurrent_versions.unwrap_or(0)),
+            Age::Upload => rules.any(|rule| {
+                is_over(
+                    object.modified_ms,
+                    rule.abort_incomplete_multipart_upload.as_ref().and_then(|it| it.days_after_initiation),
+                )
+            }),
+        }
+    }
+}
+
+/// Which actions of a rule apply to an entry.
+#[derive(Clone, Copy, PartialEq)]
+enum Age {
+    Latest,
+    /// A delete marker that is the only version of its key.
+    LoneMarker,
+    /// It was replaced at `since_ms`, and so many noncurrent versions are newer.
+    Noncurrent {
+        since_ms: u64,
+        newer: i32,
+    },
+    Upload,
+}
+
+/// The header `x-amz-expiration` of the latest version of a key.
+pub fn expiration_header(bucket: &Bucket, key: &str, object: &Object) -> Option<String> {
+    let rules = Rules::of(bucket, DAY_MS).ok()?;
+    let (time, id) = rules.expiry(key, object).filter(|(time, _)| *time < 253_402_300_799_000)?;
+    Some(format!("expiry-date=\"{}\", rule-id=\"{id}\"", format_time(time, TimestampFormat::HttpDate)))
+}
+
+struct Pass<'a> {
+    objects: &'a Objects,
+    bucket: &'a Bucket,
+    rules: Rules,
+    shard: u16,
+}
+
+impl Pass<'_> {
+    async fn apply(&self, key: &str, listed: &Object, age: Age) -> std::result::Result<(), Error> {
+        let (objects, bucket) = (self.objects, self.bucket);
+        let version = if listed.is_null { Which::Null } else { Which::Id(listed.sequence) };
+        let mut object = listed.clone();
+        if age != Age::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
+            object.attributes.tags = objects.get(bucket, key, version, false).await?.object.attributes.tags;
+        }
+        if !self.rules.is_due(key, &object, age, now_ms()) {
+            return Ok(());
+        }
+        if age == Age::Upload {
+            return objects.abort(bucket, key, object.sequence).await;
+        }
+        let condition = Condition { unchanged: Some((object.sequence, object.revision)), ..Condition::default() };
+        let which = if age == Age::Latest { Which::Latest } else { version };
+        objects.delete(bucket, key, which, Grantee::BucketOwner, condition, false).await.map(drop)
+    }
+
+    async fn run(&self, kind: Kind) -> Result {
+        let mut listing = Listing { kind, prefix: String::new(), delimiter: String::new(), after: None, limit: 1000 };
+        // When the previous entry of the same key was written, and how many noncurrent versions preceded this one.
+        let mut newer: Option<(String, u64, i32)> = None;
+        loop {
+            // The rules or the versioning state may have changed during a long pass.
+            if self.objects.catalog().refresh().await?.bucket(&self.bucket.name).await?.as_deref() != Some(self.bucket)
+            {
+                return Ok(());
+            }
+            let page = self.objects.list_shards(self.bucket, &listing, &[self.shard]).await?;
+            // The last entry of a full page is only looked at, and starts the next page.
+            let count = page.entries.len() - usize::from(page.is_truncated);
+            for (n, Entry { key, object, is_latest }) in page.entries[..count].iter().enumerate() {
+                let Some(object) = object else { continue };
+                let is_oldest = page.entries.get(n + 1).is_none_or(|next| next.key != *key);
+                let age = match newer.take().filter(|(previous, ..)| previous == key) {
+                    _ if kind == Kind::Uploads => Some(Age::Upload),
+                    _ if *is_latest && object.is_delete_marker => is_oldest.then_some(Age::LoneMarker),
+                    _ if *is_latest => Some(Age::Latest),
+                    previous => previous.map(|(_, since_ms, newer)| Age::Noncurrent { since_ms, newer }),
+                };
+                let count = if let Some(Age::Noncurrent { newer, .. }) = age { newer + 1 } else { 0 };
+                newer = Some((key.clone(), object.modified_ms, count));
+                listing.after = Some(After { key: key.clone(), sequence: Some(object.sequence) });
+                let Some(age) = age else { continue };
+                match self.apply(key, object, age).await {
+                    Err(Error::PreconditionFailed | Error::Locked | Error::NoSuchVersion | Error::NoSuchUpload) => {}
+                    outcome => outcome?,
+                }
+            }
+            if !page.is_truncated {
+                return Ok(());
+            }
+        }
+    }
+}
+
+async fn apply_to_bucket(objects: &Objects, bucket: &Bucket, day_ms: u64) -> Result {
+    for shard in objects.own_shards().await? {
+        let pass = Pass { objects, bucket, rules: Rules::of(bucket, day_ms)?, shard };
+        pass.run(Kind::Versions).await?;
+        pass.run(Kind::Uploads).await?;
+    }
+    Ok(())
+}
+
+/// Applies the rules of all buckets periodically.
+pub async fn run(objects: Objects, day: Duration) {
+    loop {
+        tokio::time::sleep(day / PASSES_PER_DAY).await;
+        let Ok(buckets) = async { objects.catalog().refresh().await?.buckets().await }.await else { continue };
+        for bucket in buckets.iter().filter(|bucket| documents::has::<BucketLifecycleConfiguration>(bucket)) {
+            if let Err(error) = apply_to_bucket(&objects, bucket, day.as_millis() as u64).await {
+                tracing::warn!("apply the lifecycle rules of bucket {}: {}", bucket.name, error.0);
+            }
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! Bucket policies. A policy with anything that is not evaluated here is refused, so no `Deny` is ever skipped.
+
+use cairn_objects::catalog::User;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+pub const SIZE_MAX: usize = 20 << 10;
+const ARN: &str = "arn:aws:s3:::";
+/// Condition keys, in lower case.
+const KEYS: [&str; 10] = [
+    "aws:referer",
+    "aws:securetransport",
+    "aws:sourceip",
+    "aws:useragent",
+    "aws:userid",
+    "aws:username",
+    "s3:delimiter",
+    "s3:max-keys",
+    "s3:prefix",
+    "s3:versionid",
+];
+const KEY_PREFIXES: [&str; 3] = ["s3:x-amz-", "s3:existingobjecttag/", "s3:requestobjecttag/"];
+
+/// Matches `text` against a pattern in which `*` is any text and `?` any character.
+pub fn matches(pattern: &str, text: &str) -> bool {
+    let (mut pattern, mut text, mut last_star) = (pattern.chars(), text.chars(), None);
+    loop {
+        let before = text.clone();
+        match (pattern.next(), text.next()) {
+            (Some('*'), _) => {
+                text = before;
+                last_star = Some((pattern.clone(), text.clone()));
+            }
+            (None, None) => return true,
+            (Some(wanted), Some(found)) if wanted == found || wanted == '?' => {}
+            _ => {
+                let Some((after_star, rest)) = &mut last_star else { return false };
+                if rest.next().is_none() {
+                    return false;
+                }
+                (pattern, text) = (after_star.clone(), rest.clone());
+            }
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum OneOrMany<T> {
+    Many(Vec<T>),
+    One(T),
+}
+
+impl<T> OneOrMany<T> {
+    fn iter(&self) -> std::slice::Iter<'_, T> {
+        match self {
+            Self::Many(all) => all.iter(),
+            Self::One(one) => std::slice::from_ref(one).iter(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+pub enum Effect {
+    Allow,
+    Deny,
+}
+
+#[derive(Deserialize)]
+enum Principal {
+    #[serde(rename = "*")]
+    Everyone,
+    #[serde(rename = "AWS", alias = "CanonicalUser")]
+    Users(OneOrMany<String>),
+}
+
+impl Principal {
+    fn includes(&self, user: Option<&User>) -> bool {
+        let Self::Users(names) = self else { return true };
+        let is = |name: &str, user: &User| match name.strip_prefix("arn:aws:iam::").and_then(|it| it.split_once(':')) {
+            Some((account, "root")) => account == user.id,
+            Some((_, resource)) => resource.strip_prefix("user/") == Some(&user.name),
+            None => name == user.id,
+        };
+        names.iter().any(|name| name == "*" || user.is_some_and(|user| is(name, user)))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct Statement {
+    #[serde(rename = "Sid")]
+    _id: Option<String>,
+    effect: Effect,
+    principal: Option<Principal>,
+    not_principal: Option<Principal>,
+    action: Option<OneOrMany<String>>,
+    not_action: Option<OneOrMany<String>>,
+    resource: Option<OneOrMany<String>>,
+    not_resource: Option<OneOrMany<String>>,
+    #[serde(default)]
+    condition: BTreeMap<String, BTreeMap<String, OneOrMany<Value>>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct Document {
+    #[serde(rename = "Version")]
+    _version: Option<String>,
+    #[serde(rename = "Id")]
+    _id: Option<String>,
+    statement: OneOrMany<Value>,
+}
+
+pub struct Policy(Vec<Statement>);
+
+/// What is asked for.
+pub struct Question<'a> {
+    pub user: Option<&'a User>,
+    /// Without `s3:`.
+    pub action: &'a str,
+    /// `BUCKET` or `BUCKET/KEY`.
+    pub resource: &'a str,
+    /// The value of a condition key.
+    pub value_of: &'a dyn Fn(&str) -> Option<String>,
+}
+
+fn network(text: &str) -> Option<(IpAddr, u32)> {
+    let (addr, bits) = text.split_once('/').map_or((text, None), |(addr, bits)| (addr, Some(bits)));
+    let addr: IpAddr = addr.parse().ok()?;
+    let width: u32 = if addr.is_ipv4() { 32 } else { 128 };
+    Some((addr, width.checked_sub(bits.map_or(Some(width), |bits| bits.parse().ok())?)?))
+}
+
+fn is_in_network(wanted: &str, found: &str) -> bool {
+    let (difference, host_bits) = match (network(wanted), found.parse()) {
+        (Some((IpAddr::V4(a), bits)), Ok(IpAddr::V4(b))) => (u128::from(a.to_bits() ^ b.to_bits()), bits),
+        (Some((IpAddr::V6(a), bits)), Ok(IpAddr::V6(b))) => (a.to_bits() ^ b.to_bits(), bits),
+        _ => return false,
+    };
+    u128::checked_shr(difference, host_bits).unwrap_or(0) == 0
+}
+
+fn order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
+    found.parse::<f64>().ok()?.partial_cmp(&wanted.parse().ok()?)
+}
+
+type Test = fn(&str, &str) -> bool;
+
+/// The test of an operator, and whether it is negated.
+fn operator(name: &str) -> Option<(Test, bool)> {
+    let name = name.strip_suffix("IfExists").unwrap_or(name);
+    let test: Test = match name {
+        "StringEquals" | "StringNotEquals" => |wanted, found| wanted == found,
+        "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" | "Bool" | "Null" => str::eq_ignore_ascii_case,
+        "StringLike" | "StringNotLike" => matches,
+        "IpAddress" | "NotIpAddress" => is_in_network,
+        "NumericEquals" | "NumericNotEquals" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_eq()),
+        "NumericLessThan" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_lt()),
+        "NumericLessThanEquals" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_le()),
+        "NumericGreaterThan" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_gt()),
+        "NumericGreaterThanEquals" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_ge()),
+        _ => return None,
+    };
+    Some((test, name.contains("Not")))
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn holds(name: &str, wanted: &OneOrMany<Value>, found: Option<String>) -> bool {
+    let Some((test, is_negated)) = operator(name) else { return false };
+    match if name == "Null" { Some(found.is_none().to_string()) } else { found } {
+        Some(found) => wanted.iter().any(|wanted| test(&text_of(wanted), &found)) != is_negated,
+        None => is_negated || name.ends_with("IfExists"),
+    }
+}
+
+/// Whether the positive form of an element matches, or else its negative form does not.
+fn selects<T>(positive: &Option<T>, negative: &Option<T>, test: impl Fn(&T) -> bool) -> bool {
+    positive.as_ref().map_or_else(|| !negative.as_ref().is_some_and(&test), &test)
+}
+
+impl Statement {
+    fn validate(&self) -> Result<(), String> {
+        let pairs = [
+            ("Principal", self.principal.is_some(), self.not_principal.is_some()),
+            ("Action", self.action.is_some(), self.not_action.is_some()),
+            ("Resource", self.resource.is_some(), self.not_resource.is_some()),
+        ];
+        if let Some((name, ..)) = pairs.iter().find(|(_, positive, negative)| positive == negative) {
+            return Err(format!("a statement needs either {name} or Not{name}"));
+        }
+        if self.effect == Effect::Allow && self.not_principal.is_some() {
+            return Err("NotPrincipal is allowed only with Deny".into());
+        }
+        let mut actions = self.action.iter().chain(&self.not_action).flat_map(OneOrMany::iter);
+        if let Some(action) = actions.find(|it| *it != "*" && !it.to_ascii_lowercase().starts_with("s3:")) {
+            return Err(format!("`{action}` is not an action of S3"));
+        }
+        let mut resources = self.resource.iter().chain(&self.not_resource).flat_map(OneOrMany::iter);
+        if let Some(resource) = resources.find(|it| *it != "*" && !it.starts_with(ARN)) {
+            return Err(format!("`{resource}` is not a resource of S3"));
+        }
+        for (name, keys) in &self.condition {
+            operator(name).ok_or_else(|| format!("the condition operator `{name}` is not supported"))?;
+            for (key, values) in keys {
+                let lower = key.to_ascii_lowercase();
+                if !KEYS.contains(&lower.as_str()) && !KEY_PREFIXES.iter().any(|prefix| lower.starts_with(prefix)) {
+                    return Err(format!("the condition key `{key}` is not supported"));
+                }
+                if name.contains("IpAddress") && values.iter().any(|value| network(&text_of(value)).is_none()) {
+                    return Err(format!("`{key}` is not compared with a valid network"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn applies(&self, question: &Question<'_>) -> bool {
+        let (action, resource) =
+            (format!("s3:{}", question.action.to_lowercase()), format!("{ARN}{}", question.resource));
+        selects(&self.principal, &self.not_principal, |it| it.includes(question.user))
+            && selects(&self.action, &self.not_action, |it| it.iter().any(|it| matches(&it.to_lowercase(), &action)))
+            && selects(&self.resource, &self.not_resource, |it| it.iter().any(|it| matches(it, &resource)))
+            && self
+                .condition
+                .iter()
+                .all(|(name, keys)| keys.iter().all(|(key, wanted)| holds(name, wanted, (question.value_of)(key))))
+    }
+}
+
+impl Policy {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let document: Document = serde_json::from_str(text).map_err(|error| error.to_string())?;
+        let parse = |value: &Value| {
+            if value.to_string().contains("${") {
+                return Err("policy variables are not supported".to_owned());
+            }
+            let statement = Statement::deserialize(value).map_err(|error| error.to_string())?;
+            statement.validate().map(|()| statement)
+        };
+        document.statement.iter().map(parse).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// `Deny` if any statement denies, else `Allow` if any allows.
+    pub fn decide(&self, question: &Question<'_>) -> Option<Effect> {
+        self.0.iter().filter(|statement| statement.applies(question)).map(|statement| statement.effect).max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_match_any_text_or_character() {
+        for (pattern, text) in [("*", ""), ("a*c", "abcbc"), ("a?c", "aéc"), ("*a*b", "xaxaxb"), ("a**", "a")] {
+            assert!(matches(pattern, text), "{pattern} {text}");
+        }
+        for (pattern, text) in [("", "a"), ("a*c", "abcb"), ("a?", "a"), ("b/*", "bb/k")] {
+            assert!(!matches(pattern, text), "{pattern} {text}");
+        }
+    }
+
+    #[test]
+    fn a_deny_wins_where_its_condition_holds() {
+        let policy = Policy::parse(
+            r#"{"Statement": [
+                {"Effect": "Allow", "Principal": "*", "Action": "s3:Get*", "Resource": "arn:aws:s3:::b/*"},
+                {"Effect": "Deny", "Principal": {"AWS": ["*"]}, "Action": "*", "NotResource": "arn:aws:s3:::b/open",
+                 "Condition": {"NotIpAddress": {"aws:SourceIp": "10.1.0.0/16"}}}]}"#,
+        )
+        .unwrap();
+        let decide = |action, resource, ip: &str| {
+            policy.decide(&Question { user: None, action, resource, value_of: &|_| Some(ip.to_owned()) })
+        };
+        assert_eq!(decide("GetObject", "b/k", "10.1.2.3"), Some(Effect::Allow));
+        assert_eq!(decide("PutObject", "b/k", "10.1.2.3"), None);
+        assert_eq!(decide("GetObject", "b/k", "10.2.2.3"), Some(Effect::Deny));
+        assert_eq!(decide("GetObject", "b/open", "::1"), Some(Effect::Allow));
+    }
+
+    #[test]
+    fn what_cannot_be_evaluated_is_refused() {
+        for rest in [
+            r#""Resource": "arn:aws:s3:::b/${aws:username}""#,
+            r#""Resource": "*", "Condition": {"DateLessThan": {"aws:CurrentTime": "2030"}}"#,
+            r#""Resource": "*", "Condition": {"StringEquals": {"aws:SourceVpc": "a"}}"#,
+            r#""Resource": "*", "Conditions": {}"#,
+            r#""Sid": "no resource""#,
+        ] {
+            let text = format!(r#"{{"Statement": {{"Effect": "Deny", "Principal": "*", "Action": "*", {rest}}}}}"#);
+            assert!(Policy::parse(&text).is_err(), "{rest}");
+        }
+    }
+}

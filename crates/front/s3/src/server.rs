@@ -1,0 +1,105 @@
+//! Accepts connections, with or without TLS, and serves HTTP/1.1 on them.
+
+use crate::call::Peer;
+use crate::lifecycle;
+use crate::service::Service;
+use cairn_objects::Objects;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+/// Further connections wait in the listen queue.
+const CONNECTIONS_MAX: usize = 2048;
+/// For the TLS handshake, and for the headers of the next request.
+const HEADER_DEADLINE: Duration = Duration::from_secs(30);
+/// A connection is closed when its client takes no data for this long.
+const SEND_DEADLINE: Duration = Duration::from_secs(120);
+/// How long requests in progress may take when the gateway stops.
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+
+/// How the gateway serves.
+pub struct Options {
+    /// A request to `BUCKET.DOMAIN` is about that bucket.
+    pub domains: Vec<String>,
+    /// Serves HTTPS with this certificate.
+    pub tls: Option<TlsAcceptor>,
+    /// The length of a day in lifecycle rules. Only tests shorten it.
+    pub lifecycle_day: Duration,
+}
+
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    service: Arc<Service>,
+    peer: Peer,
+    mut stopping: watch::Receiver<()>,
+) {
+    let answer = hyper::service::service_fn(move |request| {
+        let service = Arc::clone(&service);
+        async move { Ok::<_, Infallible>(service.answer(request, peer).await) }
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_DEADLINE).max_headers(512);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), answer));
+    tokio::select! {
+        _ = &mut connection => return,
+        _ = stopping.changed() => connection.as_mut().graceful_shutdown(),
+    }
+    let _ = connection.await;
+}
+
+fn tune(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(SEND_DEADLINE))
+}
+
+/// Serves S3 until `stop` is ready, and then lets the requests in progress end.
+///
+/// # Errors
+/// When the listener cannot be used.
+pub async fn serve(
+    objects: Objects,
+    listener: std::net::TcpListener,
+    options: Options,
+    stop: impl Future<Output = ()>,
+) -> std::io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let listener = TcpListener::from_std(listener)?;
+    let expiry = tokio::spawn(lifecycle::run(objects.clone(), options.lifecycle_day));
+    let (service, tls) = (Arc::new(Service::new(objects, options.domains)), options.tls);
+    let (mut connections, stopping, mut stop) = (JoinSet::new(), watch::Sender::new(()), std::pin::pin!(stop));
+    loop {
+        let accepted = tokio::select! {
+            () = &mut stop => break,
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+        };
+        let (stream, addr) = match accepted.and_then(|(stream, addr)| tune(&stream).map(|()| (stream, addr))) {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("accept a connection: {error}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let peer = Peer { ip: addr.ip().to_canonical(), is_secure: tls.is_some() };
+        let (service, tls, stopping) = (Arc::clone(&service), tls.clone(), stopping.subscribe());
+        connections.spawn(async move {
+            let Some(tls) = tls else { return serve_http(stream, service, peer, stopping).await };
+            if let Ok(Ok(stream)) = timeout(HEADER_DEADLINE, tls.accept(stream)).await {
+                serve_http(stream, service, peer, stopping).await;
+            }
+        });
+    }
+    drop((listener, stopping));
+    expiry.abort();
+    let _ = timeout(DRAIN_MAX, connections.join_all()).await;
+    Ok(())
+}

@@ -1,0 +1,394 @@
+//! What operators do to users, keys and buckets. The command line and the API print the same types. No gateway needs
+//! to run.
+
+use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View};
+use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
+use crate::{node, now_ms, random_u64};
+use cairn_service::{Batch, Error};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use serde::Serialize;
+use std::sync::Arc;
+use utoipa::ToSchema;
+
+/// Two, so that a key can be replaced without a gap.
+const KEYS_MAX: usize = 2;
+
+/// An S3 user.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3User)]
+pub struct UserInfo {
+    /// The canonical id, as access control lists have it.
+    pub id: String,
+    /// The name.
+    pub name: String,
+    /// The address by which grants can name the user.
+    pub email: Option<String>,
+    /// The user's keys are refused.
+    pub disabled: bool,
+    /// When it was created, in Unix seconds.
+    pub created: u64,
+    /// The user's keys, without their secrets.
+    pub keys: Vec<KeyInfo>,
+    /// The names of the user's buckets.
+    pub buckets: Vec<String>,
+    /// The sum of those buckets.
+    pub usage: Usage,
+    /// The limits of that sum.
+    pub quota: Quota,
+}
+
+/// An access key.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3Key)]
+pub struct KeyInfo {
+    /// The access key.
+    pub access_key: String,
+    /// When it was created, in Unix seconds.
+    pub created: u64,
+}
+
+/// A new key pair. The secret is shown only this once.
+#[derive(Clone, Serialize, ToSchema)]
+#[schema(as = S3Credentials)]
+pub struct Credentials {
+    /// The name of the user.
+    pub user: String,
+    /// The canonical id of the user.
+    pub user_id: String,
+    /// The access key.
+    pub access_key: String,
+    /// The secret key.
+    pub secret_key: String,
+}
+
+/// An S3 bucket.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3Bucket)]
+pub struct BucketInfo {
+    /// The name.
+    pub name: String,
+    /// The name of its owner.
+    pub owner: String,
+    /// When it was created, in Unix seconds.
+    pub created: u64,
+    /// Whether it keeps old versions.
+    pub versioning: Versioning,
+    /// Its access control list, as `grantee: PERMISSION`.
+    pub grants: Vec<String>,
+    /// The configuration documents that it has, such as `policy` and `lifecycle`.
+    pub configured: Vec<String>,
+    /// What it stores.
+    pub usage: Usage,
+    /// Its limits.
+    pub quota: Quota,
+}
+
+/// A running S3 gateway.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3Gateway)]
+pub struct GatewayInfo {
+    /// Its host name.
+    pub host: String,
+    /// Its URL.
+    pub endpoint: String,
+    /// The shards that fall to it.
+    pub shards: Vec<u16>,
+}
+
+/// The state of the S3 store.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3Status)]
+pub struct Status {
+    /// The running gateways.
+    pub gateways: Vec<GatewayInfo>,
+    /// The number of shards; zero until the first bucket is created.
+    pub shards: usize,
+    /// The shards whose index is held by a gateway.
+    pub shards_served: usize,
+    /// The number of users.
+    pub users: usize,
+    /// The number of buckets.
+    pub buckets: usize,
+    /// The sum of all buckets.
+    pub usage: Usage,
+}
+
+/// A change of limits. An absent field stays as it is, and zero removes the limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QuotaChange {
+    /// Most bytes.
+    pub bytes: Option<u64>,
+    /// Most objects.
+    pub objects: Option<u64>,
+}
+
+impl QuotaChange {
+    fn apply(self, old: Quota) -> Quota {
+        let limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
+        Quota { bytes: limit(self.bytes, old.bytes), objects: limit(self.objects, old.objects) }
+    }
+}
+
+impl Key {
+    /// A new key pair.
+    pub fn random() -> Self {
+        let text = |bytes: &[u8], alphabet: &[u8]| -> String {
+            bytes.iter().map(|byte| char::from(alphabet[usize::from(*byte) % alphabet.len()])).collect()
+        };
+        Self {
+            access_key: text(&cairn_env_real::random_bytes::<20>(), b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"),
+            secret_key: text(&cairn_env_real::random_bytes::<40>(), b"abcdefghijklmnopqrstuvwxyz234567"),
+            created_ms: now_ms(),
+        }
+    }
+}
+
+impl Permission {
+    /// Its name in S3.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Read => "READ",
+            Self::Write => "WRITE",
+            Self::ReadAcp => "READ_ACP",
+            Self::WriteAcp => "WRITE_ACP",
+            Self::FullControl => "FULL_CONTROL",
+        }
+    }
+}
+
+fn credentials(user: &User, key: &Key) -> Credentials {
+    let (access_key, secret_key) = (key.access_key.clone(), key.secret_key.clone());
+    Credentials { user: user.name.clone(), user_id: user.id.clone(), access_key, secret_key }
+}
+
+fn check_user(name: &str, email: Option<&str>) -> Result<(), MdsError> {
+    let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+=.@_-".contains(&byte));
+    if !(1..=64).contains(&name.len()) || !is_plain(name) || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        let rule = "a user name has 1 to 64 letters, digits and `+=.@_-`, and starts with a letter or digit";
+        return Err(MdsError::Invalid(rule.into()));
+    }
+    if email.is_some_and(|email| email.len() > 254 || !email.contains('@') || !is_plain(email)) {
+        return Err(MdsError::Invalid("the email address is malformed".into()));
+    }
+    Ok(())
+}
+
+fn no_user(name: &str) -> MdsError {
+    MdsError::NotFound(format!("S3 user `{name}`"))
+}
+
+fn no_bucket(name: &str) -> MdsError {
+    MdsError::NotFound(format!("bucket `{name}`"))
+}
+
+async fn user_named(view: &View, name: &str) -> Result<User, Error> {
+    Ok(view.users().await?.iter().find(|user| user.name == name).cloned().ok_or_else(|| no_user(name))?)
+}
+
+fn save(batch: Batch, user: &User) -> Option<Batch> {
+    let owner = KeyOwner { user: user.id.clone() };
+    let batch = user.keys.iter().fold(batch, |batch, key| batch.put(format!("{KEYS}{}", key.access_key), &owner));
+    Some(batch.put(format!("{USERS}{}", user.id), user))
+}
+
+/// These fail with the [`MdsError`] that fits: `NotFound`, `Exists`, `Invalid` or `Refused`.
+impl Catalog {
+    /// Creates a user with one key pair.
+    pub async fn create_user(
+        &self,
+        name: &str,
+        email: Option<&str>,
+        quota: QuotaChange,
+        key: Key,
+    ) -> Result<Credentials, Error> {
+        check_user(name, email)?;
+        let user = &User {
+            id: format!("{:016x}", random_u64()),
+            name: name.to_owned(),
+            email: email.map(str::to_owned),
+            disabled: false,
+            created_ms: now_ms(),
+            quota: quota.apply(Quota::default()),
+            keys: vec![key],
+        };
+        let plan = move |view: Arc<View>| async move {
+            let users = view.users().await?;
+            if users.iter().any(|other| other.name == name) {
+                return Err(Error::from(MdsError::Exists(format!("S3 user `{name}`"))));
+            }
+            if email.is_some() && users.iter().any(|other| other.email == user.email) {
+                return Err(MdsError::Exists("an S3 user with this email address".into()).into());
+            }
+            if view.user_of_key(&user.keys[0].access_key).await?.is_some() {
+                return Err(MdsError::Exists("an S3 user with this access key".into()).into());
+            }
+            Ok((save(self.audit.clone(), user), credentials(user, &user.keys[0])))
+        };
+        self.change(plan).await
+    }
+
+    /// Disables or enables a user, or changes the user's limits.
+    pub async fn update_user(&self, name: &str, disabled: Option<bool>, quota: QuotaChange) -> Result<(), Error> {
+        let plan = move |view: Arc<View>| async move {
+            let old = user_named(&view, name).await?;
+            let user = User { disabled: disabled.unwrap_or(old.disabled), quota: quota.apply(old.quota), ..old };
+            Ok((save(self.audit.clone(), &user), ()))
+        };
+        self.change(plan).await
+    }
+
+    /// Deletes a user who owns no bucket.
+    pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
+        let plan = move |view: Arc<View>| async move {
+            let user = user_named(&view, name).await?;
+            if let Some(bucket) = view.buckets().await?.iter().find(|bucket| bucket.owner == user.id) {
+                let why = format!("`{name}` owns the bucket `{}`; delete it or change its owner first", bucket.name);
+                return Err(Error::from(MdsError::Refused(why)));
+            }
+            let batch = self.audit.clone().delete(format!("{USERS}{}", user.id));
+            Ok((Some(user.keys.iter().fold(batch, |batch, key| batch.delete(format!("{KEYS}{}", key.access_key)))), ()))
+        };
+        self.change(plan).await
+    }
+
+    /// Gives a user another key pair.
+    pub async fn create_key(&self, name: &str) -> Result<Credentials, Error> {
+        let plan = move |view: Arc<View>| async move {
+            let (mut user, key) = (user_named(&view, name).await?, Key::random());
+            if user.keys.len() >= KEYS_MAX {
+                return Err(Error::from(MdsError::Refused(format!("`{name}` has {KEYS_MAX} keys; revoke one first"))));
+            }
+            user.keys.push(key.clone());
+            Ok((save(self.audit.clone(), &user), credentials(&user, &key)))
+        };
+        self.change(plan).await
+    }
+
+    /// Revokes a key pair. Requests that arrive afterwards are refused by every gateway.
+    pub async fn revoke_key(&self, access_key: &str) -> Result<(), Error> {
+        let plan = move |view: Arc<View>| async move {
+            let owner = view.user_of_key(access_key).await?;
+            let mut user =
+                User::clone(&*owner.ok_or_else(|| MdsError::NotFound(format!("access key `{access_key}`")))?);
+            user.keys.retain(|key| key.access_key != access_key);
+            let batch = self.audit.clone();
+            Ok((save(batch.delete(format!("{KEYS}{access_key}")), &user), ()))
+        };
+        self.change(plan).await
+    }
+
+    /// All users, by name.
+    pub async fn list_users(&self) -> Result<Vec<UserInfo>, Error> {
+        let view = self.refresh().await?;
+        let (users, buckets, usage) = (view.users().await?, view.buckets().await?, self.usage().await?);
+        let describe = |user: &User| {
+            let owned = buckets.iter().filter(|bucket| bucket.owner == user.id);
+            let key = |key: &Key| KeyInfo { access_key: key.access_key.clone(), created: key.created_ms / 1000 };
+            UserInfo {
+                id: user.id.clone(),
+                name: user.name.clone(),
+                email: user.email.clone(),
+                disabled: user.disabled,
+                created: user.created_ms / 1000,
+                keys: user.keys.iter().map(key).collect(),
+                buckets: owned.clone().map(|bucket| bucket.name.clone()).collect(),
+                usage: owned.filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),
+                quota: user.quota,
+            }
+        };
+        let mut all: Vec<UserInfo> = users.iter().map(describe).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// One user.
+    pub async fn user_info(&self, name: &str) -> Result<UserInfo, Error> {
+        Ok(self.list_users().await?.into_iter().find(|user| user.name == name).ok_or_else(|| no_user(name))?)
+    }
+
+    /// All buckets, or those of one user, by name.
+    pub async fn list_buckets(&self, owner: Option<&str>) -> Result<Vec<BucketInfo>, Error> {
+        let view = self.refresh().await?;
+        let (users, buckets, usage) = (view.users().await?, view.buckets().await?, self.usage().await?);
+        if let Some(owner) = owner {
+            user_named(&view, owner).await?;
+        }
+        let name_of =
+            |id: &str| users.iter().find(|user| user.id == id).map_or(id.to_owned(), |user| user.name.clone());
+        let describe = |bucket: &Bucket| {
+            let grant = |grant: &Grant| {
+                let grantee = match &grant.grantee {
+                    Grantee::BucketOwner => name_of(&bucket.owner),
+                    Grantee::User(id) => name_of(id),
+                    Grantee::Everyone => "(everyone)".to_owned(),
+                    Grantee::Authenticated => "(all users)".to_owned(),
+                    Grantee::LogDelivery => "(log delivery)".to_owned(),
+                };
+                format!("{grantee}: {}", grant.permission.name())
+            };
+            BucketInfo {
+                name: bucket.name.clone(),
+                owner: name_of(&bucket.owner),
+                created: bucket.created_ms / 1000,
+                versioning: bucket.versioning,
+                grants: bucket.grants.iter().map(grant).collect(),
+                configured: bucket.documents.keys().cloned().collect(),
+                usage: usage.get(&bucket.id).copied().unwrap_or_default(),
+                quota: bucket.quota,
+            }
+        };
+        Ok(buckets.iter().map(describe).filter(|it| owner.is_none_or(|owner| owner == it.owner)).collect())
+    }
+
+    /// One bucket.
+    pub async fn bucket_info(&self, name: &str) -> Result<BucketInfo, Error> {
+        Ok(self.list_buckets(None).await?.into_iter().find(|it| it.name == name).ok_or_else(|| no_bucket(name))?)
+    }
+
+    /// Gives a bucket, with the objects of its owner, to another user, or changes its limits.
+    pub async fn configure_bucket(&self, name: &str, owner: Option<&str>, quota: QuotaChange) -> Result<(), Error> {
+        let plan = move |view: Arc<View>| async move {
+            let mut bucket = Bucket::clone(&*view.bucket(name).await?.ok_or_else(|| no_bucket(name))?);
+            bucket.quota = quota.apply(bucket.quota);
+            if let Some(owner) = owner {
+                bucket.owner = user_named(&view, owner).await?.id;
+            }
+            Ok((Some(self.audit.clone().put(format!("{BUCKETS}{name}"), &bucket)), ()))
+        };
+        self.change(plan).await
+    }
+
+    /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
+    pub async fn delete_bucket(&self, name: &str) -> Result<(), Error> {
+        let bucket = self.refresh().await?.bucket(name).await?.ok_or_else(|| no_bucket(name))?;
+        if !self.remove_bucket(&bucket, None).await? {
+            return Err(no_bucket(name).into());
+        }
+        Ok(())
+    }
+
+    /// The gateways, and the sums of the store.
+    pub async fn status(&self) -> Result<Status, Error> {
+        let (view, gateways, usage) = (self.refresh().await?, self.gateways().await?, self.usage().await?);
+        let (indexes, mut shards_served) = (self.layout().await?.map(|layout| layout.indexes).unwrap_or_default(), 0);
+        for volume in &indexes {
+            let reply = self.handle.call(MdsRequest::VolumeGet { name: volume.0.to_string() }).await?;
+            shards_served += usize::from(matches!(reply, MdsReply::Volume(info) if info.holder.is_some()));
+        }
+        let (users, buckets) = (view.users().await?.len(), view.buckets().await?);
+        let owners = node::assign(indexes.len(), &gateways);
+        let describe = |gateway: &crate::catalog::Gateway| GatewayInfo {
+            host: gateway.host.clone(),
+            endpoint: gateway.endpoint.clone(),
+            shards: (0..).zip(&owners).filter(|(_, owner)| **owner == Some(gateway)).map(|(n, _)| n).collect(),
+        };
+        Ok(Status {
+            gateways: gateways.iter().map(describe).collect(),
+            shards: indexes.len(),
+            shards_served,
+            users,
+            buckets: buckets.len(),
+            usage: buckets.iter().filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),
+        })
+    }
+}

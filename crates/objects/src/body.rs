@@ -1,0 +1,212 @@
+//! Streams bodies to and from their shard, a few pieces at a time. Checksums are computed and verified here, at the
+//! gateway that talks to the client.
+
+use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums};
+use crate::{Error, Found, Objects, lock};
+use bytes::Bytes;
+use cairn_env::{Buf, BufMut};
+use futures::future::BoxFuture;
+use futures::{Stream, StreamExt};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// Pieces of one body that are in flight at a time.
+const WINDOW: usize = 4;
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
+
+/// The number of transfers by shard and body.
+pub(crate) type InUse = Mutex<BTreeMap<(u16, u128), usize>>;
+
+/// While it exists, a body is reported to its shard as being in use, and is not collected.
+struct Hold(Objects, (u16, u128));
+
+impl Hold {
+    fn new(objects: &Objects, shard: u16, body: u128) -> Self {
+        *lock(&objects.0.in_use).entry((shard, body)).or_default() += 1;
+        Self(objects.clone(), (shard, body))
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut in_use = lock(&self.0.0.in_use);
+        if let Some(count) = in_use.remove(&self.1).filter(|count| *count > 1) {
+            in_use.insert(self.1, count - 1);
+        }
+    }
+}
+
+/// A body that is stored but for its last piece, which goes with the request that claims it. If it is dropped, its
+/// pieces are collected.
+pub struct Body {
+    pub(crate) blob: Blob,
+    pub(crate) size: u64,
+    pub(crate) last_piece: Option<(Piece, Buf)>,
+    hold: Hold,
+}
+
+/// Writes a body of a known size.
+pub struct BodyWriter {
+    body: Body,
+    written: u64,
+    buffer: Option<BufMut>,
+    in_flight: VecDeque<BoxFuture<'static, Outcome>>,
+}
+
+impl BodyWriter {
+    pub(crate) fn new(objects: &Objects, shard: u16, blob: Blob, size: u64) -> Self {
+        let body = Body { blob, size, last_piece: None, hold: Hold::new(objects, shard, blob.body) };
+        Self { body, written: 0, buffer: None, in_flight: VecDeque::new() }
+    }
+
+    /// The bytes that are still expected.
+    pub fn remaining(&self) -> u64 {
+        self.body.size - self.written
+    }
+
+    /// Appends bytes.
+    ///
+    /// # Errors
+    /// When an earlier piece could not be stored.
+    ///
+    /// # Panics
+    /// When there are more than [`BodyWriter::remaining`].
+    pub async fn push(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
+        assert!(bytes.len() as u64 <= self.remaining(), "a body is not longer than announced");
+        while !bytes.is_empty() {
+            let (number, at) = ((self.written / PIECE_SIZE as u64) as u32, (self.written % PIECE_SIZE as u64) as usize);
+            let size = self.remaining().min(PIECE_SIZE as u64) as usize;
+            let mut buffer = self.buffer.take().unwrap_or_else(|| BufMut::recycled(size));
+            let (now, later) = bytes.split_at(bytes.len().min(buffer.len() - at));
+            buffer[at..at + now.len()].copy_from_slice(now);
+            (bytes, self.written) = (later, self.written + now.len() as u64);
+            if at + now.len() < buffer.len() {
+                self.buffer = Some(buffer);
+                continue;
+            }
+            let (piece, data) = (Piece { blob: self.body.blob, number, sums: block_sums(&buffer) }, buffer.freeze());
+            if self.remaining() == 0 {
+                self.body.last_piece = Some((piece, data));
+                continue;
+            }
+            self.wait(WINDOW - 1).await?;
+            let Hold(objects, (shard, _)) = &self.body.hold;
+            let call = Call { shard: *shard, request: Request::Append, piece: Some(piece) };
+            self.in_flight.push_back(Box::pin(objects.send(call, data)));
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self, in_flight_max: usize) -> Result<(), Error> {
+        while self.in_flight.len() > in_flight_max
+            && let Some(oldest) = self.in_flight.pop_front()
+        {
+            oldest.await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the pieces in flight.
+    ///
+    /// # Errors
+    /// When one could not be stored.
+    ///
+    /// # Panics
+    /// When bytes are missing.
+    pub async fn finish(mut self) -> Result<Body, Error> {
+        assert_eq!(self.remaining(), 0, "a body is not shorter than announced");
+        self.wait(0).await?;
+        Ok(self.body)
+    }
+}
+
+/// Lets [`Bytes`] own a buffer.
+struct Owned(Buf);
+
+impl AsRef<[u8]> for Owned {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Divides a range of consecutive blobs of these sizes into ranges of pieces.
+fn pieces(blobs: Vec<(Blob, u64)>, range: Range<u64>) -> impl Iterator<Item = (Blob, u32, Range<usize>)> {
+    const SIZE: u64 = PIECE_SIZE as u64;
+    let mut next = 0;
+    blobs.into_iter().flat_map(move |(blob, size)| {
+        let (start, end) = (range.start.saturating_sub(next), range.end.saturating_sub(next).min(size));
+        next += size;
+        let numbers = if start < end { start / SIZE..end.div_ceil(SIZE) } else { 0..0 };
+        numbers.map(move |n| {
+            (blob, n as u32, start.saturating_sub(n * SIZE) as usize..(end - n * SIZE).min(SIZE) as usize)
+        })
+    })
+}
+
+async fn read_piece(
+    objects: Objects,
+    shard: u16,
+    blob: Blob,
+    number: u32,
+    range: Range<usize>,
+) -> Result<Bytes, Error> {
+    let first = range.start / BLOCK_SIZE;
+    let count = (range.end.div_ceil(BLOCK_SIZE) - first) as u32;
+    let call = Call { shard, request: Request::Read { blob, number, first: first as u32, count }, piece: None };
+    let (Reply::Data(sums), data) = objects.send(call, Buf::default()).await? else {
+        return Err(Error::unexpected_reply());
+    };
+    let skipped = first * BLOCK_SIZE;
+    if sums != block_sums(&data) || skipped + data.len() < range.end {
+        return Err(Error::Damaged(format!("piece {number} of a body in shard {shard} has a wrong checksum")));
+    }
+    Ok(Bytes::from_owner(Owned(data.slice(range.start - skipped, range.len()))))
+}
+
+impl Objects {
+    /// A range within the body of a version. It can be read to its end even if the version is deleted meanwhile.
+    pub fn read(&self, found: &Found, range: Range<u64>) -> impl Stream<Item = Result<Bytes, Error>> + Send + use<> {
+        if let Some(inline) = &found.inline {
+            return futures::stream::iter([Ok(inline.slice(range.start as usize..range.end as usize))]).boxed();
+        }
+        let (body, shard) = (found.object.body, found.shard);
+        let blobs = match found.object.parts {
+            0 => vec![(Blob { body, nonce: 0 }, found.object.size)],
+            _ => found.parts.iter().map(|part| (Blob { body, nonce: part.nonce }, part.size)).collect(),
+        };
+        let hold = Hold::new(self, shard, body);
+        let read = move |(blob, number, range)| {
+            let hold = &hold;
+            read_piece(hold.0.clone(), shard, blob, number, range)
+        };
+        futures::stream::iter(pieces(blobs, range)).map(read).buffered(WINDOW).boxed()
+    }
+
+    /// Tells the shards periodically which bodies this gateway is transferring.
+    pub(crate) async fn report_bodies_in_use(self) {
+        loop {
+            tokio::time::sleep(REPORT_PERIOD).await;
+            let in_use: Vec<(u16, u128)> = lock(&self.0.in_use).keys().copied().collect();
+            for bodies in in_use.chunk_by(|a, b| a.0 == b.0) {
+                let request = Request::Keep(bodies.iter().map(|(_, body)| *body).collect());
+                drop(self.send(Call { shard: bodies[0].0, request, piece: None }, Buf::default()));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_divided_at_parts_and_pieces() {
+        let (a, b, size) = (Blob { body: 1, nonce: 1 }, Blob { body: 1, nonce: 2 }, PIECE_SIZE as u64 + 10);
+        let divide = |range| pieces(vec![(a, size), (b, 20)], range).collect::<Vec<_>>();
+        assert_eq!(divide(5..size + 3), [(a, 0, 5..PIECE_SIZE), (a, 1, 0..10), (b, 0, 0..3)]);
+        assert_eq!(divide(size..size + 20), [(b, 0, 0..20)]);
+        assert_eq!(divide(7..7), []);
+    }
+}

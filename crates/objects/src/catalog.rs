@@ -1,0 +1,466 @@
+//! Users, keys, buckets and the shard map, in the services' table. Format: `docs/formats/s3.md`.
+//!
+//! Every change of a user or bucket also rewrites one key, `s3/generation`, on the condition that nobody else has. So
+//! changes are serializable, and one read of that key tells a gateway whether all that it has cached is current.
+
+use crate::model::{Grant, Usage, Versioning};
+use crate::{index, lock, random_u64};
+use cairn_export::Cluster;
+use cairn_service::{Batch, Error, Handle, Local, Record, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange, VolumeSource};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use serde::{Deserialize, Serialize};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Most shards of a store. Deleting a bucket writes a record for each in one transaction.
+pub const SHARDS_MAX: u16 = 128;
+/// Most buckets of one user.
+pub const BUCKETS_MAX: usize = 1000;
+pub(crate) const LAYOUT: &str = "s3/layout";
+pub(crate) const GATEWAYS: &str = "s3/gateways/";
+pub(crate) const USERS: &str = "s3/users/";
+pub(crate) const KEYS: &str = "s3/keys/";
+pub(crate) const BUCKETS: &str = "s3/buckets/";
+const USAGE: &str = "s3/usage/";
+const GENERATION: &str = "s3/generation";
+const ATTEMPTS_MAX: usize = 64;
+/// No stored name is longer.
+const NAME_MAX: usize = 256;
+/// Quotas are checked against usage that is at most this old.
+const USAGE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The shards of the store. It is written once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    /// Random; part of the names of the store's volumes.
+    pub id: String,
+    /// The index volume of each shard.
+    pub indexes: Vec<VolumeId>,
+    /// The template of the store's volumes.
+    pub template: Option<String>,
+}
+
+/// A running gateway.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gateway {
+    /// Random; new at each start.
+    pub id: String,
+    /// Its host name.
+    pub host: String,
+    /// Its URL.
+    pub endpoint: String,
+    /// Where other gateways reach it.
+    pub link: SocketAddr,
+}
+
+impl Gateway {
+    pub(crate) fn key(&self) -> String {
+        format!("{GATEWAYS}{}", self.id)
+    }
+}
+
+/// Limits of a user or bucket; an absent one is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = S3Quota)]
+pub struct Quota {
+    /// Most bytes.
+    pub bytes: Option<u64>,
+    /// Most objects.
+    pub objects: Option<u64>,
+}
+
+impl Quota {
+    fn admits(self, used: Usage, more: Usage) -> bool {
+        self.bytes.is_none_or(|limit| used.bytes + more.bytes <= limit)
+            && self.objects.is_none_or(|limit| more.objects == 0 || used.objects + more.objects <= limit)
+    }
+}
+
+/// A key pair. Signatures are verified with the secret itself, so it cannot be stored as a hash.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Key {
+    pub access_key: String,
+    pub secret_key: String,
+    pub created_ms: u64,
+}
+
+/// A user of the store.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct User {
+    /// Random, so that a new user with the name of a deleted one inherits no grants.
+    pub id: String,
+    pub name: String,
+    pub email: Option<String>,
+    pub disabled: bool,
+    pub created_ms: u64,
+    pub quota: Quota,
+    pub keys: Vec<Key>,
+}
+
+/// Leads from an access key to its user.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct KeyOwner {
+    pub user: String,
+}
+
+/// A bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Bucket {
+    /// Random, so that a new bucket with the name of a deleted one has none of its objects.
+    pub id: u64,
+    pub name: String,
+    /// The id of a user.
+    pub owner: String,
+    pub created_ms: u64,
+    /// Rises when a write cancels a deletion of the bucket.
+    pub epoch: u64,
+    pub versioning: Versioning,
+    pub grants: Vec<Grant>,
+    pub quota: Quota,
+    /// Configuration documents in the syntax of S3, by the name of their subresource, such as `cors`.
+    pub documents: BTreeMap<String, String>,
+}
+
+/// Asks the owner of a shard to remove the content of a deleted bucket.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Purge {
+    pub bucket: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Generation {}
+
+impl Record for Layout {}
+impl Record for Gateway {}
+impl Record for User {}
+impl Record for KeyOwner {}
+impl Record for Bucket {}
+impl Record for Purge {}
+impl Record for Usage {}
+impl Record for Generation {}
+
+pub(crate) fn purges_of(shard: u16) -> String {
+    format!("s3/purges/{shard}/")
+}
+
+pub(crate) fn usage_key(bucket: u64, shard: u16) -> String {
+    format!("{USAGE}{bucket:016x}/{shard}")
+}
+
+pub(crate) async fn create_volume(
+    cluster: &Cluster,
+    name: String,
+    size: u64,
+    template: Option<String>,
+) -> Result<VolumeId, cairn_export::Error> {
+    let tags = vec![("service".to_owned(), Some("s3".to_owned()))];
+    let change = VolumeChange { template, tags, ..VolumeChange::default() };
+    let create = CatalogRequest::Create { name: Some(name), source: VolumeSource::Empty(size), change };
+    match cluster.call(MdsRequest::Catalog(create)).await? {
+        MdsReply::Volume(info) => Ok(info.volume),
+        other => Err(cairn_export::Error::Failed(format!("unexpected answer {other:?}"))),
+    }
+}
+
+/// The users and buckets as of one generation or later. Records are read when they are first asked for.
+pub struct View {
+    store: Store,
+    generation: u64,
+    cache: Mutex<BTreeMap<String, Arc<dyn Any + Send + Sync>>>,
+}
+
+impl View {
+    fn new(store: Store, generation: u64) -> Arc<Self> {
+        Arc::new(Self { store, generation, cache: Mutex::default() })
+    }
+
+    fn cached<T: Send + Sync + 'static>(&self, key: &str) -> Option<Arc<T>> {
+        lock(&self.cache).get(key).cloned()?.downcast().ok()
+    }
+
+    fn remember<T: Send + Sync + 'static>(&self, key: String, value: T) -> Arc<T> {
+        let value = Arc::new(value);
+        lock(&self.cache).insert(key, value.clone());
+        value
+    }
+
+    pub(crate) async fn get<T>(&self, prefix: &str, name: &str) -> Result<Option<Arc<T>>, Error>
+    where
+        T: Record + Send + Sync + 'static,
+    {
+        let key = format!("{prefix}{name}");
+        match self.cached(&key) {
+            None if name.len() <= NAME_MAX => {
+                Ok(self.store.get::<T>(&key).await?.map(|it| self.remember(key, it.value)))
+            }
+            known => Ok(known),
+        }
+    }
+
+    async fn all<T: Record + Send + Sync + 'static>(&self, prefix: &str) -> Result<Arc<Vec<T>>, Error> {
+        if let Some(all) = self.cached(prefix) {
+            return Ok(all);
+        }
+        let all: Vec<T> = self.store.list(prefix).await?.into_iter().map(|it| it.value).collect();
+        Ok(self.remember(prefix.to_owned(), all))
+    }
+
+    /// The bucket with this name.
+    pub async fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, Error> {
+        self.get(BUCKETS, name).await
+    }
+
+    /// All buckets, by name.
+    pub async fn buckets(&self) -> Result<Arc<Vec<Bucket>>, Error> {
+        self.all(BUCKETS).await
+    }
+
+    /// The user with this id.
+    pub async fn user(&self, id: &str) -> Result<Option<Arc<User>>, Error> {
+        self.get(USERS, id).await
+    }
+
+    /// All users.
+    pub async fn users(&self) -> Result<Arc<Vec<User>>, Error> {
+        self.all(USERS).await
+    }
+
+    /// The user who has this access key.
+    pub async fn user_of_key(&self, access_key: &str) -> Result<Option<Arc<User>>, Error> {
+        match self.get::<KeyOwner>(KEYS, access_key).await? {
+            Some(owner) => self.user(&owner.user).await,
+            None => Ok(None),
+        }
+    }
+}
+
+/// The records of the store. Every method fails as those of [`Store`] do.
+pub struct Catalog {
+    pub(crate) handle: Handle,
+    store: Store,
+    /// What every change by an operator is added to.
+    pub(crate) audit: Batch,
+    current: Mutex<Arc<View>>,
+    /// The numbers of the last read of the generation that was started, and of the last that succeeded.
+    started: AtomicU64,
+    finished: tokio::sync::Mutex<u64>,
+    /// Keeps the changes of this process from conflicting with each other.
+    changing: tokio::sync::Mutex<()>,
+    usage: tokio::sync::Mutex<Option<(Instant, BTreeMap<u64, Usage>)>>,
+}
+
+impl Catalog {
+    /// The catalog of the cluster behind `handle`.
+    pub fn new(handle: Handle) -> Self {
+        Self {
+            store: handle.store(),
+            current: Mutex::new(View::new(handle.store(), u64::MAX)),
+            handle,
+            audit: Batch::new(),
+            started: AtomicU64::new(0),
+            finished: Default::default(),
+            changing: Default::default(),
+            usage: Default::default(),
+        }
+    }
+
+    /// Records the events of `audit` together with each change by an operator.
+    pub fn audited(self, audit: Batch) -> Self {
+        Self { audit, ..self }
+    }
+
+    /// A view that reflects every change made before this call. Concurrent calls share one read.
+    pub async fn refresh(&self) -> Result<Arc<View>, Error> {
+        let earlier = self.started.load(Ordering::SeqCst);
+        let mut finished = self.finished.lock().await;
+        if *finished <= earlier {
+            let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+            let generation = self.store.get::<Generation>(GENERATION).await?.map_or(0, |it| it.revision);
+            if self.view().generation != generation {
+                *lock(&self.current) = View::new(self.store.clone(), generation);
+            }
+            *finished = number;
+        }
+        Ok(self.view())
+    }
+
+    /// The view of the last [`Catalog::refresh`].
+    pub fn view(&self) -> Arc<View> {
+        Arc::clone(&lock(&self.current))
+    }
+
+    /// Commits the batch that `plan` makes from a current view, if any. It is called again after a conflict.
+    pub(crate) async fn change<T, E, F>(&self, plan: impl Fn(Arc<View>) -> F) -> Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<(Option<Batch>, T), E>>,
+    {
+        let _changing = self.changing.lock().await;
+        let mut attempts = 0;
+        loop {
+            let view = self.refresh().await?;
+            let generation = view.generation;
+            let (batch, value) = plan(view).await?;
+            let Some(batch) = batch else { return Ok(value) };
+            attempts += 1;
+            match self.store.commit(batch.expect(GENERATION, generation).put(GENERATION, &Generation {})).await {
+                Err(Error::Conflict { .. }) if attempts < ATTEMPTS_MAX => {}
+                outcome => return Ok(outcome.map(|_| value)?),
+            }
+        }
+    }
+
+    /// The shards; none before the first bucket was created.
+    pub async fn layout(&self) -> Result<Option<Layout>, Error> {
+        Ok(self.store.get(LAYOUT).await?.map(|it| it.value))
+    }
+
+    pub(crate) async fn create_layout(&self, shards: u16, template: Option<String>) -> Result<Layout, Error> {
+        if let Some(layout) = self.layout().await? {
+            return Ok(layout);
+        }
+        let (store, id) = (self.store.clone(), format!("{:08x}", random_u64() as u32));
+        let create = self.handle.run(async move |local: Local| {
+            let mut layout = Layout { id, indexes: Vec::new(), template };
+            let outcome = async {
+                for shard in 0..shards {
+                    let (name, template) = (format!("s3-{}-{shard}-index", layout.id), layout.template.clone());
+                    layout.indexes.push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template).await?);
+                }
+                store.commit(Batch::new().expect(LAYOUT, 0).put(LAYOUT, &layout)).await
+            };
+            let outcome: Result<u64, Error> = outcome.await;
+            if outcome.as_ref().is_err_and(|error| !error.is_unavailable()) {
+                for volume in layout.indexes {
+                    local.cluster.call(MdsRequest::VolumeDelete { volume }).await?;
+                }
+            }
+            outcome
+        });
+        let outcome = create.await;
+        // Another gateway may have been first.
+        self.layout().await?.ok_or_else(|| outcome.err().unwrap_or(Error::Stopped))
+    }
+
+    /// The running gateways, by id.
+    pub async fn gateways(&self) -> Result<Vec<Gateway>, Error> {
+        Ok(self.store.list(GATEWAYS).await?.into_iter().map(|it| it.value).collect())
+    }
+
+    /// Creates a bucket with a new id. If the name is taken, returns the bucket that has it.
+    pub async fn create_bucket(&self, bucket: Bucket) -> Result<Option<Arc<Bucket>>, Error> {
+        let bucket = &Bucket { id: random_u64(), epoch: 1, created_ms: crate::now_ms(), ..bucket };
+        let plan = move |view: Arc<View>| async move {
+            if let Some(existing) = view.bucket(&bucket.name).await? {
+                return Ok((None, Some(existing)));
+            }
+            view.user(&bucket.owner).await?.ok_or_else(|| MdsError::NotFound("the user".into()))?;
+            if view.buckets().await?.iter().filter(|it| it.owner == bucket.owner).count() >= BUCKETS_MAX {
+                return Err(Error::from(MdsError::Refused(format!("a user has at most {BUCKETS_MAX} buckets"))));
+            }
+            Ok((Some(Batch::new().put(format!("{BUCKETS}{}", bucket.name), bucket)), None))
+        };
+        self.change(plan).await
+    }
+
+    /// Changes a bucket and returns the result, or nothing if the bucket was deleted.
+    pub async fn update_bucket<E: From<Error>>(
+        &self,
+        bucket: &Bucket,
+        update: impl Fn(&mut Bucket) -> Result<(), E>,
+    ) -> Result<Option<Bucket>, E> {
+        let update = &update;
+        let plan = move |view: Arc<View>| async move {
+            let Some(old) = view.bucket(&bucket.name).await?.filter(|it| it.id == bucket.id) else {
+                return Ok::<_, E>((None, None));
+            };
+            let mut new = Bucket::clone(&old);
+            update(&mut new)?;
+            Ok(((new != *old).then(|| Batch::new().put(format!("{BUCKETS}{}", new.name), &new)), Some(new)))
+        };
+        self.change(plan).await
+    }
+
+    /// Deletes a bucket if it still has this epoch, and has the shards remove its content. Returns whether it did.
+    pub(crate) async fn remove_bucket(&self, bucket: &Bucket, epoch: Option<u64>) -> Result<bool, Error> {
+        let shards = self.layout().await?.map_or(0, |layout| layout.indexes.len() as u16);
+        let plan = move |view: Arc<View>| async move {
+            let current = view.bucket(&bucket.name).await?;
+            if !current.is_some_and(|it| it.id == bucket.id && epoch.is_none_or(|epoch| epoch == it.epoch)) {
+                return Ok::<_, Error>((None, false));
+            }
+            let mut batch = self.audit.clone().delete(format!("{BUCKETS}{}", bucket.name));
+            for shard in 0..shards {
+                batch = batch.put(format!("{}{:016x}", purges_of(shard), bucket.id), &Purge { bucket: bucket.id });
+            }
+            Ok((Some(batch), true))
+        };
+        self.change(plan).await
+    }
+
+    /// The usage by bucket id, as the shards last published it.
+    pub async fn usage(&self) -> Result<BTreeMap<u64, Usage>, Error> {
+        let mut all = BTreeMap::<u64, Usage>::new();
+        for stored in self.store.list::<Usage>(USAGE).await? {
+            let id = stored.key[USAGE.len()..].split('/').next().and_then(|id| u64::from_str_radix(id, 16).ok());
+            let sum = all.entry(id.unwrap_or_default()).or_default();
+            *sum = [*sum, stored.value].into_iter().sum();
+        }
+        Ok(all)
+    }
+
+    /// Whether the quotas of a bucket and of its owner leave room for `more`.
+    pub async fn admits(&self, bucket: &Bucket, more: Usage) -> Result<bool, Error> {
+        let view = self.view();
+        let user_quota = view.user(&bucket.owner).await?.map(|user| user.quota).unwrap_or_default();
+        if (bucket.quota, user_quota) == Default::default() {
+            return Ok(true);
+        }
+        let buckets = view.buckets().await?;
+        let mut cached = self.usage.lock().await;
+        let (_, usage) = match cached.take().filter(|(read, _)| read.elapsed() < USAGE_AGE_MAX) {
+            Some(recent) => cached.insert(recent),
+            None => cached.insert((Instant::now(), self.usage().await?)),
+        };
+        let of = |bucket: &Bucket| usage.get(&bucket.id).copied().unwrap_or_default();
+        let of_user = buckets.iter().filter(|it| it.owner == bucket.owner).map(of).sum();
+        Ok(bucket.quota.admits(of(bucket), more) && user_quota.admits(of_user, more))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keeps<T: Record>(json: &str) {
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(json).unwrap()).unwrap(), json);
+    }
+
+    #[test]
+    fn records_have_their_documented_form() {
+        keeps::<Layout>(r#"{"id":"0a1b2c3d","indexes":[7,8],"template":null}"#);
+        keeps::<Gateway>(r#"{"id":"01","host":"a","endpoint":"http://10.0.0.1:9000","link":"10.0.0.1:41000"}"#);
+        keeps::<User>(concat!(
+            r#"{"id":"02","name":"ann","email":null,"disabled":false,"created_ms":1,"#,
+            r#""quota":{"bytes":9,"objects":null},"keys":[{"access_key":"A","secret_key":"S","created_ms":1}]}"#
+        ));
+        keeps::<Bucket>(concat!(
+            r#"{"id":3,"name":"b","owner":"02","created_ms":1,"epoch":1,"versioning":"off","grants":["#,
+            r#"{"grantee":"bucket_owner","permission":"full_control"},{"grantee":{"user":"04"},"permission":"read"}],"#,
+            r#""quota":{"bytes":null,"objects":null},"documents":{"policy":"{}"}}"#
+        ));
+        keeps::<KeyOwner>(r#"{"user":"02"}"#);
+        keeps::<Purge>(r#"{"bucket":3}"#);
+        keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);
+    }
+}

@@ -1,0 +1,118 @@
+//! The index on a device that loses power.
+
+use super::*;
+use crate::lock;
+use cairn_env::Buf;
+use cairn_env::block::BlockReply;
+use std::sync::Mutex;
+
+type Pages = BTreeMap<u64, Vec<u8>>;
+
+#[derive(Default)]
+struct Memory {
+    visible: Pages,
+    durable: Pages,
+    /// Operations until the power fails.
+    remaining: Option<u64>,
+}
+
+impl Memory {
+    fn apply(&mut self, op: BlockOp) -> Result<BlockReply, BlockError> {
+        const SIZE: u64 = PAGE as u64;
+        if self.remaining == Some(0) {
+            return Err(BlockError::Fenced);
+        }
+        self.remaining = self.remaining.map(|n| n - 1);
+        match op {
+            BlockOp::Read { offset, len } => {
+                let pages = offset / SIZE..(offset + u64::from(len)).div_ceil(SIZE);
+                let all: Vec<_> = pages.map(|n| self.visible.get(&n).cloned().unwrap_or(vec![0; PAGE])).collect();
+                let data = Buf::copy_from(&all.concat()).slice((offset % SIZE) as usize, len as usize);
+                return Ok(BlockReply::Data(vec![data]));
+            }
+            BlockOp::Write { offset, data, fua } => {
+                assert_eq!(offset % SIZE, 0);
+                for (bytes, n) in data.chunks(PAGE).zip(offset / SIZE..) {
+                    let page = self.visible.entry(n).or_insert_with(|| vec![0; PAGE]);
+                    page[..bytes.len()].copy_from_slice(bytes);
+                    // Some pages reach the disk early, and the last write is torn.
+                    if (fua && self.remaining != Some(0)) || n % 3 == 0 {
+                        self.durable.insert(n, page.clone());
+                    }
+                }
+            }
+            BlockOp::Discard { offset, len } => {
+                self.visible.retain(|n, _| !(offset..offset + len).contains(&(n * SIZE)))
+            }
+            BlockOp::Flush => self.durable = self.visible.clone(),
+            other => panic!("unexpected {other:?}"),
+        }
+        if self.remaining == Some(0) { Err(BlockError::Fenced) } else { Ok(BlockReply::Done) }
+    }
+}
+
+impl Device for Mutex<Memory> {
+    fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError> {
+        ops.into_iter().map(|op| lock(self).apply(op)).collect()
+    }
+}
+
+/// An empty index in memory.
+pub fn in_memory() -> Index {
+    Index::open(Arc::new(Mutex::new(Memory::default()))).unwrap()
+}
+
+type Model = BTreeMap<Vec<u8>, String>;
+
+fn content(index: &Index) -> Model {
+    index.first(b"k", usize::MAX).unwrap().into_iter().collect()
+}
+
+/// Commits changes until the device fails. `attempted` is ahead of `committed` during a commit.
+fn work(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -> Result<(), Error> {
+    let mut index = Index::open(device)?;
+    for round in 0..9_u8 {
+        let (new, old) = (vec![b'k', round % 5], vec![b'k', (round + 3) % 5]);
+        let value = round.to_string().repeat(5000);
+        index.put(new.clone(), &value);
+        index.delete(old.clone());
+        attempted.insert(new, value);
+        attempted.remove(&old);
+        index.commit()?;
+        committed.clone_from(attempted);
+        if round % 4 == 2 {
+            index.checkpoint()?;
+        }
+    }
+    assert_eq!(content(&index), *committed);
+    Ok(())
+}
+
+#[test]
+fn a_power_failure_at_any_operation_keeps_every_commit_and_no_half_of_one() {
+    for operations in 1.. {
+        let device = Arc::new(Mutex::new(Memory { remaining: Some(operations), ..Memory::default() }));
+        let (mut committed, mut attempted) = (Model::new(), Model::new());
+        let outcome = work(device.clone(), &mut committed, &mut attempted);
+        let Memory { durable, remaining, .. } = std::mem::take(&mut *lock(&device));
+        let after = Memory { visible: durable.clone(), durable, remaining: None };
+        let found = content(&Index::open(Arc::new(Mutex::new(after))).unwrap());
+        assert!(found == committed || found == attempted, "after {operations} operations");
+        if outcome.is_ok() && remaining != Some(0) {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_failed_transaction_changes_nothing() {
+    let mut index = in_memory();
+    index.put(b"k1".to_vec(), &"kept");
+    let outcome = index.atomically(|index| {
+        index.delete(b"k1".to_vec());
+        index.put(b"k2".to_vec(), &"dropped");
+        Err::<(), _>(Error::Conflict)
+    });
+    assert_eq!(outcome, Err(Error::Conflict));
+    assert_eq!(content(&index), Model::from([(b"k1".to_vec(), "kept".to_owned())]));
+}

@@ -1,0 +1,40 @@
+//! The object store behind the S3 gateway. Design: `docs/design/s3.md`. Format: `docs/formats/s3.md`.
+//!
+//! - [`catalog`] keeps users, keys and buckets in the services' table, and [`admin`] changes them for operators.
+//! - A *shard* keeps objects: an index on one volume, and bodies on append-only segment volumes.
+//! - A [`Node`] owns some of the shards and forwards requests for the others.
+//! - [`Objects`] is the handle through which any thread uses the store.
+
+pub mod admin;
+mod body;
+pub mod catalog;
+mod error;
+mod index;
+mod keys;
+mod links;
+mod listing;
+pub mod model;
+mod node;
+mod objects;
+mod protocol;
+mod shard;
+
+pub use body::{Body, BodyWriter};
+pub use error::Error;
+pub use listing::{After, Entry, Kind, Listing, Page};
+pub use node::{Node, NodeOptions};
+pub use objects::{Found, Objects};
+
+/// Milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    cairn_env_real::clock::wall_ns() / 1_000_000
+}
+
+fn random_u64() -> u64 {
+    u64::from_le_bytes(cairn_env_real::random_bytes())
+}
+
+/// Locks a mutex whose content stays valid if a holder panics.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

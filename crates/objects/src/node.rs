@@ -1,0 +1,286 @@
+//! One gateway's share of the store: it registers, serves the shards that fall to it, and routes calls to their owners.
+//!
+//! The list of gateways only says who should own a shard. The lease of the index volume decides who does.
+
+use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout};
+use crate::links::{Incoming, Links};
+use crate::protocol::{Call, Outcome};
+use crate::shard::Shard;
+use crate::{Error, Objects, random_u64};
+use cairn_client::ClientConfig;
+use cairn_env::Buf;
+use cairn_service::{Batch, Handle, Local, Store, Subscription};
+use cairn_stdx::checksum::crc64;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, TcpListener};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a call waits for its shard to have an owner. The session of a dead owner expires after 10 s.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a call waits for a gateway that is registered but does not answer.
+const CALL_MAX: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+const STOP_MAX: Duration = Duration::from_secs(10);
+
+/// How a node joins the store.
+pub struct NodeOptions {
+    /// The socket on which other gateways reach this one. Its address is published.
+    pub link: TcpListener,
+    /// The URL at which clients reach this gateway, for operators.
+    pub endpoint: String,
+    /// The number of shards, if this gateway creates the store.
+    pub shards: u16,
+    /// The template of the store's volumes, if this gateway creates the store.
+    pub template: Option<String>,
+}
+
+/// The gateway that should own each shard: the one that scores highest for it among those below their even share.
+pub(crate) fn assign(shards: usize, gateways: &[Gateway]) -> Vec<Option<&Gateway>> {
+    let mut load = vec![0; gateways.len()];
+    let owner = |shard: usize| {
+        let least = load.iter().copied().min()?;
+        let score =
+            |n: &usize| crc64(format!("{shard}/{}", gateways[*n].id).as_bytes()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let limit = (shards / gateways.len()).max(least + 1);
+        let chosen = (0..gateways.len()).filter(|n| load[*n] < limit).max_by_key(score)?;
+        load[chosen] += 1;
+        Some(&gateways[chosen])
+    };
+    (0..shards).map(owner).collect()
+}
+
+/// Who should own what, as last read.
+#[derive(Default, PartialEq)]
+struct Plan {
+    owners: Vec<Option<SocketAddr>>,
+    gateways: Vec<SocketAddr>,
+}
+
+struct Inner {
+    local: Local,
+    store: Store,
+    me: Gateway,
+    links: Links,
+    plan: watch::Sender<Plan>,
+    shards: RefCell<BTreeMap<u16, Rc<Shard>>>,
+    /// One task for each shard, once the store exists.
+    keepers: RefCell<Vec<JoinHandle<()>>>,
+    is_stopping: Cell<bool>,
+}
+
+/// A member of the store. It lives on the client's thread.
+pub struct Node {
+    inner: Rc<Inner>,
+    membership: JoinHandle<()>,
+    objects: Objects,
+}
+
+impl Node {
+    /// Registers this gateway. Call it inside the client's `LocalSet`. Nothing is created until the first bucket is.
+    ///
+    /// # Errors
+    /// When the metadata servers refuse, or the socket cannot be used.
+    pub async fn start(
+        local: &Local,
+        config: &ClientConfig,
+        options: NodeOptions,
+    ) -> Result<Self, cairn_service::Error> {
+        let handle = Handle::attach(&local.client, &local.cluster);
+        let changes = handle.subscribe().await?;
+        let link = options.link.local_addr().map_err(cairn_export::Error::Io)?;
+        let (links, incoming) =
+            Links::start(config, local.client.cluster(), options.link).map_err(cairn_export::Error::Io)?;
+        let (id, host) = (format!("{:016x}", random_u64()), config.host_name.clone());
+        let inner = Rc::new(Inner {
+            local: local.clone(),
+            store: handle.store(),
+            me: Gateway { id, host, endpoint: options.endpoint, link },
+            links,
+            plan: watch::Sender::default(),
+            shards: RefCell::default(),
+            keepers: RefCell::default(),
+            is_stopping: Cell::new(false),
+        });
+        inner.read_plan().await?;
+        spawn_local(Rc::clone(&inner).answer(incoming));
+        let (sender, mut calls) = mpsc::unbounded_channel::<crate::objects::Job>();
+        let router = Rc::clone(&inner);
+        spawn_local(async move {
+            while let Some((call, data, reply)) = calls.recv().await {
+                let router = Rc::clone(&router);
+                spawn_local(async move { drop(reply.send(router.route(call, data).await)) });
+            }
+        });
+        let objects = Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), options.shards, options.template);
+        spawn_local(objects.clone().report_bodies_in_use());
+        Ok(Self { membership: spawn_local(Rc::clone(&inner).follow(changes)), inner, objects })
+    }
+
+    /// The handle for other threads.
+    pub fn objects(&self) -> Objects {
+        self.objects.clone()
+    }
+
+    /// Hands the shards to the other gateways.
+    pub async fn stop(self) {
+        let inner = self.inner;
+        self.membership.abort();
+        inner.is_stopping.set(true);
+        inner.plan.send_modify(|_| ());
+        let leave = inner.store.commit(Batch::new().delete(inner.me.key()));
+        let closed = futures::future::join_all(inner.keepers.take());
+        // Whatever is left goes with the session.
+        let _ = timeout(STOP_MAX, futures::future::join(leave, closed)).await;
+        inner.links.stop();
+    }
+}
+
+impl Inner {
+    /// Reads the layout and the gateways, and registers this one if it is missing, as it is after a lost session.
+    async fn read_plan(self: &Rc<Self>) -> Result<(), cairn_service::Error> {
+        let mut gateways: Vec<Gateway> = self.store.list(GATEWAYS).await?.into_iter().map(|it| it.value).collect();
+        if !gateways.contains(&self.me) {
+            self.store.commit(Batch::new().put_ephemeral(self.me.key(), &self.me)).await?;
+            gateways.push(self.me.clone());
+            gateways.sort_by(|a, b| a.id.cmp(&b.id));
+        }
+        let layout = self.store.get::<Layout>(LAYOUT).await?.map(|it| Rc::new(it.value));
+        let shards = layout.as_ref().map_or(0, |layout| layout.indexes.len());
+        let owners = assign(shards, &gateways).into_iter().map(|owner| owner.map(|it| it.link)).collect();
+        self.plan.send_replace(Plan { owners, gateways: gateways.iter().map(|it| it.link).collect() });
+        if let Some(layout) = layout.filter(|_| self.keepers.borrow().is_empty()) {
+            let keep = |shard| spawn_local(Rc::clone(self).keep(Rc::clone(&layout), shard as u16));
+            *self.keepers.borrow_mut() = (0..shards).map(keep).collect();
+        }
+        Ok(())
+    }
+
+    async fn follow(self: Rc<Self>, mut changes: Subscription) {
+        while let Ok(changed) = changes.next().await {
+            if changed.touches(GATEWAYS) || changed.touches(LAYOUT) {
+                while let Err(error) = self.read_plan().await {
+                    tracing::warn!("read the list of gateways: {error}");
+                    sleep(CHECK_PERIOD).await;
+                }
+            }
+        }
+    }
+
+    fn owner(&self, shard: u16) -> Option<SocketAddr> {
+        self.plan.borrow().owners.get(usize::from(shard)).copied().flatten()
+    }
+
+    fn should_own(&self, shard: u16) -> bool {
+        !self.is_stopping.get() && self.owner(shard) == Some(self.me.link)
+    }
+
+    async fn until(&self, holds: impl Fn() -> bool) {
+        let mut plan = self.plan.subscribe();
+        while !holds() && plan.changed().await.is_ok() {}
+    }
+
+    /// Opens a shard whenever it falls to this gateway, and closes it when it does no longer.
+    async fn keep(self: Rc<Self>, layout: Rc<Layout>, number: u16) {
+        loop {
+            self.until(|| self.should_own(number) || self.is_stopping.get()).await;
+            let opened = tokio::select! {
+                biased;
+                () = self.until(|| self.is_stopping.get()) => return,
+                opened = Shard::open(&self.local, &layout, number) => opened,
+            };
+            let shard = match opened {
+                Ok(shard) => Rc::new(shard),
+                Err(error) => {
+                    tracing::warn!("shard {number} cannot be opened: {error}");
+                    sleep(CHECK_PERIOD).await;
+                    continue;
+                }
+            };
+            tracing::info!("shard {number} is served here");
+            self.shards.borrow_mut().insert(number, Rc::clone(&shard));
+            tokio::select! {
+                () = self.until(|| !self.should_own(number)) => tracing::info!("shard {number} is handed over"),
+                error = shard.failed() => tracing::warn!("shard {number} is closed: {error}"),
+                () = shard.maintain(&self.store) => {}
+            }
+            self.shards.borrow_mut().remove(&number);
+            shard.close().await;
+        }
+    }
+
+    async fn execute(&self, call: Call, data: Buf) -> Outcome {
+        let shard = self.shards.borrow().get(&call.shard).cloned();
+        let shard = shard.ok_or_else(|| Error::NotOwner(format!("{} has not opened it", self.me.host)))?;
+        shard.execute(call, data).await
+    }
+
+    async fn answer(self: Rc<Self>, mut incoming: mpsc::UnboundedReceiver<Incoming>) {
+        while let Some(Incoming { reply_to, call, data }) = incoming.recv().await {
+            let this = Rc::clone(&self);
+            spawn_local(async move {
+                let outcome = async { this.execute(call?, data).await }.await;
+                this.links.reply(reply_to, outcome);
+            });
+        }
+    }
+
+    async fn forward(&self, addr: SocketAddr, call: &Call, data: Buf) -> Outcome {
+        let (begun, mut reply) = (Instant::now(), std::pin::pin!(self.links.call(addr, call, data)));
+        loop {
+            if let Ok(outcome) = timeout(CHECK_PERIOD, &mut reply).await {
+                return outcome;
+            }
+            if begun.elapsed() > CALL_MAX || !self.plan.borrow().gateways.contains(&addr) {
+                self.links.disconnect(addr);
+            }
+        }
+    }
+
+    /// Carries out a call at the owner of its shard. A change whose outcome is unknown is not sent again: it could undo
+    /// a later one.
+    async fn route(&self, call: Call, data: Buf) -> Outcome {
+        let begun = Instant::now();
+        loop {
+            let outcome = match self.owner(call.shard) {
+                Some(addr) if addr != self.me.link => self.forward(addr, &call, data.clone()).await,
+                _ => self.execute(call.clone(), data.clone()).await,
+            };
+            match &outcome {
+                _ if begun.elapsed() > PATIENCE || self.is_stopping.get() => return outcome,
+                Err(Error::NotOwner(_)) => {}
+                Err(Error::Interrupted(_)) if call.request.is_repeatable() => {}
+                _ => return outcome,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_spread_evenly() {
+        for count in 1..12 {
+            let gateway = |n: u16| Gateway {
+                id: n.to_string(),
+                host: String::new(),
+                endpoint: String::new(),
+                link: SocketAddr::from(([127, 0, 0, 1], n)),
+            };
+            let gateways: Vec<Gateway> = (0..count).map(gateway).collect();
+            let owners = assign(8, &gateways);
+            let loads: Vec<usize> =
+                gateways.iter().map(|it| owners.iter().filter(|o| **o == Some(it)).count()).collect();
+            assert_eq!(loads.iter().sum::<usize>(), 8);
+            assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{loads:?}");
+        }
+    }
+}

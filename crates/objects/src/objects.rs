@@ -1,0 +1,254 @@
+//! The store as any thread uses it. It checks no permissions: that is the gateway's job.
+
+use crate::body::{Body, BodyWriter, InUse};
+use crate::catalog::{Bucket, Catalog};
+use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Which};
+use crate::protocol::{Blob, Call, KeyRequest, Outcome, Piece, Reply, Request, Target};
+use crate::{Error, node, random_u64};
+use bytes::Bytes;
+use cairn_env::Buf;
+use cairn_stdx::checksum::crc64;
+use std::sync::Arc;
+use tokio::sync::{OnceCell, mpsc, oneshot};
+
+/// How often a request starts over because a bucket is deleted and written at the same time.
+const ATTEMPTS_MAX: usize = 8;
+
+pub(crate) type Job = (Call, Buf, oneshot::Sender<Outcome>);
+
+pub(crate) struct Shared {
+    calls: mpsc::UnboundedSender<Job>,
+    catalog: Catalog,
+    gateway: String,
+    /// The number of shards and the template of a new store.
+    defaults: (u16, Option<String>),
+    shard_count: OnceCell<u16>,
+    pub in_use: InUse,
+}
+
+/// The objects of all buckets. Clones are handles to the same node. Every method fails with [`Error`].
+#[derive(Clone)]
+pub struct Objects(pub(crate) Arc<Shared>);
+
+/// A version or an upload, as it was read.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// Its entry.
+    pub object: Object,
+    /// Its parts, if they were asked for.
+    pub parts: Vec<Part>,
+    pub(crate) inline: Option<Bytes>,
+    pub(crate) shard: u16,
+}
+
+fn object_of(reply: Reply) -> Result<Object, Error> {
+    if let Reply::Object(object, ..) = reply { Ok(*object) } else { Err(Error::unexpected_reply()) }
+}
+
+fn random_body() -> u128 {
+    u128::from_le_bytes(cairn_env_real::random_bytes())
+}
+
+impl Objects {
+    pub(crate) fn new(
+        calls: mpsc::UnboundedSender<Job>,
+        catalog: Catalog,
+        gateway: String,
+        shards: u16,
+        template: Option<String>,
+    ) -> Self {
+        let (defaults, shard_count) = ((shards, template), OnceCell::new());
+        Self(Arc::new(Shared { calls, catalog, gateway, defaults, shard_count, in_use: InUse::default() }))
+    }
+
+    /// Users and buckets.
+    pub fn catalog(&self) -> &Catalog {
+        &self.0.catalog
+    }
+
+    /// Creates the index volumes, unless they exist. It must precede the first bucket.
+    pub async fn create_store(&self) -> Result<(), Error> {
+        let (shards, template) = self.0.defaults.clone();
+        let create =
+            || async { Ok::<_, Error>(self.catalog().create_layout(shards, template).await?.indexes.len() as u16) };
+        self.0.shard_count.get_or_try_init(create).await.map(drop)
+    }
+
+    pub(crate) async fn shard_count(&self) -> Result<u16, Error> {
+        let read = || async {
+            Ok::<_, Error>(self.catalog().layout().await?.ok_or(Error::NoSuchBucket)?.indexes.len() as u16)
+        };
+        self.0.shard_count.get_or_try_init(read).await.copied()
+    }
+
+    /// The shards that fall to this gateway.
+    pub async fn own_shards(&self) -> Result<Vec<u16>, Error> {
+        let (count, gateways) = (self.shard_count().await?, self.catalog().gateways().await?);
+        let owners = node::assign(count.into(), &gateways);
+        Ok((0..count).filter(|n| owners[usize::from(*n)].is_some_and(|it| it.id == self.0.gateway)).collect())
+    }
+
+    /// This mapping is part of the stored format.
+    async fn shard_of(&self, bucket: &Bucket, key: &str) -> Result<u16, Error> {
+        let sum = crc64(&[&bucket.id.to_be_bytes()[..], key.as_bytes()].concat());
+        Ok(((sum.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % u64::from(self.shard_count().await?)) as u16)
+    }
+
+    /// Starts a call at once. It runs to its end even if the future is dropped.
+    pub(crate) fn send(&self, call: Call, data: Buf) -> impl Future<Output = Outcome> + Send + Sync + use<> {
+        let (sender, reply) = oneshot::channel();
+        let _ = self.0.calls.send((call, data, sender));
+        async move { reply.await.map_err(|_| Error::Interrupted("the gateway is shutting down".into()))? }
+    }
+
+    pub(crate) async fn ask(&self, shard: u16, request: Request) -> Result<Reply, Error> {
+        Ok(self.send(Call { shard, request, piece: None }, Buf::default()).await?.0)
+    }
+
+    async fn on_key(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        request: KeyRequest,
+        last_piece: Option<(Piece, Buf)>,
+    ) -> Result<Reply, Error> {
+        let (shard, (piece, data)) = (self.shard_of(bucket, key).await?, last_piece.unzip());
+        let mut at = Target { bucket: bucket.id, epoch: bucket.epoch, versioning: bucket.versioning, key: key.into() };
+        for _ in 0..ATTEMPTS_MAX {
+            let call = Call { shard, request: Request::Key(at.clone(), request.clone()), piece: piece.clone() };
+            match self.send(call, data.clone().unwrap_or_default()).await {
+                Err(Error::BucketClosed) => at.epoch = self.reopen(bucket, at.epoch).await?,
+                outcome => return Ok(outcome?.0),
+            }
+        }
+        Err(Error::BucketClosed)
+    }
+
+    /// Raises the epoch of a bucket above `closed`, which cancels a deletion in progress, and returns it.
+    async fn reopen(&self, bucket: &Bucket, closed: u64) -> Result<u64, Error> {
+        let raise = |it: &mut Bucket| {
+            it.epoch = it.epoch.max(closed + 1);
+            Ok::<_, Error>(())
+        };
+        Ok(self.catalog().update_bucket(bucket, raise).await?.ok_or(Error::NoSuchBucket)?.epoch)
+    }
+
+    async fn found(&self, bucket: &Bucket, key: &str, request: KeyRequest) -> Result<Found, Error> {
+        let Reply::Object(object, parts, inline) = self.on_key(bucket, key, request, None).await? else {
+            return Err(Error::unexpected_reply());
+        };
+        Ok(Found { object: *object, parts, inline, shard: self.shard_of(bucket, key).await? })
+    }
+
+    /// A version or delete marker. `with_body` also gets its parts, and is needed for [`Objects::read`].
+    pub async fn get(&self, bucket: &Bucket, key: &str, which: Which, with_body: bool) -> Result<Found, Error> {
+        self.found(bucket, key, KeyRequest::Get { which, with_body }).await
+    }
+
+    /// Starts the body of a new version of `key`.
+    pub async fn write(&self, bucket: &Bucket, key: &str, size: u64) -> Result<BodyWriter, Error> {
+        Ok(BodyWriter::new(self, self.shard_of(bucket, key).await?, Blob { body: random_body(), nonce: 0 }, size))
+    }
+
+    /// Starts the body of a part of an upload.
+    pub fn write_part(&self, upload: &Found, size: u64) -> BodyWriter {
+        BodyWriter::new(self, upload.shard, Blob { body: upload.object.body, nonce: random_u64() | 1 }, size)
+    }
+
+    /// Makes `body` the latest version of its key, durably. `object` gives the ETag, checksum and attributes.
+    pub async fn put(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        mut body: Body,
+        object: Object,
+        condition: Condition,
+    ) -> Result<Object, Error> {
+        let object = Box::new(Object { body: body.blob.body, size: body.size, ..object });
+        object_of(self.on_key(bucket, key, KeyRequest::Put { object, condition }, body.last_piece.take()).await?)
+    }
+
+    /// Deletes a version, or adds a delete marker. Returns whichever it was, or nothing if there was nothing to delete.
+    pub async fn delete(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        which: Which,
+        caller: Grantee,
+        condition: Condition,
+        bypass_governance: bool,
+    ) -> Result<Option<Object>, Error> {
+        let request = KeyRequest::Delete { which, caller, condition, bypass_governance };
+        Ok(object_of(self.on_key(bucket, key, request, None).await?).ok())
+    }
+
+    /// Replaces the attributes of a version. Fails with [`Error::Conflict`] if it has changed since it was read.
+    pub async fn update(&self, bucket: &Bucket, key: &str, old: &Object, new: Attributes) -> Result<(), Error> {
+        let request = KeyRequest::Update { sequence: old.sequence, revision: old.revision, attributes: Box::new(new) };
+        self.on_key(bucket, key, request, None).await.map(drop)
+    }
+
+    /// Starts a multipart upload and returns its id.
+    pub async fn create_upload(&self, bucket: &Bucket, key: &str, object: Object) -> Result<u64, Error> {
+        let object = Box::new(Object { body: random_body(), ..object });
+        Ok(object_of(self.on_key(bucket, key, KeyRequest::CreateUpload { object }, None).await?)?.sequence)
+    }
+
+    /// An unfinished upload.
+    pub async fn upload(&self, bucket: &Bucket, key: &str, upload: u64, with_parts: bool) -> Result<Found, Error> {
+        self.found(bucket, key, KeyRequest::GetUpload { upload, with_parts }).await
+    }
+
+    /// Adds or replaces a part, durably. `part` gives the number and the digests.
+    pub async fn put_part(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        upload: u64,
+        mut body: Body,
+        part: Part,
+    ) -> Result<(), Error> {
+        let part = Part { nonce: body.blob.nonce, size: body.size, ..part };
+        self.on_key(bucket, key, KeyRequest::PutPart { upload, part }, body.last_piece.take()).await.map(drop)
+    }
+
+    /// Makes these parts the latest version of their key, and drops the other parts of the upload.
+    pub async fn complete(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        upload: u64,
+        parts: &[Part],
+        (etag, checksum): (String, Option<Checksum>),
+        condition: Condition,
+    ) -> Result<Object, Error> {
+        if parts.is_empty() {
+            return Err(Error::InvalidPart);
+        }
+        let parts = parts.iter().map(|part| (part.number, part.nonce)).collect();
+        object_of(
+            self.on_key(bucket, key, KeyRequest::Complete { upload, parts, etag, checksum, condition }, None).await?,
+        )
+    }
+
+    /// Drops an upload and its parts.
+    pub async fn abort(&self, bucket: &Bucket, key: &str, upload: u64) -> Result<(), Error> {
+        self.on_key(bucket, key, KeyRequest::Abort { upload }, None).await.map(drop)
+    }
+
+    /// Deletes a bucket that has no objects. Each shard first closes it for its present epoch, so a concurrent write
+    /// either is seen here or raises the epoch, and then the record is not deleted.
+    pub async fn delete_bucket(&self, bucket: &Bucket) -> Result<(), Error> {
+        for _ in 0..ATTEMPTS_MAX {
+            let current = self.catalog().refresh().await?.bucket(&bucket.name).await?;
+            let epoch = current.filter(|it| it.id == bucket.id).ok_or(Error::NoSuchBucket)?.epoch;
+            let close = |shard| self.ask(shard, Request::Close { bucket: bucket.id, epoch });
+            let calls: Vec<_> = (0..self.shard_count().await?).map(close).collect();
+            futures::future::try_join_all(calls).await?;
+            if self.catalog().remove_bucket(bucket, Some(epoch)).await? {
+                return Ok(());
+            }
+        }
+        Err(Error::BucketNotEmpty)
+    }
+}

@@ -1,0 +1,123 @@
+//! Requests to a shard and their replies. They are sent with postcard: structs are frozen, enums grow at the end.
+
+use crate::listing::{Entry, Kind};
+use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Versioning, Which};
+use cairn_env::Buf;
+use cairn_stdx::checksum::crc32c;
+use serde::{Deserialize, Serialize};
+
+/// A body is stored in pieces of this size; only the last one is shorter.
+pub const PIECE_SIZE: usize = 1 << 20;
+/// A piece has one checksum for each block of this size.
+pub const BLOCK_SIZE: usize = 64 << 10;
+
+/// The checksums of the blocks of `data`.
+pub fn block_sums(data: &[u8]) -> Vec<u32> {
+    data.chunks(BLOCK_SIZE).map(crc32c).collect()
+}
+
+/// The bytes of one PUT or one part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    /// [`Object::body`].
+    pub body: u128,
+    /// [`Part::nonce`], or zero.
+    pub nonce: u64,
+}
+
+/// Describes the data that comes with a call.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Piece {
+    pub blob: Blob,
+    pub number: u32,
+    pub sums: Vec<u32>,
+}
+
+/// A key of a bucket, with what the caller knows about the bucket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Target {
+    pub bucket: u64,
+    pub epoch: u64,
+    pub versioning: Versioning,
+    pub key: String,
+}
+
+/// One step of a listing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Scan {
+    pub bucket: u64,
+    pub kind: Kind,
+    pub prefix: String,
+    pub delimiter: String,
+    /// The index key to start at.
+    pub from: Vec<u8>,
+    pub limit: u32,
+}
+
+/// What is done to one key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum KeyRequest {
+    Get { which: Which, with_body: bool },
+    Put { object: Box<Object>, condition: Condition },
+    Delete { which: Which, caller: Grantee, condition: Condition, bypass_governance: bool },
+    Update { sequence: u64, revision: u32, attributes: Box<Attributes> },
+    CreateUpload { object: Box<Object> },
+    GetUpload { upload: u64, with_parts: bool },
+    PutPart { upload: u64, part: Part },
+    Complete { upload: u64, parts: Vec<(u32, u64)>, etag: String, checksum: Option<Checksum>, condition: Condition },
+    Abort { upload: u64 },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    Key(Target, KeyRequest),
+    /// Only stores the piece of the call.
+    Append,
+    /// Reads `count` blocks of a piece, from block `first`.
+    Read {
+        blob: Blob,
+        number: u32,
+        first: u32,
+        count: u32,
+    },
+    /// These bodies are being read or written, so they must not be collected yet.
+    Keep(Vec<u128>),
+    Scan(Scan),
+    /// If the bucket has no objects, refuses writes with this epoch or a lower one from now on.
+    Close {
+        bucket: u64,
+        epoch: u64,
+    },
+}
+
+impl Request {
+    /// True when carrying it out twice has the same effect as once, whatever happens in between.
+    pub fn is_repeatable(&self) -> bool {
+        match self {
+            Self::Key(_, request) => matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. }),
+            _ => true,
+        }
+    }
+}
+
+/// A request to a shard. If there is a piece, it is stored in the same transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Call {
+    pub shard: u16,
+    pub request: Request,
+    pub piece: Option<Piece>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    Done,
+    /// An object or upload, its parts if they were asked for, and its body if that is in the index.
+    Object(Box<Object>, Vec<Part>, Option<bytes::Bytes>),
+    /// The checksums of the data that comes with the reply.
+    Data(Vec<u32>),
+    /// Entries with their index keys, and the first index key that was not examined.
+    Entries(Vec<(Vec<u8>, Entry)>, Option<Vec<u8>>),
+}
+
+/// A reply and its data.
+pub type Outcome = Result<(Reply, Buf), crate::Error>;

@@ -1,0 +1,113 @@
+//! The transactions of a shard, on an index in memory.
+
+use super::blobs::SegmentUse;
+use super::*;
+use crate::index::{decode, encode, tests::in_memory};
+use crate::model::*;
+use crate::protocol::{KeyRequest, Target};
+use std::collections::BTreeSet;
+
+const BLOB: Blob = Blob { body: 5, nonce: 0 };
+const EXTENT: Extent = Extent { segment: 1, offset: 0, len: 5000 };
+
+fn with_piece() -> Index {
+    let mut index = in_memory();
+    for segment in [1, 2] {
+        index.put(keys::numbered(keys::SEGMENTS, segment), &SegmentUse::default());
+    }
+    append(&mut index);
+    index
+}
+
+fn append(index: &mut Index) {
+    blobs::add(index, BLOB, 0, &StoredPiece { place: Place::Segment(EXTENT), sums: vec![0] }).unwrap();
+}
+
+fn on_key(index: &mut Index, epoch: u64, request: KeyRequest) -> Result<(), Error> {
+    let at = Target { bucket: 1, epoch, versioning: Versioning::Off, key: "k".into() };
+    index.atomically(|index| versions::apply(index, &at, request)).map(drop)
+}
+
+fn put(index: &mut Index, epoch: u64) -> Result<(), Error> {
+    let object = Box::new(Object { body: BLOB.body, size: 5000, ..Object::default() });
+    on_key(index, epoch, KeyRequest::Put { object, condition: Condition::default() })
+}
+
+fn collect(index: &mut Index, in_use: &[u128]) -> Vec<Extent> {
+    blobs::collect(index, &[], u64::MAX, &BTreeSet::from_iter(in_use.iter().copied())).unwrap().0
+}
+
+#[test]
+fn a_repeated_piece_does_not_turn_an_object_into_garbage() {
+    let mut index = with_piece();
+    put(&mut index, 1).unwrap();
+    append(&mut index);
+    assert_eq!(collect(&mut index, &[]), []);
+}
+
+#[test]
+fn an_object_whose_body_was_collected_is_refused() {
+    let mut index = with_piece();
+    assert_eq!(collect(&mut index, &[]), [EXTENT]);
+    assert_eq!(put(&mut index, 1), Err(Error::BodyExpired));
+    assert_eq!(versions::find(&index, 1, "k", Which::Latest), Ok(None));
+}
+
+#[test]
+fn a_deleted_body_is_collected_from_its_new_place_once_its_readers_have_ended() {
+    let mut index = with_piece();
+    put(&mut index, 1).unwrap();
+    let moved = Extent { segment: 2, ..EXTENT };
+    blobs::relocate(&mut index, keys::piece(BLOB, 0), EXTENT, moved).unwrap();
+    assert_eq!(blobs::live_in(&index, 1, 9), Ok(Vec::new()));
+    let (caller, condition) = (Grantee::BucketOwner, Condition::default());
+    on_key(&mut index, 1, KeyRequest::Delete { which: Which::Latest, caller, condition, bypass_governance: false })
+        .unwrap();
+    assert_eq!(collect(&mut index, &[BLOB.body]), []);
+    assert_eq!(collect(&mut index, &[]), [moved]);
+    assert_eq!(index.get(&keys::numbered(keys::SEGMENTS, 2)), Ok(Some(SegmentUse { written: 8192, live: 0 })));
+    assert_eq!(index.get(&keys::numbered(keys::USAGE, 1)), Ok(Some(Usage::default())));
+}
+
+#[test]
+fn a_closed_bucket_takes_writes_only_with_a_higher_epoch() {
+    let mut index = with_piece();
+    versions::close(&mut index, 1, 1).unwrap();
+    assert_eq!(put(&mut index, 1), Err(Error::BucketClosed));
+    put(&mut index, 2).unwrap();
+    assert_eq!(versions::close(&mut index, 1, 2), Err(Error::BucketNotEmpty));
+}
+
+#[test]
+fn records_have_their_documented_bytes() {
+    let attributes = Attributes {
+        owner: Grantee::User("u".into()),
+        grants: vec![Grant { grantee: Grantee::Everyone, permission: Permission::FullControl }],
+        headers: vec![("h".into(), b"v".to_vec())],
+        tags: vec![("t".into(), "w".into())],
+        retention: Some(Retention { is_compliance: true, until_ms: 9 }),
+        legal_hold: Some(false),
+    };
+    let checksum = Some(Checksum { algorithm: Algorithm::Sha1, is_composite: true, digest: vec![0xaa] });
+    let object = Object {
+        sequence: 1,
+        is_null: true,
+        is_delete_marker: false,
+        revision: 2,
+        modified_ms: 3,
+        size: 4,
+        etag: "e".into(),
+        checksum,
+        body: 5,
+        parts: 6,
+        upload: 7,
+        attributes,
+    };
+    let stored = b"\x01\x01\0\x02\x03\x04\x01e\x01\x03\x01\x01\xaa\x05\x06\x07\
+        \x01\x01u\x01\x02\x04\x01\x01h\x01v\x01\x01t\x01w\x01\x01\x09\x01\0";
+    assert_eq!((encode(&object), decode(stored)), (stored.to_vec(), Ok(object)));
+    let piece = StoredPiece { place: Place::Segment(Extent { segment: 1, offset: 2, len: 3 }), sums: vec![4] };
+    assert_eq!(decode(&[1, 1, 2, 3, 1, 4]), Ok(piece));
+    let part = Part { number: 1, nonce: 2, size: 3, md5: [4; 16], checksum: None, modified_ms: 5 };
+    assert_eq!(decode(&[&[1, 2, 3][..], &[4; 16], &[0, 5]].concat()), Ok(part));
+}

@@ -1,0 +1,259 @@
+//! The transactions on objects and uploads. Each runs on the thread of the index, as a whole or not at all.
+
+use super::blobs::{self, INLINE_MAX, Place, StoredPiece};
+use crate::index::Index;
+use crate::keys::{self, UPLOADS, VERSIONS};
+use crate::model::{Attributes, Condition, Object, Part, Usage, Versioning, Which};
+use crate::protocol::{Blob, KeyRequest, Reply, Target, block_sums};
+use crate::{Error, now_ms};
+use std::collections::BTreeMap;
+
+/// Entries that one transaction removes from a deleted bucket.
+const PURGED_MAX: usize = 256;
+
+/// A number that this shard has never used. It follows the clock, so that ids differ between shards too.
+pub fn next_sequence(index: &mut Index) -> Result<u64, Error> {
+    let next = (index.get::<u64>(keys::SEQUENCE)?.unwrap_or(0) + 1).max(cairn_env_real::clock::wall_ns());
+    index.put(keys::SEQUENCE.to_vec(), &next);
+    Ok(next)
+}
+
+pub fn find(index: &Index, bucket: u64, key: &str, which: Which) -> Result<Option<Object>, Error> {
+    if let Which::Id(sequence) = which {
+        return Ok(index.get::<Object>(&keys::entry(VERSIONS, bucket, key, sequence))?.filter(|it| !it.is_null));
+    }
+    let name = keys::name(VERSIONS, bucket, key);
+    for entry in index.scan::<Object>(&name, &name)? {
+        let (_, object) = entry?;
+        if which == Which::Latest || object.is_null {
+            return Ok(Some(object));
+        }
+    }
+    Ok(None)
+}
+
+fn parts_of(index: &Index, body: u128) -> Result<Vec<Part>, Error> {
+    Ok(index.first(&keys::parts(body), usize::MAX)?.into_iter().map(|(_, part)| part).collect())
+}
+
+fn account(index: &mut Index, bucket: u64, objects: i64, bytes: i64) -> Result<(), Error> {
+    let key = keys::numbered(keys::USAGE, bucket);
+    let old: Usage = index.get(&key)?.unwrap_or_default();
+    let objects = old.objects.saturating_add_signed(objects);
+    index.put(key, &Usage { objects, bytes: old.bytes.saturating_add_signed(bytes) });
+    Ok(())
+}
+
+fn remove_part(index: &mut Index, bucket: u64, body: u128, part: &Part) -> Result<(), Error> {
+    index.delete(keys::part(body, part.number));
+    blobs::release(index, Blob { body, nonce: part.nonce });
+    account(index, bucket, 0, -part.size.cast_signed())
+}
+
+fn remove_parts(index: &mut Index, bucket: u64, body: u128) -> Result<(), Error> {
+    parts_of(index, body)?.iter().try_for_each(|part| remove_part(index, bucket, body, part))
+}
+
+fn is_inline(object: &Object) -> bool {
+    object.parts == 0 && object.size <= INLINE_MAX as u64
+}
+
+fn remove_version(index: &mut Index, bucket: u64, key: &str, object: &Object) -> Result<(), Error> {
+    index.delete(keys::entry(VERSIONS, bucket, key, object.sequence));
+    if object.is_delete_marker {
+        return Ok(());
+    }
+    if object.parts > 0 {
+        remove_parts(index, bucket, object.body)?;
+        return account(index, bucket, -1, 0);
+    }
+    let blob = Blob { body: object.body, nonce: 0 };
+    // A reader gets an inline body together with the entry, so nobody can still need it.
+    if is_inline(object) {
+        index.delete(keys::piece(blob, 0))
+    } else {
+        blobs::release(index, blob)
+    }
+    account(index, bucket, -1, -object.size.cast_signed())
+}
+
+fn check_open(index: &Index, at: &Target) -> Result<(), Error> {
+    match index.get::<u64>(&keys::closed(at.bucket))? {
+        Some(closed) if at.epoch <= closed => Err(Error::BucketClosed),
+        _ => Ok(()),
+    }
+}
+
+fn check(condition: &Condition, current: Option<&Object>) -> Result<(), Error> {
+    if condition.unchanged.is_some_and(|wanted| current.map(|it| (it.sequence, it.revision)) != Some(wanted)) {
+        return Err(Error::PreconditionFailed);
+    }
+    let Some(object) = current.filter(|it| !it.is_delete_marker) else {
+        return if condition.if_match.is_some() { Err(Error::NoSuchKey) } else { Ok(()) };
+    };
+    let matches = |etag: &String| etag == "*" || *etag == object.etag;
+    let holds = condition.if_match.as_ref().is_none_or(matches)
+        && !condition.if_none_match.as_ref().is_some_and(matches)
+        && condition.size.is_none_or(|size| size == object.size)
+        && condition.modified_seconds.is_none_or(|seconds| seconds == object.modified_ms / 1000);
+    if holds { Ok(()) } else { Err(Error::PreconditionFailed) }
+}
+
+/// Makes `object` the latest version. The caller accounts for its size.
+fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &Condition) -> Result<Reply, Error> {
+    check_open(index, at)?;
+    if *condition != Condition::default() {
+        check(condition, find(index, at.bucket, &at.key, Which::Latest)?.as_ref())?;
+    }
+    object.is_null = at.versioning != Versioning::Enabled;
+    if object.is_null
+        && let Some(old) = find(index, at.bucket, &at.key, Which::Null)?
+    {
+        if old.is_locked(now_ms(), false) {
+            return Err(Error::Locked);
+        }
+        remove_version(index, at.bucket, &at.key, &old)?;
+    }
+    (object.sequence, object.modified_ms) = (next_sequence(index)?, now_ms());
+    index.put(keys::entry(VERSIONS, at.bucket, &at.key, object.sequence), &object);
+    Ok(described(object))
+}
+
+fn described(object: Object) -> Reply {
+    Reply::Object(Box::new(object), Vec::new(), None)
+}
+
+fn get(index: &Index, at: &Target, which: Which, with_body: bool) -> Result<Reply, Error> {
+    let missing = if which == Which::Latest { Error::NoSuchKey } else { Error::NoSuchVersion };
+    let object = find(index, at.bucket, &at.key, which)?.ok_or(missing)?;
+    let parts = if with_body && object.parts > 0 { parts_of(index, object.body)? } else { Vec::new() };
+    let mut inline = None;
+    if with_body && object.size > 0 && is_inline(&object) {
+        match index.get(&keys::piece(Blob { body: object.body, nonce: 0 }, 0))? {
+            Some(StoredPiece { place: Place::Inline(bytes), sums }) if block_sums(&bytes) == sums => {
+                inline = Some(bytes)
+            }
+            _ => return Err(Error::Damaged("a body in the index is missing or has a wrong checksum".into())),
+        }
+    }
+    Ok(Reply::Object(Box::new(object), parts, inline))
+}
+
+fn upload_of(index: &Index, at: &Target, upload: u64) -> Result<(Vec<u8>, Object), Error> {
+    let key = keys::entry(UPLOADS, at.bucket, &at.key, upload);
+    let object = index.get(&key)?.ok_or(Error::NoSuchUpload)?;
+    Ok((key, object))
+}
+
+/// Keeps the listed parts of an upload, removes the others, and returns the size of those kept.
+fn select_parts(index: &mut Index, bucket: u64, body: u128, listed: Vec<(u32, u64)>) -> Result<u64, Error> {
+    let (mut wanted, mut size) = (BTreeMap::from_iter(listed), 0);
+    for part in parts_of(index, body)? {
+        match wanted.remove(&part.number) {
+            Some(nonce) if nonce == part.nonce => size += part.size,
+            Some(_) => return Err(Error::InvalidPart),
+            None => remove_part(index, bucket, body, &part)?,
+        }
+    }
+    if wanted.is_empty() { Ok(size) } else { Err(Error::InvalidPart) }
+}
+
+pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Reply, Error> {
+    match request {
+        KeyRequest::Get { which, with_body } => get(index, at, which, with_body),
+        KeyRequest::Put { object, condition } => {
+            blobs::claim(index, Blob { body: object.body, nonce: 0 }, object.size)?;
+            account(index, at.bucket, 1, object.size.cast_signed())?;
+            add_version(index, at, *object, &condition)
+        }
+        KeyRequest::Delete { which, caller, mut condition, bypass_governance } => {
+            let adds_marker = which == Which::Latest && at.versioning != Versioning::Off;
+            // The caller may not know yet that versioning was enabled; it must not remove a numbered version then.
+            let which = if which == Which::Latest && !adds_marker { Which::Null } else { which };
+            let found = find(index, at.bucket, &at.key, which)?;
+            if found.as_ref().is_none_or(|it| it.is_delete_marker) {
+                condition.if_match = None;
+            }
+            check(&condition, found.as_ref())?;
+            if adds_marker {
+                let attributes = Attributes { owner: caller, ..Attributes::default() };
+                let marker = Object { is_delete_marker: true, attributes, ..Object::default() };
+                return add_version(index, at, marker, &Condition::default());
+            }
+            let Some(object) = found else { return Ok(Reply::Done) };
+            if object.is_locked(now_ms(), bypass_governance) {
+                return Err(Error::Locked);
+            }
+            remove_version(index, at.bucket, &at.key, &object)?;
+            Ok(described(object))
+        }
+        KeyRequest::Update { sequence, revision, attributes } => {
+            let key = keys::entry(VERSIONS, at.bucket, &at.key, sequence);
+            let old = index.get::<Object>(&key)?.filter(|it| it.revision == revision).ok_or(Error::Conflict)?;
+            index.put(key, &Object { revision: revision.wrapping_add(1), attributes: *attributes, ..old });
+            Ok(Reply::Done)
+        }
+        KeyRequest::CreateUpload { mut object } => {
+            check_open(index, at)?;
+            (object.sequence, object.modified_ms) = (next_sequence(index)?, now_ms());
+            index.put(keys::entry(UPLOADS, at.bucket, &at.key, object.sequence), &object);
+            Ok(described(*object))
+        }
+        KeyRequest::GetUpload { upload, with_parts } => {
+            let (_, object) = upload_of(index, at, upload)?;
+            let parts = if with_parts { parts_of(index, object.body)? } else { Vec::new() };
+            Ok(Reply::Object(Box::new(object), parts, None))
+        }
+        KeyRequest::PutPart { upload, part } => {
+            let body = upload_of(index, at, upload)?.1.body;
+            if let Some(old) = index.get::<Part>(&keys::part(body, part.number))? {
+                remove_part(index, at.bucket, body, &old)?;
+            }
+            blobs::claim(index, Blob { body, nonce: part.nonce }, part.size)?;
+            account(index, at.bucket, 0, part.size.cast_signed())?;
+            index.put(keys::part(body, part.number), &Part { modified_ms: now_ms(), ..part });
+            Ok(Reply::Done)
+        }
+        KeyRequest::Complete { upload, parts, etag, checksum, condition } => {
+            let (key, object) = upload_of(index, at, upload)?;
+            let count = parts.len() as u32;
+            let size = select_parts(index, at.bucket, object.body, parts)?;
+            index.delete(key);
+            account(index, at.bucket, 1, 0)?;
+            add_version(index, at, Object { size, etag, checksum, parts: count, upload, ..object }, &condition)
+        }
+        KeyRequest::Abort { upload } => {
+            let (key, object) = upload_of(index, at, upload)?;
+            index.delete(key);
+            remove_parts(index, at.bucket, object.body).map(|()| Reply::Done)
+        }
+    }
+}
+
+pub fn close(index: &mut Index, bucket: u64, epoch: u64) -> Result<(), Error> {
+    if !index.first::<Object>(&keys::numbered(VERSIONS, bucket), 1)?.is_empty() {
+        return Err(Error::BucketNotEmpty);
+    }
+    let closed = index.get::<u64>(&keys::closed(bucket))?.unwrap_or(0);
+    index.put(keys::closed(bucket), &closed.max(epoch));
+    Ok(())
+}
+
+/// Closes a deleted bucket for good and removes some of its content. Returns true when nothing is left.
+pub fn purge(index: &mut Index, bucket: u64) -> Result<bool, Error> {
+    index.put(keys::closed(bucket), &u64::MAX);
+    let versions = index.first::<Object>(&keys::numbered(VERSIONS, bucket), PURGED_MAX)?;
+    let uploads = index.first::<Object>(&keys::numbered(UPLOADS, bucket), PURGED_MAX)?;
+    if versions.is_empty() && uploads.is_empty() {
+        index.delete(keys::numbered(keys::USAGE, bucket));
+        return Ok(true);
+    }
+    for (key, object) in versions {
+        remove_version(index, bucket, &keys::key_of(&key)?, &object)?;
+    }
+    for (key, upload) in uploads {
+        index.delete(key);
+        remove_parts(index, bucket, upload.body)?;
+    }
+    Ok(false)
+}
