@@ -132,6 +132,9 @@ pub enum Verb {
     /// Commands for NVMe/TCP subsystems.
     #[command(flatten)]
     Nvme(verbs::nvme::NvmeCommand),
+    /// Serves S3 object storage, and manages its users and buckets.
+    #[command(subcommand)]
+    S3(verbs::s3::S3Command),
     /// Benchmarks a volume and compares it with the raw disk and the loopback network.
     Bench(bench::BenchArgs),
     /// Runs the simulator.
@@ -211,6 +214,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Diagnose(command) => verbs::diagnose::run(&context, command)?,
         Verb::Iscsi(command) => verbs::iscsi::run(&context, command)?,
         Verb::Nvme(command) => verbs::nvme::run(&context, command)?,
+        Verb::S3(command) => verbs::s3::run(&context, command)?,
         Verb::Bench(args) => bench::run(&context, args)?,
         Verb::Completions(args) => verbs::manual::completions(args),
         Verb::ManPages(args) => verbs::manual::man_pages(args)?,

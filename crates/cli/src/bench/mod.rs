@@ -13,6 +13,7 @@ pub mod load;
 mod management;
 mod recovery;
 pub mod report;
+mod s3;
 mod snapshots;
 mod suite;
 mod targets;
@@ -70,7 +71,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management` or `targets` (always in a temporary one).
+    /// `management`, `targets` or `s3` (always in a temporary one). `s3` needs `minio` on the PATH.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -136,10 +137,11 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
+            "s3" => s3::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
             "targets" => targets::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management or targets"))),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management, targets or s3"))),
         };
     }
     let shape = args.shape()?;

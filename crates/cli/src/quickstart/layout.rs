@@ -4,6 +4,7 @@
 //! DIR/quickstart.json   name and ports; written when the cluster is complete, and anew from the servers if it is lost
 //! DIR/etc/              what is /etc/cairn on a real node: bs.list, key, host_id (CAIRN_CONFIG_DIR)
 //! DIR/etc/api-token     an admin token of the REST API
+//! DIR/etc/s3            the address and keys of the S3 gateway
 //! DIR/mds1..3  DIR/cs1..4   repositories
 //! DIR/mnt  DIR/nbd.sock     mount point and socket
 //! DIR/log/              output of the daemons

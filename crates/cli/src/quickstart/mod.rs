@@ -9,6 +9,7 @@
 mod api;
 mod children;
 mod layout;
+mod s3;
 mod startup;
 mod targets;
 
@@ -43,7 +44,7 @@ pub struct QuickstartArgs {
     /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
-    /// Uses the first eleven free ports from this one up. Default: random ports from 15000 up.
+    /// Uses the first twelve free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Does not mount the file system.
@@ -102,6 +103,9 @@ fn start_and_serve(
     let targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
     let mounted = start_front_ends(layout, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
+    if api.is_some() {
+        s3::start(layout, context, children)?;
+    }
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
@@ -189,6 +193,7 @@ fn run_command(
         // Inherited values would lead to another cluster.
         None => command.env_remove("CAIRN_API").env_remove("CAIRN_API_TOKEN"),
     };
+    s3::set_variables(layout, &mut command);
     let mut running = match command.spawn() {
         Ok(running) => running,
         Err(error) => {

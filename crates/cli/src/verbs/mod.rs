@@ -26,6 +26,7 @@ pub mod placement;
 mod preflight;
 pub mod recover;
 pub mod removal;
+pub mod s3;
 pub mod sim;
 pub mod snapshot;
 mod stat;

@@ -66,6 +66,11 @@ impl Tls {
             builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?;
         Ok(Self(Arc::new(config).into()))
     }
+
+    /// The acceptor, for another HTTPS server.
+    pub fn into_acceptor(self) -> tokio_rustls::TlsAcceptor {
+        self.0
+    }
 }
 
 fn read_pem<T>(

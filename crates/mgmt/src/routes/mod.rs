@@ -8,6 +8,7 @@ pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
 pub(crate) mod nvme;
+mod s3;
 mod servers;
 mod session;
 mod snapshots;
@@ -47,6 +48,7 @@ fn api() -> OpenApiRouter<App> {
         alerts::routes(),
         iscsi::routes(),
         nvme::routes(),
+        s3::routes(),
     ];
     OpenApiRouter::new().nest(BASE, areas.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge))
 }

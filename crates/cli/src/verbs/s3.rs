@@ -1,0 +1,343 @@
+//! `cairn s3`: the users, keys and buckets of the object store.
+
+mod serve;
+
+use super::manage::access::audited;
+use crate::context::Context;
+use crate::exit::usage;
+use crate::units::format_time;
+use anyhow::{Result, bail};
+use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
+use cairn_objects::catalog::{Catalog, Key, Quota};
+use cairn_objects::model::Versioning;
+use cairn_service::Handle;
+use cairn_types::text::escape;
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+/// Commands for S3 object storage.
+#[derive(Subcommand, Debug)]
+pub enum S3Command {
+    /// Runs a gateway. Any number may run, and each serves all buckets.
+    Serve(serve::ServeArgs),
+    /// Shows the gateways, their shards and the sums of the store.
+    Status,
+    /// Manages S3 users.
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Manages the access keys of S3 users.
+    #[command(subcommand)]
+    Key(KeyCommand),
+    /// Manages buckets. Users create them through S3.
+    #[command(subcommand)]
+    Bucket(BucketCommand),
+}
+
+/// Limits of a user or bucket.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct QuotaArgs {
+    /// Most bytes, such as 100G; 0 removes the limit.
+    #[arg(long, value_name = "SIZE", value_parser = crate::size)]
+    max_size: Option<u64>,
+    /// Most objects; 0 removes the limit.
+    #[arg(long, value_name = "COUNT")]
+    max_objects: Option<u64>,
+}
+
+impl From<QuotaArgs> for QuotaChange {
+    fn from(args: QuotaArgs) -> Self {
+        Self { bytes: args.max_size, objects: args.max_objects }
+    }
+}
+
+/// Names a user.
+#[derive(Args, Debug)]
+pub struct UserName {
+    /// The name of the user.
+    user: String,
+}
+
+/// Commands for S3 users.
+#[derive(Subcommand, Debug)]
+pub enum UserCommand {
+    /// Creates a user and prints a key pair. The secret key is not shown again.
+    Create {
+        /// The name of the user.
+        user: String,
+        /// An email address by which access control lists can name the user.
+        #[arg(long)]
+        email: Option<String>,
+        #[command(flatten)]
+        quota: QuotaArgs,
+    },
+    /// Lists the users with their usage.
+    List,
+    /// Shows a user with keys, buckets and usage.
+    Info(UserName),
+    /// Sets the limits for the sum of a user's buckets.
+    SetQuota {
+        /// The name of the user.
+        user: String,
+        #[command(flatten)]
+        quota: QuotaArgs,
+    },
+    /// Refuses the user's keys from now on. The buckets stay.
+    Disable(UserName),
+    /// Accepts the keys of a disabled user again.
+    Enable(UserName),
+    /// Deletes a user who owns no bucket.
+    Delete(UserName),
+}
+
+/// Commands for access keys.
+#[derive(Subcommand, Debug)]
+pub enum KeyCommand {
+    /// Gives a user a second key pair and prints it.
+    Create(UserName),
+    /// Revokes a key pair.
+    Revoke {
+        /// The access key.
+        access_key: String,
+    },
+}
+
+/// Commands for buckets.
+#[derive(Subcommand, Debug)]
+pub enum BucketCommand {
+    /// Lists the buckets with their usage.
+    List {
+        /// Only those of this user.
+        #[arg(long, value_name = "USER")]
+        owner: Option<String>,
+    },
+    /// Shows a bucket.
+    Info {
+        /// The name of the bucket.
+        bucket: String,
+    },
+    /// Gives a bucket and the objects of its owner to another user.
+    SetOwner {
+        /// The name of the bucket.
+        bucket: String,
+        /// The name of the new owner.
+        user: String,
+    },
+    /// Sets the limits of a bucket.
+    SetQuota {
+        /// The name of the bucket.
+        bucket: String,
+        #[command(flatten)]
+        quota: QuotaArgs,
+    },
+    /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
+    Delete {
+        /// The name of the bucket.
+        bucket: String,
+        /// Does not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// Runs `work` on the catalog. What it changes is recorded in the event log as `command`.
+pub fn with_catalog<T>(
+    context: &Context,
+    command: &str,
+    work: impl AsyncFnOnce(&Catalog) -> Result<T, cairn_service::Error>,
+) -> Result<T> {
+    context.with_cluster(async |client, cluster| {
+        let catalog = Catalog::new(Handle::attach(client, cluster)).audited(audited(command));
+        work(&catalog).await.map_err(|error| error.mds().cloned().map_or_else(|| error.into(), anyhow::Error::from))
+    })
+}
+
+fn show<T: Serialize>(context: &Context, value: T, as_text: impl FnOnce(T)) -> Result<()> {
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&value)?);
+    } else {
+        as_text(value);
+    }
+    Ok(())
+}
+
+/// Runs one of them.
+pub fn run(context: &Context, command: &S3Command) -> Result<()> {
+    match command {
+        S3Command::Serve(args) => serve::run(context, args),
+        S3Command::Status => show(context, with_catalog(context, "", async |it| it.status().await)?, print_status),
+        S3Command::User(command) => user(context, command),
+        S3Command::Key(KeyCommand::Create(UserName { user })) => {
+            let key = with_catalog(context, &format!("s3 key create {user}"), async |it| it.create_key(user).await)?;
+            show(context, key, print_credentials)
+        }
+        S3Command::Key(KeyCommand::Revoke { access_key }) => {
+            with_catalog(context, &format!("s3 key revoke {access_key}"), async |it| it.revoke_key(access_key).await)
+        }
+        S3Command::Bucket(command) => bucket(context, command),
+    }
+}
+
+fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
+    quota.max_size.or(quota.max_objects).map(|_| quota.into()).ok_or_else(|| usage("give --max-size or --max-objects"))
+}
+
+fn user(context: &Context, command: &UserCommand) -> Result<()> {
+    let update = |verb: &str, user: &str, disabled, quota| {
+        with_catalog(context, &format!("s3 user {verb} {user}"), async |it| it.update_user(user, disabled, quota).await)
+    };
+    match command {
+        UserCommand::Create { user, email, quota } => {
+            let create =
+                async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), Key::random()).await;
+            show(context, with_catalog(context, &format!("s3 user create {user}"), create)?, print_credentials)
+        }
+        UserCommand::List => show(context, with_catalog(context, "", async |it| it.list_users().await)?, print_users),
+        UserCommand::Info(UserName { user }) => {
+            show(context, with_catalog(context, "", async |it| it.user_info(user).await)?, print_user)
+        }
+        UserCommand::SetQuota { user, quota } => update("set-quota", user, None, checked(*quota)?),
+        UserCommand::Disable(UserName { user }) => update("disable", user, Some(true), QuotaChange::default()),
+        UserCommand::Enable(UserName { user }) => update("enable", user, Some(false), QuotaChange::default()),
+        UserCommand::Delete(UserName { user }) => {
+            with_catalog(context, &format!("s3 user delete {user}"), async |it| it.delete_user(user).await)
+        }
+    }
+}
+
+fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
+    let info = |bucket: &str| with_catalog(context, "", async |it| it.bucket_info(bucket).await);
+    match command {
+        BucketCommand::List { owner } => {
+            show(context, with_catalog(context, "", async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets)
+        }
+        BucketCommand::Info { bucket } => show(context, info(bucket)?, print_bucket),
+        BucketCommand::SetOwner { bucket, user } => {
+            let give = async |it: &Catalog| it.configure_bucket(bucket, Some(user), QuotaChange::default()).await;
+            with_catalog(context, &format!("s3 bucket set-owner {bucket} {user}"), give)
+        }
+        BucketCommand::SetQuota { bucket, quota } => {
+            let quota = checked(*quota)?;
+            let limit = async |it: &Catalog| it.configure_bucket(bucket, None, quota).await;
+            with_catalog(context, &format!("s3 bucket set-quota {bucket}"), limit)
+        }
+        BucketCommand::Delete { bucket, yes } => {
+            let BucketInfo { usage: used, owner, .. } = info(bucket)?;
+            let question = format!(
+                "Delete bucket {bucket} of {owner} with its {} objects ({})?",
+                used.objects,
+                size_text(used.bytes)
+            );
+            match if *yes { Some(true) } else { crate::confirm::ask(&question)? } {
+                Some(true) => {}
+                Some(false) => bail!("nothing was deleted"),
+                None => return Err(usage(format!("this deletes all objects of {bucket}; confirm with --yes"))),
+            }
+            with_catalog(context, &format!("s3 bucket delete {bucket}"), async |it| it.delete_bucket(bucket).await)
+        }
+    }
+}
+
+fn quota_text(quota: Quota) -> String {
+    let limits = [quota.bytes.map(size_text), quota.objects.map(|count| format!("{count} objects"))];
+    list_text(limits.into_iter().flatten())
+}
+
+fn list_text(items: impl IntoIterator<Item = String>) -> String {
+    items.into_iter().reduce(|all, item| format!("{all}, {item}")).unwrap_or_else(|| "-".to_owned())
+}
+
+fn size_text(bytes: u64) -> String {
+    cairn_types::format_size(bytes).to_string()
+}
+
+fn time_text(seconds: u64) -> String {
+    format_time(seconds * 1_000_000_000)
+}
+
+fn versioning_text(versioning: Versioning) -> String {
+    format!("{versioning:?}").to_lowercase()
+}
+
+fn state_text(user: &UserInfo) -> &'static str {
+    if user.disabled { "disabled" } else { "enabled" }
+}
+
+fn print_fields<const N: usize>(fields: [(&str, String); N]) {
+    fields.iter().for_each(|(name, value)| println!("{name:<11} {value}"));
+}
+
+fn print_credentials(Credentials { user, user_id, access_key, secret_key }: Credentials) {
+    print_fields([("user", user), ("id", user_id), ("access key", access_key), ("secret key", secret_key)]);
+}
+
+fn print_users(users: Vec<UserInfo>) {
+    println!("{:<24} {:<8} {:>4} {:>7} {:>10} {:>10}  QUOTA", "NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE");
+    for user in users {
+        let (state, keys, buckets) = (state_text(&user), user.keys.len(), user.buckets.len());
+        let (objects, size, quota) = (user.usage.objects, size_text(user.usage.bytes), quota_text(user.quota));
+        println!("{:<24} {state:<8} {keys:>4} {buckets:>7} {objects:>10} {size:>10}  {quota}", user.name);
+    }
+}
+
+fn print_user(user: UserInfo) {
+    print_fields([
+        ("name", user.name.clone()),
+        ("id", user.id.clone()),
+        ("state", state_text(&user).to_owned()),
+        ("email", list_text(user.email)),
+        ("created", time_text(user.created)),
+        (
+            "keys",
+            list_text(user.keys.iter().map(|key| format!("{} (since {})", key.access_key, time_text(key.created)))),
+        ),
+        ("buckets", list_text(user.buckets)),
+        ("objects", user.usage.objects.to_string()),
+        ("size", size_text(user.usage.bytes)),
+        ("quota", quota_text(user.quota)),
+    ]);
+}
+
+fn print_buckets(buckets: Vec<BucketInfo>) {
+    println!("{:<32} {:<16} {:<10} {:>10} {:>10}  QUOTA", "NAME", "OWNER", "VERSIONING", "OBJECTS", "SIZE");
+    for BucketInfo { name, owner, versioning, usage, quota, .. } in buckets {
+        let (versioning, size, quota) = (versioning_text(versioning), size_text(usage.bytes), quota_text(quota));
+        println!("{name:<32} {owner:<16} {versioning:<10} {:>10} {size:>10}  {quota}", usage.objects);
+    }
+}
+
+fn print_bucket(bucket: BucketInfo) {
+    print_fields([
+        ("name", bucket.name),
+        ("owner", bucket.owner),
+        ("created", time_text(bucket.created)),
+        ("versioning", versioning_text(bucket.versioning)),
+        ("grants", list_text(bucket.grants)),
+        ("configured", list_text(bucket.configured)),
+        ("objects", bucket.usage.objects.to_string()),
+        ("size", size_text(bucket.usage.bytes)),
+        ("quota", quota_text(bucket.quota)),
+    ]);
+}
+
+fn print_status(status: Status) {
+    let shards = match status.shards {
+        0 => "none yet; the first bucket creates them".to_owned(),
+        all => format!("{} of {all} served", status.shards_served),
+    };
+    print_fields([
+        ("shards", shards),
+        ("users", status.users.to_string()),
+        ("buckets", status.buckets.to_string()),
+        ("objects", status.usage.objects.to_string()),
+        ("size", size_text(status.usage.bytes)),
+    ]);
+    println!();
+    if status.gateways.is_empty() {
+        return println!("No gateway is running; start one with `cairn s3 serve`.");
+    }
+    println!("{:<32} {:<24} SHARDS", "GATEWAY", "HOST");
+    for gateway in status.gateways {
+        let shards = list_text(gateway.shards.iter().map(u16::to_string));
+        println!("{:<32} {:<24} {shards}", gateway.endpoint, escape(&gateway.host));
+    }
+}

@@ -1,0 +1,155 @@
+//! The users, keys and buckets of S3 object storage. Only admins change them: a key gives access to data.
+
+use crate::prelude::*;
+use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
+use cairn_objects::catalog::{Catalog, Key};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(get_s3_status))
+        .routes(routes!(list_s3_users, create_s3_user))
+        .routes(routes!(get_s3_user, update_s3_user, delete_s3_user))
+        .routes(routes!(create_s3_key))
+        .routes(routes!(revoke_s3_key))
+        .routes(routes!(list_s3_buckets))
+        .routes(routes!(get_s3_bucket, update_s3_bucket, delete_s3_bucket))
+}
+
+fn catalog(app: &App) -> Catalog {
+    Catalog::new(app.handle.clone())
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewS3User {
+    /// ASCII letters, digits and `+=.@_-`.
+    #[schema(example = "backup")]
+    name: String,
+    /// An address by which access control lists can name the user.
+    email: Option<String>,
+    /// Most bytes in all buckets of the user.
+    max_bytes: Option<u64>,
+    /// Most objects in all buckets of the user.
+    max_objects: Option<u64>,
+}
+
+/// Absent fields stay as they are, and zero removes a limit.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct S3UserUpdate {
+    disabled: Option<bool>,
+    max_bytes: Option<u64>,
+    max_objects: Option<u64>,
+}
+
+/// Absent fields stay as they are, and zero removes a limit.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct S3BucketUpdate {
+    /// The name of the new owner.
+    owner: Option<String>,
+    max_bytes: Option<u64>,
+    max_objects: Option<u64>,
+}
+
+/// Shows the S3 gateways and the sums of the store.
+#[utoipa::path(get, path = "/s3", tag = "s3", responses((status = 200, body = Status)))]
+async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
+    Ok(Json(catalog(&app).status().await?))
+}
+
+/// Lists the S3 users.
+#[utoipa::path(get, path = "/s3/users", tag = "s3", params(PageQuery),
+    responses((status = 200, body = Page<UserInfo>)))]
+async fn list_s3_users(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<UserInfo>>> {
+    page.of(catalog(&app).list_users().await?, |user| user.name.clone()).map(Json)
+}
+
+/// Creates an S3 user with a key pair. The secret key is not shown again.
+#[utoipa::path(post, path = "/s3/users", tag = "s3", request_body = NewS3User,
+    responses((status = 201, body = Credentials)))]
+async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiResult<(StatusCode, Json<Credentials>)> {
+    let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
+    let created = catalog(&app).create_user(&new.name, new.email.as_deref(), quota, Key::random()).await?;
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Shows one S3 user.
+#[utoipa::path(get, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
+    responses((status = 200, body = UserInfo)))]
+async fn get_s3_user(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<UserInfo>> {
+    Ok(Json(catalog(&app).user_info(&name).await?))
+}
+
+/// Disables or enables an S3 user, or changes the user's quota.
+#[utoipa::path(patch, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
+    request_body = S3UserUpdate, responses((status = 200, body = UserInfo)))]
+async fn update_s3_user(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<S3UserUpdate>,
+) -> ApiResult<Json<UserInfo>> {
+    let catalog = catalog(&app);
+    catalog.update_user(&name, new.disabled, QuotaChange { bytes: new.max_bytes, objects: new.max_objects }).await?;
+    Ok(Json(catalog.user_info(&name).await?))
+}
+
+/// Deletes an S3 user who owns no bucket.
+#[utoipa::path(delete, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn delete_s3_user(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    catalog(&app).delete_user(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Gives an S3 user a second key pair. The secret key is not shown again.
+#[utoipa::path(post, path = "/s3/users/{name}/keys", tag = "s3", params(("name" = String, Path)),
+    responses((status = 201, body = Credentials)))]
+async fn create_s3_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<(StatusCode, Json<Credentials>)> {
+    Ok((StatusCode::CREATED, Json(catalog(&app).create_key(&name).await?)))
+}
+
+/// Revokes a key pair.
+#[utoipa::path(delete, path = "/s3/keys/{access_key}", tag = "s3", params(("access_key" = String, Path)),
+    responses((status = 204)))]
+async fn revoke_s3_key(_: Admin, app: App, Path(access_key): Path<String>) -> ApiResult<StatusCode> {
+    catalog(&app).revoke_key(&access_key).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the buckets.
+#[utoipa::path(get, path = "/s3/buckets", tag = "s3", params(PageQuery),
+    responses((status = 200, body = Page<BucketInfo>)))]
+async fn list_s3_buckets(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<BucketInfo>>> {
+    page.of(catalog(&app).list_buckets(None).await?, |bucket| bucket.name.clone()).map(Json)
+}
+
+/// Shows one bucket.
+#[utoipa::path(get, path = "/s3/buckets/{name}", tag = "s3", params(("name" = String, Path)),
+    responses((status = 200, body = BucketInfo)))]
+async fn get_s3_bucket(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<BucketInfo>> {
+    Ok(Json(catalog(&app).bucket_info(&name).await?))
+}
+
+/// Gives a bucket to another user, or changes its quota.
+#[utoipa::path(patch, path = "/s3/buckets/{name}", tag = "s3", params(("name" = String, Path)),
+    request_body = S3BucketUpdate, responses((status = 200, body = BucketInfo)))]
+async fn update_s3_bucket(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<S3BucketUpdate>,
+) -> ApiResult<Json<BucketInfo>> {
+    let (catalog, quota) = (catalog(&app), QuotaChange { bytes: new.max_bytes, objects: new.max_objects });
+    catalog.configure_bucket(&name, new.owner.as_deref(), quota).await?;
+    Ok(Json(catalog.bucket_info(&name).await?))
+}
+
+/// Deletes a bucket with all its objects, versions and uploads, including locked ones.
+#[utoipa::path(delete, path = "/s3/buckets/{name}", tag = "s3", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn delete_s3_bucket(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    catalog(&app).delete_bucket(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
