@@ -34,6 +34,7 @@ mod quickstart;
 mod replaced;
 mod resize;
 mod revoked;
+mod s3;
 mod scrub;
 mod services;
 mod simulator;
