@@ -45,10 +45,10 @@ pub fn scratch() -> tempfile::TempDir {
     .expect("make a scratch directory")
 }
 
-/// As [`whole_quickstart`], without the targets and their volumes.
+/// As [`whole_quickstart`], without the targets, their volumes and the S3 gateway.
 pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
     let mut command = whole_quickstart(dir, cs_size);
-    command.arg("--no-targets");
+    command.args(["--no-targets", "--no-s3"]);
     command
 }
 

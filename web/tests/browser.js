@@ -179,6 +179,18 @@ const steps = {
     assert.deepEqual(JSON.parse(await shell(`cairn -o json nvme list ${NQN}`)).hosts, [`${NQN}-host`]);
   },
 
+  async "an S3 user is created, limited, disabled and loses a key"() {
+    await visit(page, "Object storage", "S3 users");
+    await act(page, "Create S3 user", { Name: "archive", "Size limit": "1G" });
+    const key = await page.getByRole("group", { name: "Access key", exact: true }).locator("code").textContent();
+    await cancel(page);
+    await act(page, "Quota of archive", { "Size limit": "", "Object limit": "9" });
+    await act(page, "Disable archive");
+    await act(page, `Revoke ${key}`);
+    const { quota, disabled, keys } = JSON.parse(await shell("cairn -o json s3 user info archive"));
+    assert.deepEqual([quota, disabled, keys], [{ bytes: null, objects: 9 }, true, []]);
+  },
+
   async "a drain shows its dry run first"() {
     await visit(page, "Hosts and disks", /^CS#/);
     const dialog = await open(page, "Drain and remove");
@@ -298,6 +310,9 @@ const PAGES = [
   ["Exports", "web"],
   ["Exports", "NVMe/TCP"],
   ["Exports", "NVMe/TCP", NQN],
+  ["Object storage"],
+  ["Object storage", "Buckets"],
+  ["Object storage", "S3 users"],
   ["Clients"],
   ["Clients", /^CL#/],
   ["Alerts"],

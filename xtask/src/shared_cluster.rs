@@ -24,7 +24,7 @@ impl SharedCluster {
         let first_port = cairn_testkit::reserve_ports(PORT_COUNT).to_string();
         let mut command = Command::new(cairn);
         command
-            .args(["quickstart", "--no-targets", "--cs-size", "768M", "--first-port", &first_port, "--dir"])
+            .args(["quickstart", "--no-targets", "--no-s3", "--cs-size", "768M", "--first-port", &first_port, "--dir"])
             .arg(scratch.join("q"));
         command.env("CAIRN_METRICS_HISTORY", "off");
         command.args(["--", "sh", "-c", "echo ready; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());

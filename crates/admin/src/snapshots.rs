@@ -69,6 +69,7 @@ pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: 
         if info.name == cairn_metrics::HISTORY_VOLUME {
             return Err(crate::Error::Refused("the volume of the metrics history cannot have snapshots".to_owned()));
         }
+        volumes::check_not_of_s3(&info)?;
         ids.push(info.volume);
     }
     Ok(cluster.create_snapshots(&ids, name).await?)

@@ -151,11 +151,25 @@ pub fn check_size(size: u64) -> Result<()> {
     Ok(())
 }
 
+/// The start of the names of the volumes that hold S3 objects.
+const S3_PREFIX: &str = ".cairn-s3-";
+
+/// Refuses a volume whose deletion, renaming, shrinking or rollback would lose S3 objects.
+pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
+    if info.name.starts_with(S3_PREFIX) {
+        return Err(Error::Refused(format!("volume {} holds S3 objects; only the S3 gateways change it", info.name)));
+    }
+    Ok(())
+}
+
 /// Whoever owned a volume of this name would own the metrics history.
 fn check_not_reserved(name: Option<&str>) -> Result<()> {
     match name {
         Some(name @ cairn_metrics::HISTORY_VOLUME) => {
             Err(Error::Invalid(format!("the name `{name}` is reserved for the metrics history")))
+        }
+        Some(name) if name.starts_with(S3_PREFIX) => {
+            Err(Error::Invalid(format!("names that start with `{S3_PREFIX}` are reserved for S3 object storage")))
         }
         _ => Ok(()),
     }
@@ -220,6 +234,7 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
 /// Renames a volume.
 pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result<()> {
     check_not_reserved(Some(&name))?;
+    check_not_of_s3(&cluster.volume(&volume.0.to_string()).await?)?;
     cluster.call(MdsRequest::VolumeRename { volume, name }).await?;
     Ok(())
 }
@@ -265,6 +280,7 @@ pub async fn shrink(
     size: u64,
 ) -> Result<Option<String>> {
     check_size(size)?;
+    check_not_of_s3(info)?;
     // A confirmation and the wait for the lease can take long.
     if open.size() != info.size || size >= info.size {
         let (name, now) = (&info.name, format_size(open.size()));
@@ -291,6 +307,7 @@ pub async fn plan_delete(
     with_snapshots: bool,
     option: &str,
 ) -> Result<Vec<SnapshotInfo>> {
+    check_not_of_s3(info)?;
     let snapshots = cluster.snapshots(Some(info.volume)).await?;
     if !snapshots.is_empty() && !with_snapshots {
         let (name, count) = (&info.name, snapshots.len());

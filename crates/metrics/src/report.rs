@@ -37,6 +37,8 @@ pub enum Source {
     Mds(MdsId),
     /// A client; its figures are those of its users' operations.
     Client(ClientId),
+    /// The S3 gateway that is this client; its figures are those of its HTTP requests.
+    S3(ClientId),
 }
 
 impl fmt::Display for Source {
@@ -45,6 +47,7 @@ impl fmt::Display for Source {
             Self::Cs(cs) => write!(f, "cs/{}", cs.0),
             Self::Mds(mds) => write!(f, "mds/{}", mds.0),
             Self::Client(client) => write!(f, "client/{}", client.0),
+            Self::S3(client) => write!(f, "s3/{}", client.0),
         }
     }
 }
@@ -56,6 +59,7 @@ impl Source {
             ("cs", id) => Some(Self::Cs(CsId(id.parse().ok()?))),
             ("mds", id) => Some(Self::Mds(MdsId(id.parse().ok()?))),
             ("client", id) => Some(Self::Client(ClientId(id.parse().ok()?))),
+            ("s3", id) => Some(Self::S3(ClientId(id.parse().ok()?))),
             _ => None,
         }
     }

@@ -94,7 +94,8 @@ impl BodyWriter {
             self.wait(WINDOW - 1).await?;
             let Hold(objects, (shard, _)) = &self.body.hold;
             let call = Call { shard: *shard, request: Request::Append, piece: Some(piece) };
-            self.in_flight.push_back(Box::pin(objects.send(call, data)));
+            let permit = objects.admit(&data).await;
+            self.in_flight.push_back(Box::pin(objects.send_with(call, data, permit)));
         }
         Ok(())
     }

@@ -23,6 +23,8 @@ use tokio::time::Instant;
 pub const SHARDS_MAX: u16 = 128;
 /// Most buckets of one user.
 pub const BUCKETS_MAX: usize = 1000;
+/// The start of the names of the store's volumes. `cairn-admin` protects volumes with such a name.
+pub(crate) const VOLUME_PREFIX: &str = ".cairn-s3-";
 pub(crate) const LAYOUT: &str = "s3/layout";
 pub(crate) const GATEWAYS: &str = "s3/gateways/";
 pub(crate) const USERS: &str = "s3/users/";
@@ -274,6 +276,11 @@ impl Catalog {
         }
     }
 
+    /// The client through which it reaches the cluster.
+    pub fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
     /// Records the events of `audit` together with each change by an operator.
     pub fn audited(self, audit: Batch) -> Self {
         Self { audit, ..self }
@@ -334,7 +341,8 @@ impl Catalog {
             let mut layout = Layout { id, indexes: Vec::new(), template };
             let outcome = async {
                 for shard in 0..shards {
-                    let (name, template) = (format!("s3-{}-{shard}-index", layout.id), layout.template.clone());
+                    let (name, template) =
+                        (format!("{VOLUME_PREFIX}{}-{shard}-index", layout.id), layout.template.clone());
                     layout.indexes.push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template).await?);
                 }
                 store.commit(Batch::new().expect(LAYOUT, 0).put(LAYOUT, &layout)).await

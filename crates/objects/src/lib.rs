@@ -16,7 +16,8 @@ mod listing;
 pub mod model;
 mod node;
 mod objects;
-mod protocol;
+#[doc(hidden)] // Public for the schema lock and a fuzz target.
+pub mod protocol;
 mod shard;
 
 pub use body::{Body, BodyWriter};

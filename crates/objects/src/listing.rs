@@ -13,6 +13,7 @@ const EXAMINED_MAX: usize = 4096;
 
 /// What is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Kind")]
 pub enum Kind {
     /// The latest version of each key, unless that is a delete marker.
     Latest,
@@ -30,6 +31,7 @@ impl Kind {
 
 /// An entry of a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Entry")]
 pub struct Entry {
     /// The key, or a common prefix.
     pub key: String,

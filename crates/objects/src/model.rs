@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Whether a bucket keeps old versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename = "S3Versioning", rename_all = "snake_case")]
 #[schema(as = S3Versioning)]
 pub enum Versioning {
     #[default]
@@ -18,7 +18,7 @@ pub enum Versioning {
 
 /// Who owns an object or is given a permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename = "S3Grantee", rename_all = "snake_case")]
 pub enum Grantee {
     /// Whoever owns the bucket now, so that its objects follow a change of its owner.
     #[default]
@@ -32,7 +32,7 @@ pub enum Grantee {
 
 /// A permission of an access control list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename = "S3Permission", rename_all = "snake_case")]
 pub enum Permission {
     Read,
     Write,
@@ -43,6 +43,7 @@ pub enum Permission {
 
 /// An entry of an access control list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Grant")]
 pub struct Grant {
     pub grantee: Grantee,
     pub permission: Permission,
@@ -50,6 +51,7 @@ pub struct Grant {
 
 /// An algorithm of the `x-amz-checksum-*` headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Algorithm")]
 pub enum Algorithm {
     Crc32,
     Crc32c,
@@ -60,6 +62,7 @@ pub enum Algorithm {
 
 /// A checksum that a client asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Checksum")]
 pub struct Checksum {
     pub algorithm: Algorithm,
     /// It covers the checksums of the parts, not the bytes.
@@ -70,6 +73,7 @@ pub struct Checksum {
 
 /// Protection of a version until some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Retention")]
 pub struct Retention {
     /// Compliance mode, which nobody can bypass; otherwise governance mode.
     pub is_compliance: bool,
@@ -78,6 +82,7 @@ pub struct Retention {
 
 /// The properties of a version that are not derived from its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Attributes")]
 pub struct Attributes {
     pub owner: Grantee,
     pub grants: Vec<Grant>,
@@ -90,6 +95,7 @@ pub struct Attributes {
 
 /// A version of an object, a delete marker, or an unfinished multipart upload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Object")]
 pub struct Object {
     /// Assigned by the shard, rising. It is the id of the version or upload.
     pub sequence: u64,
@@ -121,6 +127,7 @@ impl Object {
 
 /// A part of a multipart upload, or of the object that it became.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Part")]
 pub struct Part {
     pub number: u32,
     /// Random; tells uploads of the same part number apart.
@@ -133,6 +140,7 @@ pub struct Part {
 
 /// Selects a version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Which")]
 pub enum Which {
     Latest,
     Null,
@@ -141,6 +149,7 @@ pub enum Which {
 
 /// What must hold for the version that a request replaces or deletes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Condition")]
 pub struct Condition {
     /// It has this ETag; `*` is any.
     pub if_match: Option<String>,
@@ -150,11 +159,14 @@ pub struct Condition {
     pub modified_seconds: Option<u64>,
     /// It has this sequence number and revision.
     pub unchanged: Option<(u64, u32)>,
+    /// It is not the latest version of its key. Only deletions check this.
+    pub is_noncurrent: bool,
 }
 
 /// What a bucket stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = S3Usage)]
+#[serde(rename = "S3Usage")]
 pub struct Usage {
     /// Versions of objects, without delete markers.
     pub objects: u64,

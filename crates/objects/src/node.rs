@@ -112,9 +112,9 @@ impl Node {
         let (sender, mut calls) = mpsc::unbounded_channel::<crate::objects::Job>();
         let router = Rc::clone(&inner);
         spawn_local(async move {
-            while let Some((call, data, reply)) = calls.recv().await {
+            while let Some((call, data, reply, permit)) = calls.recv().await {
                 let router = Rc::clone(&router);
-                spawn_local(async move { drop(reply.send(router.route(call, data).await)) });
+                spawn_local(async move { drop((reply.send(router.route(call, data).await), permit)) });
             }
         });
         let objects = Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), options.shards, options.template);
@@ -211,6 +211,10 @@ impl Inner {
             }
             self.shards.borrow_mut().remove(&number);
             shard.close().await;
+            if self.should_own(number) {
+                // The same failure may follow at once.
+                sleep(CHECK_PERIOD).await;
+            }
         }
     }
 

@@ -2,19 +2,21 @@
 
 use crate::body::{Body, BodyWriter, InUse};
 use crate::catalog::{Bucket, Catalog};
-use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Which};
+use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
 use crate::protocol::{Blob, Call, KeyRequest, Outcome, Piece, Reply, Request, Target};
 use crate::{Error, node, random_u64};
 use bytes::Bytes;
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
 use std::sync::Arc;
-use tokio::sync::{OnceCell, mpsc, oneshot};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// How often a request starts over because a bucket is deleted and written at the same time.
 const ATTEMPTS_MAX: usize = 8;
+/// The sum of the pieces on their way to a shard. They outlive their clients while a shard stalls.
+const SENDING_MAX: usize = 256 << 20;
 
-pub(crate) type Job = (Call, Buf, oneshot::Sender<Outcome>);
+pub(crate) type Job = (Call, Buf, oneshot::Sender<Outcome>, Option<OwnedSemaphorePermit>);
 
 pub(crate) struct Shared {
     calls: mpsc::UnboundedSender<Job>,
@@ -23,6 +25,7 @@ pub(crate) struct Shared {
     /// The number of shards and the template of a new store.
     defaults: (u16, Option<String>),
     shard_count: OnceCell<u16>,
+    sending: Arc<Semaphore>,
     pub in_use: InUse,
 }
 
@@ -58,7 +61,8 @@ impl Objects {
         template: Option<String>,
     ) -> Self {
         let (defaults, shard_count) = ((shards, template), OnceCell::new());
-        Self(Arc::new(Shared { calls, catalog, gateway, defaults, shard_count, in_use: InUse::default() }))
+        let sending = Arc::new(Semaphore::new(SENDING_MAX));
+        Self(Arc::new(Shared { calls, catalog, gateway, defaults, shard_count, sending, in_use: InUse::default() }))
     }
 
     /// Users and buckets.
@@ -96,8 +100,27 @@ impl Objects {
 
     /// Starts a call at once. It runs to its end even if the future is dropped.
     pub(crate) fn send(&self, call: Call, data: Buf) -> impl Future<Output = Outcome> + Send + Sync + use<> {
+        self.send_with(call, data, None)
+    }
+
+    /// Waits until `data` may be sent.
+    pub(crate) async fn admit(&self, data: &Buf) -> Option<OwnedSemaphorePermit> {
+        if data.is_empty() {
+            None
+        } else {
+            Arc::clone(&self.0.sending).acquire_many_owned(data.len() as u32).await.ok()
+        }
+    }
+
+    /// As [`Objects::send`]. The permit is held until the call has ended.
+    pub(crate) fn send_with(
+        &self,
+        call: Call,
+        data: Buf,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> impl Future<Output = Outcome> + Send + Sync + use<> {
         let (sender, reply) = oneshot::channel();
-        let _ = self.0.calls.send((call, data, sender));
+        let _ = self.0.calls.send((call, data, sender, permit));
         async move { reply.await.map_err(|_| Error::Interrupted("the gateway is shutting down".into()))? }
     }
 
@@ -116,7 +139,9 @@ impl Objects {
         let mut at = Target { bucket: bucket.id, epoch: bucket.epoch, versioning: bucket.versioning, key: key.into() };
         for _ in 0..ATTEMPTS_MAX {
             let call = Call { shard, request: Request::Key(at.clone(), request.clone()), piece: piece.clone() };
-            match self.send(call, data.clone().unwrap_or_default()).await {
+            let data = data.clone().unwrap_or_default();
+            let permit = self.admit(&data).await;
+            match self.send_with(call, data, permit).await {
                 Err(Error::BucketClosed) => at.epoch = self.reopen(bucket, at.epoch).await?,
                 outcome => return Ok(outcome?.0),
             }
@@ -219,7 +244,7 @@ impl Objects {
         key: &str,
         upload: u64,
         parts: &[Part],
-        (etag, checksum): (String, Option<Checksum>),
+        (etag, checksum, default_retention): (String, Option<Checksum>, Option<Retention>),
         condition: Condition,
     ) -> Result<Object, Error> {
         if parts.is_empty() {
@@ -227,7 +252,13 @@ impl Objects {
         }
         let parts = parts.iter().map(|part| (part.number, part.nonce)).collect();
         object_of(
-            self.on_key(bucket, key, KeyRequest::Complete { upload, parts, etag, checksum, condition }, None).await?,
+            self.on_key(
+                bucket,
+                key,
+                KeyRequest::Complete { upload, parts, etag, checksum, default_retention, condition },
+                None,
+            )
+            .await?,
         )
     }
 

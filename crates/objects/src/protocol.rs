@@ -1,10 +1,13 @@
 //! Requests to a shard and their replies. They are sent with postcard: structs are frozen, enums grow at the end.
 
 use crate::listing::{Entry, Kind};
-use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Versioning, Which};
+use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Versioning, Which};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc32c;
 use serde::{Deserialize, Serialize};
+
+pub use crate::index::{decode, encode};
+pub use crate::shard::blobs::{Place, SegmentUse, StoredPiece};
 
 /// A body is stored in pieces of this size; only the last one is shorter.
 pub const PIECE_SIZE: usize = 1 << 20;
@@ -18,6 +21,7 @@ pub fn block_sums(data: &[u8]) -> Vec<u32> {
 
 /// The bytes of one PUT or one part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Blob")]
 pub struct Blob {
     /// [`Object::body`].
     pub body: u128,
@@ -27,6 +31,7 @@ pub struct Blob {
 
 /// Describes the data that comes with a call.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Piece")]
 pub struct Piece {
     pub blob: Blob,
     pub number: u32,
@@ -35,6 +40,7 @@ pub struct Piece {
 
 /// A key of a bucket, with what the caller knows about the bucket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Target")]
 pub struct Target {
     pub bucket: u64,
     pub epoch: u64,
@@ -44,6 +50,7 @@ pub struct Target {
 
 /// One step of a listing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Scan")]
 pub struct Scan {
     pub bucket: u64,
     pub kind: Kind,
@@ -56,19 +63,53 @@ pub struct Scan {
 
 /// What is done to one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3KeyRequest")]
 pub enum KeyRequest {
-    Get { which: Which, with_body: bool },
-    Put { object: Box<Object>, condition: Condition },
-    Delete { which: Which, caller: Grantee, condition: Condition, bypass_governance: bool },
-    Update { sequence: u64, revision: u32, attributes: Box<Attributes> },
-    CreateUpload { object: Box<Object> },
-    GetUpload { upload: u64, with_parts: bool },
-    PutPart { upload: u64, part: Part },
-    Complete { upload: u64, parts: Vec<(u32, u64)>, etag: String, checksum: Option<Checksum>, condition: Condition },
-    Abort { upload: u64 },
+    Get {
+        which: Which,
+        with_body: bool,
+    },
+    Put {
+        object: Box<Object>,
+        condition: Condition,
+    },
+    Delete {
+        which: Which,
+        caller: Grantee,
+        condition: Condition,
+        bypass_governance: bool,
+    },
+    Update {
+        sequence: u64,
+        revision: u32,
+        attributes: Box<Attributes>,
+    },
+    CreateUpload {
+        object: Box<Object>,
+    },
+    GetUpload {
+        upload: u64,
+        with_parts: bool,
+    },
+    PutPart {
+        upload: u64,
+        part: Part,
+    },
+    Complete {
+        upload: u64,
+        parts: Vec<(u32, u64)>,
+        etag: String,
+        checksum: Option<Checksum>,
+        default_retention: Option<Retention>,
+        condition: Condition,
+    },
+    Abort {
+        upload: u64,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Request")]
 pub enum Request {
     Key(Target, KeyRequest),
     /// Only stores the piece of the call.
@@ -102,6 +143,7 @@ impl Request {
 
 /// A request to a shard. If there is a piece, it is stored in the same transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Call")]
 pub struct Call {
     pub shard: u16,
     pub request: Request,
@@ -109,6 +151,7 @@ pub struct Call {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Reply")]
 pub enum Reply {
     Done,
     /// An object or upload, its parts if they were asked for, and its body if that is in the index.

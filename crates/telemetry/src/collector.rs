@@ -169,7 +169,10 @@ impl Collector {
         };
         clients.iter().for_each(|client| cluster.add(None, client.second, client.window));
         let (volumes, volume_totals) = self.volumes(now, stat);
-        Snapshot { time, cluster, hosts, disks, clients, mds, volumes, volume_totals }
+        let gateways = stat.clients.iter().filter(|it| self.sources.contains_key(&Source::S3(it.client)));
+        let s3 = gateways
+            .map(|it| self.item(now, Source::S3(it.client), Item::new(Scope::Client, it.client.0, &it.host_name)));
+        Snapshot { time, cluster, hosts, disks, clients, mds, s3: s3.collect(), volumes, volume_totals }
     }
 
     fn item(&self, now: Instant, source: Source, mut item: Item) -> Item {

@@ -105,6 +105,8 @@ pub struct Snapshot {
     pub disks: Vec<Item>,
     pub clients: Vec<Item>,
     pub mds: Vec<Item>,
+    /// The requests of S3 gateways, each with the id of its client and the name of its host.
+    pub s3: Vec<Item>,
     /// The volumes that were used lately, the busiest first. Their names and sizes are for the caller to fill in.
     pub volumes: Vec<Item>,
     /// The busiest first.

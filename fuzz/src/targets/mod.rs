@@ -24,6 +24,9 @@ mod nvme;
 mod raft_log;
 mod raft_message;
 mod repository;
+mod s3_call;
+mod s3_form;
+mod s3_policy;
 mod snapshot_stream;
 mod store_disk;
 mod tls_files;
@@ -44,6 +47,9 @@ pub static TARGETS: &[Target] = &[
     nbd::TARGET,
     nvme::TARGET,
     iscsi::TARGET,
+    s3_form::TARGET,
+    s3_policy::TARGET,
+    s3_call::TARGET,
     store_disk::TARGET,
     cs_tag::TARGET,
     raft_log::TARGET,

@@ -66,19 +66,18 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 }
 
 impl S3 {
-    /// The gateway and user of quickstart.
-    fn of(cluster: &Cluster) -> Self {
-        let text = std::fs::read_to_string(cluster.dir().join("etc/s3")).expect("read the settings");
-        let value = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix)).expect(prefix).to_owned();
-        let signer = Signer { access_key: value("CAIRN_S3_ACCESS_KEY="), secret_key: value("CAIRN_S3_SECRET_KEY=") };
+    /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
+    fn first(cluster: &mut Cluster) -> Self {
         let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANGS));
-        Self { host: value("CAIRN_S3=http://"), signer: Some(signer), agent: config.build().new_agent() }
+        let nobody = Self { host: String::new(), signer: None, agent: config.build().new_agent() };
+        let ann = nobody.with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
+        ann.start(cluster, "s3", &["--shards", "2"])
     }
 
     /// Starts another gateway, which the cluster knows as `label`.
     fn start(&self, cluster: &mut Cluster, label: &str, options: &[&str]) -> Self {
         let host = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
-        cluster.run_by_hand(label, &[&["s3", "serve", "--listen", &host], options].concat());
+        cluster.run_by_hand(label, &[&["s3", "serve", "--listen", &host][..], options].concat());
         let other = Self { host, ..self.clone() };
         poll("the gateway answers", HANGS, || other.try_send("GET", "/", &[], b"").ok());
         other
@@ -154,15 +153,5 @@ impl S3 {
 
 fn s3_volumes(cluster: &Cluster) -> Vec<String> {
     let listed = cluster.cairn(&["volume", "list"]).must_succeed("volume list");
-    listed.split_whitespace().filter(|word| word.starts_with("s3-")).map(str::to_owned).collect()
-}
-
-#[test]
-fn an_unused_store_has_a_gateway_and_no_volume() {
-    let cluster = Cluster::shared();
-    assert_eq!(S3::of(&cluster).get("/").ok().all("DisplayName"), ["quickstart"]);
-    S3::of(&cluster).get("/missing/key").fails(404, "NoSuchBucket");
-    let status = cluster.json(&["s3", "status"]).expect("status");
-    assert_eq!((status["shards"].as_u64(), status["gateways"].as_array().map(Vec::len)), (Some(0), Some(1)));
-    assert_eq!(s3_volumes(&cluster), [""; 0]);
+    listed.split_whitespace().filter(|word| word.starts_with(".cairn-s3-")).map(str::to_owned).collect()
 }

@@ -67,7 +67,8 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
     let dir = raw_dir(args).join(format!("cairn-bench-{}", std::process::id()));
     let mut command = std::process::Command::new(&exe);
     let no_targets = (args.suite.as_deref() != Some("targets")).then_some("--no-targets");
-    command.arg("quickstart").args(no_targets).args(options).arg("--dir").arg(&dir).arg("--").arg(&exe);
+    let no_s3 = (args.suite.as_deref() != Some("s3")).then_some("--no-s3");
+    command.arg("quickstart").args(no_targets).args(no_s3).args(options).arg("--dir").arg(&dir).arg("--").arg(&exe);
     if cluster.json() {
         command.args(["-o", "json"]);
     }

@@ -61,6 +61,9 @@ pub struct State {
     /// Port of the NVMe/TCP target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvme_port: Option<u16>,
+    /// Port of the S3 gateway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3_port: Option<u16>,
 }
 
 /// Where the services listen.
@@ -72,11 +75,13 @@ pub struct ServicePorts {
     pub iscsi: u16,
     /// The NVMe/TCP target.
     pub nvme: u16,
+    /// The S3 gateway.
+    pub s3: u16,
 }
 
 impl State {
     fn ports(&self) -> impl Iterator<Item = u16> {
-        let services = [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port];
+        let services = [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port, self.s3_port];
         self.mds_ports.iter().chain(&self.cs_ports).copied().chain(services.into_iter().flatten())
     }
 
@@ -122,6 +127,7 @@ impl State {
             api_port: None,
             iscsi_port: None,
             nvme_port: None,
+            s3_port: None,
         })
     }
 }
@@ -205,6 +211,7 @@ impl Layout {
             api_port: ports.next(),
             iscsi_port: ports.next(),
             nvme_port: ports.next(),
+            s3_port: ports.next(),
         };
         let layout = Self::new(dir, state);
         let exe = std::env::current_exe()?;
@@ -262,8 +269,8 @@ impl Layout {
             return Ok(*ports);
         }
         let mut state = self.state.clone();
-        let wanted = [&mut state.api_port, &mut state.iscsi_port, &mut state.nvme_port];
-        let mut ports = [0; 3];
+        let wanted = [&mut state.api_port, &mut state.iscsi_port, &mut state.nvme_port, &mut state.s3_port];
+        let mut ports = [0; 4];
         let mut free = Vec::new();
         if wanted.iter().any(|port| port.is_none()) {
             free = free_ports(None)?;
@@ -275,8 +282,8 @@ impl Layout {
         if state.ports().count() != self.state.ports().count() {
             self.write_state(&state)?;
         }
-        let [api, iscsi, nvme] = ports;
-        Ok(*self.service_ports.get_or_init(|| ServicePorts { api, iscsi, nvme }))
+        let [api, iscsi, nvme, s3] = ports;
+        Ok(*self.service_ports.get_or_init(|| ServicePorts { api, iscsi, nvme, s3 }))
     }
 
     /// The file with the token of the API.
@@ -451,7 +458,7 @@ fn part_names() -> impl Iterator<Item = String> {
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
 fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
-    const COUNT: usize = MDS_COUNT + CS_COUNT + 4;
+    const COUNT: usize = MDS_COUNT + CS_COUNT + 5;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
     let candidates: Vec<u16> = match first {
         Some(first) => (first..=u16::MAX).collect(),
@@ -490,6 +497,7 @@ mod tests {
             api_port: None,
             iscsi_port: None,
             nvme_port: None,
+            s3_port: None,
         };
         Layout::new(std::fs::canonicalize(dir).unwrap(), state)
     }

@@ -1,7 +1,7 @@
 //! `cairn quickstart`: a whole cluster on this machine in seconds, made of the daemons an operator starts by hand.
 //!
 //! Three metadata servers, four chunk servers (each its own failure domain), a mount, an NBD export of the volume
-//! `demo`, the management service, and iSCSI and NVMe/TCP targets.
+//! `demo`, the management service, iSCSI and NVMe/TCP targets, and an S3 gateway.
 //!
 //! With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
 //! command's status.
@@ -53,6 +53,9 @@ pub struct QuickstartArgs {
     /// Does not start the iSCSI and NVMe/TCP targets, and does not create their volumes.
     #[arg(long)]
     no_targets: bool,
+    /// Does not start the S3 gateway.
+    #[arg(long)]
+    no_s3: bool,
     /// Runs this command against the cluster, then stops the cluster.
     #[arg(last = true)]
     command: Vec<std::ffi::OsString>,
@@ -100,11 +103,11 @@ fn start_and_serve(
     let api = api::start(layout, context, children)?;
     // A cluster that is too old for the API is too old for the targets.
     let has_targets = api.is_some() && !args.no_targets;
-    let targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
+    let mut targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
     let mounted = start_front_ends(layout, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
-    if api.is_some() {
-        s3::start(layout, context, children)?;
+    if api.is_some() && !args.no_s3 {
+        targets.extend(s3::start(layout, context, children)?);
     }
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
@@ -184,6 +187,9 @@ fn run_command(
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     layout.environment(&mut command)?;
+    for name in s3::VARIABLES {
+        command.env_remove(name);
+    }
     command.env("CAIRN_NBD", nbd_uri(layout)).envs(targets.iter().cloned());
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
@@ -193,7 +199,6 @@ fn run_command(
         // Inherited values would lead to another cluster.
         None => command.env_remove("CAIRN_API").env_remove("CAIRN_API_TOKEN"),
     };
-    s3::set_variables(layout, &mut command);
     let mut running = match command.spawn() {
         Ok(running) => running,
         Err(error) => {
@@ -244,6 +249,9 @@ fn print_welcome(
         lines.push(("cp -r /etc \"$CAIRN_MOUNT/\"".to_owned(), "files, three replicas each"));
     }
     lines.push(("qemu-img info $CAIRN_NBD".to_owned(), "the demo volume over NBD"));
+    if children.list().any(|child| child.label == "s3") {
+        lines.push(("cairn s3 status".to_owned(), "object storage at $CAIRN_S3"));
+    }
     lines.push(("cairn top".to_owned(), "live figures"));
     lines.push(("cairn volume create disk1 10G".to_owned(), "a volume of your own"));
     lines.push(("cairn snapshot create demo first".to_owned(), "a snapshot, while the volume is in use"));

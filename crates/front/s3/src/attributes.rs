@@ -116,7 +116,7 @@ pub fn retention(is_compliance: bool, until: &Timestamp) -> Result<Retention> {
     Ok(Retention { is_compliance, until_ms })
 }
 
-fn default_retention(bucket: &Bucket) -> Result<Option<Retention>> {
+pub fn default_retention(bucket: &Bucket) -> Result<Option<Retention>> {
     let rule = documents::get::<ObjectLockConfiguration>(bucket)?.and_then(|it| it.rule?.default_retention);
     Ok(rule.map(|rule| {
         let days = rule.days.unwrap_or(0) as u64 + rule.years.unwrap_or(0) as u64 * 365;

@@ -52,6 +52,30 @@ pub fn parameter(uri: &Uri, name: &str) -> Option<String> {
     parameters(uri).find(|(it, _)| it == name).map(|(_, value)| value.into_owned())
 }
 
+/// Some clients move the `x-amz-*` headers of a presigned URL into its query, which only Signature V4 covers.
+fn settings_from_query(uri: &Uri, headers: &mut HeaderMap) -> Result {
+    const OF_SIGNATURE: [&str; 7] =
+        ["algorithm", "content-sha256", "credential", "date", "expires", "signature", "signedheaders"];
+    let is_v2 = parameter(uri, "Signature").is_some()
+        || header(headers, "authorization").is_some_and(|value| value.starts_with("AWS "));
+    for (name, value) in parameters(uri) {
+        let name = name.to_ascii_lowercase();
+        let is_setting = name.strip_prefix("x-amz-").is_some_and(|rest| !OF_SIGNATURE.contains(&rest));
+        // The JavaScript SDK adds the CRC of an empty body, because it does not know the real one.
+        if !is_setting || headers.contains_key(&name) || (name == "x-amz-checksum-crc32" && value == "AAAAAA==") {
+            continue;
+        }
+        if is_v2 || name.starts_with("x-amz-copy-source") {
+            return Err(fail!(NotImplemented, "{name} must be a header in this request"));
+        }
+        let (Ok(header), Ok(value)) = (HeaderName::try_from(&name), HeaderValue::from_bytes(value.as_bytes())) else {
+            return Err(fail!(InvalidArgument, "an x-amz- parameter is not valid as a header"));
+        };
+        headers.try_insert(header, value).map_err(|_| fail!(InvalidArgument, "the query has too many parameters"))?;
+    }
+    Ok(())
+}
+
 pub struct Call {
     pub objects: Objects,
     pub view: Arc<View>,
@@ -60,7 +84,9 @@ pub struct Call {
     /// The headers of the request, or the fields of its form.
     pub headers: HeaderMap,
     pub trailers: Option<TrailingHeaders>,
-    pub form: Option<Form>,
+    pub is_form: bool,
+    /// The request adds to an upload whose settings were checked when the same user created it.
+    pub continues_upload: bool,
     pub uri: Uri,
     /// The tags that the request sets, for conditions of the policy.
     pub tags: Vec<(String, String)>,
@@ -78,14 +104,17 @@ impl Call {
         }
         let form = request.extensions.remove::<Form>();
         let mut headers = request.headers;
-        if let Some(form) = &form {
+        let is_form = form.is_some();
+        if let Some(form) = form {
             // Only the fields are covered by the form's policy.
             let kept = ["referer", "user-agent"].map(|name| (name, headers.remove(name)));
-            headers = form.headers.clone();
+            headers = form.into_headers();
             for (name, value) in kept {
                 headers.remove(name);
                 headers.extend(value.map(|value| (HeaderName::from_static(name), value)));
             }
+        } else {
+            settings_from_query(&request.uri, &mut headers)?;
         }
         if let Some(name) = headers.keys().find(|name| UNSUPPORTED.iter().any(|it| name.as_str().starts_with(it))) {
             return Err(fail!(NotImplemented, "the header {name} is not supported"));
@@ -94,10 +123,11 @@ impl Call {
             objects: objects.clone(),
             view,
             user,
-            tags: attributes::requested_tags(&headers, form.is_some())?,
+            tags: attributes::requested_tags(&headers, is_form)?,
             headers,
             trailers: request.trailing_headers,
-            form,
+            is_form,
+            continues_upload: false,
             uri: request.uri,
             reply: HeaderMap::new(),
             peer: request.extensions.get().copied(),
@@ -110,6 +140,21 @@ impl Call {
 
     pub fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
         set(&mut self.reply, name, value);
+    }
+
+    /// `s3s` takes a request for a subresource that it does not know for one on the object or bucket itself. That
+    /// must not overwrite or delete it.
+    pub fn refuse_subresources(&self) -> Result {
+        let is_subresource = |(name, value): &(Cow<'_, str>, Cow<'_, str>)| {
+            let is_header = name.to_ascii_lowercase().starts_with("x-amz-") || name.starts_with("content-");
+            (value.is_empty() && !is_header) || ["uploadId", "partNumber"].contains(&&**name)
+        };
+        match parameters(&self.uri).find(is_subresource) {
+            Some((name, _)) => {
+                Err(fail!(NotImplemented, "this request is not supported with `{}`", name.escape_debug()))
+            }
+            None => Ok(()),
+        }
     }
 
     pub fn signed_in(&self) -> Result<Arc<User>> {
@@ -154,7 +199,6 @@ impl Call {
             "aws:sourceip" => self.peer.map(|peer| peer.ip.to_string()),
             "aws:userid" => self.user.as_ref().map(|user| user.id.clone()),
             "aws:username" => self.user.as_ref().map(|user| user.name.clone()),
-            "s3:versionid" => parameter(&self.uri, "versionId"),
             key if key.starts_with("s3:existingobjecttag/") => tag(&object?.attributes.tags),
             key if key.starts_with("s3:requestobjecttag/") => tag(&self.tags),
             key if key.starts_with("s3:x-amz-") => self.header(&key[3..]).map(str::to_owned),
@@ -178,7 +222,8 @@ impl Call {
             Policy::parse(text).map_err(|error| fail!(InternalError, "the stored policy is unreadable: {error}"))?;
         let resource = key.map_or_else(|| bucket.name.clone(), |key| format!("{}/{key}", bucket.name));
         let value_of = |key: &str| self.condition_value(key, object);
-        Ok(policy.decide(&Question { user: self.user.as_deref(), action, resource: &resource, value_of: &value_of }))
+        let (user, continues_upload) = (self.user.as_deref(), self.continues_upload);
+        Ok(policy.decide(&Question { user, action, resource: &resource, value_of: &value_of, continues_upload }))
     }
 
     /// Refuses what the policy denies, and what neither the policy nor `by_default` allows.

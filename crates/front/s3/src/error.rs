@@ -28,6 +28,14 @@ impl Failure {
         self
     }
 
+    pub fn wrong_sha256() -> Self {
+        Self::custom(
+            StatusCode::BAD_REQUEST,
+            "XAmzContentSHA256Mismatch",
+            "the body does not match x-amz-content-sha256",
+        )
+    }
+
     pub fn denied() -> Self {
         fail!(AccessDenied, "Access Denied")
     }

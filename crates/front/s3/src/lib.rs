@@ -8,16 +8,22 @@ mod error;
 
 mod acl;
 mod attributes;
+mod body;
 mod call;
+mod chunks;
 mod cors;
 mod digests;
 mod documents;
-mod form;
+#[doc(hidden)] // Public for its fuzz target.
+pub mod form;
 mod lifecycle;
+mod metrics;
 mod ops;
-mod policy;
+#[doc(hidden)] // Public for its fuzz target.
+pub mod policy;
 mod server;
 mod service;
+mod signatures;
 pub mod signer;
 
 pub use server::{Options, serve};

@@ -188,7 +188,11 @@ impl Pass<'_> {
         if age == Age::Upload {
             return objects.abort(bucket, key, object.sequence).await;
         }
-        let condition = Condition { unchanged: Some((object.sequence, object.revision)), ..Condition::default() };
+        let condition = Condition {
+            unchanged: Some((object.sequence, object.revision)),
+            is_noncurrent: matches!(age, Age::Noncurrent { .. }),
+            ..Condition::default()
+        };
         let which = if age == Age::Latest { Which::Latest } else { version };
         objects.delete(bucket, key, which, Grantee::BucketOwner, condition, false).await.map(drop)
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 pub const SIZE_MAX: usize = 20 << 10;
 const ARN: &str = "arn:aws:s3:::";
 /// Condition keys, in lower case.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 9] = [
     "aws:referer",
     "aws:securetransport",
     "aws:sourceip",
@@ -19,7 +19,6 @@ const KEYS: [&str; 10] = [
     "s3:delimiter",
     "s3:max-keys",
     "s3:prefix",
-    "s3:versionid",
 ];
 const KEY_PREFIXES: [&str; 3] = ["s3:x-amz-", "s3:existingobjecttag/", "s3:requestobjecttag/"];
 
@@ -125,6 +124,14 @@ pub struct Question<'a> {
     pub resource: &'a str,
     /// The value of a condition key.
     pub value_of: &'a dyn Fn(&str) -> Option<String>,
+    /// Conditions on the settings of a new object were checked when its upload was created.
+    pub continues_upload: bool,
+}
+
+fn is_setting(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    let is_of_request = key.starts_with("s3:x-amz-copy-source") || key == "s3:x-amz-content-sha256";
+    (key.starts_with("s3:x-amz-") && !is_of_request) || key.starts_with("s3:requestobjecttag/")
 }
 
 fn network(text: &str) -> Option<(IpAddr, u32)> {
@@ -223,13 +230,16 @@ impl Statement {
     fn applies(&self, question: &Question<'_>) -> bool {
         let (action, resource) =
             (format!("s3:{}", question.action.to_lowercase()), format!("{ARN}{}", question.resource));
+        let is_met = |name: &str, key: &str, wanted: &OneOrMany<Value>| {
+            if question.continues_upload && is_setting(key) {
+                return self.effect == Effect::Allow;
+            }
+            holds(name, wanted, (question.value_of)(key))
+        };
         selects(&self.principal, &self.not_principal, |it| it.includes(question.user))
             && selects(&self.action, &self.not_action, |it| it.iter().any(|it| matches(&it.to_lowercase(), &action)))
             && selects(&self.resource, &self.not_resource, |it| it.iter().any(|it| matches(it, &resource)))
-            && self
-                .condition
-                .iter()
-                .all(|(name, keys)| keys.iter().all(|(key, wanted)| holds(name, wanted, (question.value_of)(key))))
+            && self.condition.iter().all(|(name, keys)| keys.iter().all(|(key, wanted)| is_met(name, key, wanted)))
     }
 }
 
@@ -276,7 +286,13 @@ mod tests {
         )
         .unwrap();
         let decide = |action, resource, ip: &str| {
-            policy.decide(&Question { user: None, action, resource, value_of: &|_| Some(ip.to_owned()) })
+            policy.decide(&Question {
+                user: None,
+                action,
+                resource,
+                value_of: &|_| Some(ip.to_owned()),
+                continues_upload: false,
+            })
         };
         assert_eq!(decide("GetObject", "b/k", "10.1.2.3"), Some(Effect::Allow));
         assert_eq!(decide("PutObject", "b/k", "10.1.2.3"), None);

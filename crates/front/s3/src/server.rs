@@ -2,6 +2,7 @@
 
 use crate::call::Peer;
 use crate::lifecycle;
+use crate::metrics::Requests;
 use crate::service::Service;
 use cairn_objects::Objects;
 use hyper::server::conn::http1;
@@ -9,7 +10,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -22,6 +23,8 @@ const CONNECTIONS_MAX: usize = 2048;
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 /// A connection is closed when its client takes no data for this long.
 const SEND_DEADLINE: Duration = Duration::from_secs(120);
+/// How long the rest of a refused body is read and dropped.
+const LINGER_MAX: Duration = Duration::from_secs(5);
 /// How long requests in progress may take when the gateway stops.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
@@ -36,7 +39,7 @@ pub struct Options {
 }
 
 async fn serve_http(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
     service: Arc<Service>,
     peer: Peer,
     mut stopping: watch::Receiver<()>,
@@ -47,12 +50,23 @@ async fn serve_http(
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_DEADLINE).max_headers(512);
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), answer));
-    tokio::select! {
-        _ = &mut connection => return,
-        _ = stopping.changed() => connection.as_mut().graceful_shutdown(),
+    {
+        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(&mut stream), answer));
+        tokio::select! {
+            _ = &mut connection => {}
+            _ = stopping.changed() => {
+                connection.as_mut().graceful_shutdown();
+                let _ = connection.await;
+                return;
+            }
+        }
     }
-    let _ = connection.await;
+    // Closing with unread data would reset the connection, and a client that is still sending would miss the error.
+    let linger = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    let _ = timeout(LINGER_MAX, linger).await;
 }
 
 fn tune(stream: &TcpStream) -> std::io::Result<()> {
@@ -73,7 +87,9 @@ pub async fn serve(
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
     let expiry = tokio::spawn(lifecycle::run(objects.clone(), options.lifecycle_day));
-    let (service, tls) = (Arc::new(Service::new(objects, options.domains)), options.tls);
+    let requests = Requests::start();
+    let reports = tokio::spawn(requests.clone().report(objects.catalog().handle().clone()));
+    let (service, tls) = (Arc::new(Service::new(objects, options.domains, requests)), options.tls);
     let (mut connections, stopping, mut stop) = (JoinSet::new(), watch::Sender::new(()), std::pin::pin!(stop));
     loop {
         let accepted = tokio::select! {
@@ -100,6 +116,7 @@ pub async fn serve(
     }
     drop((listener, stopping));
     expiry.abort();
+    reports.abort();
     let _ = timeout(DRAIN_MAX, connections.join_all()).await;
     Ok(())
 }

@@ -36,10 +36,14 @@ fn serve(index: &mut Index, jobs: &mpsc::Receiver<Option<Job>>) -> Result<(), Er
                 answers.push(answer);
             }
         }
+        let has_changes = !index.undo.is_empty();
         let outcome = index.commit();
         answers.into_iter().for_each(|answer| answer(outcome.clone()));
         outcome?;
-        index.checkpoint_if_due()?;
+        // In a full cluster a checkpoint fails, and reads must go on.
+        if has_changes {
+            index.checkpoint_if_due()?;
+        }
     }
     Ok(())
 }

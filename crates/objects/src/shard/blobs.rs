@@ -19,6 +19,7 @@ const COLLECTED_MAX: usize = 512;
 
 /// A place in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename = "S3Extent")]
 pub struct Extent {
     pub segment: u64,
     pub offset: u64,
@@ -32,18 +33,21 @@ impl Extent {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3Place")]
 pub enum Place {
     Inline(Bytes),
     Segment(Extent),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3StoredPiece")]
 pub struct StoredPiece {
     pub place: Place,
     pub sums: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "S3SegmentUse")]
 pub struct SegmentUse {
     /// The end of the last piece that was ever recorded.
     pub written: u64,

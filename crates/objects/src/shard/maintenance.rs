@@ -92,9 +92,10 @@ impl Shard {
         Ok(())
     }
 
-    /// Waits for the requests that are in progress now.
+    /// Waits for the requests that are in progress now. New ones are not held up.
     async fn barrier(&self) {
-        drop(self.requests.write().await);
+        let earlier = self.since_barrier.take();
+        drop(earlier.write().await);
     }
 
     async fn collect(&self) -> Result<(), Error> {
@@ -129,8 +130,11 @@ impl Shard {
             if self.segments.current() == Some(segment) && !is_worth_sealing {
                 continue;
             }
-            self.free(segment).await?;
-            if used.live > 0 {
+            // A segment that cannot be read must not keep the others from being freed.
+            let outcome = self.free(segment).await;
+            let has_copied = outcome.is_ok() && used.live > 0;
+            self.report("free a segment", outcome);
+            if has_copied {
                 break;
             }
         }

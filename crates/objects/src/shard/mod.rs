@@ -1,6 +1,7 @@
 //! A shard as its owner serves it. Everything here runs on the client's thread, except the transactions of the index.
 
-mod blobs;
+#[doc(hidden)]
+pub mod blobs;
 mod maintenance;
 mod segments;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use cairn_wire::mds::layers::ChainOf;
 use segments::Segments;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::RwLock;
 use tokio::time::Instant;
@@ -34,8 +36,10 @@ pub struct Shard {
     volume: Volume,
     index: Worker,
     segments: Segments,
-    /// Requests hold it shared. Taking it exclusively waits for all that may know an old place of a piece.
+    /// Requests hold it shared.
     requests: RwLock<()>,
+    /// Requests hold this one too. A barrier replaces it, and waits for those that may know an old place of a piece.
+    since_barrier: RefCell<Arc<RwLock<()>>>,
     /// When each body was last reported to be in use.
     in_use: RefCell<BTreeMap<u128, Instant>>,
     is_closed: Cell<bool>,
@@ -61,6 +65,7 @@ impl Shard {
             volume,
             segments: Segments::new(local.cluster.clone(), layout, number),
             requests: RwLock::new(()),
+            since_barrier: RefCell::default(),
             in_use: RefCell::default(),
             is_closed: Cell::new(false),
         })
@@ -73,6 +78,8 @@ impl Shard {
 
     pub async fn execute(&self, call: Call, data: Buf) -> Outcome {
         let _request = self.requests.read().await;
+        let since_barrier = Arc::clone(&self.since_barrier.borrow());
+        let _since_barrier = since_barrier.try_read().expect("a barrier takes only a lock that it has replaced");
         if self.is_closed.get() || !self.is_owner() {
             return Err(Error::NotOwner("its gateway has given up the lease or cannot renew it".into()));
         }

@@ -2,7 +2,7 @@
 
 use super::blobs::{Extent, SegmentUse};
 use super::versions::next_sequence;
-use crate::catalog::{Layout, create_volume};
+use crate::catalog::{Layout, VOLUME_PREFIX, create_volume};
 use crate::index::Worker;
 use crate::{Error, keys};
 use cairn_env::block::{BlockOp, BlockReply};
@@ -35,7 +35,7 @@ impl Segments {
     pub fn new(cluster: Cluster, layout: &Layout, shard: u16) -> Self {
         Self {
             cluster,
-            name_prefix: format!("s3-{}-{shard}-segment-", layout.id),
+            name_prefix: format!("{VOLUME_PREFIX}{}-{shard}-segment-", layout.id),
             template: layout.template.clone(),
             open: RefCell::default(),
             current: Cell::new(None),

@@ -70,6 +70,15 @@ fn a_deleted_body_is_collected_from_its_new_place_once_its_readers_have_ended() 
 }
 
 #[test]
+fn a_version_that_is_current_again_does_not_expire_as_noncurrent() {
+    let mut index = with_piece();
+    put(&mut index, 1).unwrap();
+    let (caller, condition) = (Grantee::BucketOwner, Condition { is_noncurrent: true, ..Condition::default() });
+    let expire = KeyRequest::Delete { which: Which::Null, caller, condition, bypass_governance: false };
+    assert_eq!(on_key(&mut index, 1, expire), Err(Error::PreconditionFailed));
+}
+
+#[test]
 fn a_closed_bucket_takes_writes_only_with_a_higher_epoch() {
     let mut index = with_piece();
     versions::close(&mut index, 1, 1).unwrap();

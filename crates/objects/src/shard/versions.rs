@@ -175,6 +175,9 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
                 condition.if_match = None;
             }
             check(&condition, found.as_ref())?;
+            if condition.is_noncurrent && find(index, at.bucket, &at.key, Which::Latest)? == found {
+                return Err(Error::PreconditionFailed);
+            }
             if adds_marker {
                 let attributes = Attributes { owner: caller, ..Attributes::default() };
                 let marker = Object { is_delete_marker: true, attributes, ..Object::default() };
@@ -214,8 +217,9 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             index.put(keys::part(body, part.number), &Part { modified_ms: now_ms(), ..part });
             Ok(Reply::Done)
         }
-        KeyRequest::Complete { upload, parts, etag, checksum, condition } => {
-            let (key, object) = upload_of(index, at, upload)?;
+        KeyRequest::Complete { upload, parts, etag, checksum, default_retention, condition } => {
+            let (key, mut object) = upload_of(index, at, upload)?;
+            object.attributes.retention = object.attributes.retention.or(default_retention);
             let count = parts.len() as u32;
             let size = select_parts(index, at.bucket, object.body, parts)?;
             index.delete(key);

@@ -131,6 +131,7 @@ impl Page<'_> {
             self.disks(&mut out);
             self.metadata_servers(&mut out);
             self.clients(&mut out);
+            self.s3_gateways(&mut out);
         }
         self.volumes(&mut out);
         out
@@ -266,6 +267,12 @@ impl Page<'_> {
         let family = out.counter("client_unaligned_writes", LABELS, "Writes that need a read-modify-write.");
         rows.iter().for_each(|row| family.set(row.labels.clone(), row.get(Counter::UnalignedWrites)));
         processes(out, "client", LABELS, &clients);
+    }
+
+    fn s3_gateways(&self, out: &mut Families) {
+        let gateways = self.live.iter().flat_map(|(_, snapshot)| &snapshot.s3);
+        let gateways: Vec<_> = gateways.map(|it| (it, vec![it.id.clone(), it.name.clone()])).collect();
+        io(out, "s3", &["client", "host"], "S3 requests", &rows(&gateways));
     }
 
     fn volumes(&self, out: &mut Families) {

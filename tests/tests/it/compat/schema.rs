@@ -27,6 +27,9 @@ const NOT_POSTCARD: &[&str] = &[
     "Scope",
 ];
 
+/// Files of such crates whose types are all stored or sent as JSON.
+const JSON_FILES: &[&str] = &["objects/src/admin.rs", "objects/src/catalog.rs"];
+
 /// Crates that define postcard types without depending on postcard.
 const INDIRECT_USERS: &[&str] = &["layers", "target", "types"];
 
@@ -44,6 +47,21 @@ fn trace_all(schema: &mut Schema) {
         cairn_meta::recover::FoundHeader,
         cairn_meta::versioned::CutStage,
         cairn_metrics::Body<'static>,
+        cairn_objects::Error,
+        cairn_objects::Kind,
+        cairn_objects::model::Algorithm,
+        cairn_objects::model::Grantee,
+        cairn_objects::model::Permission,
+        cairn_objects::model::Usage,
+        cairn_objects::model::Versioning,
+        cairn_objects::model::Which,
+        cairn_objects::protocol::Call,
+        cairn_objects::protocol::KeyRequest,
+        cairn_objects::protocol::Place,
+        cairn_objects::protocol::Reply,
+        cairn_objects::protocol::Request,
+        cairn_objects::protocol::SegmentUse,
+        cairn_objects::protocol::StoredPiece,
         cairn_target::message::ForwardAction,
         cairn_target::message::ForwardAnswer,
         cairn_target::message::ForwardError,
@@ -234,6 +252,7 @@ fn the_schema_lock_covers_every_serialized_type() {
     let manifests = manifests.filter(|path| read(path).contains("\npostcard") || is_indirect(path));
     let sources = manifests.flat_map(|path| source_files(&path.with_file_name("src")));
     let sources = sources.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    let sources = sources.filter(|path| !JSON_FILES.iter().any(|file| path.ends_with(file)));
     let names: Vec<String> = sources.flat_map(|path| serialized_types(&read(&path))).collect();
     assert!(names.len() > 80, "the search found only {names:?}");
     let missing = names.iter().filter(|name| !traced.contains(name.as_str()) && !NOT_POSTCARD.contains(&name.as_str()));

@@ -68,7 +68,7 @@ fn kill_under_load(cluster: &Cluster, gateways: &[S3; 2], victim: &str, survivor
 #[test]
 fn a_killed_gateway_loses_no_acknowledged_object() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let first = S3::of(&cluster);
+    let first = S3::first(&mut cluster);
     first.put("/load", "").ok();
     let gateways = [first.start(&mut cluster, "s3b", &[]), first];
     kill_under_load(&cluster, &gateways, "s3", &gateways[0]);
@@ -78,7 +78,7 @@ fn a_killed_gateway_loses_no_acknowledged_object() {
 #[ignore = "soak"]
 fn gateways_are_killed_in_turn_and_then_everything() {
     let mut cluster = Cluster::start_sized(8 * HANGS, "2G");
-    let (mut survivor, mut label) = (S3::of(&cluster), "s3".to_owned());
+    let (mut survivor, mut label) = (S3::first(&mut cluster), "s3".to_owned());
     survivor.put("/load", "").ok();
     for round in 0..3 {
         let gateways = [survivor.start(&mut cluster, &format!("s3-{round}"), &[]), survivor];
@@ -88,7 +88,7 @@ fn gateways_are_killed_in_turn_and_then_everything() {
     let before = survivor.get("/load").ok();
     cluster.kill_everything();
     cluster.start_again();
-    let s3 = S3::of(&cluster);
+    let s3 = survivor.start(&mut cluster, "s3", &[]);
     let after = poll("the store answers", HANGS, || Some(s3.get("/load")).filter(|reply| reply.status == 200));
     assert_eq!(after.all("ETag"), before.all("ETag"));
     after.all("Key").iter().for_each(|key| _ = whole(&s3.get(&format!("/load/{key}")).ok()));
@@ -101,7 +101,7 @@ fn segments(cluster: &Cluster) -> Vec<String> {
 #[test]
 fn space_returns_after_overwrites_deletes_and_aborts() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let s3 = S3::of(&cluster);
+    let s3 = S3::first(&mut cluster);
     s3.put("/space", "").ok();
     s3.put("/space/kept", body(2)).ok();
     for n in 0..8 {
@@ -116,7 +116,7 @@ fn space_returns_after_overwrites_deletes_and_aborts() {
     assert!(!old.is_empty());
     // The next owner appends to new segments, so it compacts these however small they are.
     let other = s3.start(&mut cluster, "s3b", &[]);
-    cairn_tests::process::signal(cluster.processes()["s3"], libc::SIGTERM);
+    assert!(cluster.stop_by_hand("s3").success());
     poll("the old segments are gone", HANGS, || {
         segments(&cluster).iter().all(|name| !old.contains(name)).then_some(())
     });

@@ -6,8 +6,8 @@ use std::io::Write;
 #[test]
 fn objects_are_the_same_through_any_gateway() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let a = S3::of(&cluster);
-    let b = a.start(&mut cluster, "s3b", &["--domain", "s3.test", "--lifecycle-day", "1"]);
+    let a = S3::first(&mut cluster);
+    let b = a.start(&mut cluster, "s3b", &["--shards", "2", "--domain", "s3.test", "--lifecycle-day", "1"]);
     bodies_and_ranges(&a, &b);
     listings(&a, &b);
     versions(&a, &b);
@@ -17,7 +17,7 @@ fn objects_are_the_same_through_any_gateway() {
     bucket_deletion(&a, &b);
     object_lock(&a);
     // The other gateway takes over all shards, and its days are short.
-    cairn_tests::process::signal(cluster.processes()["s3"], libc::SIGTERM);
+    assert!(cluster.stop_by_hand("s3").success());
     poll("one gateway is left", HANGS, || {
         (cluster.json(&["s3", "status"])?["gateways"].as_array()?.len() == 1).then_some(())
     });
@@ -167,6 +167,17 @@ fn bad_input(s3: &S3) {
     s3.put(&format!("/bodies/{}", "k".repeat(1025)), "").fails(400, "KeyTooLongError");
     s3.anonymous().get("/bodies/abc?acl&acl&Signature=c2ln").fails(400, "InvalidRequest");
     s3.get("/bodies?website").fails(501, "NotImplemented");
+    for query in ["encryption", "renameObject", "uploadId=1"] {
+        s3.put(&format!("{target}?{query}"), "other").fails(501, "NotImplemented");
+        assert!(s3.delete(&format!("{target}?{query}")).status >= 400);
+    }
+    let in_cdata = "<Delete><Object><Key>abc<![CDATA[d]]></Key></Object></Delete>";
+    s3.send("POST", "/bodies?delete", &[], in_cdata).fails(400, "MalformedXML");
+    signed([vec![("authorization".into(), "x".into())], s3.sign("PUT", target, &[], now_ms())].concat())
+        .fails(400, "InvalidArgument");
+    let for_region = |(name, value): (String, String)| (name, value.replace("/us-east-1/", "/US/"));
+    let redirected = signed(s3.sign("PUT", target, &[], now_ms()).into_iter().map(for_region).collect());
+    assert_eq!(redirected.all("Region"), ["us-east-1"]);
 
     let raw = |headers: &[(&str, &str)], body: &[u8]| {
         let lines: String =

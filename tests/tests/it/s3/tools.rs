@@ -1,8 +1,33 @@
-//! Common S3 clients against a gateway with and without TLS.
+//! Common S3 clients against the gateway of quickstart.
 
 use super::*;
-use cairn_tests::process::{have_tools, run};
+use cairn_tests::cluster::{scratch, whole_quickstart};
+use cairn_tests::process::{have_tools, run, skip};
 use cairn_tests::tree;
+use std::path::Path;
+use std::process::Command;
+
+/// Runs a command in `dir` against a quickstart cluster, which keeps its data there.
+fn in_quickstart(dir: &Path, words: &[&str]) {
+    let mut command = whole_quickstart(&dir.join("q"), "512M");
+    command.args(["--no-mount", "--no-targets", "--"]).args(words).env("AWS_EC2_METADATA_DISABLED", "true");
+    run(command.env("AWS_CONFIG_FILE", "/dev/null").current_dir(dir), 6 * HANGS).must_succeed("the clients");
+}
+
+#[test]
+fn boto3_uses_forms_presigned_urls_tags_and_attributes_and_finds_them_after_a_restart() {
+    let has_boto3 =
+        |python: &&str| Command::new(python).args(["-c", "import boto3"]).output().is_ok_and(|it| it.status.success());
+    let Some(python) = ["python3", "/usr/bin/python3"].into_iter().find(has_boto3) else {
+        skip("boto3 is not installed");
+        return;
+    };
+    let (scratch, script) = (scratch(), concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/boto3_client.py"));
+    in_quickstart(scratch.path(), &[python, script, "write"]);
+    // This time the variables come from the file that a user reads into a shell.
+    let from_file = "unset CAIRN_S3 CAIRN_S3_ACCESS_KEY CAIRN_S3_SECRET_KEY; . q/env; exec \"$@\"";
+    in_quickstart(scratch.path(), &["sh", "-ec", from_file, "sh", python, script, "read"]);
+}
 
 #[test]
 #[ignore = "soak"]
@@ -10,10 +35,7 @@ fn awscli_s3cmd_rclone_and_restic_work_unchanged() {
     if !have_tools(&["aws", "s3cmd", "rclone", "restic", "curl", "openssl"]) {
         return;
     }
-    let cluster = Cluster::start_sized(8 * HANGS, "1G");
-    let dir = cluster.beside("tools");
-    tree::make(&dir.join("tree"), 60, 1).expect("make a tree");
-    let mut command = cluster.command("bash");
-    command.args(["-c", include_str!("tools.sh"), "tools.sh", &cairn_testkit::reserve_port().to_string()]);
-    run(command.current_dir(&dir), 6 * HANGS).must_succeed("the clients");
+    let (scratch, port) = (scratch(), cairn_testkit::reserve_port().to_string());
+    tree::make(&scratch.path().join("tree"), 60, 1).expect("make a tree");
+    in_quickstart(scratch.path(), &["bash", "-c", include_str!("tools.sh"), "tools.sh", &port]);
 }

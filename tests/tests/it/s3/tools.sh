@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
 # Runs S3 clients against a quickstart cluster, in a directory that has a directory `tree`. $1 is a free port.
 set -euxo pipefail
-# shellcheck source=/dev/null
-. "$CAIRN_QUICKSTART_DIR/env"
 export AWS_ACCESS_KEY_ID=$CAIRN_S3_ACCESS_KEY AWS_SECRET_ACCESS_KEY=$CAIRN_S3_SECRET_KEY AWS_DEFAULT_REGION=us-east-1
 export AWS_EC2_METADATA_DISABLED=true AWS_CONFIG_FILE=/dev/null no_proxy='*' NO_PROXY='*'
 unset AWS_CA_BUNDLE
 mkdir data
-find tree -type f -size +0 | head -40 | cat -n | while read -r n file; do cp "$file" "data/$n é+&.bin"; done
+find tree -type f -size +0 | sed -n 1,40p | cat -n | while read -r n file; do cp "$file" "data/$n é+&.bin"; done
+touch data/empty{1..20}
 head -c 21M /dev/urandom >data/large
 
 aws=(aws --endpoint-url "$CAIRN_S3")
@@ -28,7 +27,7 @@ aws --endpoint-url "https://127.0.0.1:$1" --ca-bundle cert.pem s3 cp --quiet dat
 "${aws[@]}" s3 cp s3://aws/tls - | cmp - data/large
 "${aws[@]}" s3 rb --force s3://aws >/dev/null
 
-for signature in --region=us-east-1 --signature-v2; do
+for signature in --no-progress --signature-v2; do
   s3cmd=(s3cmd --config /dev/null --quiet --no-ssl --host "${CAIRN_S3#http://}" --host-bucket "${CAIRN_S3#http://}")
   s3cmd+=("$signature" --access_key "$AWS_ACCESS_KEY_ID" --secret_key "$AWS_SECRET_ACCESS_KEY")
   "${s3cmd[@]}" mb s3://s3cmd

@@ -59,6 +59,7 @@ fn lock_configuration(rule: Option<ObjectLockRule>) -> ObjectLockConfiguration {
 }
 
 pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<CreateBucketOutput> {
+    call.refuse_subresources()?;
     let owner = call.signed_in()?.id.clone();
     if input.object_ownership.is_some_and(|it| it.as_str() != ObjectOwnership::OBJECT_WRITER) {
         return Err(fail!(NotImplemented, "the only object ownership is ObjectWriter"));
@@ -89,6 +90,7 @@ pub async fn head_bucket(call: &mut Call, input: HeadBucketInput) -> Result<Head
 }
 
 pub async fn delete_bucket(call: &mut Call, input: DeleteBucketInput) -> Result<DeleteBucketOutput> {
+    call.refuse_subresources()?;
     let bucket = call.bucket(&input.bucket, "DeleteBucket", None).await?;
     call.objects.delete_bucket(&bucket).await?;
     Ok(Default::default())

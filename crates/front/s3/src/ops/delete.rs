@@ -40,6 +40,7 @@ async fn delete(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Resu
 }
 
 pub async fn delete_object(call: &mut Call, input: DeleteObjectInput) -> Result<DeleteObjectOutput> {
+    call.refuse_subresources()?;
     let bucket = call.addressed_bucket(&input.bucket).await?;
     let target = ObjectIdentifier {
         key: input.key,

@@ -28,14 +28,21 @@ struct Upload {
 
 impl Upload {
     /// Besides the policy, only the initiator and the bucket's owner have access.
-    async fn open(call: &Call, (bucket, key, id): (&str, &str, &str), action: &str, with_parts: bool) -> Result<Self> {
+    async fn open(
+        call: &mut Call,
+        (bucket, key, id): (&str, &str, &str),
+        action: &str,
+        with_parts: bool,
+    ) -> Result<Self> {
         let bucket = call.addressed_bucket(bucket).await?;
+        call.continues_upload = true;
         let may_write =
             call.require(&bucket, "PutObject", Some(key), call.has(&bucket, Some(Permission::Write))).is_ok();
         call.require(&bucket, action, Some(key), may_write)?;
         let found = call.objects.upload(&bucket, key, parse_id(id).ok_or(Error::NoSuchUpload)?, with_parts).await?;
-        let is_involved = call.has(&bucket, None) || call.creator(&bucket) == found.object.attributes.owner;
-        call.require(&bucket, action, Some(key), is_involved)?;
+        call.continues_upload = call.user.is_some() && call.creator(&bucket) == found.object.attributes.owner;
+        call.require(&bucket, action, Some(key), call.continues_upload || call.has(&bucket, None))?;
+        call.continues_upload = false;
         Ok(Self { bucket, key: key.to_owned(), found })
     }
 
@@ -61,7 +68,11 @@ pub async fn create_multipart_upload(
     input: CreateMultipartUploadInput,
 ) -> Result<CreateMultipartUploadOutput> {
     let bucket = call.writable(&input.bucket, &input.key, "PutObject").await?;
-    let attributes = attributes::from_request(call, &bucket, &input.key).await?;
+    // Anonymous users cannot be told apart, so only a policy lets them have uploads.
+    call.require(&bucket, "PutObject", Some(&input.key), call.user.is_some())?;
+    let mut attributes = attributes::from_request(call, &bucket, &input.key).await?;
+    // The default retention starts when the upload is completed.
+    attributes.retention.take_if(|_| call.header("x-amz-object-lock-mode").is_none());
     let algorithm = input.checksum_algorithm.as_ref().map(|it| digests::parse_algorithm(it.as_str())).transpose()?;
     let is_composite = match (input.checksum_type.as_ref().map(ChecksumType::as_str), algorithm) {
         (None, _) => algorithm != Some(Algorithm::Crc64Nvme),
@@ -184,15 +195,16 @@ async fn complete(call: &Call, upload: Upload, input: &mut CompleteMultipartUplo
     {
         return Err(fail!(BadDigest, "the parts do not match {}", digests::header_name(checksum.algorithm)));
     }
-    let id = upload.found.object.sequence;
-    Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, (etag, checksum), condition(call)).await?)
+    let (id, derived) =
+        (upload.found.object.sequence, (etag, checksum, attributes::default_retention(&upload.bucket)?));
+    Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, derived, condition(call)).await?)
 }
 
 pub async fn complete_multipart_upload(
     call: &mut Call,
     mut input: CompleteMultipartUploadInput,
 ) -> Result<CompleteMultipartUploadOutput> {
-    let bucket = call.writable(&input.bucket, &input.key, "PutObject").await?;
+    let bucket = call.addressed_bucket(&input.bucket).await?;
     let object = match Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", true).await {
         Ok(upload) => complete(call, upload, &mut input).await?,
         // A client repeats the request when the answer was lost.

@@ -3,11 +3,11 @@
 use super::read::{is_wanted, set_checksum, shown_version};
 use super::{etag, version_id};
 use crate::attributes::{self, modified};
+use crate::body::{body_failure, is_chunked};
 use crate::call::{Access, Call};
 use crate::digests::{self, Digests, with_checksum};
 use crate::error::{Failure, Result};
 use crate::lifecycle;
-use crate::service::{body_failure, is_chunked};
 use bytes::Bytes;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Checksum, Condition, Object, Usage};
@@ -30,12 +30,14 @@ pub struct Source {
 
 impl Source {
     pub fn of_request(call: &Call, body: Option<StreamingBlob>, length: Option<i64>, digests: Digests) -> Result<Self> {
-        let size = match &call.form {
-            Some(_) => Some(length.unwrap_or(0)),
-            None if is_chunked(&call.headers) => {
-                call.header("x-amz-decoded-content-length").and_then(|it| it.parse().ok())
-            }
-            None => length,
+        let size = if call.is_form {
+            Some(length.unwrap_or(0))
+        } else if is_chunked(&call.headers) {
+            // `s3s` decodes chunks only for Signature V4 in a header, and then it sets this.
+            call.trailers.as_ref().ok_or_else(|| fail!(InvalidRequest, "aws-chunked needs Signature V4"))?;
+            call.header("x-amz-decoded-content-length").and_then(|it| it.parse().ok())
+        } else {
+            length
         };
         let size = size.and_then(|size| u64::try_from(size).ok());
         let size = size.ok_or_else(|| fail!(MissingContentLength, "the request needs a Content-Length header"))?;
@@ -100,25 +102,32 @@ async fn store(
     key: &str,
     source: Source,
     attributes: cairn_objects::model::Attributes,
+    unchanged: Option<(u64, u32)>,
 ) -> Result<Object> {
     admit(call, bucket, Usage { objects: 1, bytes: source.size }).await?;
     let writer = call.objects.write(bucket, key, source.size).await?;
     let (body, md5, checksum) = source.store(call, writer).await?;
     let object = Object { etag: digests::hex(&md5), checksum, attributes, ..Object::default() };
-    let object = call.objects.put(bucket, key, body, object, condition(call)).await?;
+    let condition = condition(call);
+    let is_unconditional = condition == Condition::default();
+    let object = match call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition }).await {
+        Err(Error::PreconditionFailed) if is_unconditional => return Err(Error::Conflict.into()),
+        outcome => outcome?,
+    };
     announce(call, bucket, key, &object);
     Ok(object)
 }
 
 pub async fn put_object(call: &mut Call, input: PutObjectInput) -> Result<PutObjectOutput> {
-    let key = call.form.as_ref().map_or(input.key.clone(), |form| input.key.replace("${filename}", &form.file_name));
+    call.refuse_subresources()?;
+    let key = input.key;
     if key.is_empty() || key.len() > KEY_SIZE_MAX {
         return Err(fail!(KeyTooLongError, "a key has 1 to {KEY_SIZE_MAX} bytes"));
     }
     let bucket = call.writable(&input.bucket, &key, "PutObject").await?;
     let attributes = attributes::from_request(call, &bucket, &key).await?;
     let source = Source::of_request(call, input.body, input.content_length, Digests::new(&call.headers, None)?)?;
-    let object = store(call, &bucket, &key, source, attributes).await?;
+    let object = store(call, &bucket, &key, source, attributes, None).await?;
     set_checksum(call, object.checksum.as_ref(), 0);
     object.checksum.iter().for_each(|it| call.set("x-amz-checksum-type", digests::type_name(it)));
     call.set("etag", format!("\"{}\"", object.etag));
@@ -148,6 +157,7 @@ pub async fn copy_source(call: &mut Call, source: &CopySource) -> Result<Found> 
 }
 
 pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<CopyObjectOutput> {
+    call.refuse_subresources()?;
     let replaces = |name| match call.header(name) {
         None | Some("COPY") => Ok(false),
         Some("REPLACE") => Ok(true),
@@ -172,7 +182,9 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let algorithm = input.checksum_algorithm.map(|it| digests::parse_algorithm(it.as_str())).transpose()?;
     let digests = Digests::new(&HeaderMap::new(), algorithm.or(found.object.checksum.as_ref().map(|it| it.algorithm)))?;
     let source = Source::of_object(call, &found, 0..found.object.size, digests);
-    let object = store(call, &bucket, &input.key, source, attributes).await?;
+    // A change of the metadata must not bring the old body back over a write that came in between.
+    let unchanged = is_onto_itself.then_some((found.object.sequence, found.object.revision));
+    let object = store(call, &bucket, &input.key, source, attributes, unchanged).await?;
     let result = CopyObjectResult {
         e_tag: etag(&object.etag),
         last_modified: modified(object.modified_ms),

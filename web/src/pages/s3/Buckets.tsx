@@ -1,0 +1,119 @@
+// The buckets of all S3 users.
+
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { bytes, capitalize, plural } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Badge } from "../../ui/display";
+import { SelectField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { POLLED, S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
+
+type Bucket = Schemas["S3Bucket"];
+
+const COLUMNS: Columns<Bucket> = [
+  {
+    title: "Name",
+    cell: ({ name, grants }) => (
+      <>
+        {name} {grants.some((grant) => grant.startsWith("(everyone)")) && <Badge tone="warn">Public ACL</Badge>}
+      </>
+    ),
+  },
+  { title: "Owner", width: 130, cell: ({ owner }) => owner },
+  { title: "Versioning", width: 100, cell: ({ versioning }) => capitalize(versioning) },
+  ...USAGE_COLUMNS,
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 210,
+    cell: (bucket) => (
+      <>
+        <Action needs="admin" label={`Quota of ${bucket.name}`} dialog={<SetQuota bucket={bucket} />}>
+          Quota
+        </Action>
+        <Action needs="admin" label={`Owner of ${bucket.name}`} dialog={<SetOwner bucket={bucket} />}>
+          Owner
+        </Action>
+        <Action needs="admin" danger label={`Delete ${bucket.name}`} dialog={<DeleteBucket bucket={bucket} />}>
+          Delete
+        </Action>
+      </>
+    ),
+  },
+];
+
+export function Buckets() {
+  const buckets = useLive(["s3", "buckets"], [], () => everything((page) => api.GET("/s3/buckets", page)), POLLED);
+  const empty = <Empty title="No buckets">S3 users create buckets with an S3 client.</Empty>;
+  return (
+    <Page title={TITLE}>
+      <S3Tabs />
+      <Panel>
+        <Loaded query={buckets}>
+          {(rows) => <Table label="Buckets" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function SetQuota({ bucket: { name, quota: before } }: { bucket: Bucket }) {
+  const quota = useQuota(before);
+  return (
+    <ActionDialog
+      title={`Quota of bucket ${name}`}
+      submit="Save"
+      blocked={quota.blocked}
+      command={cairn("s3 bucket set-quota", [name], quota.options)}
+      run={async () => {
+        await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: quota.body }));
+        return `Changed the quota of bucket ${name}.`;
+      }}
+    >
+      {quota.fields}
+    </ActionDialog>
+  );
+}
+
+function SetOwner({ bucket: { name, owner: before } }: { bucket: Bucket }) {
+  const owner = useField(before);
+  const users = useS3Users().data?.map((user) => user.name) ?? [before];
+  return (
+    <ActionDialog
+      title={`Owner of bucket ${name}`}
+      submit="Transfer"
+      blocked={owner.value === before && "Choose another user."}
+      command={cairn("s3 bucket set-owner", [name, owner.value])}
+      run={async () => {
+        await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: { owner: owner.value } }));
+        return `Bucket ${name} now belongs to ${owner.value}.`;
+      }}
+    >
+      <SelectField
+        label="Owner"
+        options={users}
+        hint={`The objects of ${before} go with the bucket. Its policy stays as it is.`}
+        {...owner}
+      />
+    </ActionDialog>
+  );
+}
+
+function DeleteBucket({ bucket: { name, usage } }: { bucket: Bucket }) {
+  const content = `${plural(usage.objects, "object")} (${bytes(usage.bytes)})`;
+  return (
+    <ActionDialog
+      title={`Delete bucket ${name}`}
+      submit="Delete"
+      loses={`Its content is lost for good, including old versions and locked objects: ${content}.`}
+      confirmWord={name}
+      command={cairn("s3 bucket delete", [name])}
+      run={async () => {
+        await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name } } }));
+        return `Deleted bucket ${name}.`;
+      }}
+    />
+  );
+}

@@ -1,0 +1,224 @@
+// The users of object storage, and their access keys.
+
+import { type Schemas, api, call } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { count } from "../../lib/format";
+import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
+import { Copyable, Status, When } from "../../ui/display";
+import { Fields, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
+
+type User = Schemas["S3User"];
+type Key = Schemas["S3Key"] & { user: string };
+
+const KEYS_MAX = 2;
+
+const USER_COLUMNS: Columns<User> = [
+  { title: "Name", cell: ({ name }) => name },
+  {
+    title: "State",
+    width: 100,
+    cell: ({ disabled }) => <Status tone={disabled ? "idle" : "ok"}>{disabled ? "Disabled" : "Enabled"}</Status>,
+  },
+  { title: "Buckets", kind: "number", width: 80, cell: ({ buckets }) => count(buckets.length) },
+  ...USAGE_COLUMNS,
+  { title: "Actions", kind: "actions", width: 300, cell: (user) => <UserActions user={user} /> },
+];
+
+const KEY_COLUMNS: Columns<Key> = [
+  { title: "Access key", cell: (key) => <code>{key.access_key}</code> },
+  { title: "User", cell: ({ user }) => user },
+  { title: "Created", width: 120, cell: ({ created }) => <When seconds={created} /> },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 100,
+    cell: (key) => (
+      <Action needs="admin" danger label={`Revoke ${key.access_key}`} dialog={<RevokeKey {...key} />}>
+        Revoke
+      </Action>
+    ),
+  },
+];
+
+export function S3Users() {
+  const users = useS3Users();
+  const create = (
+    <Action needs="admin" primary dialog={<CreateUser />}>
+      Create S3 user
+    </Action>
+  );
+  const empty = <Empty title="No S3 users">An S3 user has access keys and owns buckets.</Empty>;
+  return (
+    <Page title={TITLE} actions={create}>
+      <S3Tabs />
+      <Panel>
+        <Loaded query={users}>
+          {(rows) => (
+            <Table label="S3 users" columns={USER_COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />
+          )}
+        </Loaded>
+      </Panel>
+      <Panel title="Access keys">
+        <Loaded query={users}>
+          {(rows) => (
+            <Table
+              label="Access keys"
+              columns={KEY_COLUMNS}
+              rows={rows.flatMap(({ name, keys }) => keys.map((key) => ({ ...key, user: name })))}
+              rowKey={(key) => key.access_key}
+              empty={<Empty title="No access keys" />}
+            />
+          )}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function UserActions({ user }: { user: User }) {
+  const { name, keys, buckets, disabled } = user;
+  const toggle = disabled ? "Enable" : "Disable";
+  return (
+    <>
+      <Action
+        needs="admin"
+        label={`Add key for ${name}`}
+        blocked={keys.length >= KEYS_MAX && `A user has at most ${KEYS_MAX} keys. Revoke one first.`}
+        dialog={<CreateKey name={name} />}
+      >
+        Add key
+      </Action>
+      <Action needs="admin" label={`Quota of ${name}`} dialog={<SetQuota user={user} />}>
+        Quota
+      </Action>
+      <Action needs="admin" label={`${toggle} ${name}`} dialog={<ToggleUser user={user} />}>
+        {toggle}
+      </Action>
+      <Action
+        needs="admin"
+        danger
+        label={`Delete ${name}`}
+        blocked={buckets.length > 0 && "The user owns buckets. Delete them or change their owner first."}
+        dialog={<DeleteUser name={name} />}
+      >
+        Delete
+      </Action>
+    </>
+  );
+}
+
+function showCredentials(credentials: Schemas["S3Credentials"]): undefined {
+  openDialog(
+    <Dialog title={`Key pair of ${credentials.user}`}>
+      <p>Copy the secret key now. It is not shown again.</p>
+      <div role="group" aria-label="Access key">
+        <p className="caption">Access key</p>
+        <Copyable text={credentials.access_key} />
+      </div>
+      <div role="group" aria-label="Secret key">
+        <p className="caption">Secret key</p>
+        <Copyable text={credentials.secret_key} />
+      </div>
+    </Dialog>,
+  );
+  return undefined;
+}
+
+function CreateUser() {
+  const [name, email, quota] = [useField(""), useField(""), useQuota()];
+  const body = { name: name.value, email: email.value || undefined, ...quota.body };
+  return (
+    <ActionDialog
+      title="Create an S3 user"
+      submit="Create"
+      blocked={name.value === "" ? "Enter a name." : quota.problem}
+      command={cairn("s3 user create", [name.value || "NAME"], { email: email.value, ...quota.options })}
+      run={async () => showCredentials(await call(api.POST("/s3/users", { body })))}
+    >
+      <Fields>
+        <TextField label="Name" placeholder="backup" {...name} />
+        <TextField label="Email address" placeholder="Optional" {...email} />
+      </Fields>
+      {quota.fields}
+    </ActionDialog>
+  );
+}
+
+function CreateKey({ name }: { name: string }) {
+  return (
+    <ActionDialog
+      title={`Add a key pair for ${name}`}
+      submit="Add"
+      command={cairn("s3 key create", [name])}
+      run={async () => showCredentials(await call(api.POST("/s3/users/{name}/keys", { params: { path: { name } } })))}
+    />
+  );
+}
+
+function RevokeKey({ access_key, user }: Key) {
+  return (
+    <ActionDialog
+      title={`Revoke a key of ${user}`}
+      submit="Revoke"
+      loses={`Programs that use ${access_key}, and URLs that were signed with it, lose access at once.`}
+      command={cairn("s3 key revoke", [access_key])}
+      run={async () => {
+        await call(api.DELETE("/s3/keys/{access_key}", { params: { path: { access_key } } }));
+        return `Revoked key ${access_key}.`;
+      }}
+    />
+  );
+}
+
+function SetQuota({ user: { name, quota: before } }: { user: User }) {
+  const quota = useQuota(before);
+  return (
+    <ActionDialog
+      title={`Quota of ${name}`}
+      submit="Save"
+      blocked={quota.blocked}
+      command={cairn("s3 user set-quota", [name], quota.options)}
+      run={async () => {
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: quota.body }));
+        return `Changed the quota of ${name}.`;
+      }}
+    >
+      {quota.fields}
+      <p className="muted">The limits apply to the sum of the user’s buckets.</p>
+    </ActionDialog>
+  );
+}
+
+function ToggleUser({ user: { name, disabled } }: { user: User }) {
+  const toggle = disabled ? "Enable" : "Disable";
+  return (
+    <ActionDialog
+      title={`${toggle} ${name}`}
+      submit={toggle}
+      loses={!disabled && "The user’s keys are refused from now on. The buckets stay, and public objects stay public."}
+      command={cairn(`s3 user ${toggle.toLowerCase()}`, [name])}
+      run={async () => {
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: { disabled: !disabled } }));
+        return `${toggle}d ${name}.`;
+      }}
+    />
+  );
+}
+
+function DeleteUser({ name }: { name: string }) {
+  return (
+    <ActionDialog
+      title={`Delete S3 user ${name}`}
+      submit="Delete"
+      loses="The user’s keys stop working. A new user of this name does not inherit its grants."
+      command={cairn("s3 user delete", [name])}
+      run={async () => {
+        await call(api.DELETE("/s3/users/{name}", { params: { path: { name } } }));
+        return `Deleted S3 user ${name}.`;
+      }}
+    />
+  );
+}
