@@ -67,6 +67,7 @@ pub enum UserCommand {
         /// An email address by which access control lists can name the user.
         #[arg(long)]
         email: Option<String>,
+        /// The limits.
         #[command(flatten)]
         quota: QuotaArgs,
     },
@@ -78,6 +79,7 @@ pub enum UserCommand {
     SetQuota {
         /// The name of the user.
         user: String,
+        /// The limits.
         #[command(flatten)]
         quota: QuotaArgs,
     },
@@ -126,6 +128,7 @@ pub enum BucketCommand {
     SetQuota {
         /// The name of the bucket.
         bucket: String,
+        /// The limits.
         #[command(flatten)]
         quota: QuotaArgs,
     },
@@ -181,9 +184,16 @@ fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
     quota.max_size.or(quota.max_objects).map(|_| quota.into()).ok_or_else(|| usage("give --max-size or --max-objects"))
 }
 
+/// The options that make this change, for the event log.
+fn quota_options(quota: QuotaChange) -> String {
+    let size = quota.bytes.map(|bytes| format!(" --max-size {bytes}")).unwrap_or_default();
+    size + &quota.objects.map(|count| format!(" --max-objects {count}")).unwrap_or_default()
+}
+
 fn user(context: &Context, command: &UserCommand) -> Result<()> {
-    let update = |verb: &str, user: &str, disabled, quota| {
-        with_catalog(context, &format!("s3 user {verb} {user}"), async |it| it.update_user(user, disabled, quota).await)
+    let update = |verb: &str, user: &str, disabled, quota: QuotaChange| {
+        let command = format!("s3 user {verb} {user}{}", quota_options(quota));
+        with_catalog(context, &command, async |it| it.update_user(user, disabled, quota).await)
     };
     match command {
         UserCommand::Create { user, email, quota } => {
@@ -218,7 +228,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
         BucketCommand::SetQuota { bucket, quota } => {
             let quota = checked(*quota)?;
             let limit = async |it: &Catalog| it.configure_bucket(bucket, None, quota).await;
-            with_catalog(context, &format!("s3 bucket set-quota {bucket}"), limit)
+            with_catalog(context, &format!("s3 bucket set-quota {bucket}{}", quota_options(quota)), limit)
         }
         BucketCommand::Delete { bucket, yes } => {
             let BucketInfo { usage: used, owner, .. } = info(bucket)?;

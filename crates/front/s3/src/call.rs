@@ -56,8 +56,7 @@ pub fn parameter(uri: &Uri, name: &str) -> Option<String> {
 fn settings_from_query(uri: &Uri, headers: &mut HeaderMap) -> Result {
     const OF_SIGNATURE: [&str; 7] =
         ["algorithm", "content-sha256", "credential", "date", "expires", "signature", "signedheaders"];
-    let is_v2 = parameter(uri, "Signature").is_some()
-        || header(headers, "authorization").is_some_and(|value| value.starts_with("AWS "));
+    let is_v2 = crate::signatures::is_v2(uri, headers);
     for (name, value) in parameters(uri) {
         let name = name.to_ascii_lowercase();
         let is_setting = name.strip_prefix("x-amz-").is_some_and(|rest| !OF_SIGNATURE.contains(&rest));

@@ -78,13 +78,35 @@ enum Principal {
 impl Principal {
     fn includes(&self, user: Option<&User>) -> bool {
         let Self::Users(names) = self else { return true };
-        let is = |name: &str, user: &User| match name.strip_prefix("arn:aws:iam::").and_then(|it| it.split_once(':')) {
-            Some((account, "root")) => account == user.id,
-            Some((_, resource)) => resource.strip_prefix("user/") == Some(&user.name),
-            None => name == user.id,
-        };
-        names.iter().any(|name| name == "*" || user.is_some_and(|user| is(name, user)))
+        names.iter().any(|name| name == "*" || user.is_some_and(|user| user_id(name) == user.id))
     }
+}
+
+/// Principals are ids and not names, so that a new user with the name of a deleted one inherits nothing.
+fn user_id(principal: &str) -> &str {
+    match principal.strip_prefix("arn:aws:iam::").and_then(|it| it.split_once(':')) {
+        Some((account, "root")) => account,
+        Some((_, resource)) => resource.strip_prefix("user/").unwrap_or(principal),
+        None => principal,
+    }
+}
+
+/// Whether a pattern matches one of Amazon's actions on buckets and objects, implemented here or not.
+fn is_action(pattern: &str) -> bool {
+    const SINGLE: &str = "AbortMultipartUpload BypassGovernanceRetention CreateBucket ListAllMyBuckets ListBucket \
+        ListBucketMultipartUploads ListBucketVersions ListMultipartUploadParts ObjectOwnerOverrideToBucketOwner \
+        ReplicateDelete ReplicateObject ReplicateTags RestoreObject";
+    const READ_AND_WRITTEN: &str = "AccelerateConfiguration AnalyticsConfiguration Bucket BucketAcl BucketCORS \
+        BucketLocation BucketLogging BucketNotification BucketObjectLockConfiguration BucketOwnershipControls \
+        BucketPolicy BucketPolicyStatus BucketPublicAccessBlock BucketRequestPayment BucketTagging BucketVersioning \
+        BucketWebsite EncryptionConfiguration IntelligentTieringConfiguration InventoryConfiguration \
+        LifecycleConfiguration MetricsConfiguration Object ObjectAcl ObjectAttributes ObjectLegalHold ObjectRetention \
+        ObjectTagging ObjectTorrent ObjectVersion ObjectVersionAcl ObjectVersionAttributes ObjectVersionForReplication \
+        ObjectVersionTagging ObjectVersionTorrent ReplicationConfiguration";
+    let pattern = pattern.to_lowercase();
+    let is = |verb: &str, rest: &str| matches(&pattern, &format!("s3:{verb}{rest}").to_lowercase());
+    SINGLE.split(' ').any(|name| is("", name))
+        || READ_AND_WRITTEN.split(' ').any(|rest| ["Get", "Put", "Delete"].iter().any(|verb| is(verb, rest)))
 }
 
 #[derive(Deserialize)]
@@ -256,6 +278,29 @@ impl Policy {
         document.statement.iter().map(parse).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Refuses a new policy that names an unknown action or user, or another bucket. Such a `Deny` would deny nothing.
+    pub fn check_names(&self, bucket: &str, users: &[User]) -> Result<(), String> {
+        for statement in &self.0 {
+            let mut actions = statement.action.iter().chain(&statement.not_action).flat_map(OneOrMany::iter);
+            if let Some(action) = actions.find(|it| !is_action(it)) {
+                return Err(format!("`{action}` is not an action of S3"));
+            }
+            let mut resources = statement.resource.iter().flat_map(OneOrMany::iter);
+            let is_here = |it: &str| matches(it.trim_start_matches(ARN).split('/').next().unwrap_or_default(), bucket);
+            if let Some(resource) = resources.find(|it| !is_here(it)) {
+                return Err(format!("`{resource}` is not in this bucket"));
+            }
+            for principal in statement.principal.iter().chain(&statement.not_principal) {
+                let Principal::Users(names) = principal else { continue };
+                let is_known = |name: &str| name == "*" || users.iter().any(|user| user.id == user_id(name));
+                if let Some(name) = names.iter().find(|name| !is_known(name)) {
+                    return Err(format!("`{name}` does not have the id of a user; a name is not enough"));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// `Deny` if any statement denies, else `Allow` if any allows.
     pub fn decide(&self, question: &Question<'_>) -> Option<Effect> {
         self.0.iter().filter(|statement| statement.applies(question)).map(|statement| statement.effect).max()
@@ -298,6 +343,18 @@ mod tests {
         assert_eq!(decide("PutObject", "b/k", "10.1.2.3"), None);
         assert_eq!(decide("GetObject", "b/k", "10.2.2.3"), Some(Effect::Deny));
         assert_eq!(decide("GetObject", "b/open", "::1"), Some(Effect::Allow));
+    }
+
+    #[test]
+    fn a_new_policy_must_name_what_exists() {
+        let check = |principal: &str, action: &str, resource: &str| {
+            let statement = serde_json::json!({
+                "Effect": "Deny", "Principal": {"AWS": principal}, "Action": action, "Resource": format!("{ARN}{resource}")
+            });
+            Policy::parse(&format!(r#"{{"Statement": {statement}}}"#)).unwrap().check_names("b", &[]).is_ok()
+        };
+        assert!(check("*", "s3:DeleteObjectVersion", "b/*") && check("*", "s3:List*", "*"));
+        assert!(!check("*", "s3:DeleteObjects", "b/*") && !check("*", "*", "c/*") && !check("ann", "*", "b"));
     }
 
     #[test]

@@ -78,10 +78,43 @@ impl S3Access for CheckedLater {
     }
 }
 
+async fn call(s3: &S3Service, request: Request<Body>) -> Result<Response<Body>> {
+    s3.call(request).await.map_err(|error| fail!(InternalError, "{error:?}"))
+}
+
+/// The document in a response; empty for object data.
+fn text_of(response: &Response<Body>) -> String {
+    String::from_utf8_lossy(&response.body().bytes().unwrap_or_default()).into_owned()
+}
+
+/// `s3s` writes them as they are, and an XML parser would turn a carriage return in a key into a line feed.
+fn escape_control_characters(response: &mut Response<Body>) {
+    let is_escaped = |byte: &u8| *byte < b' ' && !b"\t\n".contains(byte);
+    let Some(xml) = response.body().bytes().filter(|it| it.starts_with(b"<?xml") && it.iter().any(is_escaped)) else {
+        return;
+    };
+    let escape = |byte: &u8| if is_escaped(byte) { format!("&#{byte};").into_bytes() } else { vec![*byte] };
+    *response.body_mut() = Body::from(xml.iter().flat_map(escape).collect::<Vec<u8>>());
+}
+
+/// The same request for `/BUCKET/`, if it has Signature V2 and is for `/BUCKET`. botocore signs the one and sends the
+/// other.
+fn with_slash(request: &Request<Body>, names_object: bool) -> Option<Request<Body>> {
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    if names_object || path.ends_with('/') || !signatures::is_v2(request.uri(), request.headers()) {
+        return None;
+    }
+    let mut other = Request::new(Body::from(request.body().bytes().unwrap_or_default()));
+    *other.uri_mut() = format!("{path}/?{query}").parse().ok()?;
+    other.method_mut().clone_from(request.method());
+    other.headers_mut().clone_from(request.headers());
+    other.extensions_mut().clone_from(request.extensions());
+    Some(other)
+}
+
 /// `s3s` answers 400 to a form that breaks a condition of its policy, where Amazon answers 403.
 fn check_form_response(response: Response<Body>) -> Result<Response<Body>> {
-    let text = response.body().bytes().unwrap_or_default();
-    if response.status() == StatusCode::BAD_REQUEST && String::from_utf8_lossy(&text).contains("Policy condition") {
+    if response.status() == StatusCode::BAD_REQUEST && text_of(&response).contains("Policy condition") {
         return Err(fail!(AccessDenied, "the form does not meet a condition of its policy"));
     }
     Ok(response)
@@ -192,6 +225,19 @@ impl Service {
             extra.insert(names::CONNECTION, HeaderValue::from_static("close"));
         }
         let id = format!("{:016X}", self.next_request.fetch_add(1, Ordering::Relaxed));
+        if response.status().as_u16() >= 400
+            && let Some(start) = text_of(&response).strip_suffix("</Error>")
+        {
+            let message = match start.rsplit_once("<Code>").unwrap_or_default().1 {
+                "InvalidBucketName</Code>" => {
+                    "<Message>a bucket name has 3 to 63 lowercase letters, digits and `.-_`</Message>"
+                }
+                "KeyTooLongError</Code>" => "<Message>a key has at most 1024 bytes</Message>",
+                _ => "",
+            };
+            *response.body_mut() = format!("{start}{message}<RequestId>{id}</RequestId></Error>").into();
+        }
+        escape_control_characters(&mut response);
         extra.insert("x-amz-request-id", HeaderValue::try_from(id).expect("digits are a header value"));
         response.headers_mut().extend(extra);
         response
@@ -231,7 +277,19 @@ impl Service {
             (body, _permit) = self.buffers.read(&mut request, XML_SIZE_MAX).await?;
             check_document(&request, &body)?;
         }
-        self.s3.call(request).await.map_err(|error| fail!(InternalError, "{error:?}"))
+        let (has_attributes, other) =
+            (parameter(request.uri(), "attributes").is_some(), with_slash(&request, names_object));
+        let mut response = call(&self.s3, request).await?;
+        if let Some(other) = other.filter(|_| text_of(&response).contains("<Code>SignatureDoesNotMatch<")) {
+            response = call(&self.s3, other).await?;
+        }
+        if has_attributes && text_of(&response).contains("<GetObjectAttributes") {
+            // Only this response has an ETag without quotes.
+            let text =
+                text_of(&response).replace("&quot;", "").replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>");
+            *response.body_mut() = text.into();
+        }
+        Ok(response)
     }
 
     async fn answer_form(&self, mut request: Request<Body>) -> Result<Response<Body>> {
@@ -242,7 +300,7 @@ impl Service {
         set(request.headers_mut(), "content-type", content_type);
         *request.body_mut() = StreamingBlob::wrap(futures::stream::iter(pieces.map(Ok::<_, Infallible>))).into();
         request.extensions_mut().insert(form);
-        check_form_response(self.s3_for_forms.call(request).await.map_err(|error| fail!(InternalError, "{error:?}"))?)
+        check_form_response(call(&self.s3_for_forms, request).await?)
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::call::{header, parameter, parameters};
 use crate::error::Result;
 use cairn_objects::now_ms;
-use hyper::Request;
+use hyper::{HeaderMap, Request, Uri};
 use s3s::Body;
 
 /// In seconds.
@@ -22,6 +22,11 @@ pub fn check(request: &Request<Body>) -> Result {
         return Err(fail!(AccessDenied, "X-Amz-Expires must be between 1 second and 7 days"));
     }
     Ok(())
+}
+
+pub fn is_v2(uri: &Uri, headers: &HeaderMap) -> bool {
+    header(headers, "authorization").is_some_and(|value| value.starts_with("AWS "))
+        || parameter(uri, "Signature").is_some()
 }
 
 pub fn has_invalid_region(request: &Request<Body>) -> bool {
@@ -94,9 +99,8 @@ fn check_query_of_v2(request: &Request<Body>) -> Result {
     let mut names: Vec<String> = parameters(request.uri()).map(|(name, _)| name.into_owned()).collect();
     names.sort();
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
-    let in_header = header(request.headers(), "authorization").is_some_and(|value| value.starts_with("AWS "));
     let is_uncovered = has("retention") || has("legal-hold") || names.windows(2).any(|pair| pair[0] == pair[1]);
-    if (in_header || has("Signature")) && is_uncovered {
+    if is_v2(request.uri(), request.headers()) && is_uncovered {
         return Err(fail!(InvalidRequest, "this request needs Signature V4"));
     }
     Ok(())

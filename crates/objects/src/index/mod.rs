@@ -63,10 +63,12 @@ fn failed(error: impl Into<redb::Error>) -> Error {
     }
 }
 
+/// Reads a stored record or a message.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     postcard::from_bytes(bytes).map_err(|error| Error::Damaged(format!("a record of the index: {error}")))
 }
 
+/// The bytes of a record or a message.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("the types of this crate serialize")
 }

@@ -50,6 +50,8 @@ fn bodies_and_ranges(a: &S3, b: &S3) {
         a.put(&format!("/bodies/{key}"), key).ok();
         assert_eq!(b.get(&format!("/bodies/{key}")).ok().text(), key);
     }
+    a.put("/bodies/Icon%0D", "").ok();
+    assert_eq!(b.get("/bodies?prefix=Icon").ok().all("Key"), ["Icon&#13;"]);
     b.get("/bodies/b").fails(404, "NoSuchKey");
 }
 

@@ -200,7 +200,9 @@ pub async fn put_bucket_policy(call: &mut Call, input: PutBucketPolicyInput) -> 
     if input.policy.len() > policy::SIZE_MAX {
         return Err(fail!(MalformedPolicy, "a policy has at most {} bytes", policy::SIZE_MAX));
     }
-    Policy::parse(&input.policy).map_err(|error| fail!(MalformedPolicy, "{error}"))?;
+    let users = call.view.users().await?;
+    let checked = Policy::parse(&input.policy).and_then(|policy| policy.check_names(&bucket.name, &users));
+    checked.map_err(|error| fail!(MalformedPolicy, "{error}"))?;
     let change = |it: &mut Bucket| {
         it.documents.insert(POLICY.to_owned(), input.policy.clone());
         Ok(())
