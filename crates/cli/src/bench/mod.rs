@@ -14,6 +14,7 @@ mod management;
 mod overhead;
 mod recovery;
 pub mod report;
+mod s3;
 mod snapshots;
 mod suite;
 mod targets;
@@ -34,6 +35,8 @@ use std::time::Duration;
 
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
+
+const SUITES: &str = "core, recovery, snapshots, management, overhead, targets or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -71,7 +74,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management`, `overhead` or `targets` (always in a temporary one).
+    /// `management`, `overhead`, `targets` or `s3` (always in a temporary one). `s3` needs `minio` on the PATH.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -137,11 +140,12 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
+            "s3" => s3::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management, overhead or targets"))),
+            _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
         };
     }
     let shape = args.shape()?;

@@ -1,7 +1,7 @@
 //! `cairn quickstart`: a whole cluster on this machine in seconds, made of the daemons an operator starts by hand.
 //!
 //! Three metadata servers, four chunk servers (each its own failure domain), a mount, an NBD export of the volume
-//! `demo`, the management service, and iSCSI and NVMe/TCP targets.
+//! `demo`, the management service, iSCSI and NVMe/TCP targets, and an S3 gateway.
 //!
 //! With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
 //! command's status.
@@ -9,6 +9,7 @@
 mod api;
 mod children;
 mod layout;
+mod s3;
 mod startup;
 mod targets;
 
@@ -43,7 +44,7 @@ pub struct QuickstartArgs {
     /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
-    /// Uses the first eleven free ports from this one up. Default: random ports from 15000 up.
+    /// Uses the first twelve free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Does not mount the file system.
@@ -52,6 +53,9 @@ pub struct QuickstartArgs {
     /// Does not start the iSCSI and NVMe/TCP targets, and does not create their volumes.
     #[arg(long)]
     no_targets: bool,
+    /// Does not start the S3 gateway.
+    #[arg(long)]
+    no_s3: bool,
     /// Runs this command against the cluster, then stops the cluster.
     #[arg(last = true)]
     command: Vec<std::ffi::OsString>,
@@ -99,9 +103,12 @@ fn start_and_serve(
     let api = api::start(layout, context, children)?;
     // A cluster that is too old for the API is too old for the targets.
     let has_targets = api.is_some() && !args.no_targets;
-    let targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
+    let mut targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
     let mounted = start_front_ends(layout, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
+    if api.is_some() && !args.no_s3 {
+        targets.extend(s3::start(layout, context, children)?);
+    }
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
@@ -180,6 +187,9 @@ fn run_command(
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     layout.environment(&mut command)?;
+    for name in s3::VARIABLES {
+        command.env_remove(name);
+    }
     command.env("CAIRN_NBD", nbd_uri(layout)).envs(targets.iter().cloned());
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
@@ -239,6 +249,9 @@ fn print_welcome(
         lines.push(("cp -r /etc \"$CAIRN_MOUNT/\"".to_owned(), "files, three replicas each"));
     }
     lines.push(("qemu-img info $CAIRN_NBD".to_owned(), "the demo volume over NBD"));
+    if children.list().any(|child| child.label == "s3") {
+        lines.push(("cairn s3 status".to_owned(), "object storage at $CAIRN_S3"));
+    }
     lines.push(("cairn top".to_owned(), "live figures"));
     lines.push(("cairn volume create disk1 10G".to_owned(), "a volume of your own"));
     lines.push(("cairn snapshot create demo first".to_owned(), "a snapshot, while the volume is in use"));
