@@ -8,7 +8,8 @@ use crate::scenario::{
     SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
     SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LAYERS,
     SEEDS_LAYERS_OF, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY,
-    SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STUCK, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
+    SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use cairn_stdx::planted;
 
@@ -83,6 +84,8 @@ const CHANGING_VOLUMES: (u64, u64) = (SEEDS_KEEPER[0], SEEDS_KEEPER_OF);
 const LYING_LOGS: (u64, u64) = (SEEDS_LOG_LIES, SEEDS_WRONG_LOG_OF);
 /// Clients work with snapshots and clones.
 const LAYERS: (u64, u64) = (SEEDS_LAYERS, SEEDS_LAYERS_OF);
+/// The same, on erasure-coded volumes.
+const STRIPES: (u64, u64) = (SEEDS_STRIPES, SEEDS_STRIPES_OF);
 
 /// The planted bugs.
 pub const PLANTED: &[Planted] = &[
@@ -158,6 +161,12 @@ pub const PLANTED: &[Planted] = &[
     among(LAYERS, bug("group_member_does_not_wait", Invariant::I17, 200)),
     among(LAYERS, bug("cut_does_not_drain", Invariant::I17, 400)),
     among(LAYERS, bug("snapshot_frozen_before_flush", Invariant::Accounting, 600)),
+    exactly(among(STRIPES, bug("last_stripe_lacks_parity", Invariant::I9, 100))),
+    exactly(among(STRIPES, bug("shard_ignores_its_siblings", Invariant::I9, 200))),
+    among(STRIPES, bug("repair_decodes_first_shard", Invariant::I9, 300)),
+    exactly(among(STRIPES, bug("missing_shard_reads_as_zeros", Invariant::I13, 200))),
+    exactly(among(STRIPES, bug("rewrite_drops_whiteouts", Invariant::I13, 100))),
+    exactly(among(STRIPES, bug("replaced_root_keeps_its_epoch", Invariant::I13, 600))),
     exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
 ];
 
@@ -281,7 +290,7 @@ mod tests {
     #[test]
     fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
         use Invariant::*;
-        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I10, I11, I12, I13, I15, I16, I17, I18, I20, I21];
+        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I15, I16, I17, I18, I20, I21];
         for invariant in numbered.into_iter().chain([Files, Volumes, Names, Accounting, Assertion]) {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }

@@ -22,6 +22,7 @@ pub struct Cluster {
     /// Other tests use it too, so this one must not stop any part of it.
     is_shared: bool,
     cs_size: &'static str,
+    cs_count: usize,
     supervisor: Option<Child>,
     by_hand: Vec<(String, Child)>,
     pids: Arc<Mutex<Vec<u32>>>,
@@ -54,7 +55,7 @@ pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
 
 /// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
 pub fn whole_quickstart(dir: &Path, cs_size: &str) -> Command {
-    let first = cairn_testkit::reserve_ports(16);
+    let first = cairn_testkit::reserve_ports(24);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
     // Tests count chunks, space and leases. `cairn metrics retention --space` switches the history on.
@@ -88,6 +89,14 @@ impl Cluster {
         cluster
     }
 
+    /// As [`Cluster::start`], with so many small chunk servers.
+    pub fn start_wide(limit: Duration, cs_count: usize) -> Self {
+        let mut cluster = Self::new(limit, "512M");
+        cluster.cs_count = cs_count;
+        cluster.start_again();
+        cluster
+    }
+
     fn new(limit: Duration, cs_size: &'static str) -> Self {
         // Every wait of a test has an end of its own, and says for what it waited.
         let limit = limit.max(2 * HANGS);
@@ -107,6 +116,7 @@ impl Cluster {
             dir: path.join("q"),
             is_shared: false,
             cs_size,
+            cs_count: 4,
             supervisor: None,
             by_hand: Vec::new(),
             pids,
@@ -125,6 +135,7 @@ impl Cluster {
         let log_path = self.dir.with_extension("log");
         let log = File::options().create(true).append(true).open(&log_path).expect("open the log");
         let mut command = quickstart(&self.dir, self.cs_size);
+        command.args(["--cs-count", &self.cs_count.to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);
         let begun = process::now();
@@ -343,7 +354,7 @@ impl Cluster {
                 };
                 let chunks = &stat["chunks"];
                 let whole = chunks["total"] == chunks["healthy"]
-                    && count("cs", &|cs| cs["state"] == "active") == 4
+                    && count("cs", &|cs| cs["state"] == "active") == self.cs_count
                     && count("mds", &|mds| mds["voter"] == true) == 3;
                 if stat["health"] == "healthy" && whole {
                     eprintln!("healthy again after {:.1} s", begun.elapsed().as_secs_f64());

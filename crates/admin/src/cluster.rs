@@ -3,6 +3,7 @@
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_types::HostId;
+use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{
     ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsInfo, MdsLag, MdsReply, MdsRequest, SessionInfo,
 };
@@ -241,4 +242,25 @@ pub fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 1
         ("deleting", c.deleting, "OK"),
         ("void", c.void, "OK"),
     ]
+}
+
+/// Sums over the sealed layers of all erasure-coded volumes.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct Stripes {
+    /// Number of stripe groups.
+    pub groups: u64,
+    /// Groups that can be read, but have a shard that is unreachable, damaged or misplaced.
+    pub degraded: u64,
+    /// Groups with too few reachable shards for decoding.
+    pub unreadable: u64,
+    /// Bytes of data.
+    pub data_bytes: u64,
+    /// Bytes of data and parity.
+    pub raw_bytes: u64,
+}
+
+impl From<StripeCounts> for Stripes {
+    fn from(StripeCounts { groups, degraded, unreadable, data_size, raw_size }: StripeCounts) -> Self {
+        Self { groups, degraded, unreadable, data_bytes: data_size, raw_bytes: raw_size }
+    }
 }

@@ -1,8 +1,8 @@
-//! Jobs: the merges and flattens that agents run.
+//! Jobs: the merges, flattens, seals and repairs that agents run.
 
 use crate::Result;
 use cairn_export::Cluster;
-use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest};
+use cairn_wire::mds::jobs::{JobInfo, JobRequest};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -11,11 +11,11 @@ use utoipa::ToSchema;
 pub struct Job {
     /// Its id.
     pub id: u64,
-    /// `merge` or `flatten`.
+    /// `merge`, `flatten`, `seal` or `repair`.
     pub kind: &'static str,
     /// The volume or snapshot that it works on.
     pub subject: String,
-    /// For a flatten, the id of its volume.
+    /// For a flatten or a seal, the id of its volume.
     pub volume_id: Option<u64>,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     pub state: &'static str,
@@ -37,7 +37,7 @@ impl From<&JobInfo> for Job {
             id: job.id,
             kind: job.kind.name(),
             subject: job.subject.clone(),
-            volume_id: if let JobKind::Flatten { volume } = job.kind { Some(volume.0) } else { None },
+            volume_id: job.kind.volume().map(|volume| volume.0),
             state: job.state.name(),
             agent: job.owner.map(|owner| owner.0),
             done_bytes: job.done,

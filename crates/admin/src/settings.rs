@@ -17,6 +17,9 @@ macro_rules! with_settings {
             /// Number of replicas, optionally with the minimum needed for writes: `3` or `3:2`.
             #[schema(example = "3:2")]
             pub replicas: Option<String>,
+            /// An erasure coding scheme `M+N`, in place of `replicas`. Setting either removes the other.
+            #[schema(example = json!(null))]
+            pub encoding: Option<String>,
             /// `disk`, `host`, `rack`, `row`, `room` or `site`.
             #[schema(example = "host")]
             pub failure_domain: Option<String>,
@@ -37,6 +40,7 @@ macro_rules! with_settings {
                 Ok(cairn_wire::mds::catalog::Settings {
                     redundancy: $crate::settings::parse("replicas", self.replicas.as_deref())?,
                     failure_domain: $crate::settings::parse("failure_domain", self.failure_domain.as_deref())?,
+                    encoding: $crate::settings::parse("encoding", self.encoding.as_deref())?,
                     tier: self.tier,
                     chunk_size: self.chunk_size,
                     iops_limit: self.iops_limit,
@@ -73,6 +77,9 @@ pub fn has_tags<'a>(wanted: &[(String, Option<String>)], tag: impl Fn(&str) -> O
 
 /// True when a cluster that is not upgraded yet can carry out the change.
 pub(crate) fn is_placement_only(change: &VolumeChange) -> bool {
-    let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
-    change.template.is_none() && change.tags.is_empty() && iops_limit.or(bandwidth_limit).is_none()
+    let Settings { iops_limit, bandwidth_limit, encoding, .. } = change.settings;
+    change.template.is_none()
+        && change.tags.is_empty()
+        && iops_limit.or(bandwidth_limit).is_none()
+        && encoding.is_none()
 }

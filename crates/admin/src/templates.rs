@@ -15,6 +15,8 @@ pub struct Template {
     pub name: String,
     /// Number of replicas and the minimum needed for writes, such as `3:2`.
     pub replicas: Option<String>,
+    /// An erasure coding scheme, such as `3+2`.
+    pub encoding: Option<String>,
     /// The failure domain that no two replicas share.
     pub failure_domain: Option<&'static str>,
     /// Tier, 0 to 3.
@@ -33,6 +35,7 @@ impl From<&(String, Settings)> for Template {
             name: name.clone(),
             replicas: settings.redundancy.map(|redundancy| redundancy.to_string()),
             failure_domain: settings.failure_domain.map(|domain| domain.name()),
+            encoding: settings.encoding.map(|encoding| encoding.to_string()),
             tier: settings.tier,
             chunk_size: settings.chunk_size,
             iops_limit: settings.iops_limit,

@@ -29,6 +29,10 @@ pub struct Volume {
     pub chunk_size: u64,
     /// Number of replicas and the minimum needed for writes, such as `3:2`.
     pub replicas: String,
+    /// Its erasure coding scheme, such as `3+2`. Then `replicas` applies only to data that is not sealed yet.
+    pub encoding: Option<String>,
+    /// Bytes of data in its sealed layers, before parity.
+    pub sealed_bytes: u64,
     /// The failure domain that no two replicas share.
     pub failure_domain: &'static str,
     /// Its tier, 0 to 3.
@@ -70,6 +74,8 @@ impl Volume {
             size: info.size,
             chunk_size: info.chunk_size,
             replicas: info.redundancy.to_string(),
+            encoding: details.encoding.map(|encoding| encoding.to_string()),
+            sealed_bytes: details.sealed_size,
             failure_domain: info.failure_domain.name(),
             tier: info.tier,
             chunks: info.chunks,

@@ -505,6 +505,13 @@ impl ClientCore {
         self.settle(now, out);
     }
 
+    /// Gives a volume up at once, for all its opens: operations in flight fail, and unflushed writes are forgotten. The
+    /// lease is not given back, so this is only for a volume that is being deleted.
+    pub fn abandon(&mut self, now: Now, handle: VolumeHandle, out: &mut Effects) {
+        self.with_volume(now, out, handle.0, |volume, ctx| volume.die(ctx, BlockError::Closed));
+        self.release(now, handle, Box::new(|| ()), out);
+    }
+
     /// The front end knows a new size of the volume.
     pub fn set_size(&mut self, now: Now, handle: VolumeHandle, size: u64, out: &mut Effects) {
         self.with_volume(now, out, handle.0, |volume, ctx| volume.set_size(ctx, size));

@@ -555,6 +555,14 @@ impl LocalVolume {
         self.0.client.0.reactor.with(|core, now, out| core.release(now, handle, Box::new(done), out));
     }
 
+    /// See [`ClientCore::abandon`]. It has no effect after a close or a release.
+    pub fn abandon(&self) {
+        if !self.0.closed.replace(true) {
+            let handle = self.0.handle;
+            self.0.client.0.reactor.with(|core, now, out| core.abandon(now, handle, out));
+        }
+    }
+
     /// Calls `hook` when another client wants the lease, with the mode it wants.
     pub fn on_recall(&self, hook: impl FnMut(LeaseMode) + 'static) {
         self.0.recall_hooks.borrow_mut().push(Box::new(hook));

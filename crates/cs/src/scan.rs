@@ -7,7 +7,7 @@ use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
-use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a store cannot be listed.
@@ -163,14 +163,21 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         Ok((copies, mentioned.into_iter().collect()))
     }
 
-    /// The layer header in a replica. One that cannot be read here may be found on another server.
+    /// The header of a layer or a shard in a replica. One that cannot be read here may be found on another server.
     fn header(&mut self, copy: &FoundCopy) -> Option<FoundHeader> {
         if !copy.whole || !is_header_chunk(copy.index, copy.block_count) {
             return None;
         }
         let request = StoreRequest::Read { chunk: copy.chunk, first_block: 0, block_count: 1 };
         let StoreReply::Data(read) = self.ask(request).ok()? else { return None };
-        Some(FoundHeader { data: copy.volume, version: copy.version, header: LayerHeader::decode(read.data.first()?)? })
+        let block = read.data.first()?;
+        let (header, stripe) = (LayerHeader::decode(block), StripeHeader::decode(block));
+        (header.is_some() || stripe.is_some()).then_some(FoundHeader {
+            data: copy.volume,
+            version: copy.version,
+            header,
+            stripe,
+        })
     }
 
     /// One past the last block that holds data.

@@ -113,4 +113,8 @@ impl Lease for RealLease {
     fn release(&self, done: Box<dyn FnOnce()>) {
         self.0.clone().release_with(done);
     }
+
+    fn abandon(&self) {
+        self.0.abandon();
+    }
 }

@@ -51,4 +51,6 @@ pub trait Lease: BlockDevice {
     fn on_lost(&self, hook: Box<dyn FnOnce()>);
     /// Flushes and gives the lease back; later operations fail as closed. It may be called more than once.
     fn release(&self, done: Box<dyn FnOnce()>);
+    /// See [`cairn_client::ClientCore::abandon`]. It has no effect after a release.
+    fn abandon(&self);
 }

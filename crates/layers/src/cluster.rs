@@ -1,5 +1,6 @@
 //! A handle to the cluster: the backend's callbacks as futures, and typed queries.
 
+use crate::read::Unreachable;
 use crate::volume::OpenVolumes;
 use crate::{Backend, Error};
 use cairn_env::block::BlockError;
@@ -16,13 +17,15 @@ struct Inner {
     /// The level of a cluster never falls, so it is asked for only until it is high enough.
     has_layers: Cell<bool>,
     open: OpenVolumes,
+    unreachable: Unreachable,
 }
 
 /// The cluster as one client sees it. A client has one of these; clones are handles to it.
 #[derive(Clone)]
 pub struct Cluster(Rc<Inner>);
 
-type Answered<T> = futures::future::Map<oneshot::Receiver<T>, fn(Result<T, oneshot::Canceled>) -> Result<T, Error>>;
+pub(crate) type Answered<T> =
+    futures::future::Map<oneshot::Receiver<T>, fn(Result<T, oneshot::Canceled>) -> Result<T, Error>>;
 
 /// Starts an operation at once and returns a future of what its callback receives.
 pub(crate) fn callback<T: 'static>(start: impl FnOnce(Box<dyn FnOnce(T)>)) -> Answered<T> {
@@ -71,7 +74,12 @@ impl CallOnDrop {
 impl Cluster {
     /// Wraps a client.
     pub fn new(backend: impl Backend + 'static) -> Self {
-        Self(Rc::new(Inner { backend: Box::new(backend), has_layers: Cell::new(false), open: OpenVolumes::default() }))
+        Self(Rc::new(Inner {
+            backend: Box::new(backend),
+            has_layers: Cell::new(false),
+            open: OpenVolumes::default(),
+            unreachable: Unreachable::default(),
+        }))
     }
 
     /// The client and its runtime.
@@ -81,6 +89,10 @@ impl Cluster {
 
     pub(crate) fn open_volumes(&self) -> &OpenVolumes {
         &self.0.open
+    }
+
+    pub(crate) fn unreachable(&self) -> &Unreachable {
+        &self.0.unreachable
     }
 
     /// The outcome of `work`, or none if it takes longer than `limit`.

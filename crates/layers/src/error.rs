@@ -2,6 +2,7 @@
 
 use cairn_client::OpenError;
 use cairn_env::block::BlockError;
+use cairn_wire::mds::stripes::StripeReply;
 use cairn_wire::mds::{MdsError, MdsReply};
 
 /// Why an operation on layers failed.
@@ -36,6 +37,10 @@ pub enum Error {
 impl Error {
     pub(crate) fn unexpected(reply: &MdsReply) -> Self {
         Self::Failed(format!("unexpected answer {reply:?}; do all nodes run the same release?"))
+    }
+
+    pub(crate) fn unexpected_stripe(reply: StripeReply) -> Self {
+        Self::unexpected(&MdsReply::Stripe(reply))
     }
 
     pub(crate) fn is_damaged(&self) -> bool {

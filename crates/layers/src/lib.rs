@@ -1,4 +1,5 @@
-//! Snapshots, clones and limits, built above the client. Design: `docs/design/layers.md`.
+//! Snapshots, clones, erasure coding and limits, built above the client. Design: `docs/design/layers.md` and
+//! `docs/design/erasure-coding.md`.
 //!
 //! A volume is a chain of *layers*, each stored in a volume of the core. Only the *head* takes writes. This crate does
 //! no I/O and reads no clock: everything goes through a [`Backend`], so that the simulator runs the same code as the
@@ -13,6 +14,7 @@ mod backend;
 mod blocks;
 mod cluster;
 mod error;
+mod geometry;
 pub mod jobs;
 mod open_layer;
 mod read;

@@ -28,6 +28,7 @@ impl<K: Kv> Meta<K> {
         self.check_leases(&inodes);
         self.check_chunks(&inodes);
         self.check_layers(&inodes);
+        self.check_stripes();
     }
 
     fn check_tree(&self, inodes: &BTreeMap<InodeId, Inode>) {

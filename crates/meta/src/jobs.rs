@@ -26,7 +26,7 @@ fn reply(jobs: impl IntoIterator<Item = JobInfo>) -> Answer {
 
 impl<K: Kv> Meta<K> {
     /// A job, as it stands now that its owner may be gone.
-    fn job(&self, id: u64) -> Result<Job, MdsError> {
+    pub(crate) fn job(&self, id: u64) -> Result<Job, MdsError> {
         let job: Option<Job> = (id > 0).then(|| self.row(&keys::one(keys::JOB, id))).flatten();
         let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
         if job.info.owner.take_if(|owner| !self.session_alive(*owner)).is_some() && job.info.state == JobState::Running
@@ -58,7 +58,7 @@ impl<K: Kv> Meta<K> {
         self.row(&keys::one(keys::JOB, 0)).unwrap_or(0)
     }
 
-    fn put_job(&mut self, job: &Job) {
+    pub(crate) fn put_job(&mut self, job: &Job) {
         let id = job.info.id;
         self.put_row(&keys::one(keys::JOB, id), job);
         if job.info.state.is_final() {
@@ -94,11 +94,12 @@ impl<K: Kv> Meta<K> {
         true
     }
 
-    /// The oldest job without an owner whose family has no running job.
+    /// The oldest job without an owner whose family has no running job. Repairs come first.
     fn claimable(&self) -> Option<Job> {
         let (running, free): (Vec<Job>, Vec<Job>) = self.unfinished_jobs().partition(|job| job.info.owner.is_some());
         let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
-        free.into_iter().find(|job| !busy.contains(&job.family))
+        let free = free.into_iter().filter(|job| !busy.contains(&job.family));
+        free.min_by_key(|job| !matches!(job.info.kind, JobKind::Repair { .. }))
     }
 
     pub(crate) fn job_query(&self, request: &JobRequest) -> Answer {
@@ -159,6 +160,11 @@ impl<K: Kv> Meta<K> {
         let ids = match kind {
             JobKind::Merge { layer, .. } => self.queue_merge_of(layer).into_iter().collect(),
             JobKind::Flatten { volume } => self.flatten(volume)?,
+            JobKind::Seal { volume, effort } => {
+                self.block_volume(volume)?;
+                vec![self.queue_seal(volume, effort, true)]
+            }
+            JobKind::Repair { data } => self.queue_repair(data).into_iter().collect(),
         };
         reply(ids.into_iter().filter_map(|id| Some(self.job(id).ok()?.info)))
     }

@@ -11,6 +11,7 @@
 //! - I7 a replica set changes only together with the version of its chunk;
 //! - rule 13: a chunk never loses its last current replica;
 //! - I8 the sums by state are those of the chunks there are;
+//! - I9 no two shards of a stripe group are placed in one failure domain;
 //! - I11 equal log index, equal digest, on every server;
 //! - I15 nothing of a level above the cluster's is logged or written;
 //! - I18 a numbered call takes effect once.
@@ -32,6 +33,7 @@ mod redundancy;
 mod services;
 mod state;
 mod storage;
+mod stripes;
 mod userkv;
 mod volume;
 

@@ -17,6 +17,7 @@ mod gone;
 mod layers;
 mod plausible;
 mod report;
+mod stripes;
 
 pub use layers::{FoundHeader, is_header_chunk};
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
@@ -151,9 +152,11 @@ fn make(
         headers: layers::newest_headers(headers),
         layered: BTreeSet::new(),
         heads: BTreeMap::new(),
+        stripes: Default::default(),
     };
     recovery.identify(cluster)?;
     recovery.forget_the_living();
+    recovery.read_stripes(headers);
     let servers = recovery.servers(listings)?;
     recovery.advance_ids(listings);
     recovery.chunks(listings, &servers);
@@ -206,6 +209,7 @@ struct Recovery<'a> {
     layered: BTreeSet<VolumeId>,
     /// For each volume with layers its head, or the snapshot that gets a new one.
     heads: BTreeMap<VolumeId, LayerId>,
+    stripes: stripes::Stripes,
 }
 
 impl Recovery<'_> {
@@ -408,6 +412,7 @@ impl Recovery<'_> {
                 self.place_chunk((*volume, *index), claims, old.get(&(*volume, *index)), wanted);
             }
         }
+        self.gather_groups(&places);
         let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
         for (listing, _) in given {
             for (volume, epoch) in &listing.epochs {
@@ -471,7 +476,10 @@ impl Recovery<'_> {
             policy.chunk_shift = shift;
             let found = usual_copies(&chunks);
             let derived = Redundancy::new(found, Redundancy::derived_minimum(found)).expect("one to fifteen");
-            let redundancy = self.options.redundancy.unwrap_or(derived);
+            let redundancy = match self.stripes.has_shard(volume) {
+                true => Redundancy::new(1, 1).expect("one replica"),
+                false => self.options.redundancy.unwrap_or(derived),
+            };
             (policy.replicas, policy.minimum) = (redundancy.replicas(), redundancy.minimum());
             policy.tier = copies()
                 .filter_map(|(cs, _)| self.meta.servers.get(cs))

@@ -2,6 +2,7 @@
 
 use cairn_export::{Cluster, Error};
 use cairn_types::{InodeId, Redundancy};
+use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{MdsReply, MdsRequest};
 
 /// Space for user data with the attributes of the root directory, which new files and volumes inherit. Replicas need
@@ -15,6 +16,8 @@ pub struct Allocatable {
     pub free: u64,
     /// The redundancy of the root directory.
     pub redundancy: Redundancy,
+    /// The space and health of what is erasure-coded.
+    pub stripes: StripeCounts,
 }
 
 /// Asks the metadata servers, so that the figures are those of `df` on a mount.
@@ -23,12 +26,12 @@ pub struct Allocatable {
 /// [`Error::Mds`].
 pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
     let attributes = cluster.call(MdsRequest::AttributesGet { inode: InodeId::ROOT });
-    if let (MdsReply::StatFs { capacity, free, .. }, MdsReply::Pairs(pairs)) =
-        futures::try_join!(cluster.call(MdsRequest::StatFs), attributes)?
+    if let (MdsReply::StatFs { capacity, free, .. }, MdsReply::Pairs(pairs), stripes) =
+        futures::try_join!(cluster.call(MdsRequest::StatFs), attributes, cluster.stripe_counts())?
         && let Some((_, replicas)) = pairs.iter().find(|(key, _)| key == "replicas")
         && let Ok(redundancy) = replicas.parse()
     {
-        return Ok(Allocatable { capacity, free, redundancy });
+        return Ok(Allocatable { capacity, free, redundancy, stripes });
     }
     Err(unexpected())
 }

@@ -5,6 +5,7 @@ use cairn_admin::cluster::mds_word;
 use cairn_metrics::Counter;
 use cairn_telemetry::{Allocatable, Rates, Snapshot};
 use cairn_types::format_size;
+use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterStat, CsState};
 
 fn size(bytes: f64) -> String {
@@ -24,6 +25,22 @@ pub fn space_verdict(space: &Allocatable) -> &'static str {
 pub fn allocatable(space: &Allocatable) -> String {
     let (free, capacity) = (format_size(space.free), format_size(space.capacity));
     format!("Allocatable: {free} of {capacity} with replicas={} [{}]", space.redundancy, space_verdict(space))
+}
+
+/// Erasure coding; nothing when no layer is sealed.
+pub fn stripes(counts: &StripeCounts) -> Option<String> {
+    let StripeCounts { groups, degraded, unreadable, data_size, raw_size } = *counts;
+    let verdict = match (unreadable, degraded) {
+        (0, 0) => "OK",
+        (0, _) => "WARN",
+        _ => "ERR",
+    };
+    let (data, raw) = (format_size(data_size), format_size(raw_size));
+    (groups > 0).then(|| {
+        format!(
+            "Stripe groups: [{verdict}] {groups} total, {degraded} degraded, {unreadable} unreadable; {data} in {raw}"
+        )
+    })
 }
 
 /// How many metadata servers take part, and for how long the leader has led.
@@ -132,6 +149,7 @@ pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     if verbose || !chunks.contains("[OK]") {
         lines.push(chunks);
     }
+    lines.extend(allocatable.and_then(|it| stripes(&it.stripes)).filter(|line| verbose || !line.contains("[OK]")));
     if verbose {
         let replicas: u64 = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped).map(|cs| cs.stats.chunks).sum();
         let (inodes, total) = (stat.inodes, stat.chunks.total);

@@ -67,7 +67,8 @@ fn status(disks: u32) -> Status {
         let (code, text) = ("MDS-4010".to_owned(), format!("event {number}"));
         ClusterEvent { number, wall_ns: 0, severity: Severity::Warning, code, text }
     };
-    let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy: "3:2".parse().unwrap() });
+    let (redundancy, stripes) = ("3:2".parse().unwrap(), Default::default());
+    let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes });
     Status { stat, figures, allocatable, events: (1..=60).map(event).collect() }
 }
 

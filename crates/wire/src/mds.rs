@@ -15,6 +15,7 @@ pub mod layers;
 mod reply;
 mod request;
 pub mod services;
+pub mod stripes;
 mod types;
 
 pub use error::MdsError;

@@ -28,6 +28,8 @@ pub enum Invariant {
     I7,
     /// Replicas identical after convergence.
     I8,
+    /// Any M shards of a stripe group decode to the same data, and no two share a failure domain.
+    I9,
     /// What a disk damaged is found before a byte leaves its server, and never copied.
     I10,
     /// After a failed flush nothing depends on the device until it was verified again.

@@ -12,14 +12,25 @@ impl Task {
     pub(super) async fn finish(self) {
         self.complete_rollback().await;
         self.stage("reading volumes", async || self.discover().await.and(self.read_volumes().await)).await;
+        let encoding = self.state().encoding;
+        if let Some(encoding) = encoding {
+            self.stage("sealing", async || self.seal_and_check_all(encoding).await).await;
+            self.stage("reading sealed volumes", async || self.read_volumes().await).await;
+        }
         self.stage("reading snapshots", async || self.read_all_snapshots().await).await;
         let names: Vec<String> = self.state().requests.keys().cloned().collect();
         // Sessions that outlived a snapshot have since shown it, which makes more writes certain.
         names.iter().for_each(|name| self.state().check_request(name));
 
         self.stage("deleting snapshots", async || self.delete_all().await).await;
+        if let Some(encoding) = encoding {
+            self.stage("merging sealed layers", async || self.seal_and_check_all(encoding).await).await;
+            self.stage("reading merged sealed volumes", async || self.read_volumes().await).await;
+            self.stage("unsealing", async || self.unseal_all(encoding).await).await;
+        }
         let jobs = self.stage("merging", async || self.await_jobs().await).await;
-        if jobs.iter().all(|job| job.state == JobState::Done) {
+        // Sealed layers of a deleted volume stay as they are while several clones read them.
+        if encoding.is_none() && jobs.iter().all(|job| job.state == JobState::Done) {
             self.stage("looking for unmerged layers", async || self.check_merged().await).await;
         }
         self.stage("reading merged volumes", async || self.read_volumes().await).await;
@@ -83,7 +94,7 @@ impl Task {
     }
 
     /// Waits until no job is unfinished, and returns all jobs.
-    async fn await_jobs(&self) -> Result<Vec<JobInfo>, Error> {
+    pub(super) async fn await_jobs(&self) -> Result<Vec<JobInfo>, Error> {
         while !self.cluster.jobs(true).await?.is_empty() {
             self.sleep(SECOND / 2).await;
         }

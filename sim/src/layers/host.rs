@@ -329,4 +329,11 @@ impl Lease for SimulatedLease {
         let handle = self.opened.handle;
         self.link.request(move |core, now, out| core.release(now, handle, done, out));
     }
+
+    fn abandon(&self) {
+        if !self.is_closed.replace(true) {
+            let handle = self.opened.handle;
+            self.link.request(move |core, now, out| core.abandon(now, handle, out));
+        }
+    }
 }

@@ -4,9 +4,11 @@
 mod admin;
 mod finish;
 mod host;
+mod stripes;
 mod users;
 
 pub(crate) use host::{Host, Step};
+pub(crate) use stripes::set_scheme;
 
 use crate::checkers::layers::{Content, Cut, History};
 use crate::checkers::shadow::{Broken, Invariant};
@@ -17,6 +19,7 @@ use cairn_stdx::Rng;
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::stripes::Encoding;
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -54,6 +57,8 @@ struct Snapshot {
 /// See the module.
 pub(crate) struct State {
     pub history: History,
+    /// The widest scheme, in seeds with erasure coding.
+    pub encoding: Option<Encoding>,
     rng: Rng,
     /// Byte offset of the sectors in use.
     offset: u64,
@@ -87,6 +92,7 @@ impl State {
     pub fn new(rng: Rng, volumes: &[VolumeId], size: u64, has_faults: bool, verbose: bool) -> Self {
         let mut state = Self {
             history: History::default(),
+            encoding: None,
             rng,
             offset: size - SIZES[0],
             has_faults,
@@ -164,6 +170,14 @@ pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
     match client == AGENT {
         true => backend.spawn(Box::pin(cairn_layers::jobs::run_agent(host.cluster.clone()))),
         false => backend.spawn(Box::pin(task().use_volumes())),
+    }
+    let encoding = state.borrow().encoding;
+    match (encoding, client) {
+        (Some(_), AGENT) => {
+            backend.spawn(Box::pin(cairn_layers::jobs::run_sealer(host.cluster.clone(), stripes::POLICY)))
+        }
+        (Some(encoding), 1) => backend.spawn(Box::pin(task().administer_stripes(encoding))),
+        _ => {}
     }
     match client.is_multiple_of(2) {
         true => backend.spawn(Box::pin(task().administer())),

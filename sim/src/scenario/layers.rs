@@ -53,7 +53,8 @@ impl Scenario {
         let (rng, volumes) = (Rng::new(self.seed).split(22), std::mem::take(&mut self.volumes));
         let ids: Vec<_> = volumes.iter().map(|volume| volume.info.volume).collect();
         let (model, has_faults) = (volumes[0].info.clone(), !self.plan.faults.is_empty());
-        let state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
+        let mut state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
+        state.encoding = self.plan.encoding;
         let (state, hosts) = (Rc::new(RefCell::new(state)), (0..CLIENTS).map(|_| None).collect());
         self.cluster.world.sent.agent = Some(self.cluster.clients[AGENT]);
         self.layers = Some(Layers { state, hosts, model, rng, aimed: 0, checked: (0, 0) });
@@ -104,18 +105,20 @@ impl Scenario {
         Ok(())
     }
 
-    /// Runs `Meta::check` on the leader's state.
-    pub(super) fn check_layer_metadata(&mut self) {
+    /// Runs `Meta::check` on the leader's state, and checks where its shards are.
+    pub(super) fn check_layer_metadata(&mut self) -> Verdict {
         let now = self.now();
         if self.layers.as_ref().is_none_or(|layers| now < layers.checked.0 + CHECK_EVERY) {
-            return;
+            return Ok(());
         }
-        let (Some(leader), Some(layers)) = (self.leader(), &mut self.layers) else { return };
-        self.cluster.world.inspect(leader, |core: &mut SimMds| {
+        let (Some(leader), Some(layers)) = (self.leader(), &mut self.layers) else { return Ok(()) };
+        let shared = self.cluster.world.inspect(leader, |core: &mut SimMds| {
             if std::mem::replace(&mut layers.checked, (now, core.applied())).1 != core.applied() {
                 core.meta().check();
             }
+            core.meta().shards_in_one_domain()
         });
+        shared.flatten().map_or(Ok(()), |what| Err(broken(Invariant::I9, what)))
     }
 
     /// Stops the workload and runs its final checks. What is left is then verified like any volume. Returns the client

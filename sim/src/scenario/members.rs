@@ -148,10 +148,11 @@ impl Scenario {
         }
         // Where the disks of metadata servers are stuck or lose images, the group has no server to spare.
         let keeps_group = self.plan.has(FaultKind::StuckDisk) || self.plan.has(FaultKind::LoseImage);
-        let draw = self.members.rng.below(if keeps_group { 2 } else { 6 });
+        let draw = self.members.rng.below(if keeps_group || self.plan.encoding.is_some() { 2 } else { 6 });
         let cs: Vec<usize> = (0..self.cluster.cs.len()).filter(|&index| !self.cluster.cs[index].retired).collect();
         let mds: Vec<usize> = (0..self.cluster.mds.len()).filter(|&index| !self.cluster.mds[index].retired).collect();
         let replicas = self.plan.volumes.iter().map(|volume| usize::from(volume.replicas)).max().unwrap_or_default();
+        let replicas = self.plan.encoding.map_or(replicas, |encoding| encoding.shards());
         let change = match draw {
             0 if cs.len() < CS_MAX => {
                 self.add_cs();

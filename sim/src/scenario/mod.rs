@@ -53,7 +53,7 @@ use plan::Plan;
 pub(crate) use plan::{
     SEEDS_CUT_HOST, SEEDS_FLUSH_FAILS, SEEDS_FRESH_COUNT, SEEDS_FRESH_FROM, SEEDS_FULL, SEEDS_FULL_MDS,
     SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LAYERS, SEEDS_LAYERS_OF, SEEDS_MEMBERS,
-    SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF,
+    SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STRIPES, SEEDS_STRIPES_OF,
 };
 use skew::Skew;
 use std::cell::RefCell;
@@ -369,7 +369,7 @@ impl Scenario {
             }
         }
         self.follow_heirs();
-        self.check_layer_metadata();
+        self.check_layer_metadata()?;
         self.check_levels()?;
         self.tend_members()?;
         self.tend_volumes()?;

@@ -10,6 +10,7 @@ use super::stuck::{SEEDS_APART_OF, SEEDS_LATE, SEEDS_STUCK};
 use crate::world::{MS, SECOND};
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, Level};
+use cairn_wire::mds::stripes::Encoding;
 
 /// Kinds of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,6 +83,9 @@ const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh s
 /// From this seed on, every eleventh works with snapshots and clones, whatever its other remainders are.
 pub(crate) const SEEDS_LAYERS: u64 = LEVELS[1].0;
 pub(crate) const SEEDS_LAYERS_OF: u64 = 11;
+/// From this seed on, every other one of those has erasure coding. No recorded seed is among them.
+pub(crate) const SEEDS_STRIPES: u64 = SEEDS_LAYERS + SEEDS_LAYERS_OF * ((1 << 20) + 1);
+pub(crate) const SEEDS_STRIPES_OF: u64 = 2 * SEEDS_LAYERS_OF;
 
 /// The faults of those seeds. None of them destroys flushed data.
 const WITH_LAYERS: [FaultKind; 19] = [
@@ -258,6 +262,8 @@ pub(super) struct Plan {
     pub keeps_disks: bool,
     /// Clients work with snapshots and clones.
     pub layers: bool,
+    /// Their volumes are erasure-coded, with this scheme or a narrower one.
+    pub encoding: Option<Encoding>,
 }
 
 /// The files of a seed.
@@ -337,7 +343,28 @@ impl Plan {
             plan.down_max = plan.down_max.min(3 * SECOND);
         }
         plan.fault_every = *rng.choose(&[2 * SECOND, 6 * SECOND, 12 * SECOND]).expect("not empty");
+        if seed.checked_sub(SEEDS_STRIPES).is_some_and(|nth| nth.is_multiple_of(SEEDS_STRIPES_OF)) {
+            plan.draw_stripes(rng);
+        }
         plan
+    }
+
+    /// A scheme and enough servers for it. Servers often stay away until their shards are repaired, or are drained.
+    fn draw_stripes(&mut self, rng: &mut Rng) {
+        let (data, parity) = *rng.choose(&[(1, 1), (2, 1), (3, 1), (2, 2), (3, 2)]).expect("not empty");
+        let encoding = Encoding { data, parity };
+        self.encoding = Some(encoding);
+        self.shape.cs = (encoding.shards() + rng.below(3) as usize).max(3);
+        for volume in &mut self.volumes {
+            (volume.replicas, volume.minimum) = (parity + 1, encoding.redundancy().minimum());
+        }
+        if !self.faults.is_empty() && rng.chance(1, 2) {
+            (self.offline_after, self.down_max) = (Some(10), 25 * SECOND);
+            self.faults.push(FaultKind::KillCs);
+        }
+        if !self.faults.is_empty() && rng.chance(1, 3) {
+            self.faults.push(FaultKind::Members);
+        }
     }
 
     pub fn draw(seed: u64, rng: &mut Rng, faultless: bool) -> Self {
@@ -406,6 +433,7 @@ impl Plan {
             witnesses_die: false,
             keeps_disks: false,
             layers: false,
+            encoding: None,
         };
         if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {
@@ -642,7 +670,7 @@ impl Plan {
             if self.full { format!(" of {} MiB", shape.cs_disk >> 20) } else { String::new() },
             shape.clients,
             volumes.join(" "),
-            if self.keeper { " that change" } else { "" },
+            self.encoding.map_or(if self.keeper { " that change" } else { "" }.to_owned(), |it| format!(" as {it}")),
             self.faults,
             self.wrong.map_or_else(String::new, |wrong| format!(", {wrong:?}")),
             self.wrong_log.map_or_else(String::new, |wrong| format!(", a log with {wrong:?}")),

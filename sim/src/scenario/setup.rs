@@ -79,6 +79,9 @@ impl Scenario {
             let MdsReply::Volume(info) = self.call_and_wait(request)? else {
                 return Err(broken(Invariant::I17, "VolumeCreate was answered by something else"));
             };
+            if let Some(encoding) = self.plan.encoding {
+                self.call_and_wait(crate::layers::set_scheme(info.volume, encoding, true))?;
+            }
             self.volumes.push(SimVolume::new(info, volume.unit));
         }
         self.loads.iter_mut().for_each(|load| load.know_volumes(self.volumes.len()));

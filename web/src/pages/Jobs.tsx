@@ -70,7 +70,7 @@ export function Jobs() {
   const isShown = (job: Job) => view === "all" || (view === "failed" ? job.state === "failed" : isUnfinished(job));
   const empty = (
     <Empty title={view === "all" ? "No jobs" : `No ${view} jobs`}>
-      Deleting a snapshot or flattening a clone starts a job.
+      Deleting a snapshot, flattening a clone or sealing a volume starts a job.
     </Empty>
   );
   return (

@@ -114,7 +114,7 @@ function Counts({ cluster: { counts, chunks, chunk_verdicts: verdicts, volumes }
   );
 }
 
-function Capacity({ cluster: { used, capacity, provisioned } }: { cluster: Cluster }) {
+function Capacity({ cluster: { used, capacity, provisioned, stripes } }: { cluster: Cluster }) {
   const read = () => call(api.GET("/metrics/forecast"));
   const query = useLive(["forecast"], ["servers"], read, { refetchInterval: FORECAST_PERIOD_MS });
   const forecast = query.data;
@@ -127,6 +127,12 @@ function Capacity({ cluster: { used, capacity, provisioned } }: { cluster: Clust
           {bytes(used)} <span className="muted">used of {bytes(capacity)} raw</span>
         </p>
         <Meter label="Raw space used" value={used} total={capacity} />
+        {stripes.groups > 0 && (
+          <p className="muted">
+            Erasure-coded: {bytes(stripes.data_bytes)} in {bytes(stripes.raw_bytes)}. Stripe groups: {stripes.groups},{" "}
+            {stripes.degraded} degraded, {stripes.unreadable} unreadable.
+          </p>
+        )}
         <p className="muted">
           {forecast ? outlook(forecast, now) : error ? "The forecast is not available." : "\u00a0"}
         </p>

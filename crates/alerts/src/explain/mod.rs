@@ -3,6 +3,7 @@
 //! Whatever a rule covers is explained by that rule's [`Finding`], so alerts and explanations have the same text.
 
 mod events;
+mod stripes;
 mod things;
 mod volume;
 

@@ -8,6 +8,7 @@ use cairn_admin::placement::{Layout, Placement};
 use cairn_service::Local;
 use cairn_types::text::shell_quote;
 use cairn_types::{CsId, VolumeId, format_size};
+use cairn_wire::mds::catalog::VolumeDetails;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsReply, MdsRequest, ReplicaRole, VolumeInfo};
 use std::collections::BTreeSet;
@@ -108,12 +109,14 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     // A name that starts with a dash would be read as an option.
     let word = if info.name.starts_with('-') { info.volume.0.to_string() } else { shell_quote(&info.name) };
     let census = census(local, &info, view).await?;
+    let groups = super::stripes::Groups::fetch(local, info.volume).await?;
     let mut found = census.findings();
+    found.extend(groups.findings());
     if let Some(why) = Layout::fetch(&local.client).await?.shortfall(Placement::of_volume(&info)) {
         let finding = Finding::new(Warning, format!("{why}."), "It does not get the redundancy that was configured.");
         found.push(finding.run(format!("cairn volume set {word} replicas=NUMBER"), "Lower its replica count"));
     }
-    let limits = local.cluster.details(&[info.volume]).await?.pop().unwrap_or_default().limits;
+    let VolumeDetails { limits, encoding, .. } = local.cluster.details(&[info.volume]).await?.pop().unwrap_or_default();
     for (limit, what, key) in [
         (limits.iops, format!("{} IOPS", limits.iops), "iops"),
         (limits.bandwidth, format!("{}/s", format_size(limits.bandwidth)), "bandwidth"),
@@ -141,7 +144,7 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     let is_own =
         |subject: &str| subject.strip_prefix(&info.name).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'));
     let jobs: Vec<_> = view.jobs.iter().filter(|job| is_own(&job.subject)).collect();
-    let lacks_replicas = census.blocked + census.degraded > 0;
+    let lacks_replicas = census.blocked + census.degraded + groups.degraded > 0;
     found.extend(findings(alerts, |alert| match alert.rule.as_str() {
         "allocation-failing" | "io-latency" => true,
         "repair-suspended" | "repair-stuck" => lacks_replicas,
@@ -151,8 +154,9 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     }));
     let examined = if census.total >= CHUNKS_MAX { " Only its first 100,000 chunks were examined." } else { "" };
     let verdict = if found.iter().all(|it| it.severity < Warning) { " Nothing needs attention." } else { "" };
-    let (size, redundancy) = (format_size(info.size), info.redundancy);
-    let summary = format!("Volume {} has {size} with replicas={redundancy}.{verdict}{examined}", info.name);
+    let scheme = encoding.map_or(format!("replicas={}", info.redundancy), |encoding| format!("encoding={encoding}"));
+    let size = format_size(info.size);
+    let summary = format!("Volume {} has {size} with {scheme}.{verdict}{examined}", info.name);
     Ok(Explanation::new(format!("volume {}", info.name), summary, found))
 }
 

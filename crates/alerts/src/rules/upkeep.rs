@@ -41,7 +41,7 @@ pub(super) fn agent(view: &View) -> Vec<Condition> {
     let finding = Finding::new(
         Warning,
         format!("No agent is connected to run {}.", count(waiting, "waiting job")),
-        "Deleted snapshots keep their space, and clones are not flattened.",
+        "Deleted snapshots keep their space, clones are not flattened, and shards are neither written nor repaired.",
     )
     .run(format!("systemctl start {unit}"), "On any host, start an agent")
     .run("cairn agent", "Or start one without systemd");
@@ -52,6 +52,7 @@ pub(super) fn agent(view: &View) -> Vec<Condition> {
 pub(crate) fn is_same_work(a: &JobInfo, b: &JobInfo) -> bool {
     match (a.kind, b.kind) {
         (JobKind::Merge { layer: a, .. }, JobKind::Merge { layer: b, .. }) => a == b,
+        (JobKind::Seal { volume: a, .. }, JobKind::Seal { volume: b, .. }) => a == b,
         (a, b) => a == b,
     }
 }
@@ -61,6 +62,8 @@ pub(crate) fn failed_job(job: &JobInfo) -> Finding {
     let effect = match job.kind {
         JobKind::Merge { .. } => "No data is lost. The deleted snapshot keeps its space until the merge succeeds.",
         JobKind::Flatten { .. } => "No data is lost. The clone still depends on its origin.",
+        JobKind::Seal { .. } => "No data is lost. It keeps its present form, and may take more space.",
+        JobKind::Repair { .. } => "Its stripe groups survive fewer failures until the repair succeeds.",
     };
     Finding::new(Warning, format!("Every attempt to {} {} failed: {error}.", job.kind.name(), job.subject), effect)
         .run(format!("cairn job retry {}", job.id), "When the cause is fixed, run it again")

@@ -25,7 +25,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{CS_COUNT, MDS_COUNT};
+use super::{CS_COUNT, CS_COUNT_MAX, MDS_COUNT};
 
 /// Space of a chunk server unless given, if a sixteenth of the free space is not less.
 const CS_SIZE_DEFAULT: u64 = 3 << 30;
@@ -82,7 +82,7 @@ impl State {
     fn from_text(text: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
         let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
-        if (mds, cs) != (MDS_COUNT, CS_COUNT) {
+        if mds != MDS_COUNT || !(CS_COUNT..=CS_COUNT_MAX).contains(&cs) {
             bail!("it names {mds} + {cs} servers, not {MDS_COUNT} + {CS_COUNT}");
         }
         Ok(state)
@@ -96,7 +96,8 @@ impl State {
             clusters.push((identity.cluster_id().unwrap_or_default(), identity.cluster_name));
             mds_ports.push(identity.addr.port());
         }
-        for n in 1..=CS_COUNT {
+        let count = (CS_COUNT..=CS_COUNT_MAX).rfind(|n| dir.join(format!("cs{n}")).is_dir()).unwrap_or(CS_COUNT);
+        for n in 1..=count {
             let server = dir.join(format!("cs{n}"));
             let identity = cairn_cs::read_identity(&server)?;
             clusters.push((identity.cluster, identity.cluster_name));
@@ -110,7 +111,7 @@ impl State {
             bail!("the servers in {} belong to different clusters", dir.display())
         };
         let is_taken = |port: &u16| mds_ports.contains(port) || cs_ports.contains(port);
-        let mut free = free_ports(None)?.into_iter();
+        let mut free = free_ports(None, count)?.into_iter();
         let nbd_port = free.find(|port| !is_taken(port)).context("one port is left")?;
         Ok(Self {
             cluster: cluster.clone(),
@@ -161,7 +162,7 @@ impl Layout {
 
     /// Begins a new cluster in an empty directory, held by the caller. What an interrupted first start left behind is
     /// replaced.
-    pub fn create(dir: &Path, cs_size: Option<u64>, first_port: Option<u16>) -> Result<Self> {
+    pub fn create(dir: &Path, cs_count: usize, cs_size: Option<u64>, first_port: Option<u16>) -> Result<Self> {
         let dir = std::fs::canonicalize(dir)?;
         let marker = dir.join(INCOMPLETE);
         let occupied = std::fs::read_dir(&dir)?.next().is_some();
@@ -178,7 +179,7 @@ impl Layout {
             std::fs::create_dir_all(dir.join(name))?;
         }
         let free = verbs::cs::free_space(&dir).unwrap_or(u64::MAX);
-        let cs_size = cs_size.unwrap_or(CS_SIZE_DEFAULT.min(free / 16)) & !((1 << 20) - 1);
+        let cs_size = cs_size.unwrap_or(CS_SIZE_DEFAULT.min(free / (4 * cs_count as u64))) & !((1 << 20) - 1);
         if cs_size < CS_SIZE_MIN {
             let free = cairn_types::format_size(free);
             bail!(
@@ -189,16 +190,16 @@ impl Layout {
                 cairn_types::format_size(CS_SIZE_MIN)
             );
         }
-        let needed = (CS_COUNT as u64).saturating_mul(cs_size).saturating_add(METADATA_SIZE);
+        let needed = (cs_count as u64).saturating_mul(cs_size).saturating_add(METADATA_SIZE);
         if needed > free {
             let (needed, free) = (cairn_types::format_size(needed), cairn_types::format_size(free));
             bail!("quickstart needs {needed}, but {} has {free} free; choose a smaller --cs-size", dir.display());
         }
-        let mut ports = free_ports(first_port)?.into_iter();
+        let mut ports = free_ports(first_port, cs_count)?.into_iter();
         let state = State {
             cluster: "quickstart".to_owned(),
             mds_ports: ports.by_ref().take(MDS_COUNT).collect(),
-            cs_ports: ports.by_ref().take(CS_COUNT).collect(),
+            cs_ports: ports.by_ref().take(cs_count).collect(),
             nbd_port: ports.next().context("one port is left")?,
             cs_size,
             api_port: ports.next(),
@@ -265,7 +266,7 @@ impl Layout {
         let mut ports = [0; 3];
         let mut free = Vec::new();
         if wanted.iter().any(|port| port.is_none()) {
-            free = free_ports(None)?;
+            free = free_ports(None, self.cs_count())?;
             free.retain(|port| self.state.ports().all(|ours| ours != *port));
         }
         for (port, kept) in ports.iter_mut().zip(wanted) {
@@ -407,6 +408,11 @@ impl Layout {
         identity.cluster_id().context("the first metadata server names its cluster")
     }
 
+    /// The number of its chunk servers.
+    pub fn cs_count(&self) -> usize {
+        self.state.cs_ports.len()
+    }
+
     /// Makes chunk server `n` as if it stood on a host of its own.
     pub fn make_cs(&self, n: usize, cluster: ClusterId) -> Result<()> {
         let make = MakeCs {
@@ -441,25 +447,25 @@ impl Layout {
 }
 
 fn part_names() -> impl Iterator<Item = String> {
-    (1..=MDS_COUNT).map(|n| format!("mds{n}")).chain((1..=CS_COUNT).map(|n| format!("cs{n}")))
+    (1..=MDS_COUNT).map(|n| format!("mds{n}")).chain((1..=CS_COUNT_MAX).map(|n| format!("cs{n}")))
 }
 
 /// A port for each server and each front end, on which nobody listens: the next ones from `first` on, or from anywhere.
 ///
 /// They lie below the range from which systems take ports of outgoing connections (from 32768 on): one of those could
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
-fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
+fn free_ports(first: Option<u16>, cs_count: usize) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
-    const COUNT: usize = MDS_COUNT + CS_COUNT + 4;
+    let count = MDS_COUNT + cs_count + 4;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
     let candidates: Vec<u16> = match first {
         Some(first) => (first..=u16::MAX).collect(),
         None => (anywhere..USUAL.end).chain(USUAL.start..anywhere).collect(),
     };
     let bound = candidates.into_iter().filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
-    let held: Vec<TcpListener> = bound.take(COUNT).collect();
-    if held.len() < COUNT {
-        bail!("there are not {COUNT} free ports from {} on; choose another --first-port", first.unwrap_or(USUAL.start));
+    let held: Vec<TcpListener> = bound.take(count).collect();
+    if held.len() < count {
+        bail!("there are not {count} free ports from {} on; choose another --first-port", first.unwrap_or(USUAL.start));
     }
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }

@@ -28,8 +28,10 @@ use std::time::{Duration, Instant};
 
 /// Metadata servers of a quickstart cluster.
 const MDS_COUNT: usize = 3;
-/// Chunk servers of a quickstart cluster.
+/// Chunk servers of a quickstart cluster, by default and at least.
 const CS_COUNT: usize = 4;
+/// Enough for the widest encoding, and for its repair.
+const CS_COUNT_MAX: usize = 40;
 /// The volume that is exported.
 const DEMO_VOLUME: &str = "demo";
 
@@ -39,10 +41,14 @@ pub struct QuickstartArgs {
     /// Directory for all data. Starting again with the same directory serves the same data.
     #[arg(long, default_value = "cairn-quickstart")]
     dir: PathBuf,
-    /// Space preallocated for each of the four chunk servers, at least 512M. Default: 3G, or a sixteenth of the free
+    /// Space preallocated for each chunk server, at least 512M. Default: 3G, or a sixteenth of the free
     /// space if that is less.
     #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = crate::size)]
     cs_size: Option<u64>,
+    /// Number of chunk servers of a new cluster, 4 to 40. An encoding M+N needs M+N, and one more for repair. Each one
+    /// above four takes another port.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(CS_COUNT as i64..=CS_COUNT_MAX as i64))]
+    cs_count: Option<u8>,
     /// Uses the first eleven free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
@@ -63,8 +69,14 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let stop = children::StopFlag::install()?;
     let _alone = layout::keep_others_out(&args.dir)?;
     let fresh = !Layout::exists(&args.dir);
-    let layout =
-        if fresh { Layout::create(&args.dir, args.cs_size, args.first_port)? } else { Layout::open(&args.dir)? };
+    let cs_count = args.cs_count.map(usize::from);
+    let layout = match fresh {
+        true => Layout::create(&args.dir, cs_count.unwrap_or(CS_COUNT), args.cs_size, args.first_port)?,
+        false => Layout::open(&args.dir)?,
+    };
+    if cs_count.is_some_and(|count| count != layout.cs_count()) {
+        eprintln!("note: this cluster was created with {} chunk servers; --cs-count is ignored", layout.cs_count());
+    }
     layout.check_ports()?;
     let context = Context::of(&layout.state.cluster, &layout.config_dir());
     let mut children = Children::new(&layout)?;

@@ -2,7 +2,7 @@
 
 use super::children::{self, Children, StopFlag};
 use super::layout::Layout;
-use super::{CS_COUNT, DEMO_VOLUME, MDS_COUNT, now};
+use super::{DEMO_VOLUME, MDS_COUNT, now};
 use crate::context::{Context, unexpected};
 use crate::{quote, verbs};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -41,7 +41,7 @@ impl Startup<'_, '_> {
             self.create_servers()?;
         } else {
             (1..=MDS_COUNT).try_for_each(|n| self.start_mds(n))?;
-            (1..=CS_COUNT).try_for_each(|n| self.start_cs(n))?;
+            (1..=self.layout.cs_count()).try_for_each(|n| self.start_cs(n))?;
         }
         let stat = self.wait_until_it_serves()?;
         for ended in self.children.ended() {
@@ -74,7 +74,7 @@ impl Startup<'_, '_> {
         layout.make_first_mds(self.context, &layout.new_key()?)?;
         let cluster = layout.cluster_id()?;
         self.start_mds(1)?;
-        for n in 1..=CS_COUNT {
+        for n in 1..=layout.cs_count() {
             self.check_children()?;
             layout.make_cs(n, cluster)?;
         }
@@ -87,7 +87,7 @@ impl Startup<'_, '_> {
         }
         // Ids are assigned in the order of registration, so each server registers before the next one starts. They
         // start once there is a leader: one that finds none waits for seconds before it tries again.
-        for n in 1..=CS_COUNT {
+        for n in 1..=layout.cs_count() {
             self.start_cs(n)?;
             let has_id = |_: &Self| cairn_cs::read_identity(&layout.cs_dir(n)).ok()?.cs;
             self.wait_for(&format!("cs{n} to register"), has_id)?;
@@ -140,7 +140,7 @@ impl Startup<'_, '_> {
         stat.health != ClusterHealth::Unknown
             && members
             && stat.mds.iter().all(|mds| mds.voter)
-            && (1..=CS_COUNT).all(|n| !runs(n) || is_active(n))
+            && (1..=self.layout.cs_count()).all(|n| !runs(n) || is_active(n))
     }
 
     /// Calls to the cluster wait for servers that may have exited, so they run beside the thread that watches those.
@@ -189,10 +189,10 @@ impl Startup<'_, '_> {
             eprintln!("{} does not start: {}", ended.label, ended.reason);
             eprintln!("  log: {}", log.display());
         }
-        let (mds, cs) = (self.running("mds"), self.running("cs"));
+        let (mds, cs, all) = (self.running("mds"), self.running("cs"), self.layout.cs_count());
         if !self.fresh && (mds < MDS_MIN || cs < CS_MIN) {
             bail!(
-                "{mds} of {MDS_COUNT} metadata servers and {cs} of {CS_COUNT} chunk servers are running, but reads and \
+                "{mds} of {MDS_COUNT} metadata servers and {cs} of {all} chunk servers are running, but reads and \
                  writes need at least {MDS_MIN} and {CS_MIN}; fix the errors above"
             );
         }

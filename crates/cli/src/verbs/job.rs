@@ -16,7 +16,7 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Commands for jobs: the merges and flattens that agents run.
+/// Commands for jobs: the merges, flattens, seals and repairs that agents run.
 #[derive(Subcommand, Debug)]
 pub enum JobVerb {
     /// Lists the unfinished jobs and the last 1,000 finished ones.
@@ -224,6 +224,7 @@ pub fn agent(context: &Context) -> Result<()> {
             stop = super::nbd::stop_signal() => stop,
             error = revoked => Err(error.into()),
             () = cairn_layers::jobs::run_agent(cairn_export::attach(&client)) => Ok(()),
+            () = cairn_layers::jobs::run_sealer(cairn_export::attach(&client), Default::default()) => Ok(()),
         }
     })
 }

@@ -74,6 +74,7 @@ fn print_summary(Status { stat, figures, allocatable, .. }: &Status, details: &D
     }
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
     println!("{}", chunks_line(stat));
+    allocatable.iter().filter_map(|it| summary::stripes(&it.stripes)).for_each(|line| println!("{line}"));
     println!("{}\n{}", summary::metadata_servers(stat, figures), summary::chunk_servers(stat));
     if figures.cluster.age_ms.is_some() {
         println!(
@@ -211,6 +212,7 @@ fn stat_json(Status { stat, figures, allocatable, .. }: &Status, details: &Detai
     value["allocatable"] = json!(allocatable.map(|it| it.free));
     value["allocatable_capacity"] = json!(allocatable.map(|it| it.capacity));
     value["replicas"] = json!(allocatable.map(|it| it.redundancy.to_string()));
+    value["stripes"] = json!(allocatable.map(|it| cairn_admin::cluster::Stripes::from(it.stripes)));
     value["io"] = io_json(&figures.cluster);
     value["repair_io"] = json!(figures.cluster.age_ms.map(|_| json!({
         "read_bytes_per_s": disks.repair_read_bytes_per_s.round(),

@@ -15,8 +15,8 @@ pub enum TemplateVerb {
     Create {
         /// Name of the template.
         name: String,
-        /// `replicas=N[:M]`, `failure-domain=LEVEL`, `tier=0..3`, `chunk-size=SIZE`, `iops-limit=N`,
-        /// `bandwidth-limit=SIZE`.
+        /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=LEVEL`, `tier=0..3`, `chunk-size=SIZE`,
+        /// `iops-limit=N`, `bandwidth-limit=SIZE`.
         pairs: Vec<String>,
     },
     /// Changes a template. Existing volumes keep their settings until `volume set VOLUME template=NAME`.

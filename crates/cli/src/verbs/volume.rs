@@ -13,6 +13,7 @@ use cairn_admin::volumes;
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_types::{BLOCK_SIZE_U64, InodeId, format_size};
+use cairn_wire::mds::stripes::SealEffort;
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
 use clap::Subcommand;
 use settings::NewVolumeArgs;
@@ -64,8 +65,9 @@ pub enum VolumeVerb {
     Set {
         /// Name or id of the volume.
         name: String,
-        /// `replicas=N[:M]`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `iops-limit=N`,
-        /// `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag removes it.
+        /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
+        /// `iops-limit=N`, `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag
+        /// removes it.
         #[arg(required = true)]
         pairs: Vec<String>,
     },
@@ -115,6 +117,14 @@ pub enum VolumeVerb {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Erasure-codes what a volume with an encoding holds now, and frees overwritten data. An agent does the work.
+    Seal {
+        /// Name or id of the volume.
+        name: String,
+        /// Returns once the job has finished.
+        #[arg(long)]
+        wait: bool,
+    },
 }
 
 /// Runs the command.
@@ -141,6 +151,10 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
             }
             (VolumeVerb::Flatten { name, no_wait }, _) => {
                 return flatten(context, client, cluster, name, *no_wait).await;
+            }
+            (VolumeVerb::Seal { name, wait }, _) => {
+                let job = cluster.seal(cluster.volume(name).await?.volume, SealEffort::Full).await?;
+                return job::report(context, client, cluster, &[job], *wait).await;
             }
             (VolumeVerb::Rename { name, new_name }, _) => {
                 let volume = cluster.volume(name).await?.volume;

@@ -4,6 +4,7 @@ mod catalog;
 mod diff;
 mod snapshots;
 mod space;
+mod stripes;
 
 pub use catalog::Target;
 pub use diff::Diff;

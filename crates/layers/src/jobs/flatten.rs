@@ -23,6 +23,9 @@ pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress:
         let Some(origin) = chain.layers.iter().position(|info| info.volume != volume) else { return Ok(()) };
         let step = match chain.layers[origin - 1].state {
             LayerState::Head => cluster.cut(vec![(volume, None)]).await,
+            LayerState::Frozen if chain.encoding.is_some() || chain.layers[origin - 1].sealed.is_some() => {
+                Box::pin(super::rewrite::run(cluster, job, &chain, &chain.layers[origin - 1..], progress)).await
+            }
             LayerState::Frozen => flatten(cluster, job, &chain, origin - 1, progress).await,
             LayerState::Closing | LayerState::Receiving => cluster.settle(volume).await,
         };

@@ -34,6 +34,10 @@ pub(super) async fn run(
         let Some(child) = children.first().filter(|child| is_only && child.state != LayerState::Receiving) else {
             return Ok(());
         };
+        if chain.layers[0].sealed.or(child.sealed).is_some() {
+            // The sealing job merges these.
+            return Ok(());
+        }
         let is_head = child.state == LayerState::Head;
         let is_closing = [&chain.layers[0], child].iter().any(|info| info.state == LayerState::Closing);
         let step = if is_closing || (is_head && !child.held && !child.clean) {

@@ -5,6 +5,14 @@
 
 mod flatten;
 mod merge;
+mod output;
+mod packer;
+mod repair;
+mod rewrite;
+mod seal;
+mod sealer;
+
+pub use sealer::{SealPolicy, run_sealer};
 
 use crate::blocks::{self, BlockSet, Blocks, PIECE};
 use crate::{Cluster, Error};
@@ -38,11 +46,15 @@ impl Progress {
         self.total.set(total);
     }
 
+    fn add(&self, bytes: u64) {
+        self.done.set(self.done.get() + bytes);
+    }
+
     /// Runs `copy` for every piece of `set`.
     async fn copy(&self, set: &BlockSet, copy: impl AsyncFn(Blocks) -> Result<(), Error>) -> Result<(), Error> {
         let counted = async |piece: Blocks| {
             copy(piece.clone()).await?;
-            self.done.set(self.done.get() + blocks::bytes(&piece));
+            self.add(blocks::bytes(&piece));
             Ok(())
         };
         let pieces = set.iter().flat_map(|run| blocks::split(run.clone(), PIECE));
@@ -110,6 +122,8 @@ async fn run_job(cluster: &Cluster, job: &JobInfo) {
         _ if job.state == JobState::Cancelling => Err(Error::Failed("cancelled".into())),
         JobKind::Merge { layer, may_freeze } => merge::run(cluster, id, layer, may_freeze, &progress).await,
         JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
+        JobKind::Seal { volume, effort } => Box::pin(seal::run(cluster, id, volume, effort, &progress)).await,
+        JobKind::Repair { data } => Box::pin(repair::run(cluster, id, data, &progress)).await,
     };
     let work = async {
         loop {

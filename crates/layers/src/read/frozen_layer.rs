@@ -1,7 +1,9 @@
 //! One layer, read without a lease. Every request names the epoch at which its chain was read, so a later writer makes
 //! it fail with [`Error::Stale`] rather than return that writer's blocks.
 
+use super::ShardReader;
 use super::cache::Cache;
+use super::sealed::Sealed;
 use crate::blocks::{self, BlockSet, Blocks, Footprint, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::cluster::{Backoff, callback};
 use crate::{Cluster, Error};
@@ -46,11 +48,16 @@ pub(crate) struct FrozenLayer {
     /// Which pages of the whiteout bitmap are mapped, under key zero.
     whiteout_index: Cache<BlockSet>,
     whiteouts: Cache<WhiteoutPage>,
+    /// Present when the data volume holds an index in place of the blocks.
+    sealed: Option<Sealed>,
 }
 
 impl FrozenLayer {
     pub(crate) fn new(cluster: &Cluster, info: LayerInfo, chunk_size: u64, cancel: &Cancel) -> Self {
         Self {
+            sealed: info
+                .sealed
+                .map(|it| Sealed::new(ShardReader::new(cluster, info.data, it, chunk_size, cancel), it.blocks)),
             cluster: cluster.clone(),
             info,
             chunk_blocks: chunk_size / BLOCK_SIZE_U64,
@@ -155,21 +162,29 @@ impl FrozenLayer {
 
     /// The stored blocks of a run within one aligned piece.
     pub(crate) async fn read(&self, blocks: Blocks) -> Result<Buf, Error> {
+        match &self.sealed {
+            Some(sealed) => Box::pin(sealed.read(self, blocks)).await,
+            None => self.read_replicated(blocks).await,
+        }
+    }
+
+    /// The blocks of the data volume.
+    pub(super) async fn read_replicated(&self, blocks: Blocks) -> Result<Buf, Error> {
         match self.ask(&blocks, false).await {
             Ok(Some(FrozenReply::Data(data))) => Ok(data),
             Ok(_) => Ok(blocks::zeros(&blocks)),
             // Each replica has a damaged block, but perhaps not the same one.
             Err(error) if error.is_damaged() && blocks.end - blocks.start > 1 => {
                 let middle = blocks.start.midpoint(blocks.end);
-                let front = Box::pin(self.read(blocks.start..middle)).await?;
-                Ok(blocks::concat(&[front, Box::pin(self.read(middle..blocks.end)).await?]).freeze())
+                let front = Box::pin(self.read_replicated(blocks.start..middle)).await?;
+                Ok(blocks::concat(&[front, Box::pin(self.read_replicated(middle..blocks.end)).await?]).freeze())
             }
             Err(error) => Err(error),
         }
     }
 
-    /// An upper bound of the stored blocks.
-    async fn mapped(&self, blocks: Blocks) -> Result<BlockSet, Error> {
+    /// An upper bound of the blocks in the data volume.
+    pub(super) async fn mapped(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let (mut index, end) = (blocks.start / self.chunk_blocks, blocks.end.div_ceil(self.chunk_blocks));
         let mut parts = Vec::new();
         while index < end {
@@ -217,13 +232,19 @@ impl FrozenLayer {
         if !index.contains(&at) {
             return Ok(WhiteoutPage::default());
         }
-        let load = async || Ok((WhiteoutPage::read(&self.read(at..at + 1).await?), BLOCK_SIZE));
+        let load = async || Ok((WhiteoutPage::read(&self.read_replicated(at..at + 1).await?), BLOCK_SIZE));
         Ok(WhiteoutPage::clone(&*self.whiteouts.get(at, load).await?))
     }
 
     /// The footprint within one window.
     pub(crate) async fn footprint(&self, blocks: Blocks) -> Result<Footprint, Error> {
-        let (data, page) = futures::try_join!(self.mapped(blocks.clone()), self.whiteouts(blocks.start))?;
+        let stored = async {
+            match &self.sealed {
+                Some(sealed) => sealed.present(self, blocks.clone()).await,
+                None => self.mapped(blocks.clone()).await,
+            }
+        };
+        let (data, page) = futures::try_join!(stored, self.whiteouts(blocks.start))?;
         Ok(Footprint { data, whiteouts: page.covered(blocks) })
     }
 }

@@ -3,8 +3,11 @@
 mod cache;
 mod frozen_layer;
 mod frozen_stack;
+mod sealed;
+mod shards;
 mod view;
 
 pub(crate) use frozen_layer::{Cancel, FrozenLayer};
 pub(crate) use frozen_stack::FrozenStack;
+pub(crate) use shards::{ShardReader, Unreachable};
 pub(crate) use view::View;

@@ -13,6 +13,12 @@ impl<K: Kv> Meta<K> {
     /// Refuses a caller that would see only one layer of a volume.
     pub(crate) fn refuse_if_layered(&self, volume: VolumeId) -> Result<(), MdsError> {
         let inode = self.volume_inode(volume)?;
+        if inode.kind == InodeKind::Volume && self.extras(volume).encoding.is_some() {
+            return Err(MdsError::Refused(format!(
+                "{volume} is erasure-coded, and this program cannot read layers: open it through cairn-export, or with \
+                 `cairn nbd serve`"
+            )));
+        }
         if inode.kind == InodeKind::Volume && (inode.is_hidden() || self.extras(volume).head.is_some()) {
             return Err(MdsError::Refused(format!(
                 "{volume} has snapshots or is a clone, and this program cannot read layers: open it through \
@@ -30,6 +36,9 @@ impl<K: Kv> Meta<K> {
         let (allowed, is_frozen) = match self.role(data) {
             None => (self.block_volume(data).is_ok() && self.extras(data).head.is_none(), false),
             Some(DataRole::NextHead(volume)) => (holds_head(volume), false),
+            Some(role @ (DataRole::Draft | DataRole::Shard(..))) => {
+                (mode == LeaseMode::Exclusive && self.may_fill(client, data, role), false)
+            }
             Some(DataRole::Layer(id)) => match self.layer(id)? {
                 layer if layer.state == LayerState::Head => (true, false),
                 layer if layer.state == LayerState::Closing => (holds_head(layer.volume), false),
@@ -62,6 +71,7 @@ impl<K: Kv> Meta<K> {
             LayerState::Closing if !inode.lease.unclean => {
                 layer.state = LayerState::Frozen;
                 self.set_layer(id, Some(&layer));
+                self.seal_if_encoded(layer.volume);
                 self.reconsider(Some(id), false);
                 self.reconsider(layer.parent, false);
             }

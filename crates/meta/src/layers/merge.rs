@@ -8,15 +8,20 @@ use cairn_stdx::planted;
 use cairn_types::{ClientId, Epoch, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
 use cairn_wire::mds::layers::LayerState;
+use cairn_wire::mds::stripes::SealEffort;
 use cairn_wire::mds::{MdsError, MdsReply};
 
-fn changed() -> MdsError {
+pub(crate) fn changed() -> MdsError {
     MdsError::Refused("the layers changed while the job ran".into())
 }
 
 impl<K: Kv> Meta<K> {
-    pub(super) fn queue_merge(&mut self, id: LayerId, child: LayerId, may_freeze: bool) {
-        let (mut layer, child) = (self.layer(id).expect("found by the caller"), self.layer(child).expect("indexed"));
+    pub(super) fn queue_merge(&mut self, id: LayerId, child_id: LayerId, may_freeze: bool) {
+        let mut layer = self.layer(id).expect("found by the caller");
+        let child = self.layer(child_id).expect("indexed");
+        if self.merge_by_sealing(&layer, (child_id, &child), may_freeze) {
+            return;
+        }
         let is_in_use = child.state == LayerState::Head && !self.data_inode(child.data).lease.is_free();
         if child.state == LayerState::Receiving || (is_in_use && !may_freeze) {
             return;
@@ -45,6 +50,9 @@ impl<K: Kv> Meta<K> {
         for (id, _) in self.layers_of(volume).collect::<Vec<_>>() {
             jobs.extend(self.queue_merge_of(id));
         }
+        if self.needs_sealing_job(volume) {
+            jobs.push(self.queue_seal(volume, SealEffort::Full, true));
+        }
         Ok(jobs)
     }
 
@@ -63,14 +71,18 @@ impl<K: Kv> Meta<K> {
 
     /// True when `client` runs the job that writes into this frozen layer.
     pub(super) fn may_rewrite(&self, client: ClientId, id: LayerId, layer: &Layer) -> bool {
+        if self.sealed(layer.data).is_some() {
+            return false;
+        }
         self.unfinished_jobs().filter(|job| job.info.owner == Some(client)).any(|job| match job.info.kind {
             JobKind::Merge { layer: target, .. } => target == id && self.merge_source(id, layer).is_some(),
             JobKind::Flatten { volume } => self.clone_root(volume).is_some_and(|(root, _)| root == id),
+            JobKind::Seal { .. } | JobKind::Repair { .. } => false,
         })
     }
 
     /// Refuses unless the last lease of `data` had this epoch and came back cleanly.
-    fn check_released(&self, data: VolumeId, epoch: Epoch) -> Result<(), MdsError> {
+    pub(crate) fn check_released(&self, data: VolumeId, epoch: Epoch) -> Result<(), MdsError> {
         let lease = self.data_inode(data).lease;
         if lease.epoch == epoch && lease.is_free() && !lease.unclean { Ok(()) } else { Err(changed()) }
     }

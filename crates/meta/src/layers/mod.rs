@@ -12,6 +12,8 @@ mod query;
 mod receive;
 mod snapshots;
 
+pub(crate) use merge::changed;
+
 use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::keys;
@@ -172,6 +174,7 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn free_data(&mut self, data: VolumeId) {
         let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
         if inode.is_hidden() {
+            self.retire_groups(data);
             inode.nlink = 0;
             self.put_inode(InodeId(data.0), &inode);
             self.free_if_orphan(InodeId(data.0), inode);
@@ -202,6 +205,10 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn shown_name(&self, volume: VolumeId, inode: &Inode) -> String {
         match self.role(volume) {
             Some(DataRole::Layer(id)) => self.layer(id).map_or(id.to_string(), |layer| self.layer_name(&layer)),
+            Some(DataRole::Shard(data, _)) => match self.inode(InodeId(data.0)) {
+                Ok(inode) => self.shown_name(data, &inode),
+                Err(_) => data.to_string(),
+            },
             _ if inode.is_hidden() => volume.to_string(),
             _ => String::from_utf8_lossy(&inode.text).into_owned(),
         }

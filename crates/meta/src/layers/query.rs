@@ -45,7 +45,8 @@ impl<K: Kv> Meta<K> {
         let lease = self.data_inode(layer.data).lease;
         let Layer { data, volume, parent, state, size, span, snapshot, .. } = layer;
         let (epoch, held, clean) = (lease.epoch, !lease.is_free(), !lease.unclean);
-        LayerInfo { layer: id, data, epoch, held, clean, volume, parent, state, size, span, snapshot }
+        let sealed = self.sealed(data).map(|sealed| sealed.info);
+        LayerInfo { layer: id, data, epoch, held, clean, volume, parent, state, size, span, snapshot, sealed }
     }
 
     /// The one layer of a plain volume.
@@ -56,16 +57,17 @@ impl<K: Kv> Meta<K> {
     }
 
     fn chain(&self, of: ChainOf) -> Result<Chain, MdsError> {
-        let (top, limits, cut) = match of {
-            ChainOf::Layer(id) => (id, Default::default(), None),
+        let (top, limits, cut, encoding) = match of {
+            ChainOf::Layer(id) => (id, Default::default(), None, None),
             ChainOf::Volume(volume) => {
                 let (inode, extras) = (self.block_volume(volume)?, self.extras(volume));
-                let (limits, cut) = (extras.limits, self.pending_cut(volume));
+                let (limits, cut, encoding) = (extras.limits, self.pending_cut(volume), extras.encoding);
                 let Some(head) = extras.head else {
                     let layers = vec![self.implicit_layer(volume, inode.size)];
-                    return Ok(Chain { layers, marker: None, chunk_size: inode.policy.chunk_size(), limits, cut });
+                    let chunk_size = inode.policy.chunk_size();
+                    return Ok(Chain { layers, marker: None, chunk_size, limits, cut, encoding });
                 };
-                (head, limits, cut)
+                (head, limits, cut, encoding)
             }
         };
         let first = self.layer(top)?;
@@ -77,7 +79,7 @@ impl<K: Kv> Meta<K> {
             )));
         }
         let chunk_size = self.data_inode(first.data).policy.chunk_size();
-        Ok(Chain { layers, marker: Some(first.marker), chunk_size, limits, cut })
+        Ok(Chain { layers, marker: Some(first.marker), chunk_size, limits, cut, encoding })
     }
 
     fn frozen_map(&self, data: VolumeId, epoch: Epoch, index: u64, limit: u32) -> Answer {

@@ -91,6 +91,7 @@ impl<K: Kv> Meta<K> {
         self.delete(&keys::one(keys::RECEIVE, id.0));
         self.set_layer(id, Some(&layer));
         self.replace_head(volume, id);
+        self.seal_if_encoded(volume);
         self.reconsider(layer.parent, true);
         self.event(Severity::Info, "MDS-6004", format!("snapshot {} was received", self.layer_name(&layer)));
         Ok(MdsReply::Done)

@@ -61,6 +61,7 @@ impl<K: Kv> Meta<K> {
             ClusterHealth::Failed
         } else if self.servers.values().any(|server| ill(server.state()))
             || !self.ailing.is_empty()
+            || !self.kv.scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
             || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0
         {
             ClusterHealth::Degraded
@@ -94,7 +95,7 @@ impl<K: Kv> Meta<K> {
             mds_ill: self.ailing.iter().map(|(mds, condition)| (*mds, *condition)).collect(),
             brake: self.globals.brake.clone(),
             counting: !self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty(),
-            stuck: self.stuck(),
+            stuck: self.stuck().or_else(|| self.why_no_repair()),
         }))
     }
 

@@ -12,6 +12,7 @@ use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
 use cairn_wire::mds::layers::LayerRequest;
+use cairn_wire::mds::stripes::StripeRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
 
 /// Figures for the event about a change.
@@ -63,6 +64,7 @@ impl<K: Kv> Meta<K> {
             SetXattr { .. } => true,
             Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
             Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
+            Stripe(StripeRequest::DraftBegin { .. } | StripeRequest::DraftGroup { .. }) => true,
             _ => false,
         }
     }

@@ -7,6 +7,7 @@ use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Standing};
+use crate::storage::versioned::DataRole;
 use cairn_stdx::{limit, planted};
 use cairn_types::{CsId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaRole, Severity};
@@ -220,6 +221,14 @@ impl<K: Kv> Meta<K> {
             name => format!("volume {name}"),
         };
         let no_place = |volume| {
+            if let Some(DataRole::Shard(..)) = self.role(volume) {
+                return format!(
+                    "no other chunk server can take the shards that {} has on {cs}: every other failure domain has a \
+                     shard of the same stripe group or is full; add servers first, or choose an encoding with fewer \
+                     shards",
+                    name(volume)
+                );
+            }
             format!(
                 "no other chunk server can take the replicas that {} has on {cs}: it has as many replicas as there \
                  are failure domains, or the other servers are full; add servers first, or lower its replicas or its \
@@ -329,6 +338,8 @@ impl<K: Kv> Meta<K> {
                 Fate::Lost => (1, 0),
                 Fate::Unreachable => (0, 1),
             };
+            // Shards are listed under their layer.
+            let volume = self.group_of(volume, &chunk).map_or(volume, |(data, _)| data);
             match examined.lost.last_mut().filter(|lost| lost.volume == volume) {
                 Some(lost) => {
                     lost.only += only;
@@ -353,14 +364,15 @@ impl<K: Kv> Meta<K> {
         if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
             return true;
         }
-        let wish = PlacementRequest { members: &members, excluded: &taken, ..self.wish(chunk.id, &policy, true) };
+        let excluded = [taken, self.barred_for(chunk)].concat();
+        let wish = PlacementRequest { members: &members, excluded: &excluded, ..self.wish(chunk.id, &policy, true) };
         !placement::choose(&wish, self.slots()).is_empty()
     }
 
     fn fate_without(&self, chunk: &Chunk, cs: CsId) -> Fate {
         let answers = |cs: CsId| self.standing(cs).answers();
         let is_source = |cs: CsId| answers(cs) && !self.is_marked(chunk, cs);
-        if self.is_covered(chunk, cs) {
+        if self.is_covered(chunk, cs) || self.is_decodable_without(chunk, cs) {
             return Fate::Kept;
         }
         let mut others = chunk.currents().filter(|other| *other != cs).peekable();

@@ -91,6 +91,7 @@ impl<K: Kv> Meta<K> {
             .map_or_else(|| Server::new(new.store, new.addr, new.location.clone(), new.tier), |(_, server)| server);
         let was = server.state();
         server.addr = new.addr;
+        let has_moved = server.location != new.location;
         server.location = new.location;
         server.tier = new.tier;
         server.repository = new.repository;
@@ -116,6 +117,10 @@ impl<K: Kv> Meta<K> {
         self.topology_changed();
         if !is_new && state != was {
             self.server_state_changed(cs, was);
+        }
+        if has_moved && self.stripe_counts().groups > 0 {
+            // Its shards may now share a failure domain with others.
+            self.sweep_start(cs);
         }
         let cluster = self.globals.identity.as_ref().expect("checked before dispatch").cluster;
         Ok(MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
@@ -229,8 +234,15 @@ impl<K: Kv> Meta<K> {
         // Another copy that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
         let last = is_current && !others.map(|other| self.standing(other)).any(Standing::answers);
-        let fate =
-            if last { "it is the only reachable current replica and is kept" } else { "the replica will be rebuilt" };
+        let is_shard = self.is_decodable_without(&old, cs);
+        let last = last && !is_shard;
+        let fate = if is_shard {
+            "the shard will be rebuilt from its stripe group"
+        } else if last {
+            "it is the only reachable current replica and is kept"
+        } else {
+            "the replica will be rebuilt"
+        };
         let what = format!("block {block} of {id} ({volume}, index {index}) is damaged; {fate}");
         let text = self.hard_error(cs, &what);
         self.event(if last { Severity::Error } else { Severity::Warning }, "MDS-5001", text);
@@ -335,6 +347,12 @@ impl<K: Kv> Meta<K> {
                 new.stale.retain(|stale| stale.cs != cs);
                 let text = format!("{cs} no longer has its replica of {}; it will be rebuilt", old.id);
                 self.tell_of_copy(Severity::Warning, "MDS-5004", cs, text);
+            }
+            Some(cairn_wire::mds::ReplicaRole::Current)
+                if old.holders.contains(&cs) && self.group_of(place.0, old).is_some() =>
+            {
+                // A shard has no other replica, but it can be decoded.
+                return self.copy_damaged(cs, old.id, 0);
             }
             Some(_) => return,
         }

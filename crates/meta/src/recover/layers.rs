@@ -8,7 +8,7 @@ use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
 use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, LayerId, Level, VolumeId};
-use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX, LayerState, SnapshotLabel};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,20 +22,22 @@ pub struct FoundHeader {
     pub data: VolumeId,
     /// The version of the replica it was read from.
     pub version: cairn_types::ChunkVersion,
-    /// Its content.
-    pub header: LayerHeader,
+    /// The header of a layer; absent for a shard.
+    pub header: Option<LayerHeader>,
+    /// The header of a shard, or of a layer that was written to replace another.
+    pub stripe: Option<StripeHeader>,
 }
 
 /// The newest plausible header of each data volume.
 pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerHeader> {
     let is_plausible = |found: &&FoundHeader| {
-        let LayerHeader { layer, volume, parent, size, span, .. } = found.header;
+        let Some(LayerHeader { layer, volume, parent, size, span, .. }) = found.header else { return false };
         let has_size = size > 0 && size.is_multiple_of(BLOCK_SIZE_U64) && size <= span && span <= LAYERED_SIZE_MAX;
         has_size && volume.0 > 1 && layer.0.max(volume.0) < 1 << 62 && parent.is_none_or(|parent| parent < layer)
     };
     let mut found: Vec<&FoundHeader> = found.iter().filter(is_plausible).collect();
     found.sort_by_key(|found| found.version);
-    found.into_iter().map(|found| (found.data, found.header.clone())).collect()
+    found.into_iter().filter_map(|found| Some((found.data, found.header.clone()?))).collect()
 }
 
 impl Recovery<'_> {
@@ -43,11 +45,16 @@ impl Recovery<'_> {
     pub(super) fn admit_headers(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
         let is_file =
             |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
+        // A volume whose root was moved to another data volume is never plain again, whatever is left in its own.
+        let roots = self.headers.iter().filter(|(data, header)| header.parent.is_none() && **data != header.volume);
+        let moved: BTreeSet<VolumeId> = roots.map(|(_, header)| header.volume).collect();
         // A root gets its header before any child does, and loses it when the volume becomes plain again.
         let is_plain = |volume: VolumeId| {
             let chunks = places.range((volume, 0)..=(volume, u64::MAX));
             let mut copies = chunks.flat_map(|(_, claims)| claims.values().flatten()).peekable();
-            copies.peek().is_some() && !copies.any(|(_, copy)| is_header_chunk(copy.index, copy.block_count))
+            !moved.contains(&volume)
+                && copies.peek().is_some()
+                && !copies.any(|(_, copy)| is_header_chunk(copy.index, copy.block_count))
         };
         self.headers.retain(|data, header| !is_file(*data) && !is_file(header.volume) && !is_plain(header.volume));
         self.layered = self.headers.iter().flat_map(|(data, header)| [*data, header.volume]).collect();
@@ -60,7 +67,7 @@ impl Recovery<'_> {
 
     /// True for a volume that has layers or stores one.
     pub(super) fn is_of_layer(&self, volume: VolumeId) -> bool {
-        self.layered.contains(&volume) || self.meta.role(volume).is_some()
+        self.layered.contains(&volume) || self.stripes.has_shard(volume) || self.meta.role(volume).is_some()
     }
 
     pub(super) fn rebuild_layers(&mut self, listings: &[Listing]) {
@@ -96,8 +103,17 @@ impl Recovery<'_> {
             epochs.entry(*volume).and_modify(|known| *known = *epoch.max(known)).or_insert(*epoch);
         }
         let mut layers = Layers::new();
-        // Of two data volumes that claim one layer the older has absorbed the newer, and is met first.
-        for (data, header) in &self.headers {
+        // Of the data volumes that claim one layer, the first one met is taken. That is the newest complete rewrite,
+        // else the oldest. One that a merge has copied, and an incomplete rewrite, come last.
+        let merged: BTreeSet<VolumeId> = self.headers.values().filter_map(|it| Some(it.merged_from?.0)).collect();
+        let mut claims: Vec<_> = self.headers.iter().collect();
+        claims.sort_by_key(|(data, _)| match self.stripes.is_complete(**data) {
+            Some(false) => (3, !data.0),
+            _ if merged.contains(*data) => (2, data.0),
+            Some(true) => (0, !data.0),
+            None => (1, data.0),
+        });
+        for (data, header) in claims {
             let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| inode.nlink > 0 && inode.chunks > 0);
             let LayerHeader { layer: mut id, volume, parent, marker, size, span, .. } = *header;
             let state = if header.is_head { LayerState::Head } else { LayerState::Frozen };
@@ -178,6 +194,7 @@ impl Recovery<'_> {
                 missing,
             }));
         }
+        self.install_groups();
         self.retire_volumes(old, &newest);
         self.heads =
             newest.into_iter().map(|(volume, id)| (volume, heads.get(&volume).copied().unwrap_or(id))).collect();

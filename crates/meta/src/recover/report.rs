@@ -307,6 +307,15 @@ pub enum Problem {
         /// The layer that is missing.
         missing: cairn_types::LayerId,
     },
+    /// A sealed layer has stripe groups with fewer than M shards. Reads of the missing parts fail.
+    GroupsLost {
+        /// The volume.
+        volume: VolumeId,
+        /// Its snapshot, if the layer is one.
+        snapshot: Option<String>,
+        /// The number of such groups.
+        groups: u64,
+    },
 }
 
 impl fmt::Display for Problem {
@@ -368,6 +377,11 @@ impl fmt::Display for Problem {
                     snapshot.as_ref().map_or(String::new(), |name| format!("@{}", cairn_types::text::escape(name)));
                 write!(f, "LOST: {volume}{snapshot}: its ancestor {missing} was not found; it cannot be opened")
             }
+            Self::GroupsLost { volume, snapshot, groups } => {
+                let snapshot =
+                    snapshot.as_ref().map_or(String::new(), |name| format!("@{}", cairn_types::text::escape(name)));
+                write!(f, "LOST: {volume}{snapshot}: too few shards were found of {groups} stripe group(s)")
+            }
             Self::ServerRemoved { server } => {
                 write!(f, "removed before the backup: {server}; its replicas are ignored")
             }
@@ -418,6 +432,7 @@ impl Report {
                 problem,
                 Problem::Lost { .. }
                     | Problem::LayerLost { .. }
+                    | Problem::GroupsLost { .. }
                     | Problem::Outdated { .. }
                     | Problem::Waits { .. }
                     | Problem::NotBelieved { .. }

@@ -50,6 +50,7 @@ impl<K: Kv> Meta<K> {
         self.clear_sessions();
         self.clear_abandoned();
         self.run_sweeps(step_chunks());
+        self.run_stripes();
         self.run_garbage(step_chunks());
         self.run_drops(step_chunks());
         self.run_exclusions();
@@ -70,6 +71,7 @@ impl<K: Kv> Meta<K> {
         self.is_queue_due()
             || any(keys::SWEEP)
             || (any(keys::GARBAGE) && !self.on_hold())
+            || (any(keys::RETIRED) && !self.on_hold())
             || any(keys::RETARGET)
             || any(keys::DROP)
             || self.is_excluding()
@@ -123,6 +125,9 @@ impl<K: Kv> Meta<K> {
         for (_, place) in &copies {
             let (volume, index) = decode_record(place);
             self.look_again(cs, volume, index);
+            if let Some(group) = self.chunk(volume, index).and_then(|chunk| self.group_of(volume, &chunk)) {
+                self.refresh_group(group);
+            }
         }
         match copies.last() {
             Some((last, _)) if copies.len() == limit => self.put_record(key, &ChunkId(keys::number(last, 5))),
@@ -133,6 +138,9 @@ impl<K: Kv> Meta<K> {
 
     fn look_again(&mut self, cs: CsId, volume: VolumeId, index: u64) {
         let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        if self.forget_removed_shard(volume, &old) {
+            return;
+        }
         let mut new = old.clone();
         if self.servers[&cs].dropped {
             // Its copies are no more. The last current one stays in the record: it is what is missing.

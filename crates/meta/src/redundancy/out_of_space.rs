@@ -133,6 +133,7 @@ impl<K: Kv> Meta<K> {
         let mut excluded: Vec<CsId> =
             if complete { chunk.replicas.iter().map(|r| r.cs).collect() } else { chunk.servers().collect() };
         excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
+        excluded.extend(self.barred_for(chunk));
         let idle = excluded.len();
         excluded.extend(chunk.servers());
         excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));

@@ -224,7 +224,8 @@ impl<K: Kv> Meta<K> {
         let leaving = size.saturating_mul(self.globals.counts.replicating + 1);
         let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
         let stays = |cs: &CsId| *cs != source;
-        let place = candidates.iter().map(|(_, cs)| *cs).find(|target| {
+        let barred = self.barred_for(chunk);
+        let place = candidates.iter().map(|(_, cs)| *cs).filter(|cs| !barred.contains(cs)).find(|target| {
             let server = &self.servers[target];
             let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);
             let target_after = fill(server.stats.used.saturating_add(coming), server.stats.capacity);

@@ -6,7 +6,7 @@
 
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::rebalance::MOVES;
-use crate::state::{Meta, decode_record};
+use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Policy};
@@ -70,10 +70,11 @@ impl<K: Kv> Meta<K> {
         let end = if scan == ALL { vec![keys::CHUNK + 1] } else { keys::after(&keys::one(keys::CHUNK, scan.0)) };
         let chunks = self.kv.scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
         let (mut unsettled, mut stop) = (before.2, None);
-        for (position, (key, value)) in chunks.iter().enumerate() {
+        for (position, (key, _)) in chunks.iter().enumerate() {
             let (volume, index) = (VolumeId(keys::number(key, 1)), keys::number(key, 9));
-            let step =
-                if position < STEP_CHUNKS { self.relocate(volume, index, &decode_record(value)) } else { Step::Busy };
+            // It is read again because moving a shard may change the records of its group.
+            let chunk = self.chunk(volume, index).expect("a move deletes no chunk");
+            let step = if position < STEP_CHUNKS { self.relocate(volume, index, &chunk) } else { Step::Busy };
             if step == Step::Busy {
                 stop = Some((volume, index, unsettled));
                 break;
@@ -101,7 +102,7 @@ impl<K: Kv> Meta<K> {
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
             return Step::Unsettled;
         }
-        let holders: Vec<CsId> = chunk.servers().collect();
+        let holders: Vec<CsId> = chunk.servers().chain(self.barred_for(chunk)).collect();
         let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= self.config(MOVES).max(1);
         let unavailable: Vec<CsId> = self.servers.keys().filter(is_busy).chain(&holders).copied().collect();
         let target = |excluded: &[CsId]| {

@@ -149,7 +149,7 @@ impl<K: Kv> Meta<K> {
         } else {
             None
         };
-        (state, work)
+        (self.state_in_group(chunk, state), work)
     }
 
     /// How many copies are to be begun.
@@ -288,12 +288,14 @@ impl<K: Kv> Meta<K> {
         let slots = self.slots();
         let domain = |cs: CsId| placement::domain_of(slots, cs, policy.domain as usize);
         let is_busy = |cs: &CsId| self.servers[cs].rebuilding >= busy_at;
+        let barred = self.barred_for(chunk);
         let may_return = |cs: CsId, members: &[CsId]| {
             let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
-            !conflict && self.standing(cs) == Standing::Good
+            !conflict && self.standing(cs) == Standing::Good && !barred.contains(&cs)
         };
         // Freshening takes room as well. But what no copy in reach has only an old one may have, wherever it is.
-        let returning = self.returning(chunk);
+        let mut returning = self.returning(chunk);
+        returning.retain(|cs| !barred.contains(cs));
         let full_ones_last = priority == PRIORITY_BLOCKED || returning.is_empty();
         // A returned server needs only what changed since it went.
         let mut last_ones = Vec::new();
@@ -319,7 +321,7 @@ impl<K: Kv> Meta<K> {
         if self.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
             return (targets, RETRY_WAIT_NS);
         }
-        let mut excluded: Vec<CsId> = chunk.servers().collect();
+        let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
         excluded.extend(self.servers.keys().filter(|cs| is_busy(cs)));
         // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
         if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && may_return(*cs, &members)) {

@@ -101,6 +101,20 @@ pub const RELOCATE: u8 = b'g';
 pub const SERVICE: u8 = b'y';
 /// Ephemeral key of the services' table: session, key.
 pub const EPHEMERAL: u8 = b'z';
+/// Sealed layer: data volume.
+pub const SEALED: u8 = b'i';
+/// Stripe group: data volume, group.
+pub const GROUP: u8 = b'b';
+/// Layer that a job is writing to replace others: data volume.
+pub const DRAFT: u8 = b'n';
+/// Sealed layer whose groups are being freed: data volume.
+pub const RETIRED: u8 = b'1';
+/// Stripe group that is not healthy or is being repaired: data volume, group.
+pub const UNHEALTHY: u8 = b'2';
+/// The next of these to look at: one record.
+pub const UNHEALTHY_CURSOR: u8 = b'3';
+/// Sums over sealed layers: one record.
+pub const STRIPE_COUNTS: u8 = b'4';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

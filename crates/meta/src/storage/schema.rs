@@ -1,13 +1,14 @@
 //! The list of all types that are stored as records. The schema lock walks it: see `docs/design/upgrades.md`.
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
-use super::versioned::{Cut, DataRole, Job, Layer, ServiceValue, VolumeExtras};
+use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::nodes::{lineage::Known, removal::Survey};
 use crate::redundancy::out_of_space::Usage;
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::Range;
@@ -69,11 +70,15 @@ records! {
     ClientId,
     Cut,
     DataRole,
+    Draft,
     Job,
     Layer,
     LayerId,
+    Sealed,
     ServiceValue,
     Settings,
+    StripeCounts,
+    StripeGroup,
     VolumeExtras,
     // The cursor of a relocation.
     (VolumeId, u64, bool),

@@ -8,6 +8,7 @@ use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::catalog::Limits;
 use cairn_wire::mds::jobs::JobInfo;
 use cairn_wire::mds::layers::{LayerState, Marker, SnapshotLabel};
+use cairn_wire::mds::stripes::{Encoding, SealedInfo};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -44,6 +45,10 @@ pub enum DataRole {
     Layer(LayerId),
     /// It becomes the head of this volume when the pending cut is switched.
     NextHead(VolumeId),
+    /// It is the data volume of a [`Draft`].
+    Draft,
+    /// It is a shard of this group of the sealed layer with this data volume.
+    Shard(VolumeId, u64),
 }
 
 /// What a block volume has beyond its inode. A volume without this record has the default.
@@ -59,6 +64,8 @@ pub struct VolumeExtras {
     pub limits: Limits,
     /// The template that was last applied to it.
     pub template: Option<String>,
+    /// Its erasure coding scheme.
+    pub encoding: Option<Encoding>,
 }
 
 /// One volume of a cut.
@@ -113,6 +120,54 @@ pub struct Job {
     pub failures: u32,
     /// Its reason arose again while it ran.
     pub again: bool,
+}
+
+/// A sealed layer, or a draft of one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed {
+    /// What readers see.
+    pub info: SealedInfo,
+    /// Binary logarithm of the size of a shard.
+    pub chunk_shift: u8,
+    /// Its last repair job, and when that was queued, on the clock of ticks.
+    pub repair: Option<(u64, u64)>,
+}
+
+/// M+N shards, of which any M give the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StripeGroup {
+    /// The volume of each shard; absent when it is lost for good.
+    pub shards: Vec<Option<VolumeId>>,
+    /// Replacements that are being written, with their positions.
+    pub spares: Vec<(u8, VolumeId)>,
+    /// The job and the session that write them.
+    pub repairer: Option<(u64, ClientId)>,
+    /// What it is counted as.
+    pub health: GroupHealth,
+}
+
+/// The health of a stripe group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GroupHealth {
+    /// All shards are intact, each in a failure domain of its own.
+    Healthy,
+    /// At least M shards are reachable.
+    Degraded,
+    /// Fewer than M shards are reachable.
+    Unreadable,
+}
+
+/// A layer that a job is writing to replace others. It lasts as long as its session owns the job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Draft {
+    /// The job.
+    pub job: u64,
+    /// The session.
+    pub owner: ClientId,
+    /// The block volume whose settings it follows.
+    pub volume: VolumeId,
+    /// The layers that it replaces, newest first, with their data volumes and epochs.
+    pub sources: Vec<(LayerId, VolumeId, cairn_types::Epoch)>,
 }
 
 /// The value of a key of the services' table.

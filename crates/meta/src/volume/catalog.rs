@@ -8,8 +8,8 @@ use crate::state::{Meta, decode_record, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
-use crate::storage::versioned::VolumeExtras;
-use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Redundancy, VolumeId, parse_size};
+use crate::storage::versioned::{DataRole, VolumeExtras};
+use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Level, Redundancy, VolumeId, parse_size};
 use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
@@ -45,7 +45,7 @@ pub(super) fn check_tier(tier: u8) -> Result<u8, MdsError> {
 }
 
 impl Policy {
-    pub(super) fn set_redundancy(&mut self, redundancy: Redundancy) {
+    pub(crate) fn set_redundancy(&mut self, redundancy: Redundancy) {
         (self.replicas, self.minimum) = (redundancy.replicas(), redundancy.minimum());
     }
 
@@ -90,17 +90,32 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now_ns: u64) -> Answer {
         let record = self.inode(inode)?;
-        let mut policy = record.policy;
+        let (mut policy, volume) = (record.policy, VolumeId::of_inode(inode));
+        let sets = |name: &str| pairs.iter().any(|(key, _)| key.strip_prefix('/').unwrap_or(key) == name);
+        if sets("encoding") && self.level() >= Level::SERVICES {
+            let text = "erasure coding is not available yet for files; `cairn volume set` gives it to a block volume";
+            return Err(MdsError::Refused(text.into()));
+        }
+        if matches!(self.role(volume), Some(DataRole::Shard(..))) {
+            return Err(MdsError::Refused(format!("{volume} is a shard and follows the settings of its volume")));
+        }
         for (key, value) in pairs {
             // Paths on the command line come with a slash: `-p /failure-domain=disk`.
             policy.set(key.strip_prefix('/').unwrap_or(key), &short(value))?;
         }
-        self.set_policy(inode, record, policy, now_ns)?;
+        let mut extras = self.extras(volume);
+        match extras.encoding {
+            Some(_) => {
+                extras.encoding.take_if(|_| sets("replicas"));
+                self.change_volume(volume, record, (policy, extras), now_ns)?;
+            }
+            None => self.set_policy(inode, record, policy, now_ns)?,
+        }
         Ok(MdsReply::Done)
     }
 
     /// Changes the policy of a file, directory or block volume, and of the layers of the latter.
-    pub(super) fn set_policy(
+    pub(crate) fn set_policy(
         &mut self,
         id: InodeId,
         mut record: Inode,
@@ -164,7 +179,11 @@ impl<K: Kv> Meta<K> {
     pub(super) fn volume_info(&self, volume: VolumeId, inode: &Inode) -> VolumeInfo {
         let head = self.head(volume).map(|(_, head)| self.data_inode(head.data));
         let chunks = match head {
-            Some(_) => self.layers_of(volume).map(|(_, layer)| self.data_inode(layer.data).chunks).sum(),
+            Some(_) => {
+                let shards =
+                    |data| self.sealed(data).map_or(0, |it| it.info.groups * it.info.form.encoding.shards() as u64);
+                self.layers_of(volume).map(|(_, layer)| self.data_inode(layer.data).chunks + shards(layer.data)).sum()
+            }
             None => inode.chunks,
         };
         let mut lease = head.map_or_else(|| inode.lease.clone(), |head| head.lease);
@@ -269,7 +288,10 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         let mut inode = self.block_volume(volume)?;
         check_size(size)?;
-        let VolumeExtras { head, cut, .. } = self.extras(volume);
+        let VolumeExtras { head, cut, encoding, .. } = self.extras(volume);
+        if size > LAYERED_SIZE_MAX {
+            self.check_form(inode.policy.form(encoding), size)?;
+        }
         let is_layered = head.is_some();
         if cut.is_some() && !is_layered && (size < inode.size || size > LAYERED_SIZE_MAX) {
             return Err(MdsError::Refused(format!("a snapshot of {volume} is being taken; try again")));

@@ -198,6 +198,9 @@ impl<K: Kv> Meta<K> {
             Some(new) => self.put_record(&keys::chunk(volume, index), new),
             None => self.delete(&keys::chunk(volume, index)),
         }
+        if let Some(group) = new.and_then(|new| self.group_of(volume, new)) {
+            self.refresh_group(group);
+        }
     }
 
     /// Changes a chunk. When that is a version change, its current replicas are ordered to adopt the version, and the

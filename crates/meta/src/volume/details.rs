@@ -32,6 +32,13 @@ impl Policy {
             let checked = Redundancy::new(redundancy.replicas(), redundancy.minimum());
             self.set_redundancy(checked.map_err(|error| MdsError::Invalid(error.to_string()))?);
         }
+        if let Some(encoding) = settings.encoding {
+            let encoding = encoding.check().map_err(|error| MdsError::Invalid(error.to_string()))?;
+            if settings.redundancy.is_some() {
+                return Err(MdsError::Invalid("give either replicas or encoding, not both".into()));
+            }
+            self.set_redundancy(encoding.redundancy());
+        }
         self.domain = settings.failure_domain.unwrap_or(self.domain);
         self.tier = check_tier(settings.tier.unwrap_or(self.tier))?;
         self.chunk_shift = settings.chunk_size.map_or(Ok(self.chunk_shift), chunk_shift)?;
@@ -67,9 +74,8 @@ impl<K: Kv> Meta<K> {
             CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now_ns),
             CatalogRequest::Change { volume, change } => {
                 let inode = self.block_volume(volume)?;
-                let (policy, extras) = self.changed_by(&change, inode.policy, self.extras(volume))?;
-                self.set_policy(InodeId(volume.0), inode, policy, now_ns)?;
-                self.change_extras(volume, |old| *old = extras);
+                let changed = self.changed_by(&change, inode.policy, self.extras(volume))?;
+                self.change_volume(volume, inode, changed, now_ns)?;
                 self.notify_holders(volume);
                 Ok(MdsReply::Done)
             }
@@ -84,9 +90,12 @@ impl<K: Kv> Meta<K> {
     }
 
     fn details(&self, volume: VolumeId) -> VolumeDetails {
-        let VolumeExtras { head, tags, limits, template, .. } = self.extras(volume);
+        let VolumeExtras { head, tags, limits, template, encoding, .. } = self.extras(volume);
         let (parent, layer) = self.nearest_snapshot(head).unzip();
-        VolumeDetails { tags, limits, template, parent, parent_name: layer.map(|layer| self.layer_name(&layer)) }
+        let parent_name = layer.map(|layer| self.layer_name(&layer));
+        let layers = head.into_iter().flat_map(|_| self.layers_of(volume));
+        let sealed_size = layers.filter_map(|(_, layer)| Some(self.sealed(layer.data)?.info.data_size())).sum();
+        VolumeDetails { tags, limits, template, parent, parent_name, encoding, sealed_size }
     }
 
     fn templates(&self) -> Vec<(String, Settings)> {
@@ -124,6 +133,7 @@ impl<K: Kv> Meta<K> {
         let template = change.template.as_ref().map(|name| self.template(name)).transpose()?;
         let settings = change.settings.or(template.unwrap_or_default());
         extras.template = change.template.clone().or(extras.template);
+        extras.encoding = settings.encoding.or(extras.encoding.filter(|_| settings.redundancy.is_none()));
         extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
         extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
         for (key, value) in &change.tags {
@@ -150,15 +160,18 @@ impl<K: Kv> Meta<K> {
         change: &VolumeChange,
         now_ns: u64,
     ) -> Answer {
-        let (size, base) = match source {
-            VolumeSource::Empty(size) => (size, self.inode(InodeId::ROOT)?.policy),
+        let (size, base, encoding) = match source {
+            VolumeSource::Empty(size) => (size, self.inode(InodeId::ROOT)?.policy, None),
             VolumeSource::Clone(id) => {
                 let snapshot = self.frozen_snapshot(id)?;
-                (snapshot.size, self.data_inode(snapshot.data).policy)
+                (snapshot.size, self.data_inode(snapshot.data).policy, self.extras(snapshot.volume).encoding)
             }
         };
         check_size(size)?;
-        let (policy, extras) = self.changed_by(change, base, VolumeExtras::default())?;
+        let (policy, extras) = self.changed_by(change, base, VolumeExtras { encoding, ..Default::default() })?;
+        if policy.form(extras.encoding) != base.form(encoding) {
+            self.check_form(policy.form(extras.encoding), size)?;
+        }
         if matches!(source, VolumeSource::Clone(_)) && policy.chunk_shift != base.chunk_shift {
             return Err(MdsError::Refused("a clone has the chunk size of its snapshot".into()));
         }

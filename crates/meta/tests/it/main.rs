@@ -13,4 +13,5 @@ mod relocate;
 mod rename;
 mod repair;
 mod replace;
+mod stripes;
 mod support;

@@ -59,11 +59,11 @@ pub enum Notices {
 /// Each distinct change with the index of its last occurrence.
 pub type Distinct = BTreeMap<Change, u64>;
 
-/// The volume of each flatten job among the changes.
+/// The volume of each flatten or seal job among the changes.
 pub async fn job_volumes(local: &Local, changes: &Distinct) -> cairn_admin::Result<BTreeMap<u64, VolumeId>> {
     let ids = changes.keys().filter_map(|change| if let Change::Job(id) = change { Some(*id) } else { None });
     let volume_of = async |id| match local.cluster.job(id).await.map(|job| job.kind) {
-        Ok(JobKind::Flatten { volume }) => Ok(Some((id, volume))),
+        Ok(JobKind::Flatten { volume } | JobKind::Seal { volume, .. }) => Ok(Some((id, volume))),
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(None),
     };

@@ -5,6 +5,7 @@ use cairn_admin::volumes::Volume;
 use cairn_admin::{Error, Local};
 use cairn_types::{ClusterId, VolumeId};
 use cairn_wire::mds::catalog::{Limits, VolumeDetails};
+use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest, VolumeInfo};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ pub struct CachedVolume {
     pub info: VolumeInfo,
     /// Its limits.
     pub limits: Limits,
+    encoding: Option<Encoding>,
+    sealed_size: u64,
     template: Option<Box<str>>,
     parent: Option<Box<str>>,
     tags: Box<[(Box<str>, Box<str>)]>,
@@ -26,6 +29,8 @@ impl CachedVolume {
         Self {
             info,
             limits: details.limits,
+            encoding: details.encoding,
+            sealed_size: details.sealed_size,
             template: details.template.map(Into::into),
             parent: details.parent_name.map(Into::into),
             tags: details.tags.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
@@ -51,6 +56,8 @@ impl CachedVolume {
         let details = VolumeDetails {
             tags: self.tags.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
             limits: self.limits,
+            encoding: self.encoding,
+            sealed_size: self.sealed_size,
             template: self.template.as_deref().map(str::to_owned),
             parent: None,
             parent_name: self.parent.as_deref().map(str::to_owned),

@@ -17,6 +17,7 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
     ("POST", "/volumes/{volume}/resize"),
     ("POST", "/volumes/{volume}/rollback"),
     ("POST", "/volumes/{volume}/flatten"),
+    ("POST", "/volumes/{volume}/seal"),
     ("GET", "/volumes/{volume}/space"),
     ("GET POST", "/volumes/{volume}/snapshots"),
     ("GET PATCH DELETE", "/volumes/{volume}/snapshots/{name}"),

@@ -43,6 +43,7 @@ struct Cluster {
     chunks: BTreeMap<String, u64>,
     /// `OK`, `WARN` or `ERR` for each state of chunks.
     chunk_verdicts: BTreeMap<String, String>,
+    stripes: cluster::Stripes,
 }
 
 /// The number of members. Dropped chunk servers do not count.
@@ -88,6 +89,7 @@ async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
         copying_waits: stat.brake.clone(),
         capacity: stat.capacity,
         used: stat.used,
+        stripes: space.stripes.into(),
         allocatable: space.free,
         allocatable_capacity: space.capacity,
         provisioned: volumes.provisioned(),

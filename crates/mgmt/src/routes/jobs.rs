@@ -38,8 +38,10 @@ fn visible(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> Vec<Job> {
     let volumes = core.cache.volumes();
     let is_visible = |job: &&JobInfo| match job.kind {
         _ if !scope.is_limited() => true,
-        JobKind::Flatten { volume } => volumes.get(volume).is_some_and(|it| it.is_in(scope)),
-        JobKind::Merge { .. } => false,
+        JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
+            volumes.get(volume).is_some_and(|it| it.is_in(scope))
+        }
+        JobKind::Merge { .. } | JobKind::Repair { .. } => false,
     };
     jobs.iter().filter(is_visible).map(Job::from).collect()
 }
@@ -50,10 +52,10 @@ async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<JobI
         let job = local.cluster.job(id).await?;
         match job.kind {
             _ if !scope.is_limited() => Ok(job),
-            JobKind::Flatten { volume } => {
+            JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
                 volumes::find(&local.cluster, scope, &volume.0.to_string()).await.map(|_| job)
             }
-            JobKind::Merge { .. } => Err(hidden()),
+            JobKind::Merge { .. } | JobKind::Repair { .. } => Err(hidden()),
         }
     };
     found.await.map_err(|error| if error.is_not_found() { hidden() } else { error })

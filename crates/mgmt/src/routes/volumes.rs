@@ -8,6 +8,7 @@ use cairn_admin::{Error, Local, jobs, snapshots};
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::stripes::SealEffort;
 use std::time::Duration;
 
 /// Counting takes one request for each chunk and layer, and waits for chunk servers that are down.
@@ -20,6 +21,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(resize_volume))
         .routes(routes!(roll_back_volume))
         .routes(routes!(flatten_volume))
+        .routes(routes!(seal_volume))
         .routes(routes!(get_volume_space))
 }
 
@@ -235,6 +237,21 @@ async fn flatten_volume(
     app.cache.catch_up().await?;
     let queued = with_volume(&app, &caller.scope, path.volume, async |local, info| {
         jobs::get_all(&local.cluster, &local.cluster.flatten(info.volume).await?).await
+    });
+    Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))
+}
+
+/// Queues the job that erasure-codes what a volume with an encoding holds now, and frees overwritten data.
+#[utoipa::path(post, path = "/volumes/{volume}/seal", tag = "volumes", params(VolumePath),
+    responses((status = 202, body = QueuedJobs)))]
+async fn seal_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<VolumePath>,
+) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
+    app.cache.catch_up().await?;
+    let queued = with_volume(&app, &caller.scope, path.volume, async |local, info| {
+        jobs::get_all(&local.cluster, &[local.cluster.seal(info.volume, SealEffort::Full).await?]).await
     });
     Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))
 }

@@ -171,6 +171,12 @@ impl Page<'_> {
         single("allocatable_bytes", self.allocatable.map(|it| it.free), "User data that still fits.");
         let help = "User data that would fit into the empty cluster.";
         single("allocatable_capacity_bytes", self.allocatable.map(|it| it.capacity), help);
+        let stripes = self.allocatable.map(|it| it.stripes);
+        single("stripe_groups", stripes.map(|it| it.groups), "Stripe groups of erasure-coded volumes.");
+        single("degraded_stripe_groups", stripes.map(|it| it.degraded), "Readable groups that lack a good shard.");
+        single("unreadable_stripe_groups", stripes.map(|it| it.unreadable), "Groups with too few reachable shards.");
+        single("sealed_bytes", stripes.map(|it| it.data_size), "Data in sealed layers.");
+        single("sealed_raw_bytes", stripes.map(|it| it.raw_size), "Data and parity in sealed layers.");
     }
 
     fn cluster_and_hosts(&self, out: &mut Families) {

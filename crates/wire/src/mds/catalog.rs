@@ -1,6 +1,7 @@
 //! Tags, limits, templates and clones of block volumes.
 
 use super::MdsError;
+use super::stripes::Encoding;
 use cairn_types::{FailureDomain, LayerId, Redundancy, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,13 +54,17 @@ pub struct Settings {
     pub chunk_size: Option<u64>,
     pub iops_limit: Option<u64>,
     pub bandwidth_limit: Option<u64>,
+    /// It excludes `redundancy`, and setting either removes the other.
+    pub encoding: Option<Encoding>,
 }
 
 impl Settings {
     /// These settings, with those of `defaults` where they have none.
     pub fn or(self, defaults: Self) -> Self {
+        let scheme = if self.redundancy.is_some() || self.encoding.is_some() { self } else { defaults };
         Self {
-            redundancy: self.redundancy.or(defaults.redundancy),
+            redundancy: scheme.redundancy,
+            encoding: scheme.encoding,
             failure_domain: self.failure_domain.or(defaults.failure_domain),
             tier: self.tier.or(defaults.tier),
             chunk_size: self.chunk_size.or(defaults.chunk_size),
@@ -93,6 +98,10 @@ pub struct VolumeDetails {
     pub parent: Option<LayerId>,
     /// That snapshot as `VOLUME@NAME`.
     pub parent_name: Option<String>,
+    /// Its erasure coding scheme.
+    pub encoding: Option<Encoding>,
+    /// Bytes of data in its sealed layers.
+    pub sealed_size: u64,
 }
 
 /// The initial content of a volume.

@@ -1,5 +1,6 @@
 //! Jobs: long operations that agents claim from the metadata servers and resume after a crash.
 
+use super::stripes::SealEffort;
 use cairn_types::{ClientId, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,18 @@ pub enum JobKind {
         /// The clone.
         volume: VolumeId,
     },
+    /// Gives the frozen layers of a volume its encoding, or replicas again, and merges sealed layers.
+    Seal {
+        /// The volume.
+        volume: VolumeId,
+        /// How much it does.
+        effort: SealEffort,
+    },
+    /// Replaces the lost and damaged shards of a sealed layer.
+    Repair {
+        /// The data volume of the layer.
+        data: VolumeId,
+    },
 }
 
 impl JobKind {
@@ -29,6 +42,16 @@ impl JobKind {
         match self {
             Self::Merge { .. } => "merge",
             Self::Flatten { .. } => "flatten",
+            Self::Seal { .. } => "seal",
+            Self::Repair { .. } => "repair",
+        }
+    }
+
+    /// The volume that the job is about, if it is about a whole volume.
+    pub fn volume(self) -> Option<VolumeId> {
+        match self {
+            Self::Flatten { volume } | Self::Seal { volume, .. } => Some(volume),
+            Self::Merge { .. } | Self::Repair { .. } => None,
         }
     }
 }

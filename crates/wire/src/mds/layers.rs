@@ -2,6 +2,7 @@
 
 use super::ChunkEntry;
 use super::catalog::Limits;
+use super::stripes::{Encoding, SealedInfo};
 use cairn_types::{ClientId, Epoch, GlobalId, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +67,8 @@ pub struct LayerInfo {
     pub span: u64,
     /// Present for a snapshot.
     pub snapshot: Option<SnapshotLabel>,
+    /// Present when its blocks are in stripe groups; `data` then holds their index.
+    pub sealed: Option<SealedInfo>,
 }
 
 /// A cut that waits for the holder of a volume.
@@ -96,6 +99,8 @@ pub struct Chain {
     pub limits: Limits,
     /// A cut that waits for the holder of the head.
     pub cut: Option<PendingCut>,
+    /// The erasure coding scheme of the volume.
+    pub encoding: Option<Encoding>,
 }
 
 /// Where a chain starts.

@@ -202,4 +202,6 @@ pub enum MdsReply {
     Job(jobs::JobReply),
     /// About the key-value table of the services, changes and metric reports.
     Service(services::ServiceReply),
+    /// About erasure coding.
+    Stripe(super::stripes::StripeReply),
 }

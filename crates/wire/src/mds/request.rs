@@ -554,6 +554,8 @@ pub enum MdsRequest {
     Job(jobs::JobRequest),
     /// The key-value table of the services, the change feed and metric reports. Of [`Level::SERVICES`].
     Service(services::ServiceRequest),
+    /// Erasure coding. Of [`Level::SERVICES`].
+    Stripe(super::stripes::StripeRequest),
 }
 
 impl MdsRequest {
@@ -568,7 +570,7 @@ impl MdsRequest {
             | Self::VolumesGone { .. }
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
-            Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) => Level::SERVICES,
+            Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -664,6 +666,7 @@ impl MdsRequest {
             Catalog(request) => return request.is_read(),
             Job(request) => return request.is_read(),
             Service(request) => return request.is_read(),
+            Stripe(request) => return request.is_read(),
             _ => {}
         }
         matches!(

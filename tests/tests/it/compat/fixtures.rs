@@ -294,7 +294,7 @@ fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
             .for_each(|(name, digest)| assert_eq!(hex(&Sha256::digest(fixture.read_volume(name))), *digest, "{name}"));
     };
     compare(&fixture);
-    assert_eq!(fixture.node.json(&["job", "list"])[0]["state"], "queued");
+    assert_eq!(fixture.node.json(&["job", "list", "--unfinished"])[0]["state"], "queued");
     fixture.node.start("agent", &["agent"]);
     fixture.node.done(&["job", "wait"]);
     compare(&fixture);

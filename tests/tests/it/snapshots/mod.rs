@@ -2,6 +2,7 @@
 
 mod catalog;
 mod commands;
+mod encoding;
 mod faults;
 mod streams;
 

@@ -17,7 +17,7 @@ const UNSET = <None>Default</None>;
 
 const COLUMNS: Columns<Template> = [
   { title: "Name", cell: ({ name }) => name },
-  { title: "Replicas", width: 110, cell: ({ replicas }) => replicas ?? UNSET },
+  { title: "Replicas", width: 110, cell: ({ replicas, encoding }) => encoding ?? replicas ?? UNSET },
   { title: "Failure domain", width: 140, cell: (row) => row.failure_domain ?? UNSET },
   { title: "Tier", width: 100, cell: ({ tier }) => tier ?? UNSET },
   { title: "Limits", cell: (row) => describeLimits(row) || <None /> },

@@ -10,7 +10,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Problems } from "../../ui/Findings";
 import { Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
-import { DeleteVolume, EditVolume, FlattenVolume, ResizeVolume, SetLimits, type Volume, at } from "./dialogs";
+import { DeleteVolume, EditVolume, FlattenVolume, ResizeVolume, SealVolume, SetLimits, type Volume, at } from "./dialogs";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { Tags } from "./Volumes";
@@ -62,6 +62,11 @@ function Details({ volume }: { volume: Volume }) {
       <Action needs="operator" dialog={<FlattenVolume volume={volume} />}>
         Flatten
       </Action>
+      {volume.encoding && (
+        <Action needs="operator" dialog={<SealVolume volume={volume} />}>
+          Seal
+        </Action>
+      )}
       <Action
         needs="operator"
         danger
@@ -104,8 +109,9 @@ function Details({ volume }: { volume: Volume }) {
         </Facts>
         <Facts>
           {{
+            Encoding: volume.encoding && `${volume.encoding}, ${bytes(volume.sealed_bytes)} sealed`,
             Replicas: volume.replicas.replace(/:(\d+)/, ", at least $1 for writes"),
-            Placement: `One replica per ${volume.failure_domain}, tier ${volume.tier}`,
+            Placement: `One ${volume.encoding ? "shard" : "replica"} per ${volume.failure_domain}, tier ${volume.tier}`,
             "Chunk size": bytes(volume.chunk_size),
             Template: volume.template,
             Created: dateTime(volume.created_ns / 1e9),

@@ -113,7 +113,7 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
   return [
     { title: "Name", sort: by("name"), cell: ({ id, name }) => <Link href={volumeUrl(id)}>{name}</Link> },
     { title: "Size", sort: by("size"), width: 84, kind: "number", cell: ({ size }) => bytes(size) },
-    { title: "Replicas", width: 88, cell: ({ replicas }) => replicas },
+    { title: "Replicas", width: 88, cell: ({ replicas, encoding }) => encoding ?? replicas },
     { title: "Tags", cell: ({ tags }) => <Tags tags={tags} /> },
     {
       title: "In use by",

@@ -212,6 +212,25 @@ export function FlattenVolume({ volume }: { volume: Volume }) {
   );
 }
 
+export function SealVolume({ volume }: { volume: Volume }) {
+  return (
+    <ActionDialog
+      title={`Seal ${volume.name}`}
+      submit="Seal"
+      command={cairn("volume seal", [volume.name])}
+      run={async () => {
+        await call(api.POST("/volumes/{volume}/seal", at(volume)));
+        return `Sealing ${volume.name}. The progress is under Jobs.`;
+      }}
+    >
+      <p>
+        A job erasure-codes the data that is still replicated, and frees overwritten data. This also happens by itself.
+        The volume stays usable.
+      </p>
+    </ActionDialog>
+  );
+}
+
 export function DeleteVolume({ volume, snapshots }: { volume: Volume; snapshots: string[] }) {
   const withSnapshots = snapshots.length > 0;
   const names = snapshots.slice(0, 8).join(", ") + (snapshots.length > 8 ? ", …" : "");

@@ -5,6 +5,7 @@ import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 
 export interface Settings {
   replicas?: string | null;
+  encoding?: string | null;
   failure_domain?: string | null;
   tier?: number | null;
   iops_limit?: number | null;
@@ -24,7 +25,8 @@ export function parseVolumeSize(text: string): number | undefined {
 
 /** Fields for settings that start at `initial`. `changes` has only what differs from that. */
 export function useSettings(initial: Settings = {}) {
-  const replicas = useField(initial.replicas ?? "");
+  // One field takes both, because either replaces the other.
+  const replicas = useField(initial.encoding ?? initial.replicas ?? "");
   const domain = useField(initial.failure_domain ?? "");
   const tier = useField(String(initial.tier ?? ""));
   const iops = useField(initial.iops_limit ? String(initial.iops_limit) : "");
@@ -34,8 +36,10 @@ export function useSettings(initial: Settings = {}) {
   const limit = (text: string, parse: typeof parseCount, before?: number | null) =>
     text.trim() === "" ? (before ? 0 : undefined) : parse(text);
   const ifChanged = <T,>(value: T, before: T | null) => (value === before ? undefined : value);
+  const scheme = ifChanged(replicas.value.trim() || undefined, initial.encoding ?? initial.replicas);
   const changes = {
-    replicas: ifChanged(replicas.value.trim() || undefined, initial.replicas),
+    replicas: scheme?.includes("+") ? undefined : scheme,
+    encoding: scheme?.includes("+") ? scheme : undefined,
     failure_domain: ifChanged(domain.value || undefined, initial.failure_domain),
     tier: ifChanged(parseCount(tier.value), initial.tier),
     iops_limit: ifChanged(limit(iops.value, parseCount, initial.iops_limit), initial.iops_limit),
@@ -43,13 +47,14 @@ export function useSettings(initial: Settings = {}) {
   };
   const options = {
     replicas: changes.replicas,
+    encoding: changes.encoding,
     "failure-domain": changes.failure_domain,
     tier: changes.tier,
     "iops-limit": changes.iops_limit,
     "bandwidth-limit": changes.bandwidth_limit === undefined ? undefined : exactSize(changes.bandwidth_limit),
   };
   const errors = {
-    replicas: !/^(\d+(:\d+)?)?$/.test(replicas.value.trim()) && "Enter replicas as 3 or 3:2.",
+    replicas: !/^(\d+([:+]\d+)?)?$/.test(replicas.value.trim()) && "Enter replicas as 3 or 3:2, or an encoding as 3+2.",
     iops: iops.value.trim() !== "" && parseCount(iops.value) === undefined && "Enter the IOPS limit as a whole number.",
     bytes: bytes.value.trim() !== "" && parseSize(bytes.value) === undefined && "Enter the bandwidth as, say, 200M.",
   };
@@ -67,7 +72,7 @@ export function useSettings(initial: Settings = {}) {
         <TextField
           label="Replicas"
           placeholder="Default"
-          hint="3, or 3:2 with a minimum"
+          hint="3, 3:2 with a minimum, or 3+2 for erasure coding"
           error={errors.replicas}
           {...replicas}
         />

@@ -5,6 +5,7 @@ use anyhow::Result;
 use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::stripes::Encoding;
 use clap::Args;
 
 /// Flags for the settings of a new volume.
@@ -13,6 +14,9 @@ pub struct NewVolumeArgs {
     /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
     #[arg(long)]
     replicas: Option<Redundancy>,
+    /// Erasure coding with M data and N parity shards, such as 3+2, in place of replicas. It needs M+N failure domains.
+    #[arg(long, value_name = "M+N", conflicts_with = "replicas")]
+    encoding: Option<Encoding>,
     /// Failure domain that no two replicas share: disk, host, rack, row, room or site.
     #[arg(long, value_parser = failure_domain)]
     failure_domain: Option<FailureDomain>,
@@ -40,6 +44,7 @@ impl NewVolumeArgs {
     pub(super) fn change(&self) -> VolumeChange {
         let settings = Settings {
             redundancy: self.replicas,
+            encoding: self.encoding,
             failure_domain: self.failure_domain,
             tier: self.tier,
             chunk_size: self.chunk_size,
@@ -101,11 +106,11 @@ pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
             "iops-limit" => settings.iops_limit = Some(iops_limit(value).map_err(invalid)?),
             "bandwidth-limit" => settings.bandwidth_limit = Some(bandwidth_limit(value).map_err(invalid)?),
             "template" => change.template = Some(value.trim().to_owned()),
-            "encoding" => anyhow::bail!("erasure coding (encoding=M+N) is not available yet; use replicas=N"),
+            "encoding" => settings.encoding = Some(value.parse().map_err(|error| invalid(format!("{error}")))?),
             _ => {
                 return Err(usage(format!(
                     "there is no attribute `{typed}`; choose one of replicas, failure-domain, tier, chunk-size, \
-                     iops-limit, bandwidth-limit, template, tag.KEY"
+                     encoding, iops-limit, bandwidth-limit, template, tag.KEY"
                 )));
             }
         }
@@ -118,6 +123,7 @@ pub(crate) fn words(settings: &Settings) -> Vec<(&'static str, String)> {
     let size = |bytes: u64| format_size(bytes).to_string().replace(' ', "");
     let all = [
         ("replicas", settings.redundancy.map(|redundancy| redundancy.to_string())),
+        ("encoding", settings.encoding.map(|encoding| encoding.to_string())),
         ("failure-domain", settings.failure_domain.map(|domain| domain.to_string())),
         ("tier", settings.tier.map(|tier| tier.to_string())),
         ("chunk-size", settings.chunk_size.map(size)),

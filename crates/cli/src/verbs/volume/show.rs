@@ -68,7 +68,12 @@ pub(super) async fn one(
     row("id", &volume.0);
     row("global id", &GlobalId { cluster: cluster_id, id: volume.0 });
     row("size", &format!("{} ({} bytes)", format_size(info.size), info.size));
-    row("replicas", &info.redundancy);
+    match details.encoding {
+        Some(encoding) => {
+            row("encoding", &format!("{encoding}, and replicas={} until data is sealed", info.redundancy))
+        }
+        None => row("replicas", &info.redundancy),
+    }
     row("failure domain", &info.failure_domain);
     row("tier", &info.tier);
     row("chunks", &format!("{} of {} each", info.chunks, format_size(info.chunk_size)));
@@ -78,6 +83,7 @@ pub(super) async fn one(
         .map(|(key, value)| if value.is_empty() { key.clone() } else { format!("{key}={value}") })
         .collect();
     for (key, value) in [
+        ("sealed", (details.sealed_size > 0).then(|| format_size(details.sealed_size).to_string())),
         ("parent", details.parent_name.clone()),
         ("template", details.template.clone()),
         ("IOPS limit", (details.limits.iops > 0).then(|| details.limits.iops.to_string())),
@@ -121,8 +127,9 @@ pub(super) async fn list(
     }
     let mut lines =
         vec![format!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER")];
-    for (info, _) in listed {
-        let (size, replicas) = (format_size(info.size), info.redundancy.to_string());
+    for (info, details) in listed {
+        let replicas = details.encoding.map_or(info.redundancy.to_string(), |encoding| encoding.to_string());
+        let size = format_size(info.size);
         let holder = info.holder.map_or("-".to_owned(), |(client, _)| client.to_string());
         lines.push(format!(
             "{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}",

@@ -1,0 +1,103 @@
+//! Packs the blocks of a layer into stripes, and writes them with their parity to new stripe groups.
+
+use super::output::ShardOutput;
+use crate::geometry::Geometry;
+use crate::{Cluster, Error};
+use cairn_env::BufMut;
+use cairn_erasure::Transform;
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE, VolumeId};
+use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply, StripeRequest};
+
+pub(super) struct Packer {
+    cluster: Cluster,
+    /// The data volume of the draft.
+    data: VolumeId,
+    geometry: Geometry,
+    encoder: Transform,
+    /// Counts the blocks and groups that were written.
+    info: SealedInfo,
+    /// The data of the next stripe, and how many bytes of it are there.
+    stripe: BufMut,
+    filled: usize,
+    /// The shards of the last group.
+    shards: Vec<ShardOutput>,
+}
+
+impl Packer {
+    pub(super) fn new(cluster: &Cluster, data: VolumeId, form: SealedForm, chunk_size: u64) -> Self {
+        let geometry = Geometry::new(form.encoding, chunk_size);
+        Self {
+            cluster: cluster.clone(),
+            data,
+            geometry,
+            encoder: geometry.code().encoder(),
+            info: SealedInfo { form, blocks: 0, groups: 0 },
+            stripe: BufMut::recycled(geometry.width() as usize * BLOCK_SIZE),
+            filled: 0,
+            shards: Vec::new(),
+        }
+    }
+
+    /// The packed number of the next block.
+    pub(super) fn next(&self) -> u64 {
+        self.info.blocks + (self.filled / BLOCK_SIZE) as u64
+    }
+
+    /// Appends whole blocks.
+    pub(super) async fn push(&mut self, mut data: &[u8]) -> Result<(), Error> {
+        while !data.is_empty() {
+            let (part, rest) = data.split_at(data.len().min(self.stripe.len() - self.filled));
+            self.stripe[self.filled..][..part.len()].copy_from_slice(part);
+            (self.filled, data) = (self.filled + part.len(), rest);
+            if self.filled == self.stripe.len() {
+                self.write_stripe().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_stripe(&mut self) -> Result<(), Error> {
+        let at = self.geometry.address(self.info.blocks);
+        if at.group == self.info.groups {
+            self.next_group().await?;
+        }
+        self.info.blocks = self.next();
+        let (fresh, filled) = (BufMut::recycled(self.stripe.len()), std::mem::take(&mut self.filled));
+        let mut stripe = std::mem::replace(&mut self.stripe, fresh);
+        stripe[filled..].fill(0);
+        let (stripe, size) = (stripe.freeze(), self.geometry.strip as usize * BLOCK_SIZE);
+        let mut parity: Vec<BufMut> = (0..self.geometry.encoding.parity).map(|_| BufMut::recycled(size)).collect();
+        let inputs: Vec<&[u8]> = stripe.chunks_exact(size).collect();
+        self.encoder.apply(&inputs, &mut parity.iter_mut().map(|strip| &mut strip[..]).collect::<Vec<_>>());
+        if planted!("last_stripe_lacks_parity") && filled < stripe.len() {
+            parity.iter_mut().last().into_iter().for_each(|strip| strip.fill(0));
+        }
+        let strips = (0..inputs.len()).map(|position| stripe.slice(position * size, size));
+        for (shard, strip) in self.shards.iter_mut().zip(strips.chain(parity.into_iter().map(BufMut::freeze))) {
+            shard.write(at.block, &strip).await?;
+        }
+        Ok(())
+    }
+
+    async fn next_group(&mut self) -> Result<(), Error> {
+        ShardOutput::finish_all(std::mem::take(&mut self.shards)).await?;
+        match self.cluster.stripe_call(StripeRequest::DraftGroup { data: self.data }).await? {
+            StripeReply::Shards { group, shards, .. } if group == self.info.groups => {
+                self.shards = ShardOutput::open_all(&self.cluster, (self.data, group), &shards).await?;
+                self.info.groups += 1;
+                Ok(())
+            }
+            other => Err(Error::unexpected_stripe(other)),
+        }
+    }
+
+    /// Writes the last stripe and makes all shards durable.
+    pub(super) async fn finish(mut self) -> Result<SealedInfo, Error> {
+        if self.filled > 0 {
+            self.write_stripe().await?;
+        }
+        ShardOutput::finish_all(self.shards).await?;
+        Ok(self.info)
+    }
+}

@@ -1,0 +1,219 @@
+//! Rewriting: adjacent frozen layers are copied into one new layer, sealed or replicated, which takes their place.
+//!
+//! Sealing, merging sealed layers, changing the scheme and flattening a sealed clone are all this one operation.
+
+use super::output::Output;
+use super::packer::Packer;
+use super::{PIECES_IN_FLIGHT_MAX, Progress};
+use crate::blocks::{self, BlockSet, Blocks, Footprint, PIECE, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
+use crate::geometry::{IndexPage, PAGE_SPAN};
+use crate::read::{Cancel, FrozenLayer};
+use crate::{Cluster, Error};
+use cairn_env::Buf;
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_wire::layer_header::{LayerHeader, StripeHeader};
+use cairn_wire::mds::layers::{Chain, LayerInfo};
+use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
+use cairn_wire::mds::{MdsError, MdsRequest};
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
+
+/// Adjacent layers, newest first.
+pub(super) struct Sources(Vec<FrozenLayer>);
+
+/// The bytes that a layer stores, and those of them that the layers above it do not hide.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Weight {
+    pub stored: u64,
+    pub live: u64,
+}
+
+impl Sources {
+    pub(super) fn new(cluster: &Cluster, infos: &[LayerInfo], chunk_size: u64) -> Self {
+        let cancel = Cancel::default();
+        Self(infos.iter().map(|info| FrozenLayer::new(cluster, info.clone(), chunk_size, &cancel)).collect())
+    }
+
+    fn windows(&self) -> impl Iterator<Item = Blocks> + use<> {
+        blocks::split(0..self.0[0].info.span / BLOCK_SIZE_U64, WINDOW)
+    }
+
+    async fn footprints(&self, window: &Blocks) -> Result<Vec<Footprint>, Error> {
+        futures::stream::iter(&self.0).map(|layer| layer.footprint(window.clone())).buffered(8).try_collect().await
+    }
+
+    pub(super) async fn weigh(&self) -> Result<Vec<Weight>, Error> {
+        let mut weights = vec![Weight::default(); self.0.len()];
+        for window in self.windows() {
+            let mut hidden = BlockSet::new();
+            for (footprint, weight) in self.footprints(&window).await?.iter().zip(&mut weights) {
+                weight.stored += blocks::bytes_in(&footprint.data);
+                weight.live += blocks::bytes_in(&blocks::without(footprint.data.clone(), &hidden));
+                hidden.extend(footprint.touched());
+            }
+        }
+        Ok(weights)
+    }
+
+    /// The bytes in which the first layer differs from its parent.
+    pub(super) async fn touched(&self) -> Result<u64, Error> {
+        let mut bytes = 0;
+        for window in self.windows() {
+            bytes += blocks::bytes_in(&self.0[0].footprint(window).await?.touched());
+        }
+        Ok(bytes)
+    }
+
+    /// The topmost stored blocks of one piece, in the order of their addresses.
+    async fn read(&self, footprints: &[Footprint], piece: Blocks, marker: &Buf) -> Result<Vec<Run>, Error> {
+        let (mut missing, mut found) = (BlockSet::from([piece.clone()]), Vec::new());
+        for (layer, footprint) in self.0.iter().zip(footprints) {
+            let wanted = &footprint.data.overlapping(&piece).cloned().collect::<BlockSet>() & &missing;
+            for (first, data) in read_runs(layer, &wanted).await? {
+                for run in blocks::runs(first, &data, Some(marker)).filter(|(kind, ..)| *kind != Stored::Absent) {
+                    missing.remove(run.1.clone());
+                    found.push(run);
+                }
+            }
+            footprint.whiteouts.overlapping(&piece).for_each(|run| missing.remove(run.clone()));
+        }
+        found.sort_unstable_by_key(|(_, blocks, _)| blocks.start);
+        Ok(found)
+    }
+}
+
+type Run = (Stored, Blocks, Buf);
+
+/// Reads runs within one piece by a single request, unless a block between them is damaged.
+async fn read_runs(layer: &FrozenLayer, runs: &BlockSet) -> Result<Vec<(u64, Buf)>, Error> {
+    let Some((first, last)) = runs.first().zip(runs.last()) else { return Ok(Vec::new()) };
+    let whole = match layer.read(first.start..last.end).await {
+        Err(error) if error.is_damaged() && first != last => None,
+        whole => Some(whole?),
+    };
+    let mut parts = Vec::new();
+    for run in runs.iter() {
+        let data = match &whole {
+            Some(whole) => whole.slice((run.start - first.start) as usize * BLOCK_SIZE, blocks::bytes(run) as usize),
+            None => layer.read(run.clone()).await?,
+        };
+        parts.push((run.start, data));
+    }
+    Ok(parts)
+}
+
+/// The new layer. Blocks are added in the order of their addresses.
+struct Draft {
+    output: Output,
+    chunk_blocks: u64,
+    /// The chunks of the data volume that were written to.
+    chunks: BTreeSet<u64>,
+    /// Absent for a replicated layer.
+    packer: Option<Packer>,
+    /// The blocks of the page of the index that is not written yet, and the packed number of the first.
+    page: (BlockSet, u64),
+}
+
+impl Draft {
+    async fn write(&mut self, first: u64, data: Buf) -> Result<(), Error> {
+        self.chunks.insert(first / self.chunk_blocks);
+        self.output.write(first, data).await
+    }
+
+    async fn add(&mut self, blocks: Blocks, data: Buf) -> Result<(), Error> {
+        if self.page.0.first().is_some_and(|first| first.start / PAGE_SPAN != blocks.start / PAGE_SPAN) {
+            self.write_page().await?;
+        }
+        let Some(packer) = &mut self.packer else { return self.write(blocks.start, data).await };
+        self.page.0.insert(blocks);
+        packer.push(&data).await
+    }
+
+    async fn write_page(&mut self) -> Result<(), Error> {
+        let next = self.packer.as_ref().map_or(0, Packer::next);
+        let (present, first) = std::mem::replace(&mut self.page, (BlockSet::new(), next));
+        match present.first() {
+            Some(run) => self.write(run.start / PAGE_SPAN, IndexPage::encode(first, &present)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Makes everything durable, and returns the number of packed blocks.
+    async fn finish(mut self, header: &LayerHeader) -> Result<u64, Error> {
+        self.write_page().await?;
+        let sealed = match self.packer {
+            Some(packer) => Some(packer.finish().await?),
+            None => None,
+        };
+        self.chunks.insert(blocks::HEADER_BLOCK / self.chunk_blocks);
+        self.output
+            .finish(&StripeHeader::Layer { chunks: self.chunks.len() as u64, sealed }.encode(Some(header)))
+            .await?;
+        Ok(sealed.map_or(0, |sealed| sealed.blocks))
+    }
+}
+
+/// Replaces `infos`, which are adjacent frozen layers of `chain`, by one layer in the form that the job's volume wants.
+pub(super) async fn run(
+    cluster: &Cluster,
+    job: u64,
+    chain: &Chain,
+    infos: &[LayerInfo],
+    progress: &Progress,
+) -> Result<(), Error> {
+    let (marker, parent) = (chain.marker.ok_or(Error::Stale)?, infos[infos.len() - 1].parent);
+    let sources = Sources::new(cluster, infos, chain.chunk_size);
+    progress.begin(sources.weigh().await?.iter().map(|weight| weight.live).sum());
+    let named = infos.iter().map(|info| (info.layer, info.data, info.epoch)).collect();
+    let (data, form) = match cluster.stripe_call(StripeRequest::DraftBegin { job, sources: named }).await? {
+        StripeReply::Draft(data, form) => (data, form),
+        other => return Err(Error::unexpected_stripe(other)),
+    };
+    let mut draft = Draft {
+        output: Output::open_data(cluster, data).await?,
+        chunk_blocks: chain.chunk_size / BLOCK_SIZE_U64,
+        chunks: BTreeSet::new(),
+        packer: form.map(|form| Packer::new(cluster, data, form, chain.chunk_size)),
+        page: Default::default(),
+    };
+    for window in sources.windows() {
+        copy(&sources, window, (&blocks::marker_block(&marker), parent.is_some()), &mut draft, progress).await?;
+    }
+    let blocks = draft.finish(&LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;
+    cluster.call(MdsRequest::Stripe(StripeRequest::DraftCommit { data, blocks })).await.map(drop)
+}
+
+/// Copies one window. A layer without a parent needs neither markers nor whiteouts.
+async fn copy(
+    sources: &Sources,
+    window: Blocks,
+    (marker, has_parent): (&Buf, bool),
+    draft: &mut Draft,
+    progress: &Progress,
+) -> Result<(), Error> {
+    let footprints = sources.footprints(&window).await?;
+    let whiteouts = footprints.iter().flat_map(|footprint| footprint.whiteouts.iter().cloned());
+    let whiteouts: BlockSet = whiteouts.filter(|_| has_parent && !planted!("rewrite_drops_whiteouts")).collect();
+    if let Some(page) = whiteouts.into_iter().fold(WhiteoutPage::default(), |page, run| page.with(run)).stored() {
+        draft.write(WHITEOUT_BLOCK + window.start / WINDOW, page.clone()).await?;
+    }
+    let live = footprints.iter().rev().fold(BlockSet::new(), |below, footprint| footprint.over(below));
+    let pieces: BTreeSet<u64> = live.iter().flat_map(|run| run.start / PIECE..run.end.div_ceil(PIECE)).collect();
+    let read = |piece: u64| sources.read(&footprints, piece * PIECE..(piece + 1) * PIECE, marker);
+    let mut pieces = futures::stream::iter(pieces).map(read).buffered(PIECES_IN_FLIGHT_MAX);
+    while let Some(runs) = pieces.try_next().await? {
+        for (kind, blocks, data) in runs {
+            progress.add(blocks::bytes(&blocks));
+            if has_parent || kind == Stored::Data {
+                draft.add(blocks, data).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// True for an error after which a job looks at its layers again.
+pub(super) fn is_conflict(error: &Error) -> bool {
+    matches!(error, Error::Stale | Error::Mds(MdsError::Refused(_))) || error.is_not_found()
+}

@@ -1,0 +1,86 @@
+//! The blocks of a sealed layer, found through its index and returned as a replicated layer would store them.
+
+use super::cache::Cache;
+use super::{FrozenLayer, ShardReader};
+use crate::Error;
+use crate::blocks::{self, BlockSet, Blocks, Stored};
+use crate::geometry::{IndexPage, PAGE_SPAN};
+use cairn_env::block::BlockError;
+use cairn_env::{Buf, BufMut};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use futures::future::try_join_all;
+use std::rc::Rc;
+
+/// Bytes of cached index pages: enough for 1.5 TiB.
+const INDEX_BYTES_MAX: usize = 64 << 20;
+
+/// What a sealed layer has beyond its data volume.
+pub(super) struct Sealed {
+    shards: ShardReader,
+    blocks: u64,
+    /// A page is absent where the layer has no blocks.
+    pages: Cache<Option<Box<IndexPage>>>,
+}
+
+impl Sealed {
+    pub(super) fn new(shards: ShardReader, blocks: u64) -> Self {
+        Self { shards, blocks, pages: Cache::new(INDEX_BYTES_MAX) }
+    }
+
+    async fn page(&self, layer: &FrozenLayer, number: u64) -> Result<Rc<Option<Box<IndexPage>>>, Error> {
+        let load = async || {
+            let stored = layer.read_replicated(number..number + 1).await?;
+            if blocks::classify(&stored, None) == Stored::Absent {
+                return Ok((None, 128));
+            }
+            let detail = "the index of a sealed layer is not valid".to_owned();
+            let invalid = BlockError::Damaged { offset: number * PAGE_SPAN * BLOCK_SIZE_U64, detail };
+            Ok((Some(Box::new(IndexPage::decode(&stored, self.blocks).ok_or(invalid)?)), size_of::<IndexPage>()))
+        };
+        self.pages.get(number, load).await
+    }
+
+    /// Reads a run within one aligned piece; absent blocks are zeros.
+    pub(super) async fn read(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Buf, Error> {
+        let page = self.page(layer, blocks.start / PAGE_SPAN).await?;
+        let Some(page) = page.as_deref() else { return Ok(blocks::zeros(&blocks)) };
+        let (packed, geometry) = (page.packed(&blocks), self.shards.geometry);
+        let read = |part: Blocks| self.shards.read(geometry.address(part.start), part.end - part.start);
+        let stored = match packed {
+            _ if packed.is_empty() => return Ok(blocks::zeros(&blocks)),
+            _ if packed.start / geometry.strip == (packed.end - 1) / geometry.strip => read(packed).await,
+            _ => try_join_all(blocks::split(packed, geometry.strip).map(read))
+                .await
+                .map(|it| blocks::concat(&it).freeze()),
+        };
+        let stored = stored.map_err(|error| match error {
+            Error::Block(BlockError::Damaged { detail, .. }) => {
+                BlockError::Damaged { offset: blocks.start * BLOCK_SIZE_U64, detail }.into()
+            }
+            other => other,
+        })?;
+        if stored.len() as u64 == blocks::bytes(&blocks) {
+            return Ok(stored);
+        }
+        let (mut spread, mut rest) = (BufMut::zeroed(blocks::bytes(&blocks) as usize), &stored[..]);
+        for run in page.present(blocks.clone()) {
+            let part = rest.split_off(..blocks::bytes(&run) as usize).expect("the page counted these blocks");
+            spread[(run.start - blocks.start) as usize * BLOCK_SIZE..][..part.len()].copy_from_slice(part);
+        }
+        Ok(spread.freeze())
+    }
+
+    /// The blocks that the layer has.
+    pub(super) async fn present(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<BlockSet, Error> {
+        let numbers = blocks.start / PAGE_SPAN..blocks.end.div_ceil(PAGE_SPAN);
+        let numbers = if numbers.end - numbers.start > 1 { layer.mapped(numbers).await? } else { [numbers].into() };
+        let mut present = BlockSet::new();
+        for number in numbers.into_iter().flatten() {
+            if let Some(page) = self.page(layer, number).await?.as_deref() {
+                let span = (number * PAGE_SPAN).max(blocks.start)..((number + 1) * PAGE_SPAN).min(blocks.end);
+                present.extend(page.present(span));
+            }
+        }
+        Ok(present)
+    }
+}

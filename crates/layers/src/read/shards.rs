@@ -1,0 +1,270 @@
+//! Reads of the shards of a sealed layer. A shard that does not answer is decoded from M others.
+
+use super::Cancel;
+use super::cache::Cache;
+use crate::blocks::{self, Blocks, Stored};
+use crate::cluster::{Backoff, callback};
+use crate::geometry::{Address, Geometry};
+use crate::{Cluster, Error};
+use cairn_client::{FrozenRead, FrozenReply};
+use cairn_env::block::BlockError;
+use cairn_env::{Buf, BufMut};
+use cairn_erasure::Transform;
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE, CsId, Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::stripes::{SealedInfo, ShardEntry};
+use cairn_wire::mds::{ChunkEntry, ReplicaRole};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// Cached shard locations of one layer.
+const SHARDS_MAX: usize = 1 << 16;
+const DECODERS_MAX: usize = 256;
+/// A group that needs decoding is looked up again this often, so that repairs are noticed.
+const REFRESH_EVERY: Duration = Duration::from_secs(5);
+/// An unreachable server is tried this often, by a read that nobody waits for.
+const PROBE_EVERY: Duration = Duration::from_secs(2);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// The servers that did not answer, with the time of the next probe. Reads avoid them, or each would wait again.
+#[derive(Default)]
+pub(crate) struct Unreachable(RefCell<BTreeMap<CsId, Instant>>);
+
+#[derive(PartialEq, Eq)]
+struct Shard {
+    volume: VolumeId,
+    epoch: Epoch,
+    chunk: Rc<ChunkEntry>,
+    is_reachable: bool,
+}
+
+impl Shard {
+    fn new(ShardEntry { volume, epoch, chunk, is_reachable }: ShardEntry) -> Self {
+        Self { volume, epoch, chunk: Rc::new(chunk), is_reachable }
+    }
+
+    fn server(&self) -> CsId {
+        let current = self.chunk.replicas.iter().find(|replica| replica.role == ReplicaRole::Current);
+        current.map_or(CsId(0), |replica| replica.cs)
+    }
+
+    fn request(&self, blocks: &Blocks) -> FrozenRead {
+        let (entry, blocks) = (Rc::clone(&self.chunk), blocks.start as u32..blocks.end as u32);
+        FrozenRead { volume: self.volume, epoch: Epoch(self.epoch.0 + 1), entry, blocks, extents: false }
+    }
+}
+
+type Shards = Rc<[Option<Shard>]>;
+
+struct Group {
+    shards: RefCell<Shards>,
+    fetched: Cell<Instant>,
+}
+
+/// Why a shard did not give some blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Erasure {
+    /// It may give them later.
+    Unavailable,
+    /// It is damaged or lost, unless it has moved.
+    Lost,
+}
+
+/// Reads the shards of one layer.
+pub(crate) struct ShardReader {
+    cluster: Cluster,
+    data: VolumeId,
+    blocks: u64,
+    pub geometry: Geometry,
+    cancel: Cancel,
+    groups: Cache<Group>,
+    /// By the wanted position and the bit set of the sources.
+    decoders: RefCell<BTreeMap<(usize, u32), Rc<Transform>>>,
+}
+
+impl ShardReader {
+    pub(crate) fn new(cluster: &Cluster, data: VolumeId, info: SealedInfo, chunk_size: u64, cancel: &Cancel) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            data,
+            blocks: info.blocks,
+            geometry: Geometry::new(info.form.encoding, chunk_size),
+            cancel: Rc::clone(cancel),
+            groups: Cache::new(SHARDS_MAX),
+            decoders: RefCell::default(),
+        }
+    }
+
+    /// Reads `count` blocks of one shard, within one aligned piece. It waits while too few shards are reachable.
+    pub(crate) async fn read(&self, at: Address, count: u64) -> Result<Buf, Error> {
+        let group = self.groups.get(at.group, async || self.load(at.group).await).await?;
+        let shards = Rc::clone(&group.shards.borrow());
+        let mut own = None;
+        if self.is_promising(shards[at.position].as_ref()) {
+            match self.ask(&shards, at, count).await {
+                Ok(data) => return Ok(data),
+                Err(erasure) => own = Some(erasure),
+            }
+        }
+        match Box::pin(self.read_degraded(&group, at, count, own)).await {
+            // Several shards are damaged, but perhaps not in the same blocks.
+            Err(error) if error.is_damaged() && count > 1 => {
+                let front = Box::pin(self.read(at, count / 2)).await?;
+                let back =
+                    Box::pin(self.read(Address { block: at.block + count / 2, ..at }, count - count / 2)).await?;
+                Ok(blocks::concat(&[front, back]).freeze())
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn load(&self, number: u64) -> Result<(Group, usize), Error> {
+        let mut backoff = Backoff::up_to(RETRY_MAX);
+        loop {
+            match fetch(&self.cluster, self.data, number).await {
+                Err(error) if error.is_unavailable() => self.wait(&mut backoff).await?,
+                shards => {
+                    let (shards, fetched) = (RefCell::new(shards?), Cell::new(self.cluster.backend().now()));
+                    return Ok((Group { shards, fetched }, self.geometry.encoding.shards()));
+                }
+            }
+        }
+    }
+
+    async fn wait(&self, backoff: &mut Backoff) -> Result<(), Error> {
+        backoff.pause(&self.cluster).await;
+        if self.cancel.get() { Err(BlockError::Closed.into()) } else { Ok(()) }
+    }
+
+    /// False for a shard that is unlikely to answer. Its server is probed from time to time.
+    fn is_promising(&self, shard: Option<&Shard>) -> bool {
+        let Some(shard) = shard.filter(|shard| shard.is_reachable) else { return false };
+        let (cs, mut unreachable) = (shard.server(), self.cluster.unreachable().0.borrow_mut());
+        let Some(next_probe) = unreachable.get_mut(&cs) else { return true };
+        let now = self.cluster.backend().now();
+        if now >= *next_probe {
+            *next_probe = now + PROBE_EVERY;
+            let (cluster, request) = (self.cluster.clone(), shard.request(&(0..1)));
+            self.cluster.backend().spawn(Box::pin(async move {
+                let reply = callback(|done| cluster.backend().read_frozen(request, done)).await;
+                if reply.is_ok_and(|reply| !matches!(reply, FrozenReply::Unavailable)) {
+                    cluster.unreachable().0.borrow_mut().remove(&cs);
+                }
+            }));
+        }
+        false
+    }
+
+    /// No block that a sealed layer has is all zeros, so zeros there mean that a shard has lost it.
+    fn has_hole(&self, at: Address, data: &[u8]) -> bool {
+        (at.block..).zip(data.chunks_exact(BLOCK_SIZE)).any(|(block, bytes)| {
+            blocks::classify(bytes, None) == Stored::Absent
+                && self.geometry.packed(Address { block, ..at }).is_some_and(|packed| packed < self.blocks)
+        })
+    }
+
+    async fn ask(&self, shards: &Shards, at: Address, count: u64) -> Result<Buf, Erasure> {
+        let shard = shards[at.position].as_ref().ok_or(Erasure::Lost)?;
+        let request = shard.request(&(at.block..at.block + count));
+        match callback(|done| self.cluster.backend().read_frozen(request, done)).await {
+            Ok(FrozenReply::Data(data)) if !self.has_hole(at, &data) => Ok(data),
+            Ok(FrozenReply::Unavailable) if planted!("missing_shard_reads_as_zeros") => Ok(blocks::zeros(&(0..count))),
+            Ok(FrozenReply::Unavailable | FrozenReply::Stale) | Err(_) => {
+                let next_probe = self.cluster.backend().now() + PROBE_EVERY;
+                self.cluster.unreachable().0.borrow_mut().entry(shard.server()).or_insert(next_probe);
+                Err(Erasure::Unavailable)
+            }
+            Ok(_) => Err(Erasure::Lost),
+        }
+    }
+
+    /// `own` says how the wanted shard failed, if it was asked.
+    async fn read_degraded(
+        &self,
+        group: &Rc<Group>,
+        at: Address,
+        count: u64,
+        mut own: Option<Erasure>,
+    ) -> Result<Buf, Error> {
+        self.refresh_in_background(group, at.group);
+        let mut backoff = Backoff::up_to(RETRY_MAX);
+        loop {
+            let shards = Rc::clone(&group.shards.borrow());
+            let erasure = match self.decode(&shards, at, count, own.take()).await {
+                Ok(data) => return Ok(data),
+                Err(erasure) => erasure,
+            };
+            // The layer may have been replaced, or shards moved. Only a look after the servers have answered tells.
+            match self.cluster.within(5 * RETRY_MAX, fetch(&self.cluster, self.data, at.group)).await {
+                Some(Ok(now)) if erasure == Erasure::Lost && now == shards => {
+                    let (encoding, group) = (self.geometry.encoding, at.group);
+                    let detail = format!("more than {} shards of stripe group {group} are lost", encoding.parity);
+                    return Err(BlockError::Damaged { offset: 0, detail }.into());
+                }
+                Some(Ok(now)) => *group.shards.borrow_mut() = now,
+                Some(Err(error)) if !error.is_unavailable() => return Err(error),
+                _ => {}
+            }
+            self.wait(&mut backoff).await?;
+        }
+    }
+
+    fn refresh_in_background(&self, group: &Rc<Group>, number: u64) {
+        let now = self.cluster.backend().now();
+        if now.saturating_since(group.fetched.get()) >= REFRESH_EVERY {
+            group.fetched.set(now);
+            let (cluster, data, group) = (self.cluster.clone(), self.data, Rc::clone(group));
+            self.cluster.backend().spawn(Box::pin(async move {
+                if let Ok(shards) = fetch(&cluster, data, number).await {
+                    *group.shards.borrow_mut() = shards;
+                }
+            }));
+        }
+    }
+
+    /// Asks M shards, and one more for each that fails. The wanted one is among them unless it has failed already.
+    async fn decode(&self, shards: &Shards, at: Address, count: u64, own: Option<Erasure>) -> Result<Buf, Erasure> {
+        let needed = usize::from(self.geometry.encoding.data);
+        let mut order: Vec<usize> = (0..shards.len()).filter(|it| own.is_none() || *it != at.position).collect();
+        order.sort_by_cached_key(|position| (!self.is_promising(shards[*position].as_ref()), *position != at.position));
+        let ask = |position| async move { (position, self.ask(shards, Address { position, ..at }, count).await) };
+        let mut rest = order.into_iter();
+        let mut asked: FuturesUnordered<_> = rest.by_ref().take(needed).map(ask).collect();
+        let (mut sources, mut lost) = (Vec::new(), Vec::from_iter((own == Some(Erasure::Lost)).then_some(at.position)));
+        while let Some((position, outcome)) = asked.next().await {
+            match outcome {
+                Ok(data) if position == at.position => return Ok(data),
+                Ok(data) => sources.push((position, data)),
+                Err(erasure) => {
+                    lost.extend((erasure == Erasure::Lost).then_some(position));
+                    asked.extend(rest.next().map(ask));
+                }
+            }
+        }
+        if sources.len() < needed {
+            let is_hopeless = lost.contains(&at.position) && lost.len() > self.geometry.encoding.parity.into();
+            return Err(if is_hopeless { Erasure::Lost } else { Erasure::Unavailable });
+        }
+        sources.sort_unstable_by_key(|(position, _)| *position);
+        let (positions, inputs): (Vec<usize>, Vec<&[u8]>) = sources.iter().map(|(at, data)| (*at, &data[..])).unzip();
+        let mut data = BufMut::recycled(count as usize * BLOCK_SIZE);
+        self.decoder(&positions, at.position).apply(&inputs, &mut [&mut data[..]]);
+        if self.has_hole(at, &data) { Err(Erasure::Lost) } else { Ok(data.freeze()) }
+    }
+
+    fn decoder(&self, sources: &[usize], wanted: usize) -> Rc<Transform> {
+        let mut decoders = self.decoders.borrow_mut();
+        if decoders.len() >= DECODERS_MAX {
+            decoders.clear();
+        }
+        let build = || Rc::new(self.geometry.code().decoder(sources, &[wanted]).expect("M different shards"));
+        Rc::clone(decoders.entry((wanted, sources.iter().map(|position| 1u32 << position).sum())).or_insert_with(build))
+    }
+}
+
+async fn fetch(cluster: &Cluster, data: VolumeId, group: u64) -> Result<Shards, Error> {
+    Ok(cluster.stripe_group(data, group).await?.into_iter().map(|shard| shard.map(Shard::new)).collect())
+}

@@ -1,0 +1,145 @@
+//! Sealed layers and their stripe groups, rebuilt from the headers in data volumes and shards and from the old state.
+//! Rules: `docs/design/erasure-coding.md`, "Recovery".
+
+use super::{Claims, FoundHeader, Place, Problem, Recovery};
+use crate::storage::keys;
+use crate::storage::versioned::{DataRole, Sealed, StripeGroup, decode_row};
+use crate::stripes::{GroupId, group_id};
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::layer_header::StripeHeader;
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX};
+use cairn_wire::mds::stripes::SealedInfo;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What is known about sealed layers.
+#[derive(Default)]
+pub(super) struct Stripes {
+    /// By data volume.
+    sealed: BTreeMap<VolumeId, SealedInfo>,
+    /// The sealed layers that the old state has too.
+    known: BTreeSet<VolumeId>,
+    /// The group and position of each shard.
+    shards: BTreeMap<VolumeId, (GroupId, u8)>,
+    /// For each data volume that was written to replace another, the number of chunks that it should have.
+    rewritten: BTreeMap<VolumeId, u64>,
+    /// The number of chunks with data that each of those has.
+    found: BTreeMap<VolumeId, u64>,
+    /// The groups that have any shard, once the chunks are placed.
+    groups: BTreeMap<GroupId, Vec<Option<VolumeId>>>,
+}
+
+fn is_plausible(info: &SealedInfo) -> bool {
+    let has_size = info.data_size() <= LAYERED_SIZE_MAX && info.groups <= info.blocks.min(1 << 24);
+    has_size && info.form.encoding.check().is_ok() && info.form.tier <= crate::placement::TIER_MAX
+}
+
+impl Stripes {
+    pub(super) fn has_shard(&self, volume: VolumeId) -> bool {
+        self.shards.contains_key(&volume)
+    }
+
+    /// The number of groups of a sealed layer that have fewer than M shards.
+    fn lost_groups(&self, data: VolumeId) -> u64 {
+        self.sealed.get(&data).map_or(0, |info| {
+            let groups = self.groups.range((data, 0)..(data, info.groups));
+            let whole = groups.filter(|(_, shards)| shards.iter().flatten().count() >= info.form.encoding.data.into());
+            info.groups - whole.count() as u64
+        })
+    }
+
+    /// For a data volume that was written to replace another, whether all its data was found.
+    pub(super) fn is_complete(&self, data: VolumeId) -> Option<bool> {
+        let chunks = self.rewritten.get(&data)?;
+        Some(self.found.get(&data).is_some_and(|found| found >= chunks) && self.lost_groups(data) == 0)
+    }
+}
+
+impl Recovery<'_> {
+    /// Takes the tables out of the old state, so that chunks are placed without them, and adds what the headers say.
+    pub(super) fn read_stripes(&mut self, headers: &[FoundHeader]) {
+        for (key, value) in self.scan(keys::SEALED) {
+            self.stripes.sealed.insert(VolumeId(keys::number(&key, 1)), decode_row::<Sealed>(&value).info);
+        }
+        self.stripes.known = self.stripes.sealed.keys().copied().collect();
+        for (key, value) in self.scan(keys::GROUP) {
+            // A shard of a draft, or a replacement, is complete only if it has its header.
+            let is_complete = matches!(self.meta.role(group_id(&key).0), Some(DataRole::Layer(_)));
+            let shards = (0..).zip(decode_row::<StripeGroup>(&value).shards).filter(|_| is_complete);
+            self.stripes.shards.extend(shards.filter_map(|(position, it)| Some((it?, (group_id(&key), position)))));
+        }
+        use keys::{DRAFT, GROUP, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR};
+        for table in [DRAFT, GROUP, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR] {
+            self.clear(table);
+        }
+        for found in headers {
+            match found.stripe {
+                Some(StripeHeader::Shard { data, group, position }) => {
+                    self.stripes.shards.insert(found.data, ((data, group), position));
+                }
+                // Its index must not be taken for data.
+                Some(StripeHeader::Layer { sealed: Some(info), .. }) if !is_plausible(&info) => {
+                    self.headers.remove(&found.data);
+                }
+                Some(StripeHeader::Layer { chunks, sealed }) => {
+                    self.stripes.sealed.extend(sealed.map(|info| (found.data, info)));
+                    // A merge into this volume has replaced the header since, on the replicas that are current.
+                    if self.headers.get(&found.data) == found.header.as_ref() {
+                        self.stripes.rewritten.insert(found.data, chunks);
+                    }
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Runs when the chunks are placed: sorts the shards that were found into their groups.
+    pub(super) fn gather_groups(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
+        for ((volume, _), claims) in places.iter().filter(|((id, _), _)| self.stripes.rewritten.contains_key(id)) {
+            let has_data = claims.values().flatten().any(|(_, copy)| copy.mapped_blocks > 0);
+            *self.stripes.found.entry(*volume).or_default() += u64::from(has_data);
+        }
+        // A replacement has a higher id than the shard that it replaced, and is met later.
+        for (shard, (id, position)) in &self.stripes.shards {
+            let policy = self.inodes.get(&InodeId(id.0.0)).map(|inode| inode.policy);
+            let (Some(info), Some(policy)) = (self.stripes.sealed.get(&id.0), policy) else { continue };
+            let inode = self.inodes.get(&InodeId(shard.0)).filter(|inode| inode.is_hidden() && inode.nlink > 0);
+            let is_there = inode.is_some_and(|inode| inode.chunks == 1)
+                && self.meta.chunk(*shard, LAYER_HEADER_OFFSET >> policy.chunk_shift).is_some();
+            if is_there && usize::from(*position) < info.form.encoding.shards() {
+                let shards = self.stripes.groups.entry(*id).or_insert_with(|| vec![None; info.form.encoding.shards()]);
+                shards[usize::from(*position)] = Some(*shard);
+            }
+        }
+    }
+
+    /// Runs when the layers are written: gives the sealed ones their groups, and their volumes an encoding.
+    pub(super) fn install_groups(&mut self) {
+        for (data, info) in self.stripes.sealed.clone() {
+            let Some(DataRole::Layer(id)) = self.meta.role(data) else { continue };
+            let layer = self.meta.layer(id).expect("a role names a layer that exists");
+            let chunk_shift = self.inodes[&InodeId(data.0)].policy.chunk_shift;
+            let sealed = Sealed { info, chunk_shift, repair: None };
+            self.meta.set_sealed(data, Some(&sealed));
+            for group in 0..info.groups {
+                let found = self.stripes.groups.get(&(data, group)).cloned();
+                let group_record = StripeGroup::new(found.unwrap_or_else(|| vec![None; info.form.encoding.shards()]));
+                for (_, shard) in group_record.members() {
+                    self.inodes.get_mut(&InodeId(shard.0)).expect("it was found").policy = sealed.shard_policy();
+                }
+                self.meta.install_group((data, group), &group_record);
+            }
+            let groups = self.stripes.lost_groups(data);
+            if groups > 0 {
+                let (volume, snapshot) = (layer.volume, layer.snapshot.map(|label| label.name));
+                self.report.problems.push(Problem::GroupsLost { volume, snapshot, groups });
+            }
+            // A layer that was sealed after the backup tells the encoding; the newest one is met last.
+            let inode = self.inodes.get_mut(&InodeId(layer.volume.0)).filter(|it| !it.is_hidden() && it.nlink > 0);
+            if let Some(inode) = inode.filter(|_| !self.stripes.known.contains(&data)) {
+                inode.policy.set_redundancy(info.form.encoding.redundancy());
+                (inode.policy.domain, inode.policy.tier) = (info.form.domain, info.form.tier);
+                self.meta.change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The tables of erasure coding checked against each other, for [`Meta::check`].
+
+use super::health::occupied;
+use super::{group_id, group_key};
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::{DataRole, Sealed, decode_row};
+use cairn_types::VolumeId;
+use cairn_wire::mds::stripes::StripeCounts;
+
+impl<K: Kv> Meta<K> {
+    pub(crate) fn check_stripes(&self) {
+        let table = |table: u8| self.kv.scan(&[table], &[table + 1], usize::MAX);
+        let (mut counts, mut members, mut unhealthy) = (StripeCounts::default(), 0, Vec::new());
+        for (key, value) in table(keys::SEALED) {
+            let (data, info) = (VolumeId(keys::number(&key, 1)), decode_row::<Sealed>(&value).info);
+            counts.data_size += info.data_size();
+            counts.raw_size += info.raw_size();
+            let is_retired = self.kv.get(&keys::one(keys::RETIRED, data.0)).is_some();
+            assert_eq!(self.role(data).is_none(), is_retired, "the groups of {data} are freed when it has no use");
+            assert!(is_retired || (0..info.groups).all(|it| self.group((data, it)).is_some()), "I9: groups of {data}");
+        }
+        let is_sweeping = !table(keys::SWEEP).is_empty();
+        for id in table(keys::GROUP).iter().map(|(key, _)| group_id(key)) {
+            let group = self.load_group(id).expect("a group has its layer");
+            group.record.tally(&mut counts, 1);
+            members += group.members.len();
+            unhealthy.extend(group.record.needs_attention().then(|| (group_key(keys::UNHEALTHY, id).to_vec(), vec![])));
+            assert!(is_sweeping || self.health_of(&group) == group.record.health, "I8: health of group {id:?}");
+            for member in &group.members {
+                assert_eq!(self.role(member.volume), Some(DataRole::Shard(id.0, id.1)), "role of {}", member.volume);
+            }
+        }
+        let is_shard = |(_, value): &&(Vec<u8>, Vec<u8>)| matches!(decode_row(value), DataRole::Shard(..));
+        assert_eq!(table(keys::DATA_ROLE).iter().filter(is_shard).count(), members, "shards outside any group");
+        assert_eq!(table(keys::UNHEALTHY), unhealthy, "index of unhealthy groups");
+        assert_eq!(self.stripe_counts(), counts, "I8: sums of sealed layers");
+    }
+
+    /// Describes two shards of one group that share a failure domain, if there are any. That can be only after the
+    /// location of a server was changed. It reads all groups.
+    pub fn shards_in_one_domain(&self) -> Option<String> {
+        self.kv.scan(&[keys::GROUP], &[keys::GROUP + 1], usize::MAX).iter().find_map(|(key, _)| {
+            let group = self.load_group(group_id(key))?;
+            let pairs = group.members.iter().flat_map(|a| group.members.iter().map(move |b| (a, b)));
+            pairs.filter(|(a, b)| a.position < b.position).find_map(|(a, b)| {
+                let neighbors = self.neighbors(&group.sealed, occupied(&a.chunk));
+                let cs = occupied(&b.chunk).find(|cs| neighbors.contains(cs) && !self.servers[cs].dropped)?;
+                Some(format!(
+                    "shards {} and {} of {:?} share the domain of {cs}",
+                    a.position,
+                    b.position,
+                    group_id(key)
+                ))
+            })
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! Drafts: a job writes the content of adjacent frozen layers to new volumes, and one commit puts them in their place.
+//!
+//! The sources are never changed, so a draft can be dropped at any time.
+
+use super::{reply, server_failed};
+use crate::command::Answer;
+use crate::layers::changed;
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::{DataRole, Draft, Layer, Sealed, StripeGroup, decode_row};
+use cairn_types::{BLOCK_SIZE_U64, ChunkId, ClientId, CsId, Epoch, InodeId, LayerId, VolumeId};
+use cairn_wire::mds::layers::LayerState;
+use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply};
+use cairn_wire::mds::{MdsError, MdsReply};
+
+/// Drafts that one command looks at. An agent has a few.
+const STEP_DRAFTS: usize = 1024;
+
+impl<K: Kv> Meta<K> {
+    fn drafts(&self) -> Vec<(VolumeId, Draft)> {
+        let rows = self.kv.scan(&[keys::DRAFT], &[keys::DRAFT + 1], STEP_DRAFTS);
+        rows.iter().map(|(key, value)| (VolumeId(keys::number(key, 1)), decode_row(value))).collect()
+    }
+
+    pub(super) fn owned_draft(&self, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
+        let draft: Draft = self.row(&keys::one(keys::DRAFT, data.0)).ok_or_else(changed)?;
+        self.owned_job(client, draft.job)?;
+        if draft.owner == client { Ok(draft) } else { Err(changed()) }
+    }
+
+    fn drop_draft(&mut self, data: VolumeId) {
+        self.delete(&keys::one(keys::DRAFT, data.0));
+        self.discard(data);
+    }
+
+    pub(super) fn clear_abandoned_drafts(&mut self) {
+        for (data, draft) in self.drafts() {
+            if self.owned_job(draft.owner, draft.job).is_err() {
+                self.drop_draft(data);
+            }
+        }
+    }
+
+    /// The records of `sources`, if they are still adjacent and frozen, and nobody has opened them.
+    fn unchanged(&self, sources: &[(LayerId, VolumeId, Epoch)]) -> Result<Vec<Layer>, MdsError> {
+        let (top, ..) = sources.first().ok_or_else(changed)?;
+        let same = self.ancestry(*top).zip(sources).take_while(|((id, layer), source)| {
+            let lease = self.data_inode(layer.data).lease;
+            (*id, layer.data, lease.epoch) == **source && layer.state == LayerState::Frozen && lease.is_free()
+        });
+        let layers: Vec<Layer> = same.map(|((_, layer), _)| layer).collect();
+        if layers.len() == sources.len() { Ok(layers) } else { Err(changed()) }
+    }
+
+    pub(super) fn draft_begin(
+        &mut self,
+        client: ClientId,
+        id: u64,
+        sources: Vec<(LayerId, VolumeId, Epoch)>,
+    ) -> Answer {
+        let mut job = self.owned_job(client, id)?;
+        let volume = job.info.kind.volume().ok_or_else(changed)?;
+        let (policy, form) = (self.block_volume(volume)?.policy, self.form_of(volume));
+        let marker = self.unchanged(&sources)?[0].marker;
+        if let Some(obstacle) = self.obstacle(form) {
+            return Err(MdsError::NoSpace(obstacle));
+        }
+        // The volume had no marker yet if it was plain when the job was queued.
+        job.family = marker;
+        self.put_job(&job);
+        self.drafts().into_iter().filter(|(_, draft)| draft.job == id).for_each(|(data, _)| self.drop_draft(data));
+        let data = self.create_data(policy);
+        self.put_row(&keys::one(keys::DATA_ROLE, data.0), &DataRole::Draft);
+        self.put_row(&keys::one(keys::DRAFT, data.0), &Draft { job: id, owner: client, volume, sources });
+        if let Some(form) = form {
+            let info = SealedInfo { form, blocks: 0, groups: 0 };
+            self.set_sealed(data, Some(&Sealed { info, chunk_shift: policy.chunk_shift, repair: None }));
+        }
+        reply(StripeReply::Draft(data, form))
+    }
+
+    /// Servers for the shards of a new group, each in a failure domain of its own whatever the parameters allow.
+    pub(super) fn place_group(&self, form: SealedForm) -> Result<Vec<CsId>, String> {
+        let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
+        let (usual, count) = (self.wish(ChunkId(self.globals.next_chunk), &policy, false), form.encoding.shards());
+        let chosen = placement::choose(&PlacementRequest { count, strict_domain: true, ..usual }, self.slots());
+        if chosen.len() < count {
+            return Err(format!(
+                "encoding={} needs {count} {}s with an active chunk server and free space, but the cluster has {}",
+                form.encoding,
+                form.domain,
+                chosen.len()
+            ));
+        }
+        Ok(chosen)
+    }
+
+    /// The shards of the last group of a draft, if they are complete.
+    fn last_written(&self, data: VolumeId, sealed: &Sealed) -> Result<Vec<Option<VolumeId>>, MdsError> {
+        let last = sealed.info.groups.checked_sub(1).and_then(|group| self.group((data, group)));
+        let shards = last.map_or(Vec::new(), |group| group.shards);
+        self.check_written(sealed, &shards)?;
+        Ok(shards)
+    }
+
+    pub(super) fn draft_group(&mut self, client: ClientId, data: VolumeId) -> Answer {
+        self.owned_draft(client, data)?;
+        let mut sealed = self.sealed(data).ok_or_else(changed)?;
+        let written = self.last_written(data, &sealed)?;
+        let servers = self.place_group(sealed.info.form).map_err(MdsError::NoSpace)?;
+        self.note_written(&sealed, &written);
+        let record = StripeGroup::new(servers.into_iter().map(|cs| Some(self.create_shard(&sealed, cs))).collect());
+        let group = sealed.info.groups;
+        sealed.info.groups += 1;
+        self.set_sealed(data, Some(&sealed));
+        self.install_group((data, group), &record);
+        let (shards, chunk_size) = (record.members().collect(), 1 << sealed.chunk_shift);
+        reply(StripeReply::Shards { group, shards, sealed: sealed.info, chunk_size })
+    }
+
+    pub(super) fn draft_commit(&mut self, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
+        let draft = self.owned_draft(client, data)?;
+        let (layers, id) = (self.unchanged(&draft.sources)?, draft.sources[0].0);
+        let policy = self.block_volume(draft.volume)?.policy;
+        self.check_released(data, Epoch(1))?;
+        if let Some(mut sealed) = self.sealed(data) {
+            let (written, prefix) = (self.last_written(data, &sealed)?, keys::one(keys::UNHEALTHY, data.0));
+            if !self.kv.scan(&prefix, &keys::after(&prefix), 1).is_empty() {
+                return Err(server_failed());
+            }
+            let capacity = sealed.info.groups * u64::from(sealed.info.form.encoding.data) * policy.chunk_size();
+            if blocks > capacity / BLOCK_SIZE_U64 {
+                return Err(MdsError::Invalid(format!("{blocks} blocks do not fit into the groups of the draft")));
+            }
+            self.note_written(&sealed, &written);
+            sealed.info.blocks = blocks;
+            self.set_sealed(data, Some(&sealed));
+        }
+        let (top, parent) = (&layers[0], layers[layers.len() - 1].parent);
+        // Commits of other jobs name an epoch of the old data volume, which must not fit the new one by chance.
+        let (mut inode, epoch) = (self.data_inode(data), Epoch(draft.sources[0].2.0 + 2));
+        inode.lease.epoch = epoch;
+        self.put_inode(InodeId(data.0), &inode);
+        self.delete(&keys::one(keys::DRAFT, data.0));
+        self.set_layer(id, Some(&Layer { data, parent, ..top.clone() }));
+        self.set_data_policy(data, policy);
+        self.free_replaced(top.data, epoch);
+        self.reconsider(top.parent, false);
+        self.reconsider(Some(id), false);
+        self.notify_holders(draft.volume);
+        Ok(MdsReply::Done)
+    }
+
+    /// Frees the former data volume of a layer. That of a root may be the block volume itself, which stays.
+    fn free_replaced(&mut self, data: VolumeId, epoch: Epoch) {
+        let mut inode = self.data_inode(data);
+        if inode.is_hidden() {
+            return self.free_data(data);
+        }
+        // A reader with the old chain must not take the empty map for an empty layer.
+        if !cairn_stdx::planted!("replaced_root_keeps_its_epoch") {
+            inode.lease.epoch = epoch;
+        }
+        self.drop_chunks(data, &mut inode, 0..u64::MAX).expect("this range contains any other");
+        self.put_inode(InodeId(data.0), &inode);
+    }
+}

@@ -1,0 +1,184 @@
+//! Repair of stripe groups: an agent decodes each bad shard into a new one, and one commit swaps it in.
+
+use super::health::LoadedGroup;
+use super::{GroupId, group_id, group_key, own_family, reply};
+use crate::command::Answer;
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::repair::SECOND_NS;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::{DataRole, Sealed};
+use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
+use cairn_wire::mds::jobs::{JobKind, JobState};
+use cairn_wire::mds::stripes::StripeReply;
+use cairn_wire::mds::{MdsError, MdsReply};
+
+/// Unhealthy groups that one command looks at.
+fn step_looks() -> usize {
+    cairn_stdx::limit!(64, 2)
+}
+/// Time between two repair jobs of a layer if the first one failed or was cancelled.
+const RETRY_FAILED_NS: u64 = 300 * SECOND_NS;
+
+impl<K: Kv> Meta<K> {
+    /// Chooses servers for as many of the bad shards of a group as possible. The error says why there are none.
+    fn replacements(&self, group: &LoadedGroup) -> Result<Vec<(u8, CsId)>, String> {
+        let (bad, form) = (self.bad_positions(group), group.sealed.info.form);
+        if bad.is_empty() || self.on_hold() || self.globals.brake.is_some() {
+            return Ok(Vec::new());
+        }
+        let reachable = group.shards().iter().filter(|shard| self.is_reachable(&shard.chunk)).count();
+        if reachable < group.needed() {
+            return Err(format!(
+                "only {reachable} shards of a {} stripe group are reachable, and {} are needed; bring chunk servers back",
+                form.encoding,
+                group.needed()
+            ));
+        }
+        let mut chosen: Vec<(u8, CsId)> = Vec::new();
+        for position in bad {
+            let mut excluded = self.barred_in(group, position);
+            excluded.extend(self.neighbors(&group.sealed, chosen.iter().map(|(_, cs)| *cs)));
+            let chunk = ChunkId(self.globals.next_chunk + chosen.len() as u64);
+            let request =
+                PlacementRequest { excluded: &excluded, ..self.wish(chunk, &group.sealed.shard_policy(), true) };
+            chosen.extend(placement::choose(&request, self.slots()).pop().map(|cs| (position, cs)));
+        }
+        if chosen.is_empty() {
+            return Err(format!(
+                "a {} stripe group lacks a shard, and every {} with free space has one already; add chunk servers or \
+                 bring them back",
+                form.encoding, form.domain
+            ));
+        }
+        Ok(chosen)
+    }
+
+    fn unhealthy(&self, from: GroupId, end: &[u8]) -> Vec<GroupId> {
+        self.kv
+            .scan(&group_key(keys::UNHEALTHY, from), end, step_looks())
+            .iter()
+            .map(|(key, _)| group_id(key))
+            .collect()
+    }
+
+    /// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.
+    pub(crate) fn why_no_repair(&self) -> Option<String> {
+        let groups = self.unhealthy((VolumeId(0), 0), &[keys::UNHEALTHY + 1]).into_iter();
+        groups.filter(|id| self.sealed_in_use(id.0).is_some()).find_map(|id| {
+            let why = self.replacements(&self.load_group(id)?).err()?;
+            Some(format!("{}: {why}", self.what_is(id.0)))
+        })
+    }
+
+    /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
+    pub(super) fn run_shard_repair(&mut self) {
+        let from: GroupId = self.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
+        let groups = self.unhealthy(from, &[keys::UNHEALTHY + 1]);
+        let next = groups.get(step_looks() - 1).map_or(GroupId::default(), |(data, group)| (*data, group + 1));
+        if next != from {
+            self.put_row(&[keys::UNHEALTHY_CURSOR], &next);
+        }
+        for id in groups {
+            let repairer = self.group(id).and_then(|group| group.repairer);
+            if repairer.is_some_and(|(job, owner)| self.owned_job(owner, job).is_err()) {
+                self.drop_spares(id);
+            }
+            if self.sealed_in_use(id.0).is_some_and(|sealed| self.may_queue_repair(&sealed))
+                && self.load_group(id).is_some_and(|group| self.replacements(&group).is_ok_and(|it| !it.is_empty()))
+            {
+                self.queue_repair(id.0);
+            }
+        }
+    }
+
+    fn may_queue_repair(&self, sealed: &Sealed) -> bool {
+        sealed.repair.is_none_or(|(job, queued_ns)| match self.job(job).map(|job| job.info.state) {
+            Ok(JobState::Failed | JobState::Cancelled) => self.globals.clock_ns >= queued_ns + RETRY_FAILED_NS,
+            Ok(state) => state.is_final(),
+            Err(_) => true,
+        })
+    }
+
+    /// The unfinished repair job of a sealed layer, which is queued unless it exists.
+    pub(crate) fn queue_repair(&mut self, data: VolumeId) -> Option<u64> {
+        let mut sealed = self.sealed_in_use(data)?;
+        if let Some((job, _)) = sealed.repair.filter(|(job, _)| self.is_unfinished(*job)) {
+            return Some(job);
+        }
+        let subject = self.shown_name(data, &self.inode(InodeId(data.0)).ok()?);
+        let job = self.queue_job(JobKind::Repair { data }, subject, own_family(data));
+        sealed.repair = Some((job, self.globals.clock_ns));
+        self.set_sealed(data, Some(&sealed));
+        Some(job)
+    }
+
+    fn drop_spares(&mut self, id: GroupId) {
+        let Some(mut group) = self.group(id).filter(|group| group.repairer.is_some()) else { return };
+        let spares = std::mem::take(&mut group.spares);
+        group.repairer = None;
+        self.set_group(id, Some(&group));
+        spares.into_iter().for_each(|(_, spare)| self.discard(spare));
+    }
+
+    fn repaired_layer(&self, client: ClientId, job: u64) -> Result<(VolumeId, Sealed), MdsError> {
+        let JobKind::Repair { data } = self.owned_job(client, job)?.info.kind else {
+            return Err(MdsError::Invalid(format!("job {job} is not a repair")));
+        };
+        Ok((data, self.sealed_in_use(data).ok_or_else(|| MdsError::NotFound("the sealed layer".into()))?))
+    }
+
+    pub(super) fn repair_begin(&mut self, client: ClientId, job: u64, from: u64) -> Answer {
+        let (data, sealed) = self.repaired_layer(client, job)?;
+        let answer = |group, shards| {
+            reply(StripeReply::Shards { group, shards, sealed: sealed.info, chunk_size: 1 << sealed.chunk_shift })
+        };
+        let groups = self.unhealthy((data, from), &keys::after(&keys::one(keys::UNHEALTHY, data.0)));
+        for id in groups.iter().copied() {
+            self.drop_spares(id);
+            let group = self.load_group(id).expect("the index names groups that exist");
+            let Some(chosen) = self.replacements(&group).ok().filter(|chosen| !chosen.is_empty()) else { continue };
+            let mut record = group.record;
+            record.spares =
+                chosen.into_iter().map(|(position, cs)| (position, self.create_shard(&sealed, cs))).collect();
+            record.repairer = Some((job, client));
+            self.install_group(id, &record);
+            return answer(id.1, record.spares);
+        }
+        answer(groups.get(step_looks() - 1).map_or(sealed.info.groups, |(_, group)| *group), Vec::new())
+    }
+
+    pub(super) fn repair_commit(
+        &mut self,
+        client: ClientId,
+        job: u64,
+        group: u64,
+        spares: &[(u8, VolumeId)],
+    ) -> Answer {
+        let (data, sealed) = self.repaired_layer(client, job)?;
+        let record = self.group((data, group)).filter(|it| it.repairer == Some((job, client)) && it.spares == spares);
+        let mut record = record.ok_or_else(super::server_failed)?;
+        let written: Vec<_> = spares.iter().map(|(_, spare)| Some(*spare)).collect();
+        self.check_written(&sealed, &written)?;
+        let swap = |(position, spare): &(u8, VolumeId)| record.shards[usize::from(*position)].replace(*spare);
+        let replaced: Vec<VolumeId> = spares.iter().filter_map(swap).collect();
+        (record.spares, record.repairer) = (Vec::new(), None);
+        self.set_group((data, group), Some(&record));
+        replaced.into_iter().for_each(|shard| self.discard(shard));
+        self.note_written(&sealed, &written);
+        Ok(MdsReply::Done)
+    }
+
+    /// True when `client` may open this shard or draft, which is written only once.
+    pub(crate) fn may_fill(&self, client: ClientId, volume: VolumeId, role: DataRole) -> bool {
+        let is_writer = match role {
+            DataRole::Shard(data, group) => {
+                let repairer = self.group((data, group)).and_then(|group| group.repairer);
+                repairer.is_some_and(|(_, owner)| owner == client) || self.owned_draft(client, data).is_ok()
+            }
+            _ => self.owned_draft(client, volume).is_ok(),
+        };
+        is_writer && self.data_inode(volume).lease.epoch.0 == 0
+    }
+}

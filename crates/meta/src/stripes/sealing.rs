@@ -1,0 +1,175 @@
+//! The encoding of a volume, and the job that gives its frozen layers that form.
+
+use super::{own_family, reply};
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Inode, Policy};
+use crate::storage::versioned::{Layer, VolumeExtras, decode_row};
+use cairn_types::{InodeId, LayerId, VolumeId};
+use cairn_wire::mds::jobs::{JobKind, JobState};
+use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerState};
+use cairn_wire::mds::stripes::{Encoding, LayerRun, SealEffort, SealPlan, SealedForm, StripeReply};
+use cairn_wire::mds::{LIST_MAX, MdsError};
+use std::collections::BTreeSet;
+
+impl Policy {
+    pub(crate) fn form(&self, encoding: Option<Encoding>) -> Option<SealedForm> {
+        encoding.map(|encoding| SealedForm { encoding, domain: self.domain, tier: self.tier })
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// The form that a volume wants for its frozen layers; none for replicas.
+    pub(super) fn form_of(&self, volume: VolumeId) -> Option<SealedForm> {
+        self.block_volume(volume).ok()?.policy.form(self.extras(volume).encoding)
+    }
+
+    fn is_in_form(&self, layer: &Layer, form: Option<SealedForm>) -> bool {
+        self.sealed(layer.data).map(|sealed| sealed.info.form) == form
+    }
+
+    /// Refuses a form for which the cluster has too few failure domains. A server that is down or full still counts.
+    pub(crate) fn check_form(&self, form: Option<SealedForm>, size: u64) -> Result<(), MdsError> {
+        let Some(SealedForm { encoding, domain, tier }) = form else { return Ok(()) };
+        if size > LAYERED_SIZE_MAX {
+            return Err(MdsError::Refused("a volume with an encoding has at most 1 PiB".into()));
+        }
+        let is_strict = self.config("mds.alloc.strict_tier") != 0;
+        let servers = self.slots().iter().zip(self.servers.values());
+        let usable = servers.filter(|(slot, it)| !it.dropped && !it.draining && (!is_strict || slot.tier == tier));
+        let found = usable.map(|(slot, _)| slot.domains[domain as usize]).collect::<BTreeSet<u32>>().len();
+        if found < encoding.shards() {
+            let in_tier = if is_strict { format!(" in tier {tier}") } else { String::new() };
+            return Err(MdsError::Refused(format!(
+                "encoding={encoding} needs {} failure domains ({domain}s){in_tier}, but the cluster has {found}; add \
+                 chunk servers, or choose fewer shards or a narrower failure-domain",
+                encoding.shards()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Why no layer can be written in this form at present.
+    pub(super) fn obstacle(&self, form: Option<SealedForm>) -> Option<String> {
+        if self.on_hold() {
+            return Some(format!("nothing is sealed or merged while {} is set", crate::recover::HOLD));
+        }
+        self.place_group(form?).err()
+    }
+
+    /// Gives a block volume another policy and other extras, and starts to convert its layers if their form changes.
+    pub(crate) fn change_volume(
+        &mut self,
+        volume: VolumeId,
+        inode: Inode,
+        (policy, extras): (Policy, VolumeExtras),
+        now_ns: u64,
+    ) -> Result<(), MdsError> {
+        let (before, after) = (self.form_of(volume), policy.form(extras.encoding));
+        let has_data = inode.chunks > 0 || extras.head.is_some();
+        if before != after {
+            self.check_form(after, inode.size)?;
+        }
+        self.set_policy(InodeId(volume.0), inode, policy, now_ns)?;
+        self.change_extras(volume, |old| *old = extras);
+        if before != after && has_data {
+            self.queue_seal(volume, if after.is_some() { SealEffort::Full } else { SealEffort::Frozen }, true);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn request_seal(&mut self, volume: VolumeId, effort: SealEffort) -> Answer {
+        let name = String::from_utf8_lossy(&self.block_volume(volume)?.text).into_owned();
+        if !self.needs_sealing_job(volume) {
+            return Err(MdsError::Refused(format!(
+                "volume `{name}` has no encoding; give it one with `cairn volume set`, such as encoding=3+2"
+            )));
+        }
+        reply(StripeReply::Job(self.queue_seal(volume, effort, effort == SealEffort::Full)))
+    }
+
+    /// True for a volume that has an encoding, or sealed layers from an earlier one.
+    pub(crate) fn needs_sealing_job(&self, volume: VolumeId) -> bool {
+        self.extras(volume).encoding.is_some() || self.layers_of(volume).any(|(_, it)| self.sealed(it.data).is_some())
+    }
+
+    /// Makes sure that a volume has a sealing job. With `again`, one that is running makes another pass.
+    pub(crate) fn queue_seal(&mut self, volume: VolumeId, effort: SealEffort, again: bool) -> u64 {
+        let found = self.unfinished_jobs().find_map(|job| match job.info.kind {
+            JobKind::Seal { volume: of, effort } if of == volume && job.info.state != JobState::Cancelling => {
+                Some((job, effort))
+            }
+            _ => None,
+        });
+        let Some((mut job, before)) = found else {
+            let family = self.head(volume).map_or(own_family(volume), |(_, head)| head.marker);
+            let subject = String::from_utf8_lossy(&self.data_inode(volume).text).into_owned();
+            return self.queue_job(JobKind::Seal { volume, effort }, subject, family);
+        };
+        let is_running = job.info.state == JobState::Running;
+        if again || !is_running {
+            (job.info.kind, job.again) = (JobKind::Seal { volume, effort: effort.max(before) }, is_running);
+            self.put_job(&job);
+        }
+        job.info.id
+    }
+
+    /// A layer was frozen or received.
+    pub(crate) fn seal_if_encoded(&mut self, volume: VolumeId) {
+        if self.form_of(volume).is_some() {
+            self.queue_seal(volume, SealEffort::Frozen, false);
+        }
+    }
+
+    /// The only child of an unnamed frozen layer, through which alone that layer is read.
+    fn sole_reader(&self, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
+        let is_unnamed = layer.snapshot.is_none() && layer.state == LayerState::Frozen;
+        let [child] = self.children(id, 2)[..] else { return None };
+        Some((child, self.layer(child).ok().filter(|_| is_unnamed)?))
+    }
+
+    /// Leaves the merge of an unnamed layer to the sealing job if erasure coding is involved, and returns whether it
+    /// did. `is_urgent`: an operator has asked for its space.
+    pub(crate) fn merge_by_sealing(&mut self, parent: &Layer, child: (LayerId, &Layer), is_urgent: bool) -> bool {
+        let is_sealed = [parent, child.1].iter().any(|layer| self.sealed(layer.data).is_some());
+        if !is_sealed && self.extras(child.1.volume).encoding.is_none() {
+            return false;
+        }
+        let readers = std::iter::successors(Some((child.0, child.1.clone())), |(id, it)| self.sole_reader(*id, it));
+        let volume = readers.last().map_or(child.1.volume, |(_, layer)| layer.volume);
+        let form = self.form_of(volume);
+        let is_due = is_urgent || form.is_none() || !self.is_in_form(parent, form);
+        if is_due && self.block_volume(volume).is_ok() {
+            self.queue_seal(volume, SealEffort::Frozen, is_urgent || form.is_none());
+        }
+        true
+    }
+
+    pub(super) fn seal_plan(&self, volume: VolumeId) -> Result<SealPlan, MdsError> {
+        self.block_volume(volume)?;
+        let (form, mut runs) = (self.form_of(volume), Vec::new());
+        for (id, layer) in self.layers_of(volume).filter(|(id, layer)| self.sole_reader(*id, layer).is_none()) {
+            let below = layer.parent.into_iter().flat_map(|parent| self.ancestry(parent));
+            let below = below.take_while(|(id, layer)| self.sole_reader(*id, layer).is_some());
+            let is_frozen = layer.state == LayerState::Frozen;
+            let run: Vec<_> = is_frozen.then_some((id, layer)).into_iter().chain(below).collect();
+            runs.extend(run.first().map(|(top, _)| LayerRun {
+                top: *top,
+                count: run.len() as u32,
+                is_below_head: !is_frozen,
+                is_in_form: run.iter().all(|(_, layer)| self.is_in_form(layer, form)),
+            }));
+        }
+        runs.reverse();
+        Ok(SealPlan { form, obstacle: self.obstacle(form), runs })
+    }
+
+    pub(super) fn encoded_volumes(&self, after: VolumeId) -> StripeReply {
+        let rows = self.kv.scan(&keys::one(keys::EXTRAS, after.0.saturating_add(1)), &[keys::EXTRAS + 1], LIST_MAX);
+        let id = |(key, _): &(Vec<u8>, Vec<u8>)| VolumeId(keys::number(key, 1));
+        let encoded = rows.iter().filter(|(_, value)| decode_row::<VolumeExtras>(value).encoding.is_some());
+        StripeReply::Volumes(encoded.map(id).collect(), rows.get(LIST_MAX - 1).map(id))
+    }
+}

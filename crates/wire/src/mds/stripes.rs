@@ -1,0 +1,246 @@
+//! Erasure coding: schemes, sealed layers and their stripe groups. Design: `docs/design/erasure-coding.md`.
+
+use super::ChunkEntry;
+use cairn_types::{Epoch, FailureDomain, LayerId, Redundancy, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+
+/// Most shards in a stripe group.
+pub const SHARDS_MAX: u8 = 32;
+/// Most parity shards: what is not encoded has one replica more than that.
+pub const PARITY_MAX: u8 = cairn_types::redundancy::REPLICAS_MAX - 1;
+
+/// An erasure coding scheme, `M+N`. It survives the loss of any N failure domains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Encoding {
+    /// M, the number of data shards.
+    pub data: u8,
+    /// N, the number of parity shards.
+    pub parity: u8,
+}
+
+/// A scheme that does not exist.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodingError {
+    /// Not of the form `M+N`.
+    #[error("`{0}` is not M+N, as in encoding=3+2; replicas=N turns erasure coding off")]
+    Syntax(String),
+    /// Too few or too many shards.
+    #[error("an encoding M+N has M >= 1, N <= {PARITY_MAX} and M+N <= {SHARDS_MAX}")]
+    Range,
+}
+
+impl Encoding {
+    /// Checks the fields, which may have come over the wire.
+    ///
+    /// # Errors
+    /// [`EncodingError::Range`].
+    pub fn check(self) -> Result<Self, EncodingError> {
+        let is_valid = self.data >= 1 && self.parity <= PARITY_MAX && self.shards() <= SHARDS_MAX.into();
+        if is_valid { Ok(self) } else { Err(EncodingError::Range) }
+    }
+
+    /// M+N.
+    pub fn shards(self) -> usize {
+        usize::from(self.data) + usize::from(self.parity)
+    }
+
+    /// The replicas of the head and of the indexes: N+1.
+    pub fn redundancy(self) -> Redundancy {
+        let replicas = self.parity.min(PARITY_MAX) + 1;
+        Redundancy::new(replicas, Redundancy::derived_minimum(replicas)).expect("within the range of replicas")
+    }
+}
+
+impl fmt::Display for Encoding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{}", self.data, self.parity)
+    }
+}
+
+impl FromStr for Encoding {
+    type Err = EncodingError;
+
+    fn from_str(text: &str) -> Result<Self, EncodingError> {
+        let syntax = || EncodingError::Syntax(text.to_owned());
+        let number = |part: &str| match part.trim() {
+            digits if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) => Err(syntax()),
+            digits => digits.parse().map_err(|_| EncodingError::Range),
+        };
+        let (data, parity) = text.split_once('+').ok_or_else(syntax)?;
+        Self { data: number(data)?, parity: number(parity)? }.check()
+    }
+}
+
+/// How the shards of a sealed layer are coded and placed. A layer is sealed again when its volume wants another form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedForm {
+    /// The scheme.
+    pub encoding: Encoding,
+    /// No two shards of a group share a domain of this level.
+    pub domain: FailureDomain,
+    /// The tier.
+    pub tier: u8,
+}
+
+/// What makes a layer a sealed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedInfo {
+    /// Its form.
+    pub form: SealedForm,
+    /// The number of blocks that it stores.
+    pub blocks: u64,
+    /// The number of its stripe groups.
+    pub groups: u64,
+}
+
+impl SealedInfo {
+    /// Bytes of data.
+    pub fn data_size(&self) -> u64 {
+        self.blocks.saturating_mul(cairn_types::BLOCK_SIZE_U64)
+    }
+
+    /// Bytes of data and parity, without the padding of the last stripe.
+    pub fn raw_size(&self) -> u64 {
+        let encoding = self.form.encoding;
+        self.data_size().saturating_mul(encoding.shards() as u64) / u64::from(encoding.data)
+    }
+}
+
+/// Where one shard is. It is the only chunk of a hidden volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardEntry {
+    /// That volume.
+    pub volume: VolumeId,
+    /// The epoch of its only writer.
+    pub epoch: Epoch,
+    /// Its chunk.
+    pub chunk: ChunkEntry,
+    /// False when the metadata servers cannot reach its server.
+    pub is_reachable: bool,
+}
+
+/// Adjacent frozen layers that can be stored as one, because only the top one is read by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerRun {
+    /// The top layer.
+    pub top: LayerId,
+    /// The number of layers.
+    pub count: u32,
+    /// Its only child is the head of the volume, and it has no name.
+    pub is_below_head: bool,
+    /// All its layers have the form that the volume wants.
+    pub is_in_form: bool,
+}
+
+/// What a sealing job needs to know about its volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealPlan {
+    /// The form that the volume wants; absent for replicas.
+    pub form: Option<SealedForm>,
+    /// Why nothing can be sealed at present.
+    pub obstacle: Option<String>,
+    /// The frozen layers of the volume, newest first.
+    pub runs: Vec<LayerRun>,
+}
+
+/// Sums over all sealed layers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StripeCounts {
+    /// Stripe groups.
+    pub groups: u64,
+    /// Groups that can be read, but have a shard that is unreachable, damaged or in the domain of another.
+    pub degraded: u64,
+    /// Groups with fewer than M reachable shards.
+    pub unreadable: u64,
+    /// Bytes of data.
+    pub data_size: u64,
+    /// Bytes of data and parity.
+    pub raw_size: u64,
+}
+
+/// Requests about erasure coding. `data` is the data volume of a sealed layer. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StripeRequest {
+    /// Answered by [`StripeReply::Counts`].
+    Counts,
+    /// Answered by [`StripeReply::Group`].
+    Group { data: VolumeId, group: u64 },
+    /// Volumes with an encoding and ids above `after`; answered by [`StripeReply::Volumes`].
+    Volumes { after: VolumeId },
+    /// Answered by [`StripeReply::Plan`].
+    Plan { volume: VolumeId },
+    /// Queues the sealing job of a volume, unless it has one; answered by [`StripeReply::Job`].
+    Seal { volume: VolumeId, effort: SealEffort },
+    /// The owner of `job` starts to write one layer that replaces `sources`: adjacent frozen layers, newest first, each
+    /// with its data volume and epoch. Answered by [`StripeReply::Draft`].
+    DraftBegin { job: u64, sources: Vec<(LayerId, VolumeId, Epoch)> },
+    /// Allocates the next stripe group of a draft; answered by [`StripeReply::Shards`].
+    DraftGroup { data: VolumeId },
+    /// All volumes of the draft were flushed and released; it replaces its sources.
+    DraftCommit { data: VolumeId, blocks: u64 },
+    /// The owner of a repair job asks for replacements of the bad shards of the first group from `group` on that can
+    /// be repaired. Answered by [`StripeReply::Shards`], which is empty if none up to its group can.
+    RepairBegin { job: u64, group: u64 },
+    /// These replacements were flushed and released; they take the places of the bad shards.
+    RepairCommit { job: u64, group: u64, shards: Vec<(u8, VolumeId)> },
+}
+
+/// How much a sealing job does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SealEffort {
+    /// It seals the frozen layers, and merges them where the bounds on space and depth require it.
+    Frozen,
+    /// It freezes the head first.
+    Head,
+    /// It also frees nearly all overwritten data, and fails if the shards cannot be placed.
+    Full,
+}
+
+/// Replies to [`StripeRequest`]. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StripeReply {
+    /// The sums.
+    Counts(StripeCounts),
+    /// The shards by position, each absent if it is lost. Nothing when the layer was replaced or dropped.
+    Group(Option<Vec<Option<ShardEntry>>>),
+    /// Some volumes, and where to continue.
+    Volumes(Vec<VolumeId>, Option<VolumeId>),
+    /// A plan.
+    Plan(SealPlan),
+    /// The id of a job.
+    Job(u64),
+    /// The data volume of a draft, and its form; absent for replicas.
+    Draft(VolumeId, Option<SealedForm>),
+    /// Empty shards of a group to be written, with their positions.
+    Shards { group: u64, shards: Vec<(u8, VolumeId)>, sealed: SealedInfo, chunk_size: u64 },
+}
+
+impl StripeRequest {
+    /// True when the request changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Counts | Self::Group { .. } | Self::Volumes { .. } | Self::Plan { .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schemes_are_parsed_and_checked() {
+        for (text, replicas) in [("1+0", "1:1"), ("3+2", "3:2"), ("17+3", "4:3"), ("18+14", "15:8"), ("32+0", "1:1")] {
+            let encoding: Encoding = text.parse().unwrap();
+            assert_eq!((encoding.to_string(), encoding.redundancy().to_string()), (text.into(), replicas.into()));
+        }
+        for text in ["0+2", "30+3", "2+15", "300+1", "255+255"] {
+            assert_eq!(text.parse::<Encoding>(), Err(EncodingError::Range), "{text}");
+        }
+        for text in ["", "3", "3+", "+2", "3++2", "3+2+1", "-3+2", "3:2", "none"] {
+            assert_eq!(text.parse::<Encoding>(), Err(EncodingError::Syntax(text.into())), "{text}");
+        }
+    }
+}
