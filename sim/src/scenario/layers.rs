@@ -121,6 +121,16 @@ impl Scenario {
         shared.flatten().map_or(Ok(()), |what| Err(broken(Invariant::I9, what)))
     }
 
+    /// Begins the outage of a seed that has one.
+    pub(super) fn begin_outage(&mut self) {
+        let Some(leader) = (self.plan.has_outage && self.chaos).then(|| self.leader()).flatten() else { return };
+        let sealed = self.cluster.world.inspect(leader, |core: &mut SimMds| core.meta().stripe_counts().data_size);
+        let index = self.seed as usize / 7 % self.cluster.cs.len();
+        if sealed > Some(0) && self.cluster.is_running(self.cluster.cs[index].node) {
+            self.plan.has_outage = !self.kill_cs_for(index, self.plan.chaos_ns);
+        }
+    }
+
     /// Stops the workload and runs its final checks. What is left is then verified like any volume. Returns the client
     /// that ran the checks.
     pub(super) fn finish_layers(&mut self) -> Result<usize, Box<Broken>> {

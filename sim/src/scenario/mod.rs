@@ -370,6 +370,7 @@ impl Scenario {
         }
         self.follow_heirs();
         self.check_layer_metadata()?;
+        self.begin_outage();
         self.check_levels()?;
         self.tend_members()?;
         self.tend_volumes()?;

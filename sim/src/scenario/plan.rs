@@ -264,6 +264,8 @@ pub(super) struct Plan {
     pub layers: bool,
     /// Their volumes are erasure-coded, with this scheme or a narrower one.
     pub encoding: Option<Encoding>,
+    /// Once a layer is sealed, a chunk server stays down until the faults end, so that its shards are repaired.
+    pub has_outage: bool,
 }
 
 /// The files of a seed.
@@ -349,7 +351,7 @@ impl Plan {
         plan
     }
 
-    /// A scheme and enough servers for it. Servers often stay away until their shards are repaired, or are drained.
+    /// A scheme and enough servers for it. Often a server stays away, or is drained.
     fn draw_stripes(&mut self, rng: &mut Rng) {
         let (data, parity) = *rng.choose(&[(1, 1), (2, 1), (3, 1), (2, 2), (3, 2)]).expect("not empty");
         let encoding = Encoding { data, parity };
@@ -359,8 +361,9 @@ impl Plan {
             (volume.replicas, volume.minimum) = (parity + 1, encoding.redundancy().minimum());
         }
         if !self.faults.is_empty() && rng.chance(1, 2) {
-            (self.offline_after, self.down_max) = (Some(10), 25 * SECOND);
-            self.faults.push(FaultKind::KillCs);
+            (self.offline_after, self.has_outage) = (Some(10), true);
+            self.shape.cs = self.shape.cs.max(encoding.shards() + 1);
+            self.chaos_ns = self.chaos_ns.max(35 * SECOND);
         }
         if !self.faults.is_empty() && rng.chance(1, 3) {
             self.faults.push(FaultKind::Members);
@@ -434,6 +437,7 @@ impl Plan {
             keeps_disks: false,
             layers: false,
             encoding: None,
+            has_outage: false,
         };
         if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {

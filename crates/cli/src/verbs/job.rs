@@ -218,13 +218,14 @@ pub fn agent(context: &Context) -> Result<()> {
                 }
             }
         };
+        let cluster = cairn_export::attach(&client);
         // Its jobs go back to the queue when the session closes.
         tokio::select! {
             biased;
             stop = super::nbd::stop_signal() => stop,
             error = revoked => Err(error.into()),
-            () = cairn_layers::jobs::run_agent(cairn_export::attach(&client)) => Ok(()),
-            () = cairn_layers::jobs::run_sealer(cairn_export::attach(&client), Default::default()) => Ok(()),
+            () = cairn_layers::jobs::run_agent(cluster.clone()) => Ok(()),
+            () = cairn_layers::jobs::run_sealer(cluster.clone(), Default::default()) => Ok(()),
         }
     })
 }

@@ -23,7 +23,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// Jobs that one agent runs at once.
+/// Jobs that one agent runs at once. Repairs may use as many places again, so that long jobs do not delay them.
 const JOBS_MAX: usize = 4;
 /// Pieces that one job copies at once.
 const PIECES_IN_FLIGHT_MAX: usize = 4;
@@ -69,9 +69,12 @@ pub async fn run_agent(cluster: Cluster) {
     let mut is_unsure = false;
     loop {
         let claimed = match running.clone() {
-            running if running.borrow().len() >= JOBS_MAX => Ok(None),
+            running if running.borrow().len() >= 2 * JOBS_MAX => Ok(None),
             running if is_unsure => find_owned(&cluster, &running).await.inspect(|found| is_unsure = found.is_some()),
-            _ => claim(&cluster).await.inspect_err(|error| is_unsure = error.is_unavailable()),
+            running => {
+                let is_busy = running.borrow().len() >= JOBS_MAX;
+                claim(&cluster, is_busy).await.inspect_err(|error| is_unsure = error.is_unavailable())
+            }
         };
         let Ok(Some(job)) = claimed else {
             cluster.backend().sleep(POLL_EVERY).await;
@@ -89,9 +92,10 @@ pub async fn run_agent(cluster: Cluster) {
     }
 }
 
-async fn claim(cluster: &Cluster) -> Result<Option<JobInfo>, Error> {
+async fn claim(cluster: &Cluster, only_repair: bool) -> Result<Option<JobInfo>, Error> {
     // Asked first without a commit, so that an idle agent writes nothing to the log.
-    if cluster.job_call(JobRequest::Peek).await?.is_empty() {
+    let next = cluster.job_call(JobRequest::Peek).await?.pop();
+    if next.is_none_or(|job| only_repair && !matches!(job.kind, JobKind::Repair { .. })) {
         return Ok(None);
     }
     Ok(cluster.job_call(JobRequest::Claim).await?.pop())

@@ -11,13 +11,16 @@ use crate::read::{Cancel, FrozenLayer};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, InodeId, Redundancy, VolumeId, format_size};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::layers::{Chain, LayerInfo};
-use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply, StripeRequest};
+use cairn_wire::mds::{CsState, MdsError, MdsReply, MdsRequest};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
+
+/// Chunk servers take no new chunks beyond this by default.
+const FILL_PERCENT_MAX: u64 = 95;
 
 /// Adjacent layers, newest first.
 pub(super) struct Sources(Vec<FrozenLayer>);
@@ -164,12 +167,14 @@ pub(super) async fn run(
 ) -> Result<(), Error> {
     let (marker, parent) = (chain.marker.ok_or(Error::Stale)?, infos[infos.len() - 1].parent);
     let sources = Sources::new(cluster, infos, chain.chunk_size);
-    progress.begin(sources.weigh().await?.iter().map(|weight| weight.live).sum());
+    let size = sources.weigh().await?.iter().map(|weight| weight.live).sum();
+    progress.begin(size);
     let named = infos.iter().map(|info| (info.layer, info.data, info.epoch)).collect();
     let (data, form) = match cluster.stripe_call(StripeRequest::DraftBegin { job, sources: named }).await? {
         StripeReply::Draft(data, form) => (data, form),
         other => return Err(Error::unexpected_stripe(other)),
     };
+    check_space(cluster, data, form, size).await?;
     let mut draft = Draft {
         output: Output::open_data(cluster, data).await?,
         chunk_blocks: chain.chunk_size / BLOCK_SIZE_U64,
@@ -182,6 +187,31 @@ pub(super) async fn run(
     }
     let blocks = draft.finish(&LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;
     cluster.call(MdsRequest::Stripe(StripeRequest::DraftCommit { data, blocks })).await.map(drop)
+}
+
+/// Refuses a draft of `size` bytes that cannot fit. It would fill the cluster, and make the writes of users fail.
+async fn check_space(cluster: &Cluster, data: VolumeId, form: Option<SealedForm>, size: u64) -> Result<(), Error> {
+    let needed = match form {
+        Some(form) => SealedInfo { form, blocks: size / BLOCK_SIZE_U64, groups: 0 }.raw_size(),
+        None => match cluster.call(MdsRequest::AttributesGet { inode: InodeId(data.0) }).await? {
+            MdsReply::Pairs(pairs) => {
+                let replicas = pairs.iter().find(|(key, _)| key == "replicas").and_then(|(_, it)| it.parse().ok());
+                size.saturating_mul(replicas.map_or(1, Redundancy::replicas).into())
+            }
+            other => return Err(Error::unexpected(&other)),
+        },
+    };
+    let stat = match cluster.call(MdsRequest::Stat).await? {
+        MdsReply::Stat(stat) => stat,
+        other => return Err(Error::unexpected(&other)),
+    };
+    let active = stat.cs.iter().filter(|cs| cs.state == CsState::Active);
+    let free: u64 = active.map(|cs| (cs.stats.capacity / 100 * FILL_PERCENT_MAX).saturating_sub(cs.stats.used)).sum();
+    if needed > free {
+        let (needed, free) = (format_size(needed), format_size(free));
+        return Err(MdsError::NoSpace(format!("the new layer needs {needed}, and the cluster has {free} free")).into());
+    }
+    Ok(())
 }
 
 /// Copies one window. A layer without a parent needs neither markers nor whiteouts.

@@ -97,7 +97,15 @@ async fn seal_run(
             if run.is_below_head { HEAD_DEPTH_MAX } else { SNAPSHOT_DEPTH_MAX },
         ),
     };
-    if count > 0 { rewrite::run(cluster, job, &chain, &layers[..count], progress).await } else { Ok(()) }
+    if count == 0 {
+        return Ok(());
+    }
+    let outcome = rewrite::run(cluster, job, &chain, &layers[..count], progress).await;
+    if matches!(outcome, Err(Error::Mds(MdsError::NoSpace(_)))) && form.is_some() && (1..count).contains(&unfit) {
+        // Sealing without the merge needs less space, and frees some. The job still reports that it could not merge.
+        Box::pin(rewrite::run(cluster, job, &chain, &layers[..unfit], progress)).await?;
+    }
+    outcome
 }
 
 /// How many layers from the top are rewritten as one. The first `unfit` have to be.

@@ -161,17 +161,28 @@ impl ShardReader {
     /// No block that a sealed layer has is all zeros, so zeros there mean that a shard has lost it.
     fn has_hole(&self, at: Address, data: &[u8]) -> bool {
         (at.block..).zip(data.chunks_exact(BLOCK_SIZE)).any(|(block, bytes)| {
-            blocks::classify(bytes, None) == Stored::Absent
-                && self.geometry.packed(Address { block, ..at }).is_some_and(|packed| packed < self.blocks)
+            is_zero(bytes) && self.geometry.packed(Address { block, ..at }).is_some_and(|packed| packed < self.blocks)
         })
     }
 
     async fn ask(&self, shards: &Shards, at: Address, count: u64) -> Result<Buf, Erasure> {
         let shard = shards[at.position].as_ref().ok_or(Erasure::Lost)?;
-        let request = shard.request(&(at.block..at.block + count));
-        match callback(|done| self.cluster.backend().read_frozen(request, done)).await {
-            Ok(FrozenReply::Data(data)) if !self.has_hole(at, &data) => Ok(data),
-            Ok(FrozenReply::Unavailable) if planted!("missing_shard_reads_as_zeros") => Ok(blocks::zeros(&(0..count))),
+        let data = self.request(shard, at.block..at.block + count).await?;
+        if planted!("missing_shard_reads_as_zeros") || !data.chunks_exact(BLOCK_SIZE).any(is_zero) {
+            return Ok(data);
+        }
+        // Parity can be zeros. Then only the header tells it from a chunk that was created again, empty.
+        let is_parity = at.position >= self.geometry.encoding.data.into();
+        if self.has_hole(at, &data) || (is_parity && is_zero(&Box::pin(self.request(shard, 0..1)).await?)) {
+            return Err(Erasure::Lost);
+        }
+        Ok(data)
+    }
+
+    async fn request(&self, shard: &Shard, blocks: Blocks) -> Result<Buf, Erasure> {
+        match callback(|done| self.cluster.backend().read_frozen(shard.request(&blocks), done)).await {
+            Ok(FrozenReply::Data(data)) => Ok(data),
+            Ok(FrozenReply::Unavailable) if planted!("missing_shard_reads_as_zeros") => Ok(blocks::zeros(&blocks)),
             Ok(FrozenReply::Unavailable | FrozenReply::Stale) | Err(_) => {
                 let next_probe = self.cluster.backend().now() + PROBE_EVERY;
                 self.cluster.unreachable().0.borrow_mut().entry(shard.server()).or_insert(next_probe);
@@ -263,6 +274,10 @@ impl ShardReader {
         let build = || Rc::new(self.geometry.code().decoder(sources, &[wanted]).expect("M different shards"));
         Rc::clone(decoders.entry((wanted, sources.iter().map(|position| 1u32 << position).sum())).or_insert_with(build))
     }
+}
+
+fn is_zero(block: &[u8]) -> bool {
+    blocks::classify(block, None) == Stored::Absent
 }
 
 async fn fetch(cluster: &Cluster, data: VolumeId, group: u64) -> Result<Shards, Error> {

@@ -10,7 +10,16 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Problems } from "../../ui/Findings";
 import { Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
-import { DeleteVolume, EditVolume, FlattenVolume, ResizeVolume, SealVolume, SetLimits, type Volume, at } from "./dialogs";
+import {
+  DeleteVolume,
+  EditVolume,
+  FlattenVolume,
+  ResizeVolume,
+  SealVolume,
+  SetLimits,
+  type Volume,
+  at,
+} from "./dialogs";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { Tags } from "./Volumes";
