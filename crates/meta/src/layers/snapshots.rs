@@ -105,7 +105,7 @@ impl<K: Kv> Meta<K> {
     pub(super) fn drop_layer(&mut self, id: LayerId) -> Option<LayerId> {
         let layer = self.layer(id).expect("found by the caller");
         self.set_layer(id, None);
-        self.free_data(layer.data);
+        self.free_replaced(layer.data);
         layer.parent
     }
 

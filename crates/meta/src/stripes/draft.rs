@@ -140,13 +140,13 @@ impl<K: Kv> Meta<K> {
         }
         let (top, parent) = (&layers[0], layers[layers.len() - 1].parent);
         // Commits of other jobs name an epoch of the old data volume, which must not fit the new one by chance.
-        let (mut inode, epoch) = (self.data_inode(data), Epoch(draft.sources[0].2.0 + 2));
-        inode.lease.epoch = epoch;
+        let mut inode = self.data_inode(data);
+        inode.lease.epoch = Epoch(draft.sources[0].2.0 + 2);
         self.put_inode(InodeId(data.0), &inode);
         self.delete(&keys::one(keys::DRAFT, data.0));
         self.set_layer(id, Some(&Layer { data, parent, ..top.clone() }));
         self.set_data_policy(data, policy);
-        self.free_replaced(top.data, epoch);
+        self.free_replaced(top.data);
         self.reconsider(top.parent, false);
         self.reconsider(Some(id), false);
         self.notify_holders(draft.volume);
@@ -154,14 +154,14 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Frees the former data volume of a layer. That of a root may be the block volume itself, which stays.
-    fn free_replaced(&mut self, data: VolumeId, epoch: Epoch) {
-        let mut inode = self.data_inode(data);
+    pub(crate) fn free_replaced(&mut self, data: VolumeId) {
+        let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
         if inode.is_hidden() {
             return self.free_data(data);
         }
         // A reader with the old chain must not take the empty map for an empty layer.
         if !cairn_stdx::planted!("replaced_root_keeps_its_epoch") {
-            inode.lease.epoch = epoch;
+            inode.lease.epoch = Epoch(inode.lease.epoch.0 + 2);
         }
         self.drop_chunks(data, &mut inode, 0..u64::MAX).expect("this range contains any other");
         self.put_inode(InodeId(data.0), &inode);

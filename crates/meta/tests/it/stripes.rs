@@ -179,7 +179,7 @@ impl Cluster {
 fn obey(order: &CsOrder) -> Option<OrderDone> {
     let (chunk, version, kind) = match *order {
         CsOrder::Raise { chunk, version, .. } => (chunk, version, OrderKind::Raise),
-        CsOrder::Rebuild { chunk, version, .. } => (chunk, version, OrderKind::Rebuild),
+        CsOrder::Rebuild { ref entry, .. } => (entry.chunk, entry.version, OrderKind::Rebuild),
         CsOrder::Delete { chunk, version, .. } => (chunk, version, OrderKind::Delete),
         _ => return None,
     };
