@@ -52,6 +52,10 @@ pub enum Subject {
     Job(u64),
     /// A delivery channel.
     Channel(String),
+    /// A group of HA resources.
+    HaGroup(String),
+    /// An HA node.
+    HaNode(String),
 }
 
 impl Subject {
@@ -73,6 +77,8 @@ impl Subject {
             "mds" => id.parse().ok().map(|id| Self::MetadataServer(MdsId(id))),
             "job" => id.parse().ok().map(Self::Job),
             "channel" if crate::channel::check_name(id).is_ok() => Some(Self::Channel(id.to_owned())),
+            "resource" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaGroup(id.to_owned())),
+            "node" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaNode(id.to_owned())),
             _ => None,
         }
     }
@@ -84,7 +90,7 @@ impl Subject {
             Self::ChunkServer(cs) => format!("{rule}:{}", cs.0),
             Self::MetadataServer(mds) => format!("{rule}:{}", mds.0),
             Self::Job(id) => format!("{rule}:{id}"),
-            Self::Channel(name) => format!("{rule}:{name}"),
+            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) => format!("{rule}:{name}"),
         }
     }
 }
@@ -97,6 +103,8 @@ impl fmt::Display for Subject {
             Self::MetadataServer(mds) => write!(f, "{mds}"),
             Self::Job(id) => write!(f, "job {id}"),
             Self::Channel(name) => write!(f, "channel {name}"),
+            Self::HaGroup(name) => write!(f, "resource {name}"),
+            Self::HaNode(name) => write!(f, "node {name}"),
         }
     }
 }

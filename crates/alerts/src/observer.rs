@@ -65,10 +65,11 @@ impl Observer {
             other => cairn_export::Error::Failed(other.to_string()).into(),
         })?;
         *self = observer;
+        let ha = cairn_ha::status::Status::read_if_used(&handle.store()).await?;
         let deliveries = or_empty(records::by_name::<Delivery>(&handle.store(), DELIVERY).await)?;
         let failing = deliveries.into_iter().filter(|(_, delivery)| delivery.failures > 0);
         let failing_channels = failing.filter_map(|(name, it)| Some(FailingChannel { name, error: it.last_error? }));
-        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), figures, ..view }))
+        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), ha, figures, ..view }))
     }
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
@@ -106,6 +107,7 @@ impl Observer {
             level,
             leader_level,
             failing_channels: Vec::new(),
+            ha: Default::default(),
             figures: None,
         })
     }

@@ -109,7 +109,7 @@ pub enum Verb {
     /// Shows, awaits and cancels long operations.
     #[command(subcommand)]
     Job(verbs::job::JobVerb),
-    /// Runs jobs, such as the merge after a snapshot is deleted. Run one on each host.
+    /// Runs jobs, such as the merge after a snapshot is deleted, and HA resources. Run one on each host.
     Agent,
     /// Reads and writes the cluster's key-value store.
     #[command(subcommand)]
@@ -132,6 +132,9 @@ pub enum Verb {
     /// Commands for NVMe/TCP subsystems.
     #[command(flatten)]
     Nvme(verbs::nvme::NvmeCommand),
+    /// Commands for high availability.
+    #[command(flatten)]
+    Ha(verbs::ha::HaCommand),
     /// Benchmarks a volume and compares it with the raw disk and the loopback network.
     Bench(bench::BenchArgs),
     /// Runs the simulator.
@@ -211,6 +214,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Diagnose(command) => verbs::diagnose::run(&context, command)?,
         Verb::Iscsi(command) => verbs::iscsi::run(&context, command)?,
         Verb::Nvme(command) => verbs::nvme::run(&context, command)?,
+        Verb::Ha(command) => verbs::ha::run(&context, command)?,
         Verb::Bench(args) => bench::run(&context, args)?,
         Verb::Completions(args) => verbs::manual::completions(args),
         Verb::ManPages(args) => verbs::manual::man_pages(args)?,

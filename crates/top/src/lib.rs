@@ -4,6 +4,7 @@
 
 mod app;
 pub mod format;
+pub mod ha;
 mod screen;
 mod status;
 pub mod summary;

@@ -39,6 +39,7 @@ const HELP: &str = "\
 a            All tables. Rates are per second, averaged over 20 seconds.
 m c d u l e  Only metadata servers, chunk servers, disks, clients, volumes or
              events. The arrow keys, PgUp, PgDn, Home and End scroll.
+r            Only HA resources.
 i            The next set of columns for chunk servers and clients.
 v            More summary lines.
 
@@ -58,6 +59,7 @@ enum View {
     Disks,
     Clients,
     Volumes,
+    Resources,
     Events,
     Help,
 }
@@ -165,6 +167,7 @@ impl Screen {
                 'd' => show(View::Disks),
                 'u' => show(View::Clients),
                 'l' => show(View::Volumes),
+                'r' => show(View::Resources),
                 'e' => show(View::Events),
                 'h' | '?' => show(View::Help),
                 'v' => self.verbose = !self.verbose,
@@ -194,6 +197,7 @@ impl Screen {
             View::Disks => (tables::chunk_servers(status), pick(&[DISK_COLUMNS], &[DISK_WIDE]), 'd'),
             View::Clients => (tables::clients(status), pick(&CLIENT_COLUMNS, &[CLIENT_WIDE]), 'u'),
             View::Volumes => (tables::volumes(status), VOLUME_COLUMNS, 'l'),
+            View::Resources => (crate::ha::resources(&status.ha.groups), crate::ha::RESOURCES, 'r'),
             View::Events => return Section::events(status),
             View::Help => return Section::help(),
         };
@@ -204,6 +208,9 @@ impl Screen {
         let is_tall = height >= 30;
         let mut views = vec![View::Mds, View::ChunkServers, View::Clients, View::Volumes, View::Events];
         views.retain(|view| *view != View::Volumes || (is_tall && !status.figures.volumes.is_empty()));
+        if !status.ha.groups.is_empty() {
+            views.insert(2, View::Resources);
+        }
         views.truncate(height / 2);
         let sections: Vec<Section> = views.iter().map(|view| self.section(*view, status, width)).collect();
         let available = height - sections.len() * (1 + usize::from(is_tall));

@@ -24,6 +24,8 @@ pub struct Status {
     pub allocatable: Option<Allocatable>,
     /// The newest events, oldest first.
     pub events: Vec<ClusterEvent>,
+    /// High availability.
+    pub ha: cairn_ha::status::Status,
 }
 
 fn unexpected() -> Error {
@@ -57,7 +59,8 @@ impl Source {
         figures.volumes.truncate(VOLUMES_MAX);
         self.name_volumes(handle, &mut figures).await?;
         self.read_events(handle).await?;
-        Ok(Status { stat: *stat, figures, allocatable, events: self.events.clone() })
+        let ha = cairn_ha::status::Status::read_if_used(&handle.store()).await?;
+        Ok(Status { stat: *stat, figures, allocatable, events: self.events.clone(), ha })
     }
 
     async fn name_volumes(&mut self, handle: &Handle, figures: &mut Snapshot) -> Result<(), Error> {

@@ -22,7 +22,7 @@ pub struct Table {
 type Column<'a, T> = (&'static str, &'a dyn Fn(&T) -> String);
 
 impl Table {
-    fn new<T>(things: &[T], columns: &[Column<'_, T>], is_troubled: impl Fn(&T) -> bool) -> Self {
+    pub(crate) fn new<T>(things: &[T], columns: &[Column<'_, T>], is_troubled: impl Fn(&T) -> bool) -> Self {
         let row = |thing: &T| columns.iter().map(|(_, cell)| escape(&cell(thing)).into_owned()).collect();
         Self {
             titles: columns.iter().map(|(title, _)| *title).collect(),
@@ -51,7 +51,8 @@ impl Table {
         let line = |cells: Vec<&str>| {
             let pad = |(at, cell): (usize, &&str)| {
                 let padding = " ".repeat(widths[at] - width(cell));
-                let is_text = ["STATUS", "FLAGS", "HOST", "PURPOSE", "PATH", "VOLUME"].contains(&self.titles[at]);
+                let is_text = ["STATUS", "FLAGS", "HOST", "PURPOSE", "PATH", "VOLUME"].contains(&self.titles[at])
+                    || crate::ha::TEXT_COLUMNS.contains(&self.titles[at]);
                 if is_text { format!("{cell}{padding}") } else { format!("{padding}{cell}") }
             };
             cells.iter().enumerate().map(pad).collect::<Vec<_>>().join(&" ".repeat(gap)).trim_end().to_owned()

@@ -68,7 +68,7 @@ fn status(disks: u32) -> Status {
         ClusterEvent { number, wall_ns: 0, severity: Severity::Warning, code, text }
     };
     let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy: "3:2".parse().unwrap() });
-    Status { stat, figures, allocatable, events: (1..=60).map(event).collect() }
+    Status { stat, figures, allocatable, events: (1..=60).map(event).collect(), ha: Default::default() }
 }
 
 fn draw(screen: &mut Screen, status: &Status, (width, height): (u16, u16)) -> String {
@@ -146,5 +146,16 @@ fn any_size_can_be_drawn() {
         for size in [(0, 0), (1, 1), (5, 8), (80, 2), (80, 9), (20, 37), (300, 100)] {
             assert!(after(keys, &status, size).lines().count() <= usize::from(size.1));
         }
+    }
+}
+
+#[test]
+fn ha_resources_get_a_section_once_there_are_any() {
+    let mut status = status(4);
+    assert!(!has_row(&after("", &status, (80, 24)), "RESOURCE"));
+    status.ha = cairn_ha::status::example("fenced", "failed");
+    for keys in ["", "r"] {
+        let screen = after(keys, &status, (80, 24));
+        assert!(has_row(&screen, "web web failed node1 script web"), "{screen}");
     }
 }

@@ -19,6 +19,7 @@ mod fsx;
 mod full;
 mod full_mds;
 mod guards;
+mod ha;
 mod io_uring;
 mod iscsi;
 mod memory;

@@ -11,6 +11,7 @@ import { ClientPage, Clients } from "../pages/Clients";
 import { Events } from "../pages/Events";
 import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
 import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
+import { Ha } from "../pages/Ha";
 import { DiskPage, HostPage } from "../pages/hosts/details";
 import { Hosts } from "../pages/hosts/Hosts";
 import { Jobs } from "../pages/Jobs";
@@ -39,6 +40,7 @@ export const SECTIONS: Section[][] = [
     { href: "/volumes", title: "Volumes", key: "v", also: ["/templates"], audience: "anyone" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/clients", title: "Clients", key: "c" },
+    { href: "/ha", title: "High availability", key: "r" },
   ],
   [
     { href: "/alerts", title: "Alerts", key: "a" },
@@ -86,6 +88,7 @@ export function Routes() {
       <Route path="/alerts/channels" component={Channels} />
       <Route path="/alerts/rules" component={Catalogue} />
       <Route path="/jobs" component={Jobs} />
+      <Route path="/ha" component={Ha} />
       <Route path="/events">{() => <Events audit={false} />}</Route>
       <Route path="/audit">{() => <Events audit />}</Route>
       <Route path="/users" component={Users} />

@@ -18,6 +18,7 @@ const CONFIG: Command = ("cairn get-config", "Show all parameters");
 const SERVICES: Command = ("cairn list-services", "List the servers");
 const SNAPSHOTS: Command = ("cairn snapshot list", "List the snapshots");
 const STAT: Command = ("cairn stat", "Show the current state");
+const HA: Command = ("cairn ha status", "Show the HA nodes and resources");
 
 #[rustfmt::skip]
 static EVENTS: &[Entry] = &[
@@ -171,6 +172,18 @@ static EVENTS: &[Entry] = &[
         "This audit record names the user and the request.", &[]),
     ("API-1002", Warning, "A change through the REST API failed in a way that leaves its outcome unknown.",
         "It may have taken effect, wholly or in part. Check before you repeat it.", &[CLUSTER]),
+    ("HAM-1001", Ok, "An HA node, resource or setting was changed.",
+        "The agents carry the change out.", &[HA]),
+    ("HAM-1002", Ok, "A group of HA resources got a new node.",
+        "It starts there.", &[HA]),
+    ("HAM-1003", Ok, "The maintenance of a host or of the cluster began or ended.",
+        "During maintenance, mds.wd.offline_tout is raised so that no replicas are rebuilt needlessly.", &[HA]),
+    ("HAM-2001", Critical, "An HA node did not renew its lease, and was fenced.",
+        "Its clients are revoked, and its resources start on other nodes.", &[("cairn explain ha-node-down", NOW)]),
+    ("HAM-2002", Warning, "An HA resource or its migration failed.",
+        "A failed resource is restarted, and then moved. After a failed migration it stays where it was.", &[HA]),
+    ("HAM-2003", Critical, "An HA resource has failed too often, or cannot be stopped.",
+        "It does not start anywhere else.", &[("cairn explain ha-resource-down", NOW)]),
     ("ALR-1001", Warning, "An alert was raised, or its severity changed.",
         "It is sent to each channel, unless it is silenced.", &[("cairn alert list", "List the active alerts")]),
     ("ALR-1002", Ok, "The cause of an alert has ended.",

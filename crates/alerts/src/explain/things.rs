@@ -33,6 +33,10 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
             found.extend(findings(alerts, |alert| !job.state.is_final() && blocks_jobs(alert)));
             (format!("Job {id} ({} of {}) has the state {}.", job.kind.name(), job.subject, job.state.name()), extra)
         }
+        Subject::HaGroup(group) => (format!("The HA resource {group} is {}.", view.ha.group(group)?.state), None),
+        Subject::HaNode(node) => {
+            (format!("The HA node {node} is {}.", view.ha.nodes.iter().find(|it| it.name == *node)?.state), None)
+        }
         Subject::Channel(_) => return None,
     };
     found.extend(extra.map(|finding| finding.for_cluster(&stat.name)));

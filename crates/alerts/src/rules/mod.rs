@@ -1,6 +1,7 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
 mod data;
+mod ha;
 mod performance;
 mod servers;
 mod upkeep;
@@ -183,6 +184,10 @@ pub static RULES: &[Rule] = &[
         "A new chunk could not be placed within the last 75 seconds."),
     rule("repair-suspended", &[Critical], 10, Check::State(data::suspended),
         "Automatic repair is suspended because too many servers are offline."),
+    rule("ha-resource-down", &[Critical], 10, Check::State(ha::groups),
+        "An HA resource has failed too often, fits on no node, or cannot be stopped."),
+    rule("ha-node-down", &[Warning], 30, Check::State(ha::nodes),
+        "An HA node that is not drained has no running agent."),
     rule("chunk-server-down", &[Warning, Critical], 30, Check::State(servers::down),
         "A chunk server is unreachable. Critical once it is offline or its disk has failed."),
     rule("metadata-server-down", &[Warning, Critical], 30, Check::State(servers::mds_down),

@@ -208,6 +208,8 @@ pub fn agent(context: &Context) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
+    let ha = super::ha::host(context)?;
+    ha.stop_leftovers();
     block_on_config(config, async |client| {
         eprintln!("agent of cluster {} is running", context.name()?);
         let revoked = async {
@@ -218,12 +220,13 @@ pub fn agent(context: &Context) -> Result<()> {
                 }
             }
         };
+        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
         // Its jobs go back to the queue when the session closes.
         tokio::select! {
             biased;
-            stop = super::nbd::stop_signal() => stop,
+            stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
-            () = cairn_layers::jobs::run_agent(cairn_export::attach(&client)) => Ok(()),
+            () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
         }
     })
 }

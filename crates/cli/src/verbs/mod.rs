@@ -11,6 +11,7 @@ pub mod doctor;
 mod events;
 #[cfg(test)]
 mod fixtures;
+pub mod ha;
 mod holder;
 pub mod iscsi;
 pub mod job;

@@ -28,7 +28,7 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
         (Collector::default().snapshot(&stat), None, false)
     });
     stat.volumes = stat.volumes.saturating_sub(has_history.into());
-    Status { stat, figures, allocatable, events: Vec::new() }
+    Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default() }
 }
 
 /// Runs `stat`.

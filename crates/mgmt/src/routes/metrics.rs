@@ -156,6 +156,7 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
     } else {
         None
     };
+    let ha = if jobs.is_some() { timeout(ANSWER_DEADLINE, super::ha::counts(&app)).await.ok().flatten() } else { None };
     let permit = Arc::clone(&app.metrics.scrapes).acquire_owned().await;
     let render = move || {
         let _permit = permit;
@@ -165,6 +166,7 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
             live: live.as_ref().map(|known| (&*known.stat, &*known.snapshot)),
             allocatable: live.as_ref().map(|known| known.space),
             jobs: jobs.as_deref(),
+            ha: ha.unwrap_or_default(),
             volumes: volumes.iter().map(|volume| &volume.info).collect(),
             only_volumes,
         };

@@ -4,6 +4,7 @@ pub(crate) mod alerts;
 mod cluster;
 mod config;
 mod events;
+mod ha;
 pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
@@ -39,6 +40,7 @@ fn api() -> OpenApiRouter<App> {
         snapshots::routes(),
         templates::routes(),
         jobs::routes(),
+        ha::routes(),
         events::routes(),
         stream::routes(),
         config::routes(),

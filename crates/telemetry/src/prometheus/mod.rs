@@ -29,6 +29,8 @@ pub struct Page<'a> {
     pub allocatable: Option<Allocatable>,
     /// The jobs that the cluster remembers.
     pub jobs: Option<&'a [JobInfo]>,
+    /// The numbers of HA nodes and of HA groups in each state.
+    pub ha: [Vec<(&'static str, usize)>; 2],
     /// The volumes that the caller may see.
     pub volumes: Vec<&'a VolumeInfo>,
     /// The caller may see nothing but these volumes.
@@ -156,6 +158,11 @@ impl Page<'_> {
             for state in [Queued, Running, Cancelling, Done, Failed, Cancelled] {
                 family.set(vec![state.name().to_owned()], jobs.iter().filter(|job| job.state == state).count() as f64);
             }
+        }
+        let families = [("cluster_ha_nodes", "HA nodes."), ("cluster_ha_groups", "Groups of HA resources.")];
+        for ((name, help), counts) in families.into_iter().zip(&self.ha) {
+            let family = out.gauge(name, &["state"], help);
+            counts.iter().for_each(|(state, count)| family.set(vec![(*state).to_owned()], *count as f64));
         }
         let mut single = |name: &str, value: Option<u64>, help: &str| {
             let family = out.gauge(&format!("cluster_{name}"), &[], help);

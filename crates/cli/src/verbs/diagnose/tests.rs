@@ -50,6 +50,7 @@ fn troubled() -> View {
         recovery_hold: true,
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
+        ha: cairn_ha::status::example("fenced", "failed"),
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
 }

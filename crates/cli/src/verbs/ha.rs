@@ -1,0 +1,180 @@
+//! `cairn ha`: the nodes, resources and settings of high availability.
+
+mod add;
+pub mod cluster;
+mod join;
+mod node;
+mod show;
+
+use crate::context::Context;
+use crate::exit::usage;
+use anyhow::{Result, bail};
+use cairn_ha::host::Host;
+use cairn_ha::operations::{self, Move};
+use cairn_ha::status::{GroupStatus, Status};
+use cairn_service::{Handle, Store};
+use clap::{Args, Subcommand};
+use std::time::Duration;
+
+const LOOK_PERIOD: Duration = Duration::from_millis(250);
+
+/// Commands for high availability.
+#[derive(Subcommand, Debug)]
+pub enum HaCommand {
+    /// Keeps virtual machines, portals, addresses and scripts running when a host fails.
+    #[command(subcommand)]
+    Ha(Ha),
+    /// Prepares a host for maintenance, and takes it back.
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Acts on the cluster as a whole.
+    #[command(subcommand)]
+    Cluster(cluster::PowerCommand),
+}
+
+/// The group that a command is about.
+#[derive(Args, Debug)]
+pub struct Subject {
+    /// Name of a resource or a group.
+    name: String,
+    /// Waits until the agents have done it, and fails if they cannot.
+    #[arg(long)]
+    wait: bool,
+}
+
+/// The subcommands of `cairn ha`.
+#[derive(Subcommand, Debug)]
+pub enum Ha {
+    /// Lets this host's agent run resources. Run it again to change the options.
+    Join(join::JoinArgs),
+    /// Takes this host, or one that is gone, out of high availability.
+    Leave {
+        /// Name of another node.
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Shows the nodes and resources.
+    Status,
+    /// Shows the settings.
+    GetConfig,
+    /// Changes settings, such as LOCK_TIMEOUT=30.
+    SetConfig {
+        /// One or more KEY=value pairs.
+        #[arg(required = true)]
+        pairs: Vec<String>,
+    },
+    /// Adds a resource and starts it.
+    Add(Box<add::AddArgs>),
+    /// Stops a resource or a whole group, and removes it.
+    Remove(Subject),
+    /// Moves a group to another node. A domain migrates while it runs.
+    Move {
+        /// The group.
+        #[command(flatten)]
+        subject: Subject,
+        /// Its new node. Default: the one that the relocation modes choose.
+        node: Option<String>,
+        /// Shuts a domain down and starts it again, instead of migrating it.
+        #[arg(long)]
+        restart: bool,
+    },
+    /// Starts a group, also one that has failed too often.
+    Start(Subject),
+    /// Stops a group and leaves it stopped.
+    Stop(Subject),
+    /// Runs the resources for an agent, which starts this process itself.
+    #[command(hide = true)]
+    Supervisor,
+}
+
+/// This host's files for the cluster.
+pub(super) fn host(context: &Context) -> Result<Host> {
+    Ok(Host::new(&cairn_client::cluster::config_dir(), context.name()?))
+}
+
+fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> Result<T>) -> Result<T> {
+    context.with_cluster(async |client, cluster| work(&Handle::attach(client, cluster).store()).await)
+}
+
+/// Runs one of them.
+pub fn run(context: &Context, command: &HaCommand) -> Result<()> {
+    match command {
+        HaCommand::Node(command) => node::run(context, command),
+        HaCommand::Cluster(command) => cluster::run(context, command),
+        HaCommand::Ha(command) => run_ha(context, command),
+    }
+}
+
+fn run_ha(context: &Context, command: &Ha) -> Result<()> {
+    match command {
+        Ha::Supervisor => Ok(host(context)?.supervise()?),
+        Ha::Join(args) => join::join(context, args),
+        Ha::Leave { node } => join::leave(context, node.as_deref()),
+        Ha::Add(args) => add::run(context, args),
+        Ha::Status => with_store(context, async |store| show::status(context, &Status::read(store).await?)),
+        Ha::GetConfig => with_store(context, async |store| show::config(context, &Status::read(store).await?)),
+        Ha::SetConfig { pairs } => {
+            let split = |pair: &String| match pair.split_once('=') {
+                Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+                None => Err(usage(format!("{pair:?} is not KEY=value"))),
+            };
+            let pairs = pairs.iter().map(split).collect::<Result<_>>()?;
+            with_store(context, async |store| Ok(operations::set_config(store, &pairs).await?))
+        }
+        Ha::Remove(Subject { name, wait }) => with_store(context, async |store| {
+            operations::remove(store, name).await?;
+            let is_removing = |group: &GroupStatus| group.resources.iter().any(|it| it.removing);
+            conclude(context, store, name, *wait, |group| unless_blocked(group, !is_removing(group))).await
+        }),
+        Ha::Start(Subject { name, wait }) => with_store(context, async |store| {
+            conclude(context, store, &operations::set_enabled(store, name, true).await?, *wait, has_started).await
+        }),
+        Ha::Stop(Subject { name, wait }) => with_store(context, async |store| {
+            let group = operations::set_enabled(store, name, false).await?;
+            conclude(context, store, &group, *wait, |it| unless_blocked(it, it.state == "stopped")).await
+        }),
+        Ha::Move { subject: Subject { name, wait }, node, restart } => with_store(context, async |store| {
+            let to = Move { node: node.clone(), restart: *restart };
+            let (group, node) = operations::move_group(store, name, &to).await?;
+            let has_moved = |it: &GroupStatus| match (&it.target, &it.node) {
+                (Some(_), _) => unless_blocked(it, false),
+                (None, Some(owner)) if *owner == node => Ok(!it.enabled || has_started(it)?),
+                _ => bail!("{group} did not move to {node}: {}", it.error.as_deref().unwrap_or("that node is gone")),
+            };
+            conclude(context, store, &group, *wait, has_moved).await
+        }),
+    }
+}
+
+fn trouble(group: &GroupStatus) -> anyhow::Error {
+    let why = group.error.as_deref().unwrap_or("its node does not answer");
+    anyhow::anyhow!("{} is {}: {}", group.name, group.state, crate::quote::escape(why))
+}
+
+fn unless_blocked(group: &GroupStatus, is_done: bool) -> Result<bool> {
+    if matches!(group.state, "blocked" | "unknown") { Err(trouble(group)) } else { Ok(is_done) }
+}
+
+fn has_started(group: &GroupStatus) -> Result<bool> {
+    match group.state {
+        "stopped" => bail!("{} is not started, because it or the cluster was stopped", group.name),
+        _ if group.is_troubled() => Err(trouble(group)),
+        state => Ok(state == "running"),
+    }
+}
+
+/// Prints a group if it still exists, and with `wait` only once `is_done`.
+async fn conclude(
+    context: &Context,
+    store: &Store,
+    name: &str,
+    wait: bool,
+    is_done: impl Fn(&GroupStatus) -> Result<bool>,
+) -> Result<()> {
+    loop {
+        match Status::read(store).await?.group(name) {
+            Some(group) if wait && !is_done(group)? => tokio::time::sleep(LOOK_PERIOD).await,
+            group => return show::group(context, group),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! `cairn ha add`.
+
+use super::{conclude, has_started, host, with_store};
+use crate::context::Context;
+use crate::exit::usage;
+use crate::units;
+use anyhow::{Result, anyhow};
+use cairn_ha::host::Host;
+use cairn_ha::model::{Address, Kind, Protocol, check_name};
+use cairn_ha::operations::{self, NewResource};
+use clap::{ArgGroup, Args, ValueEnum};
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Portal {
+    Iscsi,
+    Nvme,
+    S3,
+}
+
+/// Options of `ha add`.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("kind").required(true))]
+pub struct AddArgs {
+    /// Name of the resource.
+    name: String,
+    /// A script with the actions start, stop and monitor, installed under this name on each node.
+    #[arg(long, value_name = "NAME", group = "kind")]
+    script: Option<String>,
+    /// A floating address with its prefix length, such as 10.0.0.9/24.
+    #[arg(long, value_name = "ADDRESS", group = "kind")]
+    address: Option<Address>,
+    /// A libvirt domain that is defined on each node. If it runs already, run this command on its host.
+    #[arg(long, value_name = "NAME", group = "kind")]
+    domain: Option<String>,
+    /// Runs a gateway on the address.
+    #[arg(long, value_enum, conflicts_with_all = ["script", "domain"])]
+    portal: Option<Portal>,
+    /// Port of the gateway. Default: 3260, 4420 or 9000.
+    #[arg(long, requires = "portal")]
+    port: Option<u16>,
+    /// Interface for the address. Default: the first one with which each node joined.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["script", "domain"])]
+    interface: Option<String>,
+    /// Appends it to this group, whose resources run on one node and start in order.
+    #[arg(long)]
+    group: Option<String>,
+    /// Starts its group only while this one runs; may be repeated.
+    #[arg(long, value_name = "GROUP")]
+    after: Vec<String>,
+    /// Allows its group only on these nodes, separated by commas.
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Starts it on this node first.
+    #[arg(long)]
+    node: Option<String>,
+    /// Memory that it needs, such as 8G. Default: that of the domain.
+    #[arg(long, value_name = "SIZE", value_parser = units::size)]
+    memory: Option<u64>,
+    /// Time limit of each start, stop and monitor. Default: 120 s for a domain, otherwise 30 s.
+    #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+    timeout: Option<u64>,
+    /// Leaves it stopped.
+    #[arg(long)]
+    stopped: bool,
+    /// Waits until it runs, and fails if it cannot.
+    #[arg(long, conflicts_with = "stopped")]
+    wait: bool,
+    /// Arguments for the script or the gateway.
+    #[arg(last = true)]
+    args: Vec<String>,
+}
+
+impl AddArgs {
+    fn resource_kind(&self) -> Result<Kind> {
+        let (args, interface) = (self.args.clone(), self.interface.clone());
+        let protocol = self.portal.map(|portal| match portal {
+            Portal::Iscsi => Protocol::Iscsi,
+            Portal::Nvme => Protocol::Nvme,
+            Portal::S3 => Protocol::S3,
+        });
+        Ok(match (self.script.clone(), self.address, protocol) {
+            (Some(script), ..) => Kind::Script { script, args },
+            (_, Some(address), Some(protocol)) => Kind::Portal { protocol, address, interface, port: self.port, args },
+            _ if !args.is_empty() => return Err(usage("only scripts and portals take arguments")),
+            (_, Some(address), None) => Kind::Address { address, interface },
+            _ => Kind::Domain { domain: self.domain.clone().unwrap_or_default() },
+        })
+    }
+}
+
+/// Checks the resource against this host, if it is a node that may run it.
+async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
+    let settings = host.settings().ok().flatten();
+    let settings = settings.filter(|it| new.allowed_nodes.is_empty() || new.allowed_nodes.contains(&it.node));
+    match (&new.kind, settings) {
+        (Kind::Script { script, .. }, Some(_)) => drop(host.script(script).map_err(|why| anyhow!(why))?),
+        (Kind::Domain { domain }, Some(settings)) if settings.libvirt_uri.is_some() => {
+            check_name("domain", domain).map_err(usage)?;
+            let local = Host::local_domain(&settings, domain).await.map_err(|why| anyhow!(why))?;
+            if new.memory_bytes == 0 {
+                new.memory_bytes = local.memory_bytes;
+            }
+            if local.is_running && (new.stopped || *new.node.get_or_insert(settings.node.clone()) != settings.node) {
+                return Err(anyhow!(
+                    "{domain} runs on this host; shut it down, or add it without --node and --stopped"
+                ));
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
+    let mut new = NewResource {
+        name: args.name.clone(),
+        kind: args.resource_kind()?,
+        group: args.group.clone(),
+        memory_bytes: args.memory.unwrap_or(0),
+        timeout_seconds: args.timeout,
+        after: args.after.clone(),
+        allowed_nodes: args.only.clone(),
+        node: args.node.clone(),
+        stopped: args.stopped,
+    };
+    with_store(context, async |store| {
+        inspect_here(&host(context)?, &mut new).await?;
+        conclude(context, store, &operations::add(store, &new).await?, args.wait, has_started).await
+    })
+}

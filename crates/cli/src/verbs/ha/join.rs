@@ -1,0 +1,108 @@
+//! `cairn ha join` and `cairn ha leave`.
+
+use super::{host, show, with_store};
+use crate::context::Context;
+use crate::exit::usage;
+use anyhow::{Context as _, Result, anyhow, bail};
+use cairn_client::cluster::host_name;
+use cairn_ha::host::{Settings, trusted_program};
+use cairn_ha::model::Member;
+use cairn_ha::operations;
+use clap::Args;
+use std::os::unix::fs::FileTypeExt;
+use std::path::PathBuf;
+
+/// Options of `ha join`.
+#[derive(Args, Debug)]
+pub struct JoinArgs {
+    /// Name of the node. Default: the name under which it has joined, or the host name.
+    #[arg(long)]
+    name: Option<String>,
+    /// Allows floating addresses on this interface; may be repeated.
+    #[arg(long = "interface", value_name = "NAME")]
+    interfaces: Vec<String>,
+    /// Allows libvirt domains, through this connection.
+    #[arg(long, value_name = "URI", num_args = 0..=1, require_equals = true, default_missing_value = "qemu:///system")]
+    libvirt: Option<String>,
+    /// Where other nodes reach this host's libvirt. Default: qemu+ssh://HOST/system.
+    #[arg(long, value_name = "URI", requires = "libvirt")]
+    migration_uri: Option<String>,
+    /// Keeps this node empty for the relocation mode `spare`.
+    #[arg(long)]
+    spare: bool,
+    /// Lets the watchdog apply WATCHDOG_ACTION, which can reboot this host.
+    #[arg(long)]
+    watchdog: bool,
+    /// Also arms this device, which resets the host if the watchdog itself fails.
+    #[arg(long, value_name = "PATH", requires = "watchdog")]
+    watchdog_device: Option<PathBuf>,
+    /// Runs this program with the name of each watchdog action, instead of the action.
+    #[arg(long, value_name = "PATH")]
+    watchdog_command: Option<PathBuf>,
+}
+
+impl JoinArgs {
+    fn watchdog_kind(&self) -> &'static str {
+        match (&self.watchdog_device, &self.watchdog_command) {
+            (Some(_), _) => "device",
+            (_, Some(_)) => "command",
+            _ if self.watchdog => "software",
+            _ => "none",
+        }
+    }
+}
+
+pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
+    let host = host(context)?;
+    if host.is_quickstart() && (args.watchdog || !args.interfaces.is_empty()) {
+        return Err(usage("a quickstart leaves this machine alone, so it takes neither --watchdog nor --interface"));
+    }
+    if let Some(path) = &args.watchdog_device {
+        let known = std::fs::metadata(path).with_context(|| format!("look for {}", path.display()))?;
+        if !known.file_type().is_char_device() {
+            return Err(usage(format!("{} is not a watchdog device", path.display())));
+        }
+    }
+    let absolute = |path: &Option<PathBuf>| path.as_ref().map(std::path::absolute).transpose();
+    let joined_as = host.settings().ok().flatten().map(|settings| settings.node);
+    let settings = Settings {
+        node: args.name.clone().or(joined_as).unwrap_or_else(host_name),
+        interfaces: args.interfaces.clone(),
+        libvirt_uri: args.libvirt.clone(),
+        watchdog: args.watchdog,
+        watchdog_device: absolute(&args.watchdog_device)?,
+        watchdog_command: absolute(&args.watchdog_command)?,
+    };
+    settings.watchdog_command.as_deref().map(trusted_program).transpose().map_err(usage)?;
+    let migration_uri = || args.migration_uri.clone().unwrap_or_else(|| format!("qemu+ssh://{}/system", host_name()));
+    let member = Member {
+        host_id: context.host()?.to_string(),
+        host_name: host_name(),
+        address: Some(context.own_ip()?),
+        interfaces: args.interfaces.clone(),
+        migration_uri: args.libvirt.is_some().then(migration_uri),
+        spare: args.spare,
+        watchdog: args.watchdog_kind().to_owned(),
+        draining: false,
+    };
+    with_store(context, async |store| Ok(operations::join(store, &settings.node, &member).await?))?;
+    host.join(&settings).with_context(|| format!("write {}", host.path("node.json").display()))?;
+    eprintln!("joined as {}; `cairn agent` runs its resources", settings.node);
+    eprintln!("scripts belong in {}", host.path("scripts").display());
+    if member.watchdog == "none" {
+        eprintln!("warning: without --watchdog, a resource that cannot be stopped here may also start elsewhere");
+    }
+    if context.json() { show::json(&settings) } else { Ok(()) }
+}
+
+pub fn leave(context: &Context, node: Option<&str>) -> Result<()> {
+    let host = host(context)?;
+    let own = host.settings()?.map(|settings| settings.node);
+    let node = node.or(own.as_deref()).ok_or_else(|| anyhow!("this host has not joined; --node names another"))?;
+    let is_own = own.as_deref() == Some(node);
+    with_store(context, async |store| match operations::leave(store, node).await {
+        Err(error) if !(is_own && error.is_not_found()) => bail!(error),
+        _ => Ok(()),
+    })?;
+    if is_own { host.leave().context("delete this host's HA settings") } else { Ok(()) }
+}

@@ -1,0 +1,61 @@
+//! Prints the state of high availability.
+
+use crate::context::Context;
+use crate::quote::escape;
+use crate::units::format_time;
+use anyhow::Result;
+use cairn_ha::status::{GroupStatus, Status};
+use cairn_top::ha::{nodes, resources};
+
+pub fn json(value: &impl serde::Serialize) -> Result<()> {
+    println!("{}", serde_json::to_string_pretty(value)?);
+    Ok(())
+}
+
+fn groups(groups: &[GroupStatus]) {
+    println!("{}", resources(groups).lines(2).join("\n"));
+    for (group, error) in groups.iter().filter_map(|group| Some((group, group.error.as_ref()?))) {
+        println!("{}: {}", escape(&group.name), escape(error));
+    }
+}
+
+pub fn group(context: &Context, group: Option<&GroupStatus>) -> Result<()> {
+    if context.json() {
+        return json(&group);
+    }
+    group.into_iter().for_each(|group| groups(std::slice::from_ref(group)));
+    Ok(())
+}
+
+pub fn status(context: &Context, status: &Status) -> Result<()> {
+    if context.json() {
+        return json(status);
+    }
+    if status.stage.is_some() {
+        println!("The cluster is stopped; `cairn cluster start` starts it.");
+    }
+    for (host, until) in &status.maintenance {
+        println!(
+            "Rebuilds are held back for {} until {}.",
+            escape(host),
+            format_time(until.saturating_mul(1_000_000_000))
+        );
+    }
+    match status.nodes.is_empty() {
+        true => println!("No host has joined; run `cairn ha join` on each."),
+        false => println!("{}", nodes(&status.nodes).lines(2).join("\n")),
+    }
+    if !status.groups.is_empty() {
+        println!();
+        groups(&status.groups);
+    }
+    Ok(())
+}
+
+pub fn config(context: &Context, status: &Status) -> Result<()> {
+    if context.json() {
+        return json(&status.config);
+    }
+    status.config.iter().for_each(|(key, value)| println!("{key}={value}"));
+    Ok(())
+}

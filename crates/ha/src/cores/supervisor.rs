@@ -1,0 +1,160 @@
+//! The supervisor's core: runs the groups that it is ordered to run, but only while the lease lasts.
+//!
+//! Invariants: a resource is in the journal from before its start until it has stopped. Nothing is started after the
+//! stop deadline. At the watchdog deadline, either nothing is left or the watchdog acts.
+
+use super::unit::{Context, Unit};
+use super::{Orders, Policy, Report};
+use crate::model::Resource;
+use crate::{Millis, planted};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Finds out whether it can start here. It changes nothing, so a failure needs no stop.
+    Check,
+    Start {
+        resume: bool,
+    },
+    Monitor,
+    Stop,
+    /// Stops it at once.
+    Kill,
+    Migrate {
+        node: String,
+        uri: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// Must be stored before any later start.
+    Save(Journal),
+    /// Answered by [`Supervisor::done`].
+    Run { id: u64, resource: Resource, action: Action },
+    /// Ends an action early. It is still answered.
+    Cancel { id: u64 },
+    /// Applies the first of the watchdog actions that works.
+    Trip(Policy),
+    /// The resources that tripped the watchdog have stopped.
+    Recover,
+}
+
+/// What may be running, for the supervisor that follows one that was killed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Journal {
+    pub policy: Policy,
+    pub groups: BTreeMap<String, Vec<Resource>>,
+}
+
+/// What to do with a watchdog device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Device {
+    Disarm,
+    Feed { seconds: u64 },
+    Starve,
+}
+
+#[derive(Default)]
+pub struct Supervisor {
+    orders: Orders,
+    stop_at: Millis,
+    trip_at: Millis,
+    units: BTreeMap<String, Unit>,
+    journal: Journal,
+    next_id: u64,
+    is_tripped: bool,
+}
+
+impl Supervisor {
+    /// Whatever the journal lists is stopped first.
+    pub fn new(now: Millis, journal: Journal) -> Self {
+        let timing = journal.policy.timing;
+        let recovered = journal.groups.iter().filter(|_| !planted("journal_is_ignored"));
+        Self {
+            orders: Orders { policy: journal.policy.clone(), ..Orders::default() },
+            trip_at: now + timing.watchdog_ms.saturating_sub(timing.stop_ms),
+            units: recovered.map(|(name, all)| (name.clone(), Unit::recovered(all))).collect(),
+            journal,
+            ..Self::default()
+        }
+    }
+
+    pub fn ordered(&mut self, now: Millis, orders: Orders, effects: &mut Vec<Effect>) {
+        // A lease that has run out is not revived by the next one.
+        self.tick(now, effects);
+        let timing = orders.policy.timing;
+        (self.stop_at, self.trip_at) = (orders.renewed_at + timing.stop_ms, orders.renewed_at + timing.watchdog_ms);
+        for name in orders.groups.keys() {
+            self.units.entry(name.clone()).or_default();
+        }
+        self.orders = orders;
+        self.tick(now, effects);
+    }
+
+    /// The agent has ended, so no renewal will come.
+    pub fn orphaned(&mut self, now: Millis, effects: &mut Vec<Effect>) {
+        self.stop_at = self.stop_at.min(now);
+        self.tick(now, effects);
+    }
+
+    pub fn done(&mut self, now: Millis, id: u64, outcome: Result<(), String>, effects: &mut Vec<Effect>) {
+        let timing = self.orders.policy.timing;
+        self.units.values_mut().for_each(|unit| unit.done(now, id, &outcome, timing));
+        self.tick(now, effects);
+    }
+
+    pub fn tick(&mut self, now: Millis, effects: &mut Vec<Effect>) {
+        let has_lease = (now < self.stop_at || planted("no_self_fencing")) && !self.is_tripped;
+        let first = effects.len();
+        for (name, unit) in &mut self.units {
+            let mut context = Context { now, next_id: &mut self.next_id, effects };
+            unit.step(self.orders.groups.get(name), has_lease, &mut context);
+        }
+        self.units.retain(|name, unit| !unit.is_empty() || self.orders.groups.contains_key(name));
+
+        let active = self.units.iter().map(|(name, unit)| (name.clone(), unit.active().cloned().collect::<Vec<_>>()));
+        let groups: BTreeMap<_, _> = active.filter(|(_, resources)| !resources.is_empty()).collect();
+        if groups.is_empty() && std::mem::take(&mut self.is_tripped) {
+            effects.push(Effect::Recover);
+        } else if !groups.is_empty() && now >= self.trip_at && !self.is_tripped && !planted("watchdog_never_acts") {
+            self.is_tripped = true;
+            effects.insert(first, Effect::Trip(self.orders.policy.clone()));
+        }
+        let journal = Journal { policy: self.orders.policy.clone(), groups };
+        if journal != self.journal {
+            self.journal = journal.clone();
+            effects.insert(first, Effect::Save(journal));
+        }
+    }
+
+    pub fn report(&self) -> Report {
+        let progress = |(name, unit): (&String, &Unit)| (name.clone(), unit.progress(self.orders.groups.get(name)));
+        Report {
+            serial: self.orders.serial,
+            groups: self.units.iter().map(progress).collect(),
+            tripped: self.is_tripped,
+        }
+    }
+
+    /// True when nothing runs and no action is in progress.
+    pub fn is_idle(&self) -> bool {
+        self.units.values().all(Unit::is_empty)
+    }
+
+    /// The time by which all resources must be gone, unless the lease is renewed.
+    pub fn trip_at(&self) -> Millis {
+        self.trip_at
+    }
+
+    pub fn device(&self, now: Millis) -> Device {
+        if self.is_idle() {
+            Device::Disarm
+        } else if (now < self.stop_at && !self.is_tripped) || planted("device_is_always_fed") {
+            Device::Feed { seconds: self.orders.policy.timing.device_seconds() }
+        } else {
+            Device::Starve
+        }
+    }
+}

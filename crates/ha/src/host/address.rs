@@ -1,0 +1,160 @@
+//! Floating addresses, through `ip`. Each has a lifetime that ends with the lease, so the kernel removes it even if
+//! both the agent and the supervisor are killed.
+
+use super::announce::{Arp, Mac, advertise};
+use super::drivers::Job;
+use super::process;
+use crate::model::Address;
+use serde::Deserialize;
+use std::net::IpAddr;
+
+const PROBES: u32 = 3;
+const PROBE_PERIOD_MS: u64 = 100;
+
+#[derive(Deserialize)]
+struct Link {
+    ifindex: u32,
+    ifname: String,
+    #[serde(default)]
+    address: String,
+    #[serde(default)]
+    addr_info: Vec<Assigned>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Assigned {
+    local: Option<IpAddr>,
+    dynamic: bool,
+    tentative: bool,
+    dadfailed: bool,
+}
+
+impl Link {
+    fn mac(&self) -> Option<Mac> {
+        let bytes: Option<Vec<u8>> = self.address.split(':').map(|it| u8::from_str_radix(it, 16).ok()).collect();
+        bytes?.try_into().ok()
+    }
+}
+
+pub struct Floating<'a> {
+    pub job: &'a Job,
+    pub address: Address,
+    pub interface: Option<&'a str>,
+}
+
+impl Floating<'_> {
+    async fn links(&self) -> Result<Vec<Link>, String> {
+        let json = self.job.runner.output(process::command("ip").args(["-json", "address", "show"])).await?;
+        serde_json::from_str(&json).map_err(|error| format!("read the output of ip: {error}"))
+    }
+
+    /// Where this host has the address.
+    async fn find(&self) -> Result<Option<(Link, Assigned)>, String> {
+        Ok(self.links().await?.into_iter().find_map(|link| {
+            let assigned = link.addr_info.iter().find(|it| it.local == Some(self.address.ip))?.clone();
+            Some((link, assigned))
+        }))
+    }
+
+    async fn owning_link(&self) -> Result<Link, String> {
+        self.find().await?.map(|(link, _)| link).ok_or_else(|| format!("{} has disappeared", self.address.ip))
+    }
+
+    /// The interface that is to get the address.
+    async fn link(&self) -> Result<Link, String> {
+        let allowed = self.job.settings.interfaces.iter().find(|it| self.interface.is_none_or(|name| name == *it));
+        let name = allowed.ok_or("this host did not join with that --interface")?;
+        let link = self.links().await?.into_iter().find(|link| link.ifname == *name);
+        link.ok_or_else(|| format!("the interface {name} does not exist"))
+    }
+
+    async fn assign(&self, verb: &str, link: &Link) -> Result<(), String> {
+        let seconds = (self.job.trip_at.get().saturating_sub(process::now()) / 1000).max(1).to_string();
+        // A deprecated IPv6 address is not chosen as the source of this host's own connections.
+        let preferred = if self.address.ip.is_ipv6() { "0" } else { &seconds };
+        let mut ip = process::command("ip");
+        ip.args(["address", verb, &self.address.to_string(), "dev", &link.ifname]);
+        self.job.runner.output(ip.args(["valid_lft", &seconds, "preferred_lft", preferred])).await.map(drop)
+    }
+
+    fn announce(&self, link: &Link) -> Result<(), String> {
+        let Some(mac) = link.mac() else { return Ok(()) };
+        let sent = match self.address.ip {
+            IpAddr::V4(ip) => Arp::open(link.ifindex, mac).and_then(|arp| arp.announce(ip)),
+            IpAddr::V6(ip) => advertise(link.ifindex, mac, ip),
+        };
+        sent.map_err(|error| format!("announce {} on {}: {error}", self.address.ip, link.ifname))
+    }
+
+    async fn hook(&self, event: &str) -> Result<(), String> {
+        let Some(hook) = self.job.host.hook("address")? else { return Ok(()) };
+        let mut command = self.job.command(hook);
+        command.args([event, &self.address.to_string()]);
+        let outcome = self.job.runner.run(&mut command, &self.job.log("hook")).await;
+        outcome.map_err(|error| format!("the hook `address {event}`: {error}"))
+    }
+
+    pub async fn check(&self) -> Result<(), String> {
+        let link = self.link().await?;
+        self.job.host.hook("address")?;
+        if let Some((other, _)) = self.find().await? {
+            return Err(format!("{} is already in use on {} of this host", self.address.ip, other.ifname));
+        }
+        // For IPv6 the kernel detects a duplicate when the address is added.
+        let (IpAddr::V4(ip), Some(mac)) = (self.address.ip, link.mac()) else { return Ok(()) };
+        let failed = |error| format!("probe for {ip} on {}: {error}", link.ifname);
+        let arp = Arp::open(link.ifindex, mac).map_err(failed)?;
+        for _ in 0..PROBES {
+            arp.probe(ip).map_err(failed)?;
+            self.job.runner.sleep(PROBE_PERIOD_MS).await?;
+            if let Some(other) = arp.conflict(ip) {
+                return Err(format!("{ip} is already in use by {}", other.map(|byte| format!("{byte:02x}")).join(":")));
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn add(&self) -> Result<(), String> {
+        self.assign("add", &self.link().await?).await?;
+        loop {
+            match self.find().await? {
+                Some((_, Assigned { dadfailed: false, tentative: true, .. })) => self.job.runner.sleep(200).await?,
+                Some((_, Assigned { dadfailed: false, .. })) => return Ok(()),
+                // The kernel deletes a duplicate that has a lifetime.
+                _ => return Err(format!("{} is already in use by another host", self.address.ip)),
+            }
+        }
+    }
+
+    /// Tells the network about an address that was added.
+    pub async fn publish(&self) -> Result<(), String> {
+        self.announce(&self.owning_link().await?)?;
+        self.hook("up").await
+    }
+
+    /// Extends the lifetime to the present watchdog deadline.
+    pub async fn extend(&self) -> Result<(), String> {
+        self.assign("change", &self.owning_link().await?).await
+    }
+
+    /// Also repeats the announcement, for neighbors that missed it.
+    pub async fn refresh(&self) -> Result<(), String> {
+        let link = self.owning_link().await?;
+        self.assign("change", &link).await?;
+        self.announce(&link)
+    }
+
+    pub async fn remove(&self) -> Result<(), String> {
+        // An address without a lifetime was added by someone else.
+        if let Some((link, _)) = self.find().await?.filter(|(_, assigned)| assigned.dynamic) {
+            let mut ip = process::command("ip");
+            self.job.runner.output(ip.args(["address", "del", &self.address.to_string(), "dev", &link.ifname])).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn withdraw(&self) -> Result<(), String> {
+        self.hook("down").await
+    }
+}

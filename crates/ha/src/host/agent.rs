@@ -1,0 +1,310 @@
+//! The agent's loop: rounds against the cluster, and the link to the supervisor process.
+
+use super::process::now;
+use super::stages::{self, Completed};
+use super::{Host, boot_id};
+use crate::cores::agent::Agent;
+use crate::cores::change::Change;
+use crate::cores::{Orders, Progress, Report};
+use crate::model::{Facts, Snapshot, Stage};
+use crate::{maintenance, records};
+use cairn_service::{Batch, Error, Handle, Local, Store};
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const UPKEEP_PERIOD: Duration = Duration::from_secs(60);
+/// The least time between two rounds.
+const ROUND_GAP: Duration = Duration::from_millis(20);
+
+/// What the tasks of a joined agent share.
+struct Node<'a> {
+    host: &'a Host,
+    local: &'a Local,
+    handle: Handle,
+    name: String,
+    is_stopping: &'a Cell<bool>,
+    /// Begins the next round early.
+    wake: &'a Notify,
+    orders: watch::Sender<Option<Orders>>,
+    report: RefCell<Option<Report>>,
+    stage: watch::Sender<Option<Stage>>,
+    completed: watch::Sender<Completed>,
+    ports: RefCell<Vec<u16>>,
+}
+
+impl Host {
+    fn supervisor(&self) -> tokio::process::Command {
+        let mut command = self.cairn();
+        command.args(["ha", "supervisor"]);
+        command
+    }
+
+    /// Stops what a killed supervisor has left running. It needs no cluster, so call it before connecting.
+    pub fn stop_leftovers(&self) {
+        if !self.journal().is_ok_and(|journal| !journal.groups.is_empty()) {
+            return;
+        }
+        let mut command = self.supervisor().into_std();
+        command.stdout(Stdio::null());
+        if let Err(error) = std::thread::Builder::new().spawn(move || command.status()) {
+            tracing::error!("could not stop the resources of an earlier agent: {error}");
+        }
+    }
+
+    /// Runs this host's resources whenever it has joined. After `stop` it stops them, releases the lease and returns.
+    pub async fn run<T>(&self, local: &Local, stop: impl Future<Output = T>) -> T {
+        let (is_stopping, wake, outcome) = (Cell::new(false), Notify::new(), Cell::new(None));
+        let signal = async {
+            outcome.set(Some(stop.await));
+            is_stopping.set(true);
+            wake.notify_one();
+            std::future::pending().await
+        };
+        let work = async {
+            let mut last_error = String::new();
+            while !is_stopping.get() {
+                if let Err(error) = self.serve(local, &is_stopping, &wake).await
+                    && std::mem::replace(&mut last_error, error.to_string()) != last_error
+                {
+                    tracing::error!("high availability is off on this host: {error}");
+                }
+                if !is_stopping.get() {
+                    let _ = tokio::time::timeout(SECOND, wake.notified()).await;
+                }
+            }
+        };
+        // Any agent ends the hold of a drain, since its host need not have joined.
+        let end_holds = async {
+            loop {
+                sleep(UPKEEP_PERIOD).await;
+                let _ = maintenance::apply_hold(local).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = signal => {}
+            () = work => {}
+            () = end_holds => {}
+        }
+        outcome.take().expect("the work ends only after the stop")
+    }
+
+    /// Returns at once if this host has not joined, and otherwise when it has left or the agent has stopped.
+    async fn serve(&self, local: &Local, is_stopping: &Cell<bool>, wake: &Notify) -> io::Result<()> {
+        let Some(settings) = self.settings()? else { return Ok(()) };
+        let lock = self.lock_file("agent.lock")?;
+        lock.try_lock().map_err(|_| io::Error::other("another agent runs it"))?;
+        let known = lock.metadata()?;
+        let agent = Agent::new(&settings.node, &format!("{}:{}:{}", boot_id()?, known.dev(), known.ino()));
+        tracing::info!("this host is the HA node {}", settings.node);
+        let node = Node {
+            host: self,
+            local,
+            handle: Handle::attach(&local.client, &local.cluster),
+            name: settings.node,
+            is_stopping,
+            wake,
+            orders: watch::Sender::new(None),
+            report: RefCell::default(),
+            stage: watch::Sender::new(None),
+            completed: watch::Sender::new((None, None)),
+            ports: RefCell::default(),
+        };
+        let stages = stages::follow(self, node.stage.subscribe(), &node.completed);
+        let helpers = async { tokio::join!(node.keep_supervisor(), node.follow_feed(), node.follow_ports(), stages) };
+        tokio::select! {
+            () = node.rounds(agent) => {}
+            _ = helpers => {}
+        }
+        Ok(())
+    }
+}
+
+fn memory_bytes(meminfo: &str, key: &str) -> u64 {
+    let kib = meminfo.lines().find_map(|line| line.strip_prefix(key)?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kib.unwrap_or(0) * 1024
+}
+
+impl Node<'_> {
+    async fn rounds(&self, mut agent: Agent) {
+        let (store, mut snapshot, mut is_failing, mut has_read) =
+            (self.handle.store(), Snapshot::default(), false, false);
+        loop {
+            let begun = now();
+            if self.is_stopping.get() {
+                agent.stop();
+                if begun >= agent.stop_at() || self.is_blocked() {
+                    return;
+                }
+            }
+            if self.host.settings().is_ok_and(|settings| settings.is_none_or(|it| it.node != self.name)) {
+                return;
+            }
+            match self.round(&store, &mut agent, &mut snapshot).await {
+                Ok(()) if agent.is_released() => return,
+                Ok(()) => {
+                    is_failing = false;
+                    let (stage, is_first) = (snapshot.state.cluster.stage, !std::mem::replace(&mut has_read, true));
+                    self.stage.send_if_modified(|known| std::mem::replace(known, stage) != stage || is_first);
+                }
+                Err(error) if !std::mem::replace(&mut is_failing, true) => {
+                    tracing::warn!("could not renew the HA lease: {error}");
+                }
+                Err(_) => {}
+            }
+            sleep(ROUND_GAP).await;
+            let rest = Duration::from_millis((begun + agent.period_ms()).saturating_sub(now()));
+            let _ = tokio::time::timeout(rest, self.wake.notified()).await;
+        }
+    }
+
+    /// True when all that is left cannot be stopped. That is a case for the watchdog.
+    fn is_blocked(&self) -> bool {
+        let is_blocked = |progress: &Progress| matches!(progress, Progress::Blocked(_));
+        self.report.borrow().as_ref().is_some_and(|report| {
+            report.groups.values().any(is_blocked) && report.groups.values().all(|it| it.is_idle() || is_blocked(it))
+        })
+    }
+
+    fn facts(&self) -> Facts {
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let (stage, stage_error) = self.completed.borrow().clone();
+        Facts {
+            time: crate::wall_seconds(),
+            memory_total_bytes: memory_bytes(&meminfo, "MemTotal:"),
+            memory_available_bytes: memory_bytes(&meminfo, "MemAvailable:"),
+            stage,
+            stage_error,
+        }
+    }
+
+    async fn round(&self, store: &Store, agent: &mut Agent, snapshot: &mut Snapshot) -> Result<(), Error> {
+        agent.reported(self.report.borrow().clone());
+        if let Some(renewal) = agent.renewal(now(), self.facts()) {
+            let key = records::lease_key(&self.name);
+            match store.commit(Batch::new().expect(&key, renewal.expected).put(&key, &renewal.lease)).await {
+                Ok(revision) => agent.renewed(renewal, revision, now()),
+                Err(Error::Conflict { .. }) => self.wake.notify_one(),
+                Err(error) => return Err(error),
+            }
+        }
+        records::refresh(store, snapshot).await?;
+        let decision = agent.decide(now(), snapshot);
+        if let Some(mut orders) = decision.orders {
+            orders.policy.ports.clone_from(&self.ports.borrow());
+            self.orders.send_replace(Some(orders));
+        }
+        let Some(change) = decision.change else { return Ok(()) };
+        self.revoke_clients(snapshot, &change).await?;
+        self.wake.notify_one();
+        match records::commit(store, snapshot, &change).await {
+            Ok(()) => change.leases.into_keys().for_each(|node| self.after_fence(node)),
+            Err(Error::Conflict { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// The sessions of a dead host have expired already. This ends those that outlived their agent and hold leases.
+    async fn revoke_clients(&self, snapshot: &Snapshot, change: &Change) -> Result<(), Error> {
+        let members = &snapshot.state.members;
+        // Sessions are known only by their host's name.
+        let is_unique = |name: &&String| members.values().filter(|it| it.host_name == **name).count() == 1;
+        let hosts = change.leases.keys().filter_map(|node| Some(&members.get(node)?.host_name));
+        let hosts: Vec<&String> = hosts.filter(is_unique).collect();
+        if hosts.is_empty() {
+            return Ok(());
+        }
+        let cairn_wire::mds::MdsReply::Stat(stat) = self.handle.call(MdsRequest::Stat).await? else { return Ok(()) };
+        for session in stat.clients.iter().filter(|it| it.leases > 0 && it.purpose != AGENT_PURPOSE) {
+            if hosts.contains(&&session.host_name) {
+                match self.handle.call(MdsRequest::SessionRevoke { client: session.client }).await {
+                    Err(error) if error.is_unavailable() => return Err(error),
+                    _ => tracing::warn!("revoked {} of the fenced host {}", session.client, session.host_name),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn after_fence(&self, node: String) {
+        tracing::warn!("fenced the node {node}");
+        let host = self.host.clone();
+        tokio::task::spawn_local(async move {
+            if let Err(error) = host.run_hook("fenced", &[&node]).await {
+                tracing::warn!("{error}");
+            }
+        });
+    }
+
+    async fn follow_feed(&self) {
+        loop {
+            if let Ok(mut changes) = self.handle.subscribe().await {
+                while changes.key_changed(records::STATE).await.is_ok() {
+                    self.wake.notify_one();
+                }
+            }
+            sleep(SECOND).await;
+        }
+    }
+
+    async fn follow_ports(&self) {
+        loop {
+            let Ok((mds, cs)) = cairn_admin::cluster::topology(&self.local.client).await else {
+                sleep(SECOND).await;
+                continue;
+            };
+            let ports = mds.iter().map(|it| it.addr.port()).chain(cs.iter().map(|it| it.addr.port()));
+            self.ports.replace(ports.collect::<std::collections::BTreeSet<u16>>().into_iter().collect());
+            sleep(UPKEEP_PERIOD).await;
+        }
+    }
+
+    async fn keep_supervisor(&self) {
+        loop {
+            let error = self.link().await.err().map(|error| format!(": {error}")).unwrap_or_default();
+            self.report.replace(None);
+            tracing::error!("the HA supervisor has ended, and is started again{error}");
+            sleep(SECOND).await;
+        }
+    }
+
+    /// Runs one supervisor. When this future is dropped, the supervisor sees its input end and stops everything.
+    async fn link(&self) -> io::Result<()> {
+        let mut child = self.host.supervisor().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let (mut input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let mut orders = self.orders.subscribe();
+        let send = async {
+            loop {
+                let line = orders.borrow_and_update().as_ref().map(serde_json::to_string).transpose()?;
+                if let Some(line) = line {
+                    input.write_all(format!("{line}\n").as_bytes()).await?;
+                }
+                if orders.changed().await.is_err() {
+                    return Ok::<(), io::Error>(());
+                }
+            }
+        };
+        let receive = async {
+            let mut lines = BufReader::new(output).lines();
+            while let Some(line) = lines.next_line().await? {
+                self.report.replace(Some(serde_json::from_str(&line)?));
+                self.wake.notify_one();
+            }
+            Ok::<(), io::Error>(())
+        };
+        tokio::select! {
+            outcome = send => outcome,
+            outcome = receive => outcome,
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! libvirt domains, through `virsh`. A domain is defined on each host; the cluster holds only its name.
+
+use super::process::{self, Runner};
+use super::{Host, Settings};
+use crate::cores::supervisor::Action;
+use std::time::Duration;
+
+const LOOK_PERIOD_MS: u64 = 500;
+const QUERY_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// Accepts only URIs of remote QEMU hosts without parameters, because a parameter can name a program to run.
+///
+/// # Errors
+/// The reason.
+pub fn check_migration_uri(uri: &str) -> Result<(), String> {
+    let rest = ["qemu+ssh://", "qemu+tls://", "qemu+tcp://"].iter().find_map(|scheme| uri.strip_prefix(scheme));
+    let is_plain = |rest: &str| {
+        rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
+            && !rest.contains("@-")
+            && rest.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@/[]".contains(c))
+    };
+    if rest.is_some_and(is_plain) && uri.len() <= 255 {
+        return Ok(());
+    }
+    Err(format!("{uri:?} is not a migration URI: use qemu+ssh, qemu+tls or qemu+tcp, as in qemu+ssh://HOST/system"))
+}
+
+pub struct Domain<'a> {
+    pub runner: &'a Runner,
+    pub settings: &'a Settings,
+    pub name: &'a str,
+}
+
+impl Domain<'_> {
+    async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
+        let uri = self.settings.libvirt_uri.as_ref().ok_or("this host did not join with --libvirt")?;
+        let mut virsh = process::command("virsh");
+        virsh.args(["--quiet", "--connect", uri, command, "--domain", self.name]).args(options);
+        Ok(self.runner.output(&mut virsh).await?.trim().to_owned())
+    }
+
+    async fn state(&self) -> Result<String, String> {
+        match self.virsh("domstate", &[]).await {
+            Err(error) if error.contains("failed to get domain") => Ok("undefined".to_owned()),
+            other => other,
+        }
+    }
+
+    async fn is_off(&self) -> Result<bool, String> {
+        Ok(matches!(&self.state().await?[..], "shut off" | "undefined"))
+    }
+
+    async fn destroy(&self) -> Result<(), String> {
+        // This waits for a start that was cancelled but still runs inside libvirt.
+        let destroyed = self.virsh("destroy", &[]).await;
+        if self.is_off().await? { Ok(()) } else { destroyed.and(Err("the domain is still active".to_owned())) }
+    }
+
+    pub async fn run(&self, action: &Action) -> Result<(), String> {
+        match action {
+            Action::Check if self.state().await? == "undefined" => {
+                Err(format!("the domain {} is not defined on this host", self.name))
+            }
+            Action::Check => Ok(()),
+            Action::Start { resume } => match &self.state().await?[..] {
+                "running" => Ok(()),
+                "paused" if *resume => self.virsh("resume", &[]).await.map(drop),
+                "shut off" => self.virsh("start", &[]).await.map(drop),
+                // What an abandoned migration left here has memory that no longer matches its disks.
+                _ => {
+                    self.destroy().await?;
+                    self.virsh("start", &[]).await.map(drop)
+                }
+            },
+            Action::Monitor => match self.state().await.as_deref() {
+                Ok(state @ ("shut off" | "crashed" | "undefined")) => Err(format!("the domain is {state}")),
+                Ok(_) => Ok(()),
+                // Domains outlive a restart of libvirt.
+                Err(error) => {
+                    tracing::warn!("the state of domain {} is unknown: {error}", self.name);
+                    Ok(())
+                }
+            },
+            Action::Stop => {
+                if !self.is_off().await? {
+                    self.virsh("shutdown", &[]).await?;
+                }
+                while !self.is_off().await? {
+                    self.runner.sleep(LOOK_PERIOD_MS).await?;
+                }
+                Ok(())
+            }
+            Action::Kill => self.destroy().await,
+            // It arrives paused, and runs again only when its new node owns it.
+            Action::Migrate { uri, .. } => {
+                check_migration_uri(uri)?;
+                self.virsh("migrate", &["--live", "--suspend", "--auto-converge", "--desturi", uri]).await.map(drop)
+            }
+        }
+    }
+}
+
+/// What libvirt on this host says about a domain.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalDomain {
+    /// It runs here.
+    pub is_running: bool,
+    /// Its memory.
+    pub memory_bytes: u64,
+}
+
+impl Host {
+    /// Looks a domain up, and refuses one that libvirt would start by itself.
+    ///
+    /// # Errors
+    /// The reason.
+    pub async fn local_domain(settings: &Settings, name: &str) -> Result<LocalDomain, String> {
+        let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("dominfo", &[]).await;
+        let info = Runner::within(QUERY_TIME_MAX, ask).await?;
+        let field = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
+        if field("Autostart:") == "enable" {
+            return Err(format!("libvirt starts {name} at boot; run `virsh autostart --disable {name}` on each host"));
+        }
+        let kib: u64 = field("Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
+        Ok(LocalDomain { is_running: field("State:") == "running", memory_bytes: kib.saturating_mul(1024) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_migration_uri_cannot_name_a_program() {
+        for uri in ["qemu+ssh://root@node2/system", "qemu+tls://[fd00::2]:16514/system"] {
+            assert_eq!(super::check_migration_uri(uri), Ok(()));
+        }
+        for uri in ["qemu+ext:///system", "qemu+ssh://a/system?command=x", "qemu+ssh://-o/system", "--help", ""] {
+            assert!(super::check_migration_uri(uri).is_err(), "{uri}");
+        }
+    }
+}

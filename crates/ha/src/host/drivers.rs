@@ -1,0 +1,141 @@
+//! Carries out one action on one resource. Scripts and portals are here; addresses and domains have their own files.
+
+use super::address::Floating;
+use super::domain::Domain;
+use super::process::{self, Runner};
+use super::{Host, Settings};
+use crate::Millis;
+use crate::cores::supervisor::Action;
+use crate::model::{Kind, Protocol, Resource};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::rc::Rc;
+use tokio::process::{Child, Command};
+
+const LISTEN_LOOK_MS: u64 = 100;
+
+/// The gateways of portals, by resource. They are children of the supervisor, and die with it.
+pub type Gateways = Rc<RefCell<BTreeMap<String, Child>>>;
+
+pub struct Job {
+    pub host: Host,
+    pub settings: Settings,
+    pub resource: Resource,
+    pub runner: Runner,
+    /// The watchdog deadline, as it is extended.
+    pub trip_at: Rc<Cell<Millis>>,
+    pub gateways: Gateways,
+}
+
+impl Job {
+    pub fn command(&self, program: PathBuf) -> Command {
+        let mut command = self.host.command(program);
+        command.env("CAIRN_HA_NODE", &self.settings.node).env("CAIRN_HA_RESOURCE", &self.resource.name);
+        command
+    }
+
+    pub fn log(&self, extension: &str) -> PathBuf {
+        self.host.path(&format!("run/{}.{extension}", self.resource.name))
+    }
+
+    pub async fn run(&self, action: &Action) -> Result<(), String> {
+        if *action == Action::Check {
+            self.resource.check()?;
+        }
+        match &self.resource.kind {
+            Kind::Script { script, args } => self.script(script, args, action).await,
+            Kind::Domain { domain } => {
+                Domain { runner: &self.runner, settings: &self.settings, name: domain }.run(action).await
+            }
+            Kind::Address { address, interface } => {
+                self.address(&Floating { job: self, address: *address, interface: interface.as_deref() }, action).await
+            }
+            Kind::Portal { protocol, address, interface, port, args } => {
+                let floating = Floating { job: self, address: *address, interface: interface.as_deref() };
+                let listen = SocketAddr::new(address.ip, port.unwrap_or(protocol.default_port()));
+                self.portal(&floating, (*protocol, listen, &args[..]), action).await
+            }
+        }
+    }
+
+    async fn script(&self, script: &str, args: &[String], action: &Action) -> Result<(), String> {
+        let mut command = self.command(self.host.script(script)?);
+        match action {
+            Action::Check => return Ok(()),
+            Action::Start { .. } => command.arg("start"),
+            Action::Monitor => command.arg("monitor"),
+            Action::Stop => command.arg("stop"),
+            Action::Kill => command.arg("stop").env("CAIRN_HA_FORCE", "1"),
+            Action::Migrate { .. } => return Err("only domains migrate".to_owned()),
+        };
+        self.runner.run(command.args(args), &self.log("out")).await
+    }
+
+    async fn address(&self, floating: &Floating<'_>, action: &Action) -> Result<(), String> {
+        match action {
+            Action::Check => floating.check().await,
+            Action::Start { .. } => {
+                floating.add().await?;
+                floating.publish().await
+            }
+            Action::Monitor => floating.refresh().await,
+            Action::Stop | Action::Kill => {
+                floating.remove().await?;
+                floating.withdraw().await
+            }
+            Action::Migrate { .. } => Err("only domains migrate".to_owned()),
+        }
+    }
+
+    async fn portal(
+        &self,
+        floating: &Floating<'_>,
+        (protocol, listen, args): (Protocol, SocketAddr, &[String]),
+        action: &Action,
+    ) -> Result<(), String> {
+        match action {
+            Action::Start { .. } => {
+                floating.add().await?;
+                let mut command = self.host.cairn();
+                command.args([protocol.name(), "serve", "--listen", &listen.to_string()]).args(args);
+                process::log_to(&mut command, &self.log("out"));
+                self.gateways.borrow_mut().insert(self.resource.name.clone(), process::spawn(&mut command)?);
+                while self.runner.or_cancelled(tokio::net::TcpStream::connect(listen)).await?.is_err() {
+                    self.check_gateway()?;
+                    self.runner.sleep(LISTEN_LOOK_MS).await?;
+                    floating.extend().await?;
+                }
+                floating.publish().await
+            }
+            Action::Monitor => {
+                self.check_gateway()?;
+                floating.refresh().await
+            }
+            Action::Stop | Action::Kill => {
+                // The address goes first, so that clients retry instead of being refused.
+                let removed = floating.remove().await;
+                let gateway = self.gateways.borrow_mut().remove(&self.resource.name);
+                if let Some(mut child) = gateway {
+                    process::signal(&child, if *action == Action::Stop { libc::SIGTERM } else { libc::SIGKILL });
+                    self.runner.wait(&mut child).await?;
+                }
+                removed?;
+                floating.withdraw().await
+            }
+            Action::Check | Action::Migrate { .. } => self.address(floating, action).await,
+        }
+    }
+
+    fn check_gateway(&self) -> Result<(), String> {
+        match self.gateways.borrow_mut().get_mut(&self.resource.name).map(Child::try_wait) {
+            Some(Ok(None)) => Ok(()),
+            Some(Ok(Some(status))) => {
+                Err(format!("the gateway ended with {}", process::failure(status, &self.log("out"))))
+            }
+            Some(Err(error)) => Err(error.to_string()),
+            None => Err("the gateway is not running".to_owned()),
+        }
+    }
+}

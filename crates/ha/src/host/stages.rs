@@ -1,0 +1,53 @@
+//! A node's part in `cluster stop` and `cluster start`: it runs the hook `services` for each stage.
+
+use super::Host;
+use super::process::Runner;
+use crate::model::Stage;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const HOOK_TIME_MAX: Duration = Duration::from_secs(600);
+/// Time for the other nodes to learn of the last stage before the metadata servers stop.
+const LAST_STAGE_DELAY: Duration = Duration::from_secs(5);
+
+/// A completed stage, and why its hook failed.
+pub type Completed = (Option<Stage>, Option<String>);
+
+impl Host {
+    /// Runs a hook if it is installed, and returns whether it is.
+    ///
+    /// # Errors
+    /// Why it was refused or has failed.
+    pub async fn run_hook(&self, name: &str, args: &[&str]) -> Result<bool, String> {
+        let Some(hook) = self.hook(name)? else { return Ok(false) };
+        let (mut command, log) = (self.command(hook), self.path(&format!("run/{name}.log")));
+        let outcome = Runner::within(HOOK_TIME_MAX, async |runner| runner.run(command.args(args), &log).await).await;
+        outcome.map(|()| true).map_err(|error| format!("the hook `{name} {}`: {error}", args.join(" ")))
+    }
+}
+
+/// The stage that an agent finds at its start is only acknowledged, or a host would stop again when it is powered on.
+pub async fn follow(host: &Host, mut stages: watch::Receiver<Option<Stage>>, completed: &watch::Sender<Completed>) {
+    let mut is_first = true;
+    while stages.changed().await.is_ok() {
+        let stage = *stages.borrow_and_update();
+        let action = match stage {
+            Some(Stage::StartClients) => Some("start-clients"),
+            Some(Stage::StopClients) if !is_first => Some("stop-clients"),
+            _ => None,
+        };
+        let error = match action {
+            Some(action) => host.run_hook("services", &[action]).await.err(),
+            None => None,
+        };
+        completed.send_replace((stage, error));
+        if !std::mem::take(&mut is_first) && stage == Some(Stage::StopServers) {
+            tokio::time::sleep(LAST_STAGE_DELAY).await;
+            if *stages.borrow() == stage
+                && let Err(error) = host.run_hook("services", &["stop-servers"]).await
+            {
+                tracing::error!("{error}");
+            }
+        }
+    }
+}

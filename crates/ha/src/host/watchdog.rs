@@ -1,0 +1,120 @@
+//! The watchdog's actions and its device. Each needs the host's consent in its [`Settings`].
+
+use super::process::{self, Runner};
+use super::{Host, Settings, trusted_program};
+use crate::cores::Policy;
+use crate::model::WatchdogAction;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::time::Duration;
+
+/// An action that takes longer gives way to the next one, before another node takes over.
+const FILTER_TIME_MAX: Duration = Duration::from_secs(1);
+const COMMAND_TIME_MAX: Duration = Duration::from_secs(30);
+const TABLE: &str = "cairn_fence";
+const SSH_PORT: u16 = 22;
+
+/// Drops all but SSH, the cluster's own traffic and neighbor discovery, and everything to and from guests.
+fn filter_rules(ports: &[u16]) -> String {
+    let ports: Vec<String> = [SSH_PORT].iter().chain(ports).map(u16::to_string).collect();
+    let ports = ports.join(", ");
+    let chain = |hook: &str, rules: &str| {
+        format!("chain {hook} {{ type filter hook {hook} priority -300; policy drop; {rules} }}\n")
+    };
+    let open = |side: &str| {
+        let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept;";
+        format!("{side} lo accept; tcp sport {{ {ports} }} accept; tcp dport {{ {ports} }} accept; {discovery}")
+    };
+    let (input, output, forward) = (chain("input", &open("iif")), chain("output", &open("oif")), chain("forward", ""));
+    format!("table inet {TABLE} {{\n{input}{output}{forward}}}\ntable bridge {TABLE} {{\n{forward}}}\n")
+}
+
+async fn nft(limit: Duration, script: &str) -> Result<(), String> {
+    Runner::within(limit, async |runner| runner.output(process::command("nft").arg(script)).await.map(drop)).await
+}
+
+async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), String> {
+    let (mut command, log) = (host.command(trusted_program(command)?), host.path("run/watchdog.log"));
+    Runner::within(COMMAND_TIME_MAX, async |runner| runner.run(command.arg(word), &log).await).await
+}
+
+async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, ports: &[u16]) -> Result<(), String> {
+    let sysrq = |key| std::fs::write("/proc/sysrq-trigger", key).map_err(|it| format!("/proc/sysrq-trigger: {it}"));
+    match (action, &settings.watchdog_command) {
+        (WatchdogAction::None, _) => Ok(()),
+        (_, Some(command)) => run_command(host, command, &action.name()).await,
+        _ if !settings.watchdog => Err("this host joined without --watchdog".to_owned()),
+        (WatchdogAction::Netfilter, _) => nft(FILTER_TIME_MAX, &filter_rules(ports)).await,
+        (WatchdogAction::Reboot, _) => sysrq("b"),
+        (WatchdogAction::Crash, _) => sysrq("c"),
+        (WatchdogAction::Halt, _) => sysrq("o"),
+    }
+}
+
+/// Applies the first action that works. Returns true when the host is isolated, and so needs no reset.
+pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
+    for action in &policy.actions {
+        tracing::error!("resources have not stopped in time; the watchdog applies {}", action.name());
+        match apply(host, settings, *action, &policy.ports).await {
+            Ok(()) => return *action == WatchdogAction::Netfilter,
+            Err(error) => tracing::error!("the watchdog action {} failed: {error}", action.name()),
+        }
+    }
+    false
+}
+
+/// Undoes `netfilter`.
+pub async fn recover(host: &Host, settings: &Settings) {
+    let outcome = match &settings.watchdog_command {
+        Some(command) => run_command(host, command, "recover").await,
+        None if settings.watchdog => {
+            let delete = |family| format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n");
+            nft(COMMAND_TIME_MAX, &(delete("inet") + &delete("bridge"))).await
+        }
+        None => Ok(()),
+    };
+    if let Err(error) = outcome {
+        tracing::warn!("could not undo the watchdog's action: {error}");
+    }
+}
+
+/// An open watchdog device. Dropping it leaves it armed.
+pub struct Timer {
+    file: File,
+    seconds: u64,
+}
+
+impl Timer {
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self { file: File::options().write(true).open(path)?, seconds: 0 })
+    }
+
+    #[expect(unsafe_code, reason = "ioctl(2) of the watchdog API")]
+    pub fn feed(&mut self, seconds: u64) -> io::Result<()> {
+        const WDIOC_SETTIMEOUT: libc::Ioctl = libc::_IOWR::<libc::c_int>(b'W' as u32, 6);
+        if self.seconds != seconds {
+            let mut granted = seconds as libc::c_int;
+            // SAFETY: the request reads and writes one int, and the pointer is valid for the call.
+            if unsafe { libc::ioctl(self.file.as_raw_fd(), WDIOC_SETTIMEOUT, &mut granted) } != 0 {
+                return Err(io::Error::last_os_error());
+            }
+            if granted as u64 > seconds {
+                return Err(io::Error::other(format!("its timeout cannot be {seconds} s; raise LOCK_TIMEOUT")));
+            }
+            self.seconds = seconds;
+        }
+        self.keep()
+    }
+
+    /// Restarts the timer with its present timeout.
+    pub fn keep(&mut self) -> io::Result<()> {
+        self.file.write_all(b"1")
+    }
+
+    /// The "magic close" of the watchdog API.
+    pub fn disarm(mut self) -> io::Result<()> {
+        self.file.write_all(b"V")
+    }
+}

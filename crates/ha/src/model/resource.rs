@@ -1,0 +1,261 @@
+//! The definition of a resource, and the checks that make it safe to pass to other programs.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::IpAddr;
+use utoipa::ToSchema;
+
+const NAME_SIZE_MAX: usize = 63;
+const ARGUMENTS_MAX: usize = 32;
+const TIMEOUT_SECONDS_MAX: u64 = 3600;
+
+/// An address with its prefix length, written as `10.0.0.9/24`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Address {
+    /// The address.
+    pub ip: IpAddr,
+    /// The length of its network's prefix.
+    pub prefix: u8,
+}
+
+impl std::str::FromStr for Address {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || {
+            let (ip, prefix) = text.split_once('/')?;
+            let (ip, prefix): (IpAddr, u8) = (ip.parse().ok()?, prefix.parse().ok()?);
+            (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&prefix).then_some(Self { ip, prefix })
+        };
+        let address =
+            parse().ok_or_else(|| format!("{text:?} is not an address with a prefix, such as 10.0.0.9/24"))?;
+        let is_special = match address.ip {
+            IpAddr::V4(ip) => ip.is_broadcast(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+        };
+        if is_special || address.ip.is_unspecified() || address.ip.is_multicast() || address.ip.is_loopback() {
+            return Err(format!(
+                "{} cannot be a floating address; choose a unicast address of your network",
+                address.ip
+            ));
+        }
+        Ok(address)
+    }
+}
+
+impl TryFrom<String> for Address {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Address> for String {
+    fn from(address: Address) -> Self {
+        address.to_string()
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.ip, self.prefix)
+    }
+}
+
+/// The protocol of a portal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = HaProtocol)]
+pub enum Protocol {
+    /// iSCSI.
+    Iscsi,
+    /// NVMe/TCP.
+    Nvme,
+    /// S3.
+    S3,
+}
+
+impl Protocol {
+    /// Its name, which is also the command that serves it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Iscsi => "iscsi",
+            Self::Nvme => "nvme",
+            Self::S3 => "s3",
+        }
+    }
+
+    /// The port of a portal that names none.
+    pub fn default_port(self) -> u16 {
+        match self {
+            Self::Iscsi => 3260,
+            Self::Nvme => 4420,
+            Self::S3 => 9000,
+        }
+    }
+}
+
+/// What a resource is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+#[schema(as = HaKind)]
+pub enum Kind {
+    /// A script that the administrator has installed on each host.
+    Script {
+        /// Its file name in the directory of scripts.
+        script: String,
+        /// Arguments that follow the action.
+        #[serde(default)]
+        args: Vec<String>,
+    },
+    /// A floating address.
+    Address {
+        /// The address with its prefix length.
+        #[schema(value_type = String)]
+        address: Address,
+        /// The default is the first interface with which the host joined.
+        interface: Option<String>,
+    },
+    /// A gateway on a floating address.
+    Portal {
+        /// What it serves.
+        protocol: Protocol,
+        /// The address with its prefix length.
+        #[schema(value_type = String)]
+        address: Address,
+        /// The default is the first interface with which the host joined.
+        interface: Option<String>,
+        /// The default depends on the protocol.
+        port: Option<u16>,
+        /// Further options of the gateway.
+        #[serde(default)]
+        args: Vec<String>,
+    },
+    /// A libvirt domain that is defined on each host.
+    Domain {
+        /// Its name in libvirt.
+        domain: String,
+    },
+}
+
+impl Kind {
+    /// Its floating address, and the interface if it names one.
+    pub fn address(&self) -> Option<(Address, Option<&str>)> {
+        match self {
+            Self::Address { address, interface } | Self::Portal { address, interface, .. } => {
+                Some((*address, interface.as_deref()))
+            }
+            Self::Script { .. } | Self::Domain { .. } => None,
+        }
+    }
+
+    /// The default time limit of one action.
+    pub fn default_timeout_seconds(&self) -> u64 {
+        if matches!(self, Self::Domain { .. }) { 120 } else { 30 }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Script { script, .. } => write!(f, "script {script}"),
+            Self::Address { address, .. } => write!(f, "address {address}"),
+            Self::Portal { protocol, address, port, .. } => {
+                let socket = std::net::SocketAddr::new(address.ip, port.unwrap_or(protocol.default_port()));
+                write!(f, "{} portal {socket}", protocol.name())
+            }
+            Self::Domain { domain } => write!(f, "domain {domain}"),
+        }
+    }
+}
+
+/// Something that an agent starts, monitors and stops.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resource {
+    /// Its name, unique in the cluster.
+    pub name: String,
+    /// What it is.
+    pub kind: Kind,
+    /// The memory that it needs on its node.
+    pub memory_bytes: u64,
+    /// The time limit of one action.
+    pub timeout_seconds: u64,
+}
+
+/// Accepts only names that can be neither an option nor a path.
+///
+/// # Errors
+/// A message that calls the name `what`.
+pub fn check_name(what: &str, name: &str) -> Result<(), String> {
+    let is_valid = name.len() <= NAME_SIZE_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if is_valid {
+        return Ok(());
+    }
+    let shown: String = name.chars().take(2 * NAME_SIZE_MAX).collect();
+    Err(format!(
+        "{shown:?} is not a valid {what} name: use 1 to {NAME_SIZE_MAX} of a-z A-Z 0-9 - _ . and begin with a letter \
+         or digit"
+    ))
+}
+
+/// As [`check_name`], for a network interface.
+///
+/// # Errors
+/// The reason.
+pub fn check_interface(name: &str) -> Result<(), String> {
+    check_name("interface", name)?;
+    if name.len() < libc::IFNAMSIZ { Ok(()) } else { Err(format!("the interface name {name} is too long")) }
+}
+
+impl Resource {
+    /// Checks the definition. Hosts check it again before they act on it.
+    ///
+    /// # Errors
+    /// The reason.
+    pub fn check(&self) -> Result<(), String> {
+        check_name("resource", &self.name)?;
+        if !(1..=TIMEOUT_SECONDS_MAX).contains(&self.timeout_seconds) {
+            return Err(format!("the timeout is from 1 to {TIMEOUT_SECONDS_MAX} seconds"));
+        }
+        if let Some((_, Some(interface))) = self.kind.address() {
+            check_interface(interface)?;
+        }
+        if let Kind::Script { args, .. } | Kind::Portal { args, .. } = &self.kind
+            && (args.len() > ARGUMENTS_MAX || args.iter().any(|arg| arg.contains('\0')))
+        {
+            return Err(format!("a resource has at most {ARGUMENTS_MAX} arguments, without zero bytes"));
+        }
+        match &self.kind {
+            Kind::Script { script, .. } => check_name("script", script),
+            // virsh would take a number for the id of whichever domain has it on that host.
+            Kind::Domain { domain } if domain.parse::<u64>().is_ok() => {
+                Err(format!("{domain} is a number; give the name of the domain"))
+            }
+            Kind::Domain { domain } => check_name("domain", domain),
+            Kind::Portal { port: Some(0), .. } => Err("the port of a portal cannot be 0".to_owned()),
+            Kind::Portal { .. } | Kind::Address { .. } => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_paths_and_special_addresses_are_refused() {
+        for name in ["", "-x", "../x", "a/b", ".", "a b", "a;b", "ä", &"a".repeat(64)] {
+            assert!(check_name("script", name).is_err(), "{name}");
+        }
+        for text in ["10.0.0.9", "10.0.0.9/33", "0.0.0.0/8", "127.0.0.2/8", "224.0.0.1/24", "fe80::1/64", "x/1"] {
+            assert!(text.parse::<Address>().is_err(), "{text}");
+        }
+        for text in ["10.0.0.9/24", "fd00::9/64"] {
+            assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
+        }
+    }
+}

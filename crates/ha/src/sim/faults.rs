@@ -1,0 +1,78 @@
+//! A random run: faults and administrators' commands, then calm, after which everything must run again.
+
+use super::machine::{Guard, Machine};
+use super::world::{GROUPS, NODES, World};
+use crate::model::Stage;
+use crate::operations::{Move, enable_in, move_in};
+
+const CHAOS_SECONDS: u64 = 300;
+const CALM_MS: u64 = 150_000;
+
+fn inject(world: &mut World) {
+    let (time, index) = (world.time, world.rng.below(world.machines.len() as u64) as usize);
+    // Many faults end near the moment of a takeover.
+    let length = if world.rng.chance(1, 2) { world.rng.range(12_000, 19_000) } else { world.rng.below(45_000) };
+    let (until, machine) = (time + length, &mut world.machines[index]);
+    match world.rng.below(16) {
+        0 => machine.crash(until),
+        1 | 2 => machine.cut_until = until,
+        3..=5 => machine.slow_until = until + 15_000,
+        6 => machine.kill_agent(time + length / 8),
+        7 => machine.agent.iter_mut().for_each(|agent| agent.paused_until = until),
+        8 => machine.agent.iter_mut().for_each(|agent| agent.core.stop()),
+        9 => machine.lag_until = until,
+        10 => machine.flaky_until = until,
+        11 if machine.guard != Guard::None => machine.stuck_until = until + 15_000,
+        12 if machine.guard == Guard::Device => machine.kill_supervisor(time + length / 8),
+        13 if machine.guard == Guard::Device => machine.paused_until = until,
+        14 if world.rng.chance(1, 3) => world.outage_until = until,
+        _ => drop(machine.running.pop_first()),
+    }
+}
+
+fn command(world: &mut World) {
+    let (group, node) = (*world.rng.choose(&GROUPS).unwrap(), *world.rng.choose(&NODES).unwrap());
+    let (kind, is_rare) = (world.rng.below(10), world.rng.chance(1, 5));
+    world.administer(|store, change| {
+        let cluster = &mut change.state.cluster;
+        match kind {
+            0..=3 => drop(move_in(store, change, group, &Move { node: Some(node.to_owned()), restart: is_rare })?),
+            4..=6 => drop(enable_in(store, change, group, !is_rare)?),
+            7 => change.state.members.get_mut(node).unwrap().draining = is_rare,
+            8 => cluster.config.lock_timeout = if is_rare { 45 } else { 15 },
+            _ => cluster.stage = is_rare.then_some(Stage::StopResources),
+        }
+        Ok(())
+    });
+}
+
+/// Returns the world at the end, or the first violation.
+pub fn run(seed: u64) -> Result<World, String> {
+    let mut world = World::new(seed);
+    world.store.state.cluster.config.outage_grace = world.rng.below(2) * 30;
+    if world.rng.chance(1, 8) {
+        world.machines.push(Machine::new(NODES[0], "clone".to_owned(), Guard::Device, 1000));
+    }
+    let (fault_period, command_period) = (world.rng.range(3, 12), world.rng.range(1, 12));
+    for _ in 0..CHAOS_SECONDS {
+        if world.rng.chance(1, fault_period) {
+            inject(&mut world);
+        }
+        if world.rng.chance(1, command_period) {
+            command(&mut world);
+        }
+        world.run(1000)?;
+    }
+    world.run(CALM_MS / 2)?;
+    world.administer(|_, change| {
+        change.state.cluster.stage = None;
+        change.state.members.values_mut().for_each(|member| member.draining = false);
+        Ok(())
+    });
+    for group in GROUPS {
+        world.administer(|store, change| enable_in(store, change, group, true));
+    }
+    world.run(CALM_MS / 2)?;
+    world.placement()?;
+    Ok(world)
+}

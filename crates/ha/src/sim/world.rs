@@ -1,0 +1,260 @@
+//! The simulated world: the store, the network to it, the agents' loops, and the checker.
+
+use super::machine::{Guard, Machine, Outside};
+use crate::Millis;
+use crate::cores::Orders;
+use crate::cores::agent::{Agent, Renewal};
+use crate::cores::change::Change;
+use crate::model::{Facts, Kind, Lease, Member, Snapshot};
+use crate::operations::{NewResource, add_to};
+use cairn_stdx::Rng;
+use std::collections::BTreeMap;
+
+pub const STEP_MS: u64 = 100;
+pub const NODES: [&str; 3] = ["a", "b", "c"];
+pub const GROUPS: [&str; 4] = ["db", "vm", "web", "work"];
+
+enum Request {
+    Renew(String, u64, Lease),
+    Read,
+    Commit(Box<Change>),
+}
+
+enum Reply {
+    Renewed(Option<u64>),
+    Read(Box<Snapshot>),
+    Committed,
+}
+
+/// A running agent.
+pub struct Process {
+    pub core: Agent,
+    pub last_orders: Option<Orders>,
+    pub paused_until: Millis,
+    renewal: Option<Renewal>,
+    /// The request that it waits for, and when it gives up.
+    waiting: Option<(u64, Millis)>,
+    next_round: Millis,
+}
+
+pub struct World {
+    pub time: Millis,
+    pub rng: Rng,
+    pub store: Snapshot,
+    pub machines: Vec<Machine>,
+    pub outside: Outside,
+    pub outage_until: Millis,
+    pub events: Vec<(&'static str, String)>,
+    revision: u64,
+    next_request: u64,
+    /// By id: when it reaches the store, and how long the reply takes.
+    requests: BTreeMap<u64, (Millis, u64, Request)>,
+    replies: BTreeMap<u64, (Millis, Reply)>,
+}
+
+pub fn resource(name: &str, group: &str, after: &[&str]) -> NewResource {
+    let kind = match name {
+        "vm" => Kind::Domain { domain: name.to_owned() },
+        _ => Kind::Script { script: name.to_owned(), args: Vec::new() },
+    };
+    NewResource {
+        name: name.to_owned(),
+        kind,
+        group: Some(group.to_owned()),
+        memory_bytes: 0,
+        timeout_seconds: Some(10),
+        after: after.iter().map(|it| (*it).to_owned()).collect(),
+        allowed_nodes: Vec::new(),
+        node: None,
+        stopped: false,
+    }
+}
+
+impl World {
+    /// Three nodes on which four groups run.
+    pub fn new(seed: u64) -> Self {
+        let (mut rng, mut store, mut machines) = (Rng::new(seed), Snapshot::default(), Vec::new());
+        for node in NODES {
+            let member = Member { migration_uri: Some(node.to_owned()), ..Member::default() };
+            store.state.members.insert(node.to_owned(), member);
+            let guard = *rng.choose(&[Guard::None, Guard::Software, Guard::Device]).unwrap();
+            machines.push(Machine::new(node, node.to_owned(), guard, rng.range(990, 1010)));
+        }
+        let mut world = Self {
+            time: 0,
+            rng,
+            store,
+            machines,
+            outside: Outside::default(),
+            outage_until: 0,
+            events: Vec::new(),
+            revision: 0,
+            next_request: 0,
+            requests: BTreeMap::new(),
+            replies: BTreeMap::new(),
+        };
+        world.run(3000).unwrap();
+        let all: [(&str, &str, &[&str]); 5] =
+            [("db", "db", &[]), ("vm", "vm", &[]), ("ip", "web", &["db"]), ("app", "web", &[]), ("work", "work", &[])];
+        for (name, group, after) in all {
+            assert!(world.administer(|store, change| add_to(store, change, &resource(name, group, after))));
+        }
+        world
+    }
+
+    /// Commits an administrator's change. Returns false if it was refused.
+    pub fn administer<T>(&mut self, edit: impl FnOnce(&Snapshot, &mut Change) -> crate::Result<T>) -> bool {
+        let mut change = Change::new(&self.store);
+        let is_accepted = edit(&self.store, &mut change).is_ok();
+        if is_accepted {
+            self.commit(change);
+        }
+        is_accepted
+    }
+
+    fn commit(&mut self, change: Change) {
+        let holds = |(node, revision): (&String, &u64)| self.store.revision(node) == *revision;
+        if change.version != self.store.version || !change.expected.iter().all(holds) {
+            return;
+        }
+        self.revision += 1;
+        (self.store.version, self.store.state) = (self.revision, change.state);
+        for (node, lease) in change.leases {
+            self.store.leases.insert(node, (self.revision, lease.expect("no node leaves")));
+        }
+        self.events.extend(change.events.into_iter().map(|(_, code, text)| (code, text)));
+    }
+
+    fn serve(&mut self, request: Request) -> Reply {
+        match request {
+            Request::Renew(node, expected, _) if self.store.revision(&node) != expected => Reply::Renewed(None),
+            Request::Renew(node, _, lease) => {
+                self.revision += 1;
+                self.store.leases.insert(node, (self.revision, lease));
+                Reply::Renewed(Some(self.revision))
+            }
+            Request::Read => Reply::Read(Box::new(self.store.clone())),
+            Request::Commit(change) => {
+                self.commit(*change);
+                Reply::Committed
+            }
+        }
+    }
+
+    /// A request may take effect after its sender has given up. During a cut it is lost, or arrives afterwards.
+    fn send(&mut self, index: usize, process: &mut Process, request: Request) {
+        let (machine, time) = (&self.machines[index], self.time);
+        let mut delay = || if time < machine.slow_until && self.rng.chance(1, 5) { self.rng.below(16_000) } else { 0 };
+        let (there, back) = (delay(), delay());
+        let open_at = machine.cut_until.max(self.outage_until);
+        self.next_request += 1;
+        let patience = if time < machine.slow_until { 15_000 } else { 2000 };
+        process.waiting = Some((self.next_request, time + patience));
+        if open_at < time + patience || self.rng.chance(1, 4) {
+            self.requests.insert(self.next_request, (open_at.max(time) + there, back, request));
+        }
+    }
+
+    fn step_agent(&mut self, index: usize, process: &mut Process) {
+        let (time, now) = (self.time, self.machines[index].clock(self.time));
+        let Some((id, give_up_at)) = process.waiting else {
+            if time >= process.next_round {
+                process.next_round = time + process.core.period_ms();
+                process.core.reported(self.machines[index].report.clone());
+                process.renewal = process.core.renewal(now, Facts::default());
+                let node = self.machines[index].node.clone();
+                let renew = process.renewal.clone().map(|it| Request::Renew(node, it.expected, it.lease));
+                self.send(index, process, renew.unwrap_or(Request::Read));
+            }
+            return;
+        };
+        let has_reply = self.replies.get(&id).is_some_and(|(at, _)| time >= *at);
+        if has_reply || time >= give_up_at {
+            process.waiting = None;
+        }
+        match if has_reply { self.replies.remove(&id).map(|(_, reply)| reply) } else { None } {
+            Some(Reply::Renewed(revision)) => {
+                if let Some((renewal, revision)) = process.renewal.take().zip(revision) {
+                    process.core.renewed(renewal, revision, now);
+                }
+                self.send(index, process, Request::Read);
+            }
+            Some(Reply::Read(snapshot)) => {
+                let decision = process.core.decide(now, &snapshot);
+                if decision.orders.is_some() {
+                    process.last_orders.clone_from(&decision.orders);
+                    self.machines[index].orders = decision.orders;
+                }
+                if let Some(change) = decision.change {
+                    process.next_round = time;
+                    self.send(index, process, Request::Commit(Box::new(change)));
+                }
+            }
+            Some(Reply::Committed) | None => {}
+        }
+    }
+
+    fn step(&mut self) {
+        self.time += STEP_MS;
+        let time = self.time;
+        let arrived: Vec<_> = self.requests.extract_if(.., |_, (at, ..)| time >= *at).collect();
+        for (id, (_, back, request)) in arrived {
+            let reply = self.serve(request);
+            self.replies.insert(id, (time + back, reply));
+        }
+        self.replies.retain(|_, (at, _)| time < *at + 60_000);
+        for index in 0..self.machines.len() {
+            let machine = &mut self.machines[index];
+            if time < machine.down_until {
+                continue;
+            }
+            let start = || Process {
+                core: Agent::new(&machine.node, &machine.instance),
+                last_orders: None,
+                paused_until: 0,
+                renewal: None,
+                waiting: None,
+                next_round: 0,
+            };
+            if let Some(mut process) = machine.agent.take().or_else(|| (time >= machine.no_agent_until).then(start)) {
+                if time >= process.paused_until {
+                    self.step_agent(index, &mut process);
+                }
+                match process.core.is_released() {
+                    true => self.machines[index].kill_agent(time + self.rng.below(4000)),
+                    false => self.machines[index].agent = Some(process),
+                }
+            }
+            self.machines[index].step(time, &mut self.rng, &mut self.outside);
+        }
+    }
+
+    /// The nodes on which a resource runs and can be reached.
+    pub fn hosts_of(&self, resource: &str) -> Vec<&str> {
+        let active = self.machines.iter().filter(|it| !it.is_isolated && it.running.contains(resource));
+        active.map(|machine| &machine.node[..]).collect()
+    }
+
+    /// Never two owners, and no domain resumes with memory that is older than its disks.
+    pub fn check(&self) -> Result<(), String> {
+        let twice = self.outside.starts.keys().map(|it| (it, self.hosts_of(it))).find(|(_, hosts)| hosts.len() > 1);
+        let violation = twice.map(|(resource, hosts)| format!("two owners: {resource} runs on {hosts:?}"));
+        violation.or(self.outside.violation.clone()).map_or(Ok(()), |why| Err(format!("{why} at {} ms", self.time)))
+    }
+
+    pub fn run(&mut self, millis: u64) -> Result<(), String> {
+        (0..millis / STEP_MS).try_for_each(|_| {
+            self.step();
+            self.check()
+        })
+    }
+
+    /// Where each group runs, if all its resources run on its owner.
+    pub fn placement(&self) -> Result<Vec<String>, String> {
+        let place = |(name, group): (&String, &crate::model::Group)| {
+            let is_there = |node: &&String| group.resources.iter().all(|it| self.hosts_of(&it.name) == [node.as_str()]);
+            group.owner.as_ref().filter(is_there).cloned().ok_or_else(|| format!("{name} does not run: {group:?}"))
+        };
+        self.store.state.groups.iter().map(place).collect()
+    }
+}

@@ -1,0 +1,220 @@
+//! The state of high availability as the command line, `top`, the alerts and the API show it.
+
+use crate::model::{Group, Kind, LeaseState, Member, Phase, Snapshot, Stage};
+use cairn_service::{Error, Store};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Nodes, groups and settings.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+#[schema(as = HaStatus)]
+pub struct Status {
+    /// The nodes, by name.
+    pub nodes: Vec<NodeStatus>,
+    /// The groups, by name. A resource that was added without a group has one of its own name.
+    pub groups: Vec<GroupStatus>,
+    /// The settings.
+    pub config: BTreeMap<String, String>,
+    /// Set from `cluster stop` until `cluster start` has ended.
+    pub stage: Option<Stage>,
+    /// For each host in maintenance, until when rebuilds are held back, in seconds since 1970.
+    pub maintenance: BTreeMap<String, u64>,
+}
+
+/// A node.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = HaNode)]
+pub struct NodeStatus {
+    /// Its name.
+    pub name: String,
+    /// `up`, `draining`, `drained`, `stopped`, `unreachable` or `fenced`.
+    pub state: &'static str,
+    /// It is in maintenance, whatever its state.
+    pub draining: bool,
+    /// It is kept empty for the mode `spare`.
+    pub spare: bool,
+    /// `device`, `software`, `command` or `none`.
+    pub watchdog: String,
+    /// The interfaces on which it takes addresses.
+    pub interfaces: Vec<String>,
+    /// It takes domains.
+    pub libvirt: bool,
+    /// Its available memory, while its agent runs.
+    pub memory_available_bytes: Option<u64>,
+    /// The number of groups that it owns.
+    pub group_count: usize,
+}
+
+/// A group.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = HaGroup)]
+pub struct GroupStatus {
+    /// Its name.
+    pub name: String,
+    /// `running`, `starting`, `migrating`, `stopping`, `stopped`, `waiting`, `unplaced`, `failed`, `blocked` or
+    /// `unknown`.
+    pub state: &'static str,
+    /// False after `ha stop`.
+    pub enabled: bool,
+    /// The node that owns it.
+    pub node: Option<String>,
+    /// The node to which it is moving.
+    pub target: Option<String>,
+    /// Its resources, in starting order.
+    pub resources: Vec<ResourceStatus>,
+    /// The groups that must run before it starts.
+    pub after: Vec<String>,
+    /// The nodes that may run it; empty for all.
+    pub allowed_nodes: Vec<String>,
+    /// Why it is not placed, or its last failure.
+    pub error: Option<String>,
+}
+
+/// A resource.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = HaResource)]
+pub struct ResourceStatus {
+    /// Its name.
+    pub name: String,
+    /// What it is.
+    pub kind: Kind,
+    /// The same in words.
+    pub description: String,
+    /// The memory that it needs.
+    pub memory_bytes: u64,
+    /// The time limit of one action.
+    pub timeout_seconds: u64,
+    /// It is deleted once it has stopped.
+    pub removing: bool,
+}
+
+/// Every state of a node.
+pub const NODE_STATES: [&str; 6] = ["up", "draining", "drained", "stopped", "unreachable", "fenced"];
+/// Every state of a group.
+pub const GROUP_STATES: [&str; 10] =
+    ["running", "starting", "migrating", "stopping", "stopped", "waiting", "unplaced", "failed", "blocked", "unknown"];
+
+impl GroupStatus {
+    /// True when it needs an operator.
+    pub fn is_troubled(&self) -> bool {
+        matches!(self.state, "unplaced" | "failed" | "blocked" | "unknown")
+    }
+}
+
+/// A lease stays held until another agent fences it, so without any other agent only its age shows that it is stale.
+fn is_unreachable(snapshot: &Snapshot, node: &str, now: u64) -> bool {
+    snapshot.held(node).is_some_and(|lease| now.saturating_sub(lease.facts.time) > 2 * lease.term_ms / 1000)
+}
+
+fn node(snapshot: &Snapshot, name: &str, member: &Member, now: u64) -> NodeStatus {
+    let group_count = snapshot.state.owned_by(name).count();
+    let state = match snapshot.leases.get(name).map(|(_, lease)| lease.state) {
+        None | Some(LeaseState::Released) => "stopped",
+        Some(LeaseState::Fenced) => "fenced",
+        _ if is_unreachable(snapshot, name, now) => "unreachable",
+        _ if member.draining && group_count > 0 => "draining",
+        _ if member.draining => "drained",
+        _ => "up",
+    };
+    NodeStatus {
+        name: name.to_owned(),
+        state,
+        draining: member.draining,
+        spare: member.spare,
+        watchdog: member.watchdog.clone(),
+        interfaces: member.interfaces.clone(),
+        libvirt: member.migration_uri.is_some(),
+        memory_available_bytes: snapshot.held(name).map(|lease| lease.facts.memory_available_bytes),
+        group_count,
+    }
+}
+
+fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatus {
+    let owner = group.owner.as_deref();
+    let is_wanted = group.enabled && snapshot.state.cluster.stage.is_none();
+    let has_agents = snapshot.leases.keys().any(|it| snapshot.held(it).is_some() && !is_unreachable(snapshot, it, now));
+    let phase = if owner.is_some_and(|it| snapshot.held(it).is_some()) { group.phase } else { Phase::Stopped };
+    let state = match phase {
+        _ if owner.is_some_and(|node| is_unreachable(snapshot, node, now)) => "unknown",
+        Phase::Running => "running",
+        Phase::Starting => "starting",
+        Phase::Migrating => "migrating",
+        Phase::Stopping => "stopping",
+        Phase::Blocked => "blocked",
+        Phase::Stopped if group.failed => "failed",
+        Phase::Stopped if !is_wanted => "stopped",
+        Phase::Stopped if group.unplaced.is_some() || !has_agents => "unplaced",
+        Phase::Stopped => "waiting",
+    };
+    let no_agent = (state == "unplaced" && !has_agents).then(|| "no node has a running agent".to_owned());
+    let resource = |it: &crate::model::Resource| ResourceStatus {
+        name: it.name.clone(),
+        kind: it.kind.clone(),
+        description: it.kind.to_string(),
+        memory_bytes: it.memory_bytes,
+        timeout_seconds: it.timeout_seconds,
+        removing: group.removed.contains(&it.name),
+    };
+    GroupStatus {
+        name: name.to_owned(),
+        state,
+        enabled: group.enabled,
+        node: group.owner.clone(),
+        target: group.target.clone(),
+        resources: group.resources.iter().map(resource).collect(),
+        after: group.after.clone(),
+        allowed_nodes: group.nodes.clone(),
+        error: no_agent.or(group.unplaced.clone()).or(group.error.clone()),
+    }
+}
+
+impl Status {
+    /// Reads it from the cluster.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn read(store: &Store) -> Result<Self, Error> {
+        let (snapshot, now) = (crate::records::load(store).await?, crate::wall_seconds());
+        let state = &snapshot.state;
+        let holds = state.cluster.hold.iter().flat_map(|hold| hold.until.clone());
+        Ok(Self {
+            nodes: state.members.iter().map(|(name, member)| node(&snapshot, name, member, now)).collect(),
+            groups: state.groups.iter().map(|(name, it)| group(&snapshot, name, it, now)).collect(),
+            config: state.cluster.config.pairs(),
+            stage: state.cluster.stage,
+            maintenance: holds.filter(|(host, _)| !host.is_empty()).collect(),
+        })
+    }
+
+    /// For monitors: one request where high availability was never used, and no error before the upgrade.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn read_if_used(store: &Store) -> Result<Self, Error> {
+        match store.get::<crate::model::Cluster>(crate::records::CLUSTER).await {
+            Ok(Some(_)) => Self::read(store).await,
+            Ok(None) | Err(Error::Cluster(cairn_export::Error::NeedsUpgrade)) => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The group of this name, or the one with a resource of this name.
+    pub fn group(&self, name: &str) -> Option<&GroupStatus> {
+        self.groups.iter().find(|group| group.name == name || group.resources.iter().any(|it| it.name == name))
+    }
+}
+
+/// The node `node1` with the script `web`, in these states, for the tests of other crates.
+#[doc(hidden)]
+pub fn example(node_state: &'static str, state: &'static str) -> Status {
+    let kind = Kind::Script { script: "web".to_owned(), args: Vec::new() };
+    let resources = vec![crate::model::Resource { name: "web".to_owned(), kind, memory_bytes: 0, timeout_seconds: 30 }];
+    let (snapshot, web) =
+        (Snapshot::default(), Group { resources, owner: Some("node1".to_owned()), ..Group::default() });
+    Status {
+        nodes: vec![NodeStatus { state: node_state, ..node(&snapshot, "node1", &Member::default(), 0) }],
+        groups: vec![GroupStatus { state, ..group(&snapshot, "web", &web, 0) }],
+        ..Status::default()
+    }
+}
