@@ -45,7 +45,12 @@ pub struct ServerEvent {
 impl Api {
     /// The instance that quickstart has started, with its admin token.
     pub fn of(cluster: &Cluster) -> Self {
-        let read = |name| std::fs::read_to_string(cluster.dir().join(name)).expect("read a file of quickstart");
+        Self::of_dir(cluster.dir())
+    }
+
+    /// The same for the directory of a quickstart.
+    pub fn of_dir(dir: &std::path::Path) -> Self {
+        let read = |name| std::fs::read_to_string(dir.join(name)).expect("read a file of quickstart");
         let state: Value = read("quickstart.json").parse().expect("quickstart.json is JSON");
         let url = format!("http://127.0.0.1:{}", state["api_port"]);
         Self { url, headers: Vec::new() }.with_token(read("etc/api-token").trim())

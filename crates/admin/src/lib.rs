@@ -11,11 +11,13 @@ pub mod config;
 mod error;
 pub mod events;
 pub mod jobs;
+pub mod locks;
 pub mod placement;
 pub mod servers;
 pub mod settings;
 pub mod snapshots;
 pub mod templates;
+pub mod transfer;
 pub mod usage;
 pub mod volumes;
 

@@ -65,7 +65,7 @@ impl Volume {
     pub fn new(cluster: ClusterId, info: &VolumeInfo, details: VolumeDetails) -> Self {
         Self {
             id: info.volume.0,
-            global_id: GlobalId { cluster, id: info.volume.0 }.to_string(),
+            global_id: crate::locks::global_id(GlobalId { cluster, id: info.volume.0 }, &details.tags),
             name: info.name.clone(),
             size: info.size,
             chunk_size: info.chunk_size,

@@ -52,6 +52,7 @@ pub fn view() -> View {
         recovery_hold: false,
         shortfalls: Vec::new(),
         failing_channels: Vec::new(),
+        protection: Default::default(),
         figures: None,
     }
 }

@@ -36,6 +36,7 @@ pub struct Observer {
     last_event: Option<u64>,
     has_current_jobs: bool,
     has_current_groups: bool,
+    protection: Option<crate::Protection>,
     groups: Vec<Group>,
     next_scan: Option<Instant>,
     /// Checks the placement of the first page of volumes only.
@@ -53,6 +54,7 @@ impl Observer {
         let any = |test: fn(&Change) -> bool| changes.missed || changes.changes.iter().any(|(_, change)| test(change));
         self.has_current_jobs &= !any(|change| matches!(change, Change::Job(_)));
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
+        self.protection.take_if(|_| crate::Protection::is_touched(changes));
         any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
     }
 
@@ -68,7 +70,11 @@ impl Observer {
         let deliveries = or_empty(records::by_name::<Delivery>(&handle.store(), DELIVERY).await)?;
         let failing = deliveries.into_iter().filter(|(_, delivery)| delivery.failures > 0);
         let failing_channels = failing.filter_map(|(name, it)| Some(FailingChannel { name, error: it.last_error? }));
-        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), figures, ..view }))
+        let protection = match &self.protection {
+            Some(known) => known.clone(),
+            None => self.protection.insert(or_empty(crate::Protection::read(&handle.store()).await)?).clone(),
+        };
+        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), protection, figures, ..view }))
     }
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
@@ -106,6 +112,7 @@ impl Observer {
             level,
             leader_level,
             failing_channels: Vec::new(),
+            protection: Default::default(),
             figures: None,
         })
     }

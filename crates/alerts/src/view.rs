@@ -25,6 +25,8 @@ pub struct View {
     pub shortfalls: Vec<Shortfall>,
     /// Channels whose last delivery failed.
     pub failing_channels: Vec<FailingChannel>,
+    /// Policies, peers and replications.
+    pub protection: crate::Protection,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -43,6 +43,10 @@ pub struct Cli {
     /// Output format.
     #[arg(short = 'o', long, global = true, value_enum, default_value = "text")]
     pub output: Output,
+    /// Finds the volume of a volume, snapshot or `nbd serve` command in any member of the multi-cluster. Write it
+    /// before the command.
+    #[arg(short = 'M', long)]
+    pub multi_cluster: bool,
     /// The command.
     #[command(subcommand)]
     pub verb: Verb,
@@ -106,6 +110,12 @@ pub enum Verb {
     /// Manages templates: named sets of volume settings.
     #[command(subcommand)]
     Template(verbs::template::TemplateVerb),
+    /// Manages snapshot policies: schedules and retention.
+    #[command(subcommand)]
+    Policy(verbs::policy::PolicyCommand),
+    /// Commands for peers, replication and exports to other clusters.
+    #[command(flatten)]
+    Clusters(verbs::clusters::ClustersCommand),
     /// Shows, awaits and cancels long operations.
     #[command(subcommand)]
     Job(verbs::job::JobVerb),
@@ -176,6 +186,11 @@ fn run() -> i32 {
 
 fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
     let context = context::Context::new(cli);
+    if cli.multi_cluster
+        && let Some(code) = verbs::clusters::multi::route(&context, &cli.verb)?
+    {
+        return Ok(code);
+    }
     match &cli.verb {
         Verb::Quickstart(args) => return quickstart::run(args),
         Verb::MakeMds(args) => verbs::mds::make(&context, args)?,
@@ -202,6 +217,8 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Volume(verb) => verbs::volume::run(&context, verb)?,
         Verb::Snapshot(verb) => verbs::snapshot::run(&context, verb)?,
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
+        Verb::Policy(command) => verbs::policy::run(&context, command)?,
+        Verb::Clusters(command) => return verbs::clusters::run(&context, command),
         Verb::Job(verb) => verbs::job::run(&context, verb)?,
         Verb::Agent => verbs::job::agent(&context)?,
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,

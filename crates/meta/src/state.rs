@@ -374,7 +374,9 @@ impl<K: Kv> Meta<K> {
             ListXattr { inode } => self.list_xattr(*inode),
             StatFs => Ok(self.stat_fs()),
             AttributesGet { inode } => self.attributes_get(*inode),
-            VolumeGet { name } => self.volume_get(name).or_else(|error| self.volume_by_global_id(name).ok_or(error)),
+            VolumeGet { name } => self
+                .volume_get(name)
+                .or_else(|error| self.volume_by_global_id(name).or_else(|| self.volume_by_alias(name)).ok_or(error)),
             Layer(request) => self.layer_query(request),
             Catalog(request) => self.catalog_query(request),
             Job(request) => self.job_query(request),

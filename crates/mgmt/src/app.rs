@@ -130,6 +130,7 @@ pub async fn serve(
     tasks.spawn(server::run(app.clone(), routes::router(&app), listener, tls));
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
+    tasks.spawn(routes::policies::run(app.clone()));
     tasks.spawn(iscsi::run(app.clone()));
     tasks.spawn(nvme::run(app.clone()));
     let outcome = tokio::select! {

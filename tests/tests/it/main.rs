@@ -7,6 +7,7 @@ mod alerts;
 mod api;
 mod by_hand;
 mod chaos;
+mod clusters;
 mod compat;
 mod console;
 mod crash;

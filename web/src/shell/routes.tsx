@@ -15,6 +15,9 @@ import { DiskPage, HostPage } from "../pages/hosts/details";
 import { Hosts } from "../pages/hosts/Hosts";
 import { Jobs } from "../pages/Jobs";
 import { Overview } from "../pages/Overview";
+import { Peers } from "../pages/protection/Peers";
+import { Policies } from "../pages/protection/Policies";
+import { Replication } from "../pages/protection/Replication";
 import { Settings } from "../pages/Settings";
 import { Templates } from "../pages/volumes/Templates";
 import { VolumePage } from "../pages/volumes/VolumePage";
@@ -38,6 +41,7 @@ export const SECTIONS: Section[][] = [
     { href: "/hosts", title: "Hosts and disks", key: "h", also: ["/disks"] },
     { href: "/volumes", title: "Volumes", key: "v", also: ["/templates"], audience: "anyone" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
+    { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers"] },
     { href: "/clients", title: "Clients", key: "c" },
   ],
   [
@@ -79,6 +83,9 @@ export function Routes() {
       <Route path="/exports/iscsi/:name">{() => <TargetPage name={lastSegment()} />}</Route>
       <Route path="/exports/nvme" component={Nvme} />
       <Route path="/exports/nvme/:name">{() => <SubsystemPage name={lastSegment()} />}</Route>
+      <Route path="/policies" component={Policies} />
+      <Route path="/replication" component={Replication} />
+      <Route path="/peers" component={Peers} />
       <Route path="/clients" component={Clients} />
       <Route path="/clients/:id">{({ id }) => <ClientPage id={id} />}</Route>
       <Route path="/alerts" component={Alerts} />

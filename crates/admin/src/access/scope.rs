@@ -55,6 +55,9 @@ impl Scope {
     /// Refuses a change that would take a volume out of the scope.
     pub fn check(&self, change: &VolumeChange) -> Result<()> {
         match &self.0 {
+            Some(_) if change.tags.iter().any(|(key, _)| key == crate::locks::GLOBAL_ID_TAG) => {
+                Err(Error::Forbidden("a token that is limited to a tag cannot change a global id".to_owned()))
+            }
             Some((key, value))
                 if change.tags.iter().any(|(other, new)| other == key && new.as_ref() != Some(value)) =>
             {

@@ -15,6 +15,7 @@ type Entry = (&'static str, Severity, &'static str, &'static str, &'static [Comm
 const NOW: &str = "See whether this applies now, and what helps";
 const CLUSTER: Command = ("cairn explain", "See what needs attention now");
 const CONFIG: Command = ("cairn get-config", "Show all parameters");
+const REPLICATIONS: Command = ("cairn replication list", "List the replications");
 const SERVICES: Command = ("cairn list-services", "List the servers");
 const SNAPSHOTS: Command = ("cairn snapshot list", "List the snapshots");
 const STAT: Command = ("cairn stat", "Show the current state");
@@ -167,6 +168,20 @@ static EVENTS: &[Entry] = &[
         "It can be the base of the next incremental stream.", &[SNAPSHOTS]),
     ("MDS-6010", Critical, "A job failed for the fifth time.",
         "It is not retried automatically. No data is lost.", &[("cairn explain job-failed", NOW)]),
+    ("BRG-1001", Ok, "Another cluster became a peer.",
+        "It can send replicas here, and use what is exported to it.", &[("cairn peer list", "List the peers")]),
+    ("BRG-1002", Ok, "A peer was removed, by this cluster or by itself.",
+        "Its exports and replications have ended. Replicas stay.", &[("cairn peer list", "List the peers")]),
+    ("BRG-1003", Ok, "A command was run through the bridge. The event names the cluster that sent it.",
+        "It had the rights of a local administrator.", &[("cairn peer list", "See which peers are members")]),
+    ("BRG-2001", Ok, "Volumes became writable here through a planned failover, a failback or a move.",
+        "Nothing was lost, and the other cluster has locked its side.", &[REPLICATIONS]),
+    ("BRG-2002", Warning, "An operator promoted replicas without their primaries.",
+        "They lack what was written after the recovery point. The primaries may still be writable.", &[REPLICATIONS]),
+    ("BRG-2003", Ok, "A failback made the original volumes replicas of those that took over.",
+        "What only they had is in a snapshot whose name begins with `diverged-`.", &[REPLICATIONS, SNAPSHOTS]),
+    ("BRG-3001", Ok, "The move of a volume to another cluster has ended, or was cancelled.",
+        "The volume is writable in one cluster.", &[("cairn volume moves", "List the moves")]),
     ("API-1001", Ok, "A user made a change through the REST API or the command line.",
         "This audit record names the user and the request.", &[]),
     ("API-1002", Warning, "A change through the REST API failed in a way that leaves its outcome unknown.",

@@ -2,6 +2,7 @@
 
 mod data;
 mod performance;
+mod protection;
 mod servers;
 mod upkeep;
 
@@ -11,6 +12,7 @@ use cairn_wire::mds::CsInfo;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+pub use protection::Protection;
 pub(crate) use upkeep::{failed_job, is_same_work};
 
 /// The rule that no [`View`] can show, because there is none without the metadata servers.
@@ -213,6 +215,14 @@ pub static RULES: &[Rule] = &[
         "A metadata server responds, but is stale or resynchronizing."),
     rule("disk-slow", &[Warning], 5 * MINUTE, Check::Figures(performance::slow_disks),
         "Reads or writes of a chunk server take more than 200 milliseconds on average."),
+    rule("replication-late", &[Warning], 5, Check::State(protection::late),
+        "The newest recovery point of a volume is older than twice its interval and 10 seconds."),
+    rule("replication-diverged", &[Warning], 5, Check::State(protection::diverged),
+        "A volume is writable in two clusters after a forced failover."),
+    rule("peer-unreachable", &[Warning], MINUTE, Check::State(protection::peers),
+        "The bridge cannot reach a peer."),
+    rule("policy-failing", &[Warning], 5 * MINUTE, Check::State(protection::policies),
+        "The last run of a snapshot policy failed for a volume."),
     rule("drain-stalled", &[Warning], 5 * MINUTE, Check::State(upkeep::drain),
         "A chunk server is being removed, but no replica is being copied."),
     rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),

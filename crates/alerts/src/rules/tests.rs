@@ -16,6 +16,10 @@ fn job(view: &mut View, state: JobState) {
     view.jobs.push(JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 });
 }
 
+fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
+    view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
+}
+
 fn figures(view: &mut View) -> &mut Figures {
     let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
     view.figures.insert(Figures { disks, ..Figures::default() })
@@ -35,6 +39,11 @@ const CASES: &[Case] = &[
     (|v| v.stat.chunks.offline = 1, "chunks-offline SUPER-CRITICAL"),
     (|v| v.stat.chunks.blocked = 1, "writes-blocked SUPER-CRITICAL"),
     (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),
+    (|v| replication(v, "ok", Some(u64::MAX)), ""),
+    (|v| replication(v, "ok", Some(1)), "replication-late WARNING"),
+    (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
+    (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
+    (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
     (|v| v.stat.damaged = 1, "replicas-damaged WARNING"),
     (|v| event(v, 990, "MDS-3001", "no space"), "allocation-failing CRITICAL"),
     (|v| event(v, 900, "MDS-3001", "no space"), ""),

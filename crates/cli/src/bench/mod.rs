@@ -7,6 +7,7 @@
 
 mod awake;
 pub mod baseline;
+mod bridge;
 pub mod cpu;
 mod growth;
 pub mod load;
@@ -70,7 +71,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management` or `targets` (always in a temporary one).
+    /// `management`, `targets` or `bridge` (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -139,7 +140,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
             "targets" => targets::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management or targets"))),
+            "bridge" => bridge::run(cluster, args),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management, targets or bridge"))),
         };
     }
     let shape = args.shape()?;

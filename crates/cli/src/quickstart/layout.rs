@@ -74,7 +74,7 @@ pub struct ServicePorts {
 }
 
 impl State {
-    fn ports(&self) -> impl Iterator<Item = u16> {
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
         let services = [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port];
         self.mds_ports.iter().chain(&self.cs_ports).copied().chain(services.into_iter().flatten())
     }
@@ -448,7 +448,7 @@ fn part_names() -> impl Iterator<Item = String> {
 ///
 /// They lie below the range from which systems take ports of outgoing connections (from 32768 on): one of those could
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
-fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
+pub fn free_ports(first: Option<u16>) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
     const COUNT: usize = MDS_COUNT + CS_COUNT + 4;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;

@@ -9,6 +9,7 @@
 mod api;
 mod children;
 mod layout;
+mod members;
 mod startup;
 mod targets;
 
@@ -52,6 +53,10 @@ pub struct QuickstartArgs {
     /// Does not start the iSCSI and NVMe/TCP targets, and does not create their volumes.
     #[arg(long)]
     no_targets: bool,
+    /// Starts so many clusters, as members of one multi-cluster. The others are `quickstart2` and so on, in
+    /// directories of those names below --dir, and each takes 16 more ports.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=4))]
+    clusters: u8,
     /// Runs this command against the cluster, then stops the cluster.
     #[arg(last = true)]
     command: Vec<std::ffi::OsString>,
@@ -67,9 +72,11 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
         if fresh { Layout::create(&args.dir, args.cs_size, args.first_port)? } else { Layout::open(&args.dir)? };
     layout.check_ports()?;
     let context = Context::of(&layout.state.cluster, &layout.config_dir());
+    let others = members::layouts(args, &layout)?;
+    let mut members = members::Members::new(&others)?;
     let mut children = Children::new(&layout)?;
-    let outcome = start_and_serve(args, &layout, &context, &mut children, &stop, fresh, begun);
-    let stopped = children.stop_all();
+    let outcome = start_and_serve(args, &layout, &context, (&mut children, &mut members), &stop, fresh, begun);
+    let stopped = children.stop_all().and(members.stop_all());
     let code = outcome?;
     match stopped {
         // The status of a command is what its caller acts on.
@@ -88,24 +95,28 @@ fn start_and_serve(
     args: &QuickstartArgs,
     layout: &Layout,
     context: &Context,
-    children: &mut Children<'_>,
+    (children, members): (&mut Children<'_>, &mut members::Members<'_>),
     stop: &children::StopFlag,
     fresh: bool,
     begun: Instant,
 ) -> Result<i32> {
     let mount = !args.no_mount && can_open_fuse();
     layout.write_environment(&nbd_uri(layout), mount, None, &[])?;
-    let stat = Startup { layout, context, children, stop, fresh }.run()?;
+    let stat = Startup { layout, context, children, stop, fresh, has_demo: true }.run()?;
     let api = api::start(layout, context, children)?;
     // A cluster that is too old for the API is too old for the targets.
     let has_targets = api.is_some() && !args.no_targets;
-    let targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
+    // Before the front ends, which follow moves only in a cluster that has a bridge.
+    let peer = members.start(layout, context, children, stop)?;
+    let mut targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
+    targets.extend(peer);
     let mounted = start_front_ends(layout, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
     children.write_pids()?;
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
         print_welcome(layout, children, mounted, api.as_ref(), health, begun.elapsed());
+        members.print_welcome();
         children.wait_for_stop(stop);
         eprintln!("stopping");
         return Ok(0);

@@ -32,6 +32,8 @@ pub struct Startup<'a, 'b> {
     pub stop: &'a StopFlag,
     /// The cluster is new. One that has served before continues without servers that fail, as long as enough are left.
     pub fresh: bool,
+    /// Only the first cluster of a quickstart has the demo volume.
+    pub has_demo: bool,
 }
 
 impl Startup<'_, '_> {
@@ -47,6 +49,9 @@ impl Startup<'_, '_> {
         for ended in self.children.ended() {
             repair_advice(self.layout, &ended.label, &stat).iter().for_each(|line| eprintln!("{line}"));
             eprintln!("");
+        }
+        if !self.has_demo {
+            return Ok(stat);
         }
         let creation = self.in_background(|context| {
             let (name, options) = (DEMO_VOLUME.to_owned(), VolumeOptions::default());

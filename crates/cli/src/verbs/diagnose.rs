@@ -63,7 +63,7 @@ fn print_json(value: &impl serde::Serialize) -> Result<()> {
 }
 
 /// Prints aligned columns, with control characters escaped.
-fn print_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
+pub(super) fn print_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
     let mut table = comfy_table::Table::new();
     table
         .set_header(header)

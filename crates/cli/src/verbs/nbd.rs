@@ -122,7 +122,7 @@ async fn serve(
     let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, shared, .. } = verb;
     let exports = Exports::new();
     let mut keepers = JoinSet::new();
-    let cluster = cairn_export::attach(client);
+    let cluster = cairn_bridge::attach::attach(client).await?;
     let local = Local { client: client.clone(), cluster: cluster.clone() };
     let gateway = if *shared { Some(shared::start(&local, config, context.own_ip()?).await?) } else { None };
     for name in volumes {

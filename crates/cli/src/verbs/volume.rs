@@ -115,6 +115,10 @@ pub enum VolumeVerb {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Moves a volume to another cluster, with its snapshots and its global id, also while it is in use.
+    Move(super::clusters::moves::MoveArgs),
+    /// Lists the moves out of this cluster.
+    Moves,
 }
 
 /// Runs the command.
@@ -130,6 +134,8 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
         VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
         VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
+        VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
+        VolumeVerb::Moves => return super::clusters::moves::list(context),
         _ => {}
     }
     context.with_cluster(async |client, cluster| {

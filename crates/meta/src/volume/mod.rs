@@ -5,3 +5,4 @@ pub(crate) mod chunks;
 pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
+mod locks;

@@ -156,6 +156,10 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
     } else {
         None
     };
+    let protection = match live.is_some() && !only_volumes {
+        true => timeout(ANSWER_DEADLINE, super::replication::metrics(&app.store)).await.ok().and_then(Result::ok),
+        false => None,
+    };
     let permit = Arc::clone(&app.metrics.scrapes).acquire_owned().await;
     let render = move || {
         let _permit = permit;
@@ -168,7 +172,7 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
             volumes: volumes.iter().map(|volume| &volume.info).collect(),
             only_volumes,
         };
-        page.render()
+        page.render() + &protection.unwrap_or_default()
     };
     let text = tokio::task::spawn_blocking(render).await.map_err(|error| Problem::internal(error.to_string()))?;
     Ok(([(CONTENT_TYPE, prometheus::CONTENT_TYPE)], text))

@@ -8,6 +8,9 @@ pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
 pub(crate) mod nvme;
+mod peers;
+pub(crate) mod policies;
+pub(crate) mod replication;
 mod servers;
 mod session;
 mod snapshots;
@@ -38,6 +41,9 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        policies::routes(),
+        peers::routes(),
+        replication::routes(),
         jobs::routes(),
         events::routes(),
         stream::routes(),

@@ -7,13 +7,16 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt::{self, Write};
 
+/// The value of a sample.
 #[derive(Debug)]
 pub enum Value {
+    /// Of a gauge or a counter.
     Number(f64),
     /// The sum in seconds, and the buckets.
     Histogram(f64, Box<[u64; BUCKETS]>),
 }
 
+/// The samples of one metric.
 #[derive(Debug)]
 pub struct Family {
     name: String,
@@ -30,6 +33,7 @@ impl Family {
         self.samples.push((labels, value));
     }
 
+    /// Adds a number.
     pub fn set(&mut self, labels: Vec<String>, value: f64) {
         self.push(labels, Value::Number(value));
     }
@@ -47,10 +51,12 @@ impl Families {
         self.0.last_mut().expect("just added")
     }
 
+    /// Adds a gauge.
     pub fn gauge(&mut self, name: &str, labels: &[&'static str], help: &str) -> &mut Family {
         self.add(MetricType::Gauge, name, labels, help)
     }
 
+    /// Adds a counter.
     pub fn counter(&mut self, name: &str, labels: &[&'static str], help: &str) -> &mut Family {
         self.add(MetricType::Counter, name, labels, help)
     }

@@ -7,7 +7,8 @@ use cairn_admin::cluster::{health_word, state_word};
 use cairn_metrics::{Counter, Kind, Totals};
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo, MdsLag, VolumeInfo};
-use family::{Families, Value};
+pub use family::Families;
+use family::Value;
 use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;
 

@@ -50,6 +50,18 @@ fn troubled() -> View {
         recovery_hold: true,
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
+        protection: cairn_alerts::Protection {
+            replications: ["late", "diverged"]
+                .map(|state| cairn_bridge::replication::Replication {
+                    volume: "vm 1".into(),
+                    state,
+                    late_ns: Some(0),
+                    ..Default::default()
+                })
+                .to_vec(),
+            unreachable_peers: vec![("b".into(), "why".into())],
+            failing_policies: vec![("gold".into(), "why".into())],
+        },
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
             bound.push(listener.local_addr()?);
             listeners.push(listener);
         }
-        let local = Local { client: client.clone(), cluster: cairn_export::attach(&client) };
+        let local = Local { client: client.clone(), cluster: cairn_bridge::attach::attach(&client).await? };
         let on_ready = || bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
         let stop = async {
             tokio::select! {

@@ -1,0 +1,112 @@
+//! Rules about snapshot policies, peers and replication. Each raises one alert, however many volumes are affected.
+
+use super::Condition;
+use crate::Severity::Warning;
+use crate::finding::count;
+use crate::timeline::SECOND_NS;
+use crate::{Finding, View};
+use cairn_bridge::replication::Replication;
+use cairn_service::{Changes, Store};
+
+const NAMED_MAX: usize = 3;
+
+/// What the rules see of policies, peers and replication.
+#[derive(Clone, Debug, Default)]
+pub struct Protection {
+    /// The replications to and from this cluster.
+    pub replications: Vec<Replication>,
+    /// The name of each peer that the bridge cannot reach, and why.
+    pub unreachable_peers: Vec<(String, String)>,
+    /// The name of each policy whose last run failed, and why.
+    pub failing_policies: Vec<(String, String)>,
+}
+
+impl Protection {
+    pub(crate) fn is_touched(changes: &Changes) -> bool {
+        changes.touches(cairn_bridge::PREFIX) || changes.touches(cairn_policy::PREFIX)
+    }
+
+    pub(crate) async fn read(store: &Store) -> Result<Self, cairn_service::Error> {
+        let (replications, peers) = (cairn_bridge::replication::list(store), cairn_bridge::peers::last_seen(store));
+        let (replications, peers, policies) = tokio::try_join!(replications, peers, cairn_policy::list(store))
+            .map_err(|error| match error {
+                cairn_admin::Error::Service(error) => error,
+                other => cairn_export::Error::Failed(other.to_string()).into(),
+            })?;
+        Ok(Self {
+            replications,
+            unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),
+            failing_policies: policies.into_iter().filter_map(|it| Some((it.policy.name, it.status?.error?))).collect(),
+        })
+    }
+}
+
+fn some_of(all: Vec<String>) -> String {
+    let more = all.len().saturating_sub(NAMED_MAX);
+    let named = all[..all.len() - more].join("; ");
+    if more == 0 { named } else { format!("{named}; and {more} more") }
+}
+
+fn raise(
+    subjects: Vec<String>,
+    noun: &str,
+    predicate: &str,
+    finding: impl FnOnce(String) -> Finding,
+) -> Vec<Condition> {
+    if subjects.is_empty() {
+        return Vec::new();
+    }
+    let summary = format!("{predicate} {}", count(subjects.len() as u64, noun));
+    Condition::of_cluster(summary, finding(some_of(subjects)))
+}
+
+pub(super) fn late(view: &View) -> Vec<Condition> {
+    let now = view.timeline.now_ns;
+    let is_late = |it: &&Replication| it.state != "diverged" && it.late_ns.is_some_and(|late| now >= late);
+    let describe = |it: &Replication| {
+        let point = it.point_ns.map_or("none yet".to_owned(), |time| crate::utc(time / SECOND_NS));
+        let why = it.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+        format!("{} with {}: {point}{why}", it.volume, it.peer)
+    };
+    let late = view.protection.replications.iter().filter(is_late).map(describe).collect();
+    raise(late, "volume", "Replication is late for", |list| {
+        let effect = "A forced failover would lose everything that was written since. Replication resumes by itself.";
+        Finding::new(Warning, format!("The newest recovery point is too old. {list}."), effect)
+            .run("cairn replication list", "Show the age and the last error of each")
+            .run("cairn peer list", "Check the link to the other cluster")
+            .run("systemctl status 'cairn-bridge@*'", "In both clusters, see whether the bridge runs")
+    })
+}
+
+pub(super) fn diverged(view: &View) -> Vec<Condition> {
+    let diverged = view.protection.replications.iter().filter(|it| it.state == "diverged");
+    raise(
+        diverged.map(|it| format!("{} with {}", it.volume, it.peer)).collect(),
+        "volume",
+        "Both clusters can write",
+        |list| {
+            let effect = "The two sides drift apart, and neither protects the other.";
+            Finding::new(Warning, format!("A failover was forced, and the original is still writable: {list}."), effect).run(
+            "cairn replication failback VOLUME --prepare",
+            "In the original cluster, stop the volume's clients and make it a replica. A snapshot keeps its data",
+        )
+        },
+    )
+}
+
+pub(super) fn peers(view: &View) -> Vec<Condition> {
+    let all = view.protection.unreachable_peers.iter().map(|(name, why)| format!("{name}: {why}")).collect();
+    raise(all, "peer", "The bridge cannot reach", |list| {
+        Finding::new(Warning, format!("{list}."), "Replication and moves wait, and attached exports fail.")
+            .run("cairn peer list", "Try the link from this host")
+            .run("systemctl status 'cairn-bridge@*'", "In the other cluster, see whether the bridge runs")
+    })
+}
+
+pub(super) fn policies(view: &View) -> Vec<Condition> {
+    let all = view.protection.failing_policies.iter().map(|(name, why)| format!("{name}: {why}")).collect();
+    raise(all, "policy run", "Snapshots are missing after", |list| {
+        Finding::new(Warning, format!("{list}."), "The policy tries again each minute. Other volumes are not affected.")
+            .run("cairn policy run POLICY", "Run it now, and see every error")
+    })
+}

@@ -1,0 +1,209 @@
+//! Serves an exported volume to the front end of a peer, as any other client of this cluster would open it.
+
+use super::protocol::{Ask, Outcome, Tell};
+use crate::exports::{self, Export};
+use crate::net::link::{Link, PAYLOAD_MAX, Reader, Writer};
+use crate::net::message::Reply;
+use crate::peers::{Peer, peer_key};
+use crate::site::{Site, unavailable};
+use crate::tracked::{self, Role};
+use cairn_admin::{Error, Result, volumes};
+use cairn_env::Buf;
+use cairn_env::block::{BlockDevice, BlockReply};
+use cairn_export::Volume;
+use cairn_service::{Change, Subscription};
+use cairn_types::VolumeId;
+use cairn_wire::mds::layers::ChainOf;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+
+/// Bytes of the operations in progress on one link. A small one counts as `COST_MIN`.
+const WINDOW: usize = 2 * PAYLOAD_MAX;
+const COST_MIN: usize = 128 << 10;
+/// How long a new attachment waits for one that is ending.
+const HANDOVER_WAIT: Duration = Duration::from_secs(2);
+
+type Outbox = mpsc::UnboundedSender<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>;
+
+pub(crate) struct Server {
+    site: Site,
+    /// The opens of one client share their lease, so writers are kept apart here: the number of readers, or none.
+    users: RefCell<BTreeMap<VolumeId, Option<usize>>>,
+    left: Notify,
+}
+
+struct Seat<'a>(&'a Server, VolumeId);
+
+impl Drop for Seat<'_> {
+    fn drop(&mut self) {
+        let mut users = self.0.users.borrow_mut();
+        if let Some(Some(readers @ 2..)) = users.remove(&self.1) {
+            users.insert(self.1, Some(readers - 1));
+        }
+        self.0.left.notify_waiters();
+    }
+}
+
+impl Server {
+    pub(crate) fn new(site: Site) -> Self {
+        Self { site, users: RefCell::default(), left: Notify::new() }
+    }
+
+    async fn seat(&self, volume: VolumeId, read_only: bool) -> Result<Seat<'_>> {
+        let deadline = tokio::time::Instant::now() + HANDOVER_WAIT;
+        loop {
+            let present = self.users.borrow().get(&volume).copied();
+            if present.is_none_or(|readers| readers.is_some() && read_only) {
+                self.users.borrow_mut().insert(volume, read_only.then(|| present.flatten().unwrap_or(0) + 1));
+                return Ok(Seat(self, volume));
+            }
+            let in_use = |_| Error::Refused("the volume is in use".to_owned());
+            tokio::time::timeout_at(deadline, self.left.notified()).await.map_err(in_use)?;
+        }
+    }
+
+    /// The export that allows this attachment.
+    async fn permission(&self, peer: &Peer, global_id: &str, read_only: bool) -> Result<Export> {
+        let store = &self.site.store;
+        let is_peer = store.get::<Peer>(&peer_key(&peer.fingerprint)).await?.is_some();
+        match store.get::<Export>(&exports::key(&peer.fingerprint, global_id)).await?.filter(|_| is_peer) {
+            Some(it) if it.value.read_only && !read_only => Err(Error::Refused("it is exported read-only".to_owned())),
+            Some(it) => Ok(it.value),
+            None => match self.site.find(global_id).await?.map(|it| it.role) {
+                Some(Role::Remote { peer: other, .. }) if other == peer.fingerprint && is_peer => Err(switching()),
+                // The export back is written together with the promotion.
+                _ => match store.get::<Export>(&exports::key(&peer.fingerprint, global_id)).await? {
+                    Some(_) if is_peer => Err(switching()),
+                    _ => Err(Error::Forbidden("it does not export that volume to this cluster".to_owned())),
+                },
+            },
+        }
+    }
+
+    async fn is_switching(&self, export: &Export) -> Result<bool> {
+        let tracked = tracked::get(&self.site.store, VolumeId(export.volume)).await?;
+        Ok(export.layer.is_none() && tracked.is_some_and(|it| it.role == Role::Switching { is_move: true }))
+    }
+
+    /// Fails if the volume is not attached. Otherwise it returns when the attachment, and with it the link, has ended.
+    pub(crate) async fn serve(&self, peer: &Peer, global_id: &str, read_only: bool, link: &mut Link) -> Result<()> {
+        let changes = self.site.handle.subscribe().await?;
+        let export = self.permission(peer, global_id, read_only).await?;
+        let (_seat, volume) = match export.chain_of() {
+            ChainOf::Volume(id) => {
+                let seat = self.seat(id, read_only).await?;
+                let opened = volumes::open(&self.site.local, id, read_only).await;
+                let is_leaving = |it: tracked::Tracked| matches!(it.role, Role::Switching { .. } | Role::Remote { .. });
+                if opened.is_err() && tracked::get(&self.site.store, id).await?.is_some_and(is_leaving) {
+                    return Err(switching());
+                }
+                (Some(seat), opened?)
+            }
+            snapshot => (None, self.site.cluster.open(snapshot, true).await?),
+        };
+        let window = Arc::new(Semaphore::new(WINDOW));
+        let served = async {
+            link.writer.send(&Reply::Attached { size: volume.size() }).await?;
+            let (outbox, queued) = mpsc::unbounded_channel();
+            tokio::select! {
+                biased;
+                ended = self.watch(peer, &export, &volume, changes, &outbox) => ended,
+                ended = read(&mut link.reader, &volume, &window, &outbox) => ended,
+                ended = write(&mut link.writer, queued) => ended,
+            }
+        };
+        let ended: Result<()> = served.await;
+        // The next attachment must not overtake what is still in progress.
+        drop(window.acquire_many(WINDOW as u32).await);
+        let _ = volume.close().await;
+        tracing::info!(
+            "cluster {} has detached {}: {}",
+            peer.name,
+            export.name,
+            ended.err().map(|it| it.to_string()).unwrap_or_default()
+        );
+        Ok(())
+    }
+
+    /// Ends when the export does, or the lease. It passes on a new size and a move.
+    async fn watch(
+        &self,
+        peer: &Peer,
+        export: &Export,
+        volume: &Volume,
+        mut changes: Subscription,
+        out: &Outbox,
+    ) -> Result<()> {
+        let (lost, mut is_lost) = tokio::sync::oneshot::channel();
+        volume.on_lost(move || _ = lost.send(()));
+        let (id, mut size, mut is_closed) = (VolumeId(export.volume), volume.size(), false);
+        let keys = [peer_key(&peer.fingerprint), export.key(), tracked::key(id)];
+        loop {
+            let changed = tokio::select! {
+                biased;
+                lost = &mut is_lost, if !is_closed => match lost {
+                    Ok(()) => return Err(unavailable("the lease of the volume was lost")),
+                    Err(_) => { is_closed = true; continue }
+                },
+                changed = changes.next() => changed?,
+            };
+            if keys.iter().any(|key| changed.touches(key)) && !is_closed {
+                self.permission(peer, &export.global_id, volume.read_only()).await?;
+                if self.is_switching(export).await? {
+                    let _ = out.send((Tell::Recall, Vec::new(), None));
+                }
+            }
+            if export.layer.is_none() && changed.changes.iter().any(|(_, change)| *change == Change::Volume(id)) {
+                let Ok(info) = self.site.info(id).await else { continue };
+                if info.size != size && volume.refresh().await.is_ok() {
+                    size = volume.size();
+                    let _ = out.send((Tell::Resized(size), Vec::new(), None));
+                }
+            }
+        }
+    }
+}
+
+fn switching() -> Error {
+    unavailable("the volume is switching between the clusters")
+}
+
+async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, outbox: &Outbox) -> Result<()> {
+    loop {
+        let ((id, ask), data): ((u64, Ask), Buf) = reader.read((1024, PAYLOAD_MAX)).await?;
+        let cost = match ask {
+            Ask::Read { len, .. } if len as usize > PAYLOAD_MAX => {
+                return Err(Error::Invalid("a read is too long".into()));
+            }
+            Ask::Read { len, .. } => len as usize,
+            Ask::Detach => WINDOW,
+            _ => data.len(),
+        };
+        let permit = Arc::clone(window).acquire_many_owned(cost.max(COST_MIN) as u32).await.ok();
+        let outbox = outbox.clone();
+        let answer = move |result| {
+            let (outcome, payload) = Outcome::of(result);
+            let _ = outbox.send((Tell::Answer(id, outcome), payload, permit));
+        };
+        match ask.into_op(data) {
+            Some(op) => volume.submit(op, Box::new(answer)),
+            None => answer(volume.clone().close().await.map(|()| BlockReply::Done).map_err(Into::into)),
+        }
+    }
+}
+
+async fn write(
+    writer: &mut Writer,
+    mut queued: mpsc::UnboundedReceiver<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>,
+) -> Result<()> {
+    while let Some((tell, payload, _permit)) = queued.recv().await {
+        writer.write(&tell, &payload).await?;
+        if queued.is_empty() {
+            writer.flush().await?;
+        }
+    }
+    Ok(())
+}

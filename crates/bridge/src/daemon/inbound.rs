@@ -1,0 +1,318 @@
+//! What a peer may do here: create replicas and stand-ins of its own volumes, and fill and prune those.
+
+use super::Bridge;
+use crate::net::link::Link;
+use crate::net::message::{Description, Label, Part, Purpose, Reply, VolumeState, parse_id};
+use crate::peers::Peer;
+use crate::replication::{Outgoing, Schedule, outgoing_key};
+use crate::site::{optional, unavailable};
+use crate::tracked::{self, Role, Tracked};
+use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
+use cairn_admin::transfer::{Intake, Piece, progress_key};
+use cairn_admin::{Error, Result, volumes};
+use cairn_env::block::{BlockDevice, BlockOp};
+use cairn_policy::GROUP_TAG;
+use cairn_service::Batch;
+use cairn_types::{GlobalId, VolumeId, format_size};
+use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange, check_name};
+use cairn_wire::mds::layers::{ChainOf, SnapshotLabel};
+
+/// Largest header and payload of a part of a snapshot.
+const PART_LIMITS: (usize, usize) = (256, 1 << 20);
+
+/// The same answer whether the volume exists or not.
+pub(super) fn not_shared() -> Error {
+    Error::Forbidden("it does not share that volume with this cluster in that way".to_owned())
+}
+
+/// Where a described volume goes.
+enum Place {
+    Existing(Box<Tracked>),
+    New(String),
+}
+
+impl Bridge {
+    /// True when this cluster replicates a volume to the peer whenever it has the primary.
+    pub(super) async fn sends(&self, volume: VolumeId, peer: &Peer) -> Result<bool> {
+        Ok(self.site.store.get::<Outgoing>(&outgoing_key(volume, &peer.fingerprint)).await?.is_some())
+    }
+
+    async fn place(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<Place> {
+        let (site, name) = (&self.site, &volume.name);
+        let found = site.find(&volume.global_id).await?;
+        let is_filled = |it: &Tracked| it.source().is_none() || matches!(it.role, Role::Replica { .. });
+        if let Some(template) = volume.template.as_ref().filter(|_| !found.as_ref().is_some_and(is_filled))
+            && !site.cluster.templates().await?.iter().any(|(name, _)| name == template)
+        {
+            return Err(Error::Refused(format!("it has no template `{template}`; create that there first")));
+        }
+        if let Some(tracked) = found {
+            let is_allowed = match (&tracked.role, purpose) {
+                (Role::Replica { peer: from }, Purpose::Replica(_)) => *from == peer.fingerprint,
+                (Role::Remote { peer: from, .. }, Purpose::Export { .. } | Purpose::Move) => *from == peer.fingerprint,
+                // The sender learns that both sides are writable.
+                (Role::Primary | Role::Switching { .. }, Purpose::Replica(_)) => self.sends(tracked.id(), peer).await?,
+                _ => false,
+            };
+            if !is_allowed {
+                return Err(Error::Refused(format!("it has volume {name} in another role, or from another cluster")));
+            }
+            crate::moves::refuse_if_moving(site, &tracked).await?;
+            return Ok(Place::Existing(Box::new(tracked)));
+        }
+        check_name(name)?;
+        // A name wins over a global id, and the names with a dot are the cluster's own.
+        if name.starts_with('.') || (GlobalId::parse(name).is_some() && *name != volume.global_id) {
+            return Err(Error::Refused(format!("the name `{name}` is reserved; rename the volume")));
+        }
+        let Some(other) = optional(site.tracked_by_name(name).await)? else { return Ok(Place::New(name.clone())) };
+        let qualified = format!("{name}.{}", peer.name);
+        if matches!(purpose, Purpose::Replica(_))
+            && check_name(&qualified).is_ok()
+            && optional(site.cluster.volume(&qualified).await)?.is_none()
+        {
+            return Ok(Place::New(qualified));
+        }
+        let other = if peer.is_member { other.global_id } else { "one of its own".to_owned() };
+        let own = &volume.global_id;
+        Err(Error::Exists(format!("`{name}` names different volumes: {other} there and {own} here; rename one")))
+    }
+
+    pub(super) async fn check(&self, peer: &Peer, volume: &Description, purpose: Purpose, size: u64) -> Result<()> {
+        if matches!(self.place(peer, volume, purpose).await?, Place::Existing(it) if it.is_replica_of(&peer.fingerprint))
+        {
+            return Ok(());
+        }
+        let stat = cairn_admin::cluster::stat(&self.site.local.client).await?;
+        let templates = self.site.cluster.templates().await?;
+        let template = templates.iter().find(|(name, _)| Some(name) == volume.template.as_ref());
+        let redundancy = template.and_then(|(_, settings)| settings.redundancy).or(volume.settings.redundancy);
+        let needed = size.saturating_mul(redundancy.map_or(3, |it| it.replicas().into()));
+        if needed > stat.capacity.saturating_sub(stat.used) {
+            return Err(Error::Refused(format!("it lacks the space for {} with redundancy", format_size(needed))));
+        }
+        Ok(())
+    }
+
+    /// Creates or updates this side of a volume.
+    pub(super) async fn prepare(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<VolumeState> {
+        let id = match self.place(peer, volume, purpose).await? {
+            Place::Existing(tracked) if tracked.source().is_none() => return self.state(&tracked).await,
+            Place::Existing(tracked) => tracked.id(),
+            Place::New(name) => self.create(peer, volume, purpose, name).await?,
+        };
+        // A transfer that still has the volume belongs to a connection that its sender has given up.
+        let _claim = self.claims.seize([id]).await;
+        let Place::Existing(old) = self.place(peer, volume, purpose).await? else { return Err(not_shared()) };
+        if old.source().is_none() {
+            return self.state(&old).await;
+        }
+        let mut new = Tracked { handover: None, ..(*old).clone() };
+        match purpose {
+            Purpose::Replica(schedule) => new.schedule = schedule,
+            _ => new.role = role_for(peer, purpose),
+        }
+        if !matches!(purpose, Purpose::Export { .. }) {
+            let Settings { iops_limit, bandwidth_limit, .. } = volume.settings;
+            new.limits = Some(Limits { iops: iops_limit.unwrap_or(0), bandwidth: bandwidth_limit.unwrap_or(0) });
+            new.group = volume.tags.get(GROUP_TAG).cloned();
+            self.follow(&new, volume, old.role != new.role).await?;
+        }
+        let name = tracked::get(&self.site.store, id).await?.map(|stored| stored.name);
+        if new != *old || name.as_ref() != Some(&new.name) {
+            self.site.save_one(Batch::new(), &mut new).await?;
+        }
+        self.state(&new).await
+    }
+
+    /// Gives a volume the tags of its source, and with `place` its placement.
+    async fn follow(&self, tracked: &Tracked, source: &Description, place: bool) -> Result<()> {
+        let (cluster, mut tags) = (&self.site.cluster, source.tags.clone());
+        let old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
+        tags.remove(GLOBAL_ID_TAG);
+        tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));
+        if tags == old && !place {
+            return Ok(());
+        }
+        let mut change = if place { placement(source, Purpose::Move) } else { VolumeChange::default() };
+        change.settings.chunk_size = place.then_some(self.site.info(tracked.id()).await?.chunk_size);
+        change.tags = old.keys().filter(|key| !tags.contains_key(*key)).map(|key| (key.clone(), None)).collect();
+        change.tags.extend(tags.into_iter().map(|(key, value)| (key, Some(value))));
+        volumes::set(cluster, tracked.id(), change).await
+    }
+
+    /// The volume gets its name only when it is locked.
+    async fn create(&self, peer: &Peer, volume: &Description, purpose: Purpose, name: String) -> Result<VolumeId> {
+        let (site, temporary) = (&self.site, format!(".incoming-{}", volume.global_id));
+        let id = match optional(site.cluster.volume(&temporary).await)? {
+            Some(left) if left.chunks == 0 => left.volume,
+            _ => {
+                let mut change = placement(volume, purpose);
+                change.tags.push((GLOBAL_ID_TAG.to_owned(), Some(volume.global_id.clone())));
+                volumes::create(&site.cluster, Some(temporary), volume.size, change).await?
+            }
+        };
+        let home = (parse_id(&volume.global_id)?.cluster != site.id()).then(|| peer.fingerprint.clone());
+        let role = role_for(peer, purpose);
+        let mut tracked = Tracked { role, home, ..Tracked::new(id, volume.global_id.clone(), name.clone()) };
+        site.save_one(Batch::new().put(tracked.alias_key(), &Mark {}), &mut tracked).await?;
+        volumes::rename(&site.cluster, id, name).await?;
+        Ok(id)
+    }
+
+    async fn state(&self, tracked: &Tracked) -> Result<VolumeState> {
+        let snapshots = self.site.snapshots(tracked.id()).await?;
+        let is_primary = tracked.source().is_none();
+        Ok(VolumeState {
+            // The names of a primary's snapshots are not the peer's business.
+            snapshots: snapshots.iter().filter(|_| !is_primary).map(|it| Label::from(&it.label)).collect(),
+            is_primary,
+            is_in_use: is_primary && self.site.is_held(tracked.id()).await?,
+            forked_at: tracked.forked_at.clone(),
+        })
+    }
+
+    pub(super) async fn inspect(&self, peer: &Peer, global_id: &str) -> Result<VolumeState> {
+        let tracked = self.site.find(global_id).await?.ok_or_else(not_shared)?;
+        let is_shared = tracked.is_replica_of(&peer.fingerprint) || self.sends(tracked.id(), peer).await?;
+        if is_shared { self.state(&tracked).await } else { Err(not_shared()) }
+    }
+
+    /// A volume that the peer fills. Check again under a claim.
+    async fn filled_by(&self, peer: &Peer, global_id: &str) -> Result<Tracked> {
+        let is_theirs = |it: &Tracked| it.is_replica_of(&peer.fingerprint) || it.is_arriving_from(&peer.fingerprint);
+        self.site.find(global_id).await?.filter(is_theirs).ok_or_else(not_shared)
+    }
+
+    pub(super) async fn receive(
+        &self,
+        peer: &Peer,
+        link: &mut Link,
+        global_id: &str,
+        (label, size): (Label, u64),
+        base: Option<String>,
+    ) -> Result<()> {
+        let (site, base) = (&self.site, base.as_deref().map(parse_id).transpose()?);
+        let claim = self.claims.seize([self.filled_by(peer, global_id).await?.id()]).await;
+        let mut tracked = self.filled_by(peer, global_id).await?;
+        let snapshot =
+            SnapshotLabel { name: label.name.clone(), id: parse_id(&label.id)?, created_ns: label.created_ns };
+        if let Some(same) = site.snapshots(tracked.id()).await?.iter().find(|it| it.label.id == snapshot.id) {
+            // It was renamed while its volume moves.
+            if tracked.is_arriving_from(&peer.fingerprint) {
+                site.cluster.rename_snapshot(same.layer, &label.name).await?;
+            }
+            return Ok(());
+        }
+        let mut intake = Intake::begin((&site.cluster, &site.store), tracked.id(), snapshot, size, base).await?;
+        let mut revoked = std::pin::pin!(self.revoked(&peer.fingerprint));
+        let filled = async {
+            link.writer.send(&Reply::Offset(intake.offset())).await?;
+            loop {
+                let part = tokio::select! {
+                    biased;
+                    () = &mut revoked => Err(unavailable("it has removed this peer")),
+                    part = claim.yielding(link.reader.read::<Part>(PART_LIMITS)) => part,
+                };
+                match part? {
+                    (Part::Data(offset), data) => intake.write(Piece::Data(offset, data)).await?,
+                    (Part::Zero(offset, len), _) => intake.write(Piece::Zero(offset, len)).await?,
+                    (Part::End, _) => return Ok::<_, Error>(()),
+                }
+            }
+        };
+        if let Err(error) = filled.await {
+            return intake.suspend().await.and(Err(error));
+        }
+        Box::pin(intake.finish()).await?;
+        tracked.newest = Some(label);
+        site.save_one(Batch::new(), &mut tracked).await
+    }
+
+    pub(super) async fn prune(&self, peer: &Peer, global_id: &str, names: &[String]) -> Result<()> {
+        let _claim = self.claims.wait([self.filled_by(peer, global_id).await?.id()]).await;
+        let (tracked, points) = (self.filled_by(peer, global_id).await?, self.site.point_names(peer).await?);
+        let is_all_theirs = tracked.home.is_some() || tracked.is_arriving_from(&peer.fingerprint);
+        for snapshot in self.site.snapshots(tracked.id()).await?.iter().filter(|it| names.contains(&it.label.name)) {
+            // A volume that has failed over keeps the snapshots that its own cluster took.
+            if is_all_theirs || points.is_point(&snapshot.label.name) {
+                optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn stop_replica(&self, peer: &Peer, global_id: &str) -> Result<()> {
+        let Some(tracked) = self.site.find(global_id).await?.filter(|it| it.is_replica_of(&peer.fingerprint)) else {
+            return Ok(());
+        };
+        let _claim = self.claims.seize([tracked.id()]).await;
+        let mut tracked = Tracked { schedule: Schedule::default(), ..self.filled_by(peer, global_id).await? };
+        self.site.save_one(Batch::new(), &mut tracked).await
+    }
+
+    pub(super) async fn withdraw(&self, peer: &Peer, global_id: &str, is_exported: bool) -> Result<()> {
+        let is_theirs = |it: &Tracked| matches!(&it.role, Role::Remote { peer: from, .. } if *from == peer.fingerprint);
+        let Some(tracked) = self.site.find(global_id).await?.filter(is_theirs) else { return Ok(()) };
+        let _claim = self.claims.seize([tracked.id()]).await;
+        let mut tracked = self.site.find(global_id).await?.filter(is_theirs).ok_or_else(not_shared)?;
+        // Until its own move has ended, this side may have the only data.
+        crate::moves::refuse_if_moving(&self.site, &tracked).await?;
+        if !is_exported {
+            return self.delete(&tracked).await;
+        }
+        tracked.role = role_for(peer, Purpose::Export { read_only: false });
+        self.site.save_one(Batch::new(), &mut tracked).await?;
+        self.clear(tracked.id()).await
+    }
+
+    pub(super) async fn delete(&self, tracked: &Tracked) -> Result<()> {
+        let (site, info) = (&self.site, self.site.info(tracked.id()).await?);
+        volumes::delete(&site.local, &info, &site.cluster.snapshots(Some(info.volume)).await?).await?;
+        self.forget(tracked).await
+    }
+
+    /// Deletes the records of a volume that no longer exists.
+    pub(super) async fn forget(&self, tracked: &Tracked) -> Result<()> {
+        let batch = Batch::new().delete(tracked::key(tracked.id())).delete(tracked.alias_key());
+        self.site.store.commit(locks::set(batch.delete(progress_key(tracked.id())), tracked.id(), false)).await?;
+        Ok(())
+    }
+
+    /// Frees the data and the snapshots of a locked volume.
+    pub(super) async fn clear(&self, volume: VolumeId) -> Result<()> {
+        let (cluster, store) = (&self.site.cluster, &self.site.store);
+        locks::enter(store, volume).await?;
+        store.commit(Batch::new().delete(progress_key(volume))).await?;
+        let snapshots = cluster.snapshots(Some(volume)).await?;
+        // The later ones then have no child, and are dropped without a merge.
+        if let Some(oldest) = snapshots.first() {
+            cluster.rollback(oldest).await?;
+        }
+        let head = cluster.open(ChainOf::Volume(volume), false).await?;
+        head.run(BlockOp::Discard { offset: 0, len: head.size() }).await?;
+        head.close().await?;
+        for snapshot in snapshots.iter().rev() {
+            cluster.delete_snapshot(snapshot.layer).await?;
+        }
+        Ok(())
+    }
+}
+
+fn role_for(peer: &Peer, purpose: Purpose) -> Role {
+    let peer = peer.fingerprint.clone();
+    match purpose {
+        Purpose::Replica(_) => Role::Replica { peer },
+        Purpose::Export { read_only } => Role::Remote { peer, read_only, is_arriving: false },
+        Purpose::Move => Role::Remote { peer, read_only: false, is_arriving: true },
+    }
+}
+
+/// This cluster's template of the same name decides. Without one, a move keeps its placement and a replica does not.
+fn placement(source: &Description, purpose: Purpose) -> VolumeChange {
+    let kept =
+        if source.template.is_none() && purpose == Purpose::Move { source.settings } else { Settings::default() };
+    let (chunk_size, none) = (source.settings.chunk_size, Some(0));
+    let settings = Settings { chunk_size, iops_limit: none, bandwidth_limit: none, ..kept };
+    VolumeChange { template: source.template.clone(), settings, tags: Vec::new() }
+}

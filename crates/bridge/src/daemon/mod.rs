@@ -1,0 +1,102 @@
+//! `cairn bridge`: it answers peers, and does the work of replication and moves. One bridge of a cluster is active.
+
+mod claims;
+mod inbound;
+mod mover;
+mod promote;
+mod rounds;
+mod scheduler;
+mod sender;
+mod server;
+mod switch;
+
+use crate::net::message::CommandOutput;
+use crate::peers::{self, Identity, Peer};
+use crate::site::Site;
+use cairn_admin::{Local, Result};
+use futures::future::LocalBoxFuture;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs the words of a member as a `cairn` command of this cluster, or refuses them.
+pub type Runner = Rc<dyn Fn(Vec<String>) -> LocalBoxFuture<'static, Result<CommandOutput>>>;
+
+/// What a bridge needs.
+pub struct Options {
+    /// Its client.
+    pub local: Local,
+    /// A second client, for the volumes that peers attach. It has no rights on locked volumes.
+    pub attachments: Local,
+    /// The socket for peers.
+    pub listener: TcpListener,
+    /// The address at which they reach it.
+    pub address: String,
+    /// Where this cluster is, for people. Without one the earlier one stays.
+    pub location: Option<String>,
+    /// For the commands of members.
+    pub runner: Runner,
+}
+
+pub(crate) struct Bridge {
+    site: Site,
+    attachments: crate::attach::Server,
+    claims: claims::Claims,
+    runner: Runner,
+    /// Told when a peer may have been removed.
+    peers_changed: watch::Sender<()>,
+}
+
+impl Bridge {
+    /// Ends when a cluster is no longer a peer.
+    async fn revoked(&self, fingerprint: &str) {
+        let (mut changed, key) = (self.peers_changed.subscribe(), peers::peer_key(fingerprint));
+        loop {
+            match self.site.store.get::<Peer>(&key).await {
+                Ok(None) => return,
+                Ok(Some(_)) => drop(changed.changed().await),
+                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+}
+
+/// Runs a bridge, as a standby while another one is active.
+///
+/// # Errors
+/// When it cannot register. Afterwards it runs until it is dropped.
+pub fn serve(options: Options) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run(options))
+}
+
+async fn run(options: Options) -> Result<()> {
+    let site = Site::new(&options.local);
+    Identity::register(&site.store, &options.address, options.location.as_deref()).await?;
+    let acceptor = Identity::read(&site.store).await?.key()?.acceptor();
+    let bridge = Rc::new(Bridge {
+        site,
+        attachments: crate::attach::Server::new(Site::new(&options.attachments)),
+        claims: claims::Claims::default(),
+        runner: options.runner,
+        peers_changed: watch::Sender::new(()),
+    });
+    tracing::info!("the bridge listens on {}", options.address);
+    loop {
+        let active = async {
+            let leadership = bridge.site.handle.lead("bridge").await?;
+            tracing::info!("this bridge is the active one");
+            tokio::select! {
+                () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
+                () = server::accept(&bridge, &options.listener, &acceptor) => Ok(()),
+                outcome = scheduler::run(&bridge) => outcome,
+            }
+        };
+        if let Err(error) = active.await {
+            tracing::warn!("the bridge pauses: {error}");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,194 @@
+//! Moves a volume: it copies snapshots while clients write, then pauses them for the last difference and switches.
+
+use super::Bridge;
+use super::sender::Sender;
+use crate::exports::{self, Export};
+use crate::moves::{self, Move, MoveState};
+use crate::net::link::Link;
+use crate::net::message::{Promotion, Purpose, Request};
+use crate::peers::Peer;
+use crate::site::{optional, unavailable};
+use crate::tracked::{Role, Tracked};
+use cairn_admin::locks::Mark;
+use cairn_admin::{Error, Result};
+use cairn_service::Batch;
+use cairn_types::VolumeId;
+use cairn_wire::mds::Severity;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The copying ends when a pass is this short or this small, or after so many passes.
+const PASS_TIME_SHORT: Duration = Duration::from_millis(300);
+const PASS_SIZE_SMALL: u64 = 4 << 20;
+const PASSES_MAX: usize = 8;
+/// How long clients may take to pause, and to stay paused before the switch is given up.
+const PAUSE_WAIT: Duration = Duration::from_secs(3);
+const SWITCH_TIME_MAX: Duration = Duration::from_secs(20);
+
+impl Bridge {
+    async fn note_move(&self, volume: VolumeId, change: impl Fn(&mut Move)) -> Result<()> {
+        let change = |mut it: Option<Move>| {
+            it.iter_mut().for_each(&change);
+            Ok::<_, Error>(it)
+        };
+        self.site.store.update(&moves::key(volume), change).await.map(drop)
+    }
+
+    /// Takes a move as far as it can, from wherever an earlier attempt stopped.
+    pub(super) async fn advance_move(&self, volume: VolumeId) -> Result<()> {
+        let claim = self.claims.wait([volume]).await;
+        let Some(record) = moves::get(&self.site.store, volume).await?.filter(|it| it.state == MoveState::Copying)
+        else {
+            return Ok(());
+        };
+        let attempt = async {
+            let Some(mut tracked) = optional(self.site.tracked_by_id(volume).await)? else {
+                return self.end_without_volume(&record).await;
+            };
+            let peer = self.site.peer(&record.fingerprint).await?;
+            if tracked.source().is_none() {
+                let (mut link, mut sender) = tokio::select! {
+                    copied = claim.yielding(self.copy(&peer, &record, tracked)) => copied?,
+                    () = self.revoked(&peer.fingerprint) => return Err(unavailable("the peer was removed")),
+                };
+                let switched = timeout(SWITCH_TIME_MAX, self.switch(&peer, &mut link, &mut sender)).await;
+                if !matches!(switched, Ok(Ok(()))) {
+                    self.end_switch(volume).await?;
+                }
+                switched.map_err(|_| unavailable("the switch took too long, and was given up"))??;
+                tracked = sender.tracked;
+            }
+            self.finish_move(&peer, tracked).await
+        };
+        let outcome = attempt.await;
+        if let Some(error) =
+            outcome.as_ref().err().map(ToString::to_string).filter(|it| Some(it) != record.error.as_ref())
+        {
+            self.note_move(volume, |it| it.error = Some(error.clone())).await?;
+        }
+        outcome
+    }
+
+    async fn copy(&self, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
+        let (site, volume, points) = (&self.site, tracked.id(), self.site.point_names(peer).await?);
+        let mut link = site.connect(peer).await?;
+        let mut sender = Sender::prepare(site, &mut link, tracked, Purpose::Move).await?;
+        sender.bandwidth_limit = record.bandwidth_limit;
+        for pass in 0..=PASSES_MAX {
+            let begun = Instant::now();
+            // The first pass sends what exists already.
+            if pass > 0 {
+                site.cluster.create_snapshots(&[volume], &points.now("move")).await?;
+            }
+            sender.send_all(&mut link).await?;
+            let (sent, took) = (std::mem::take(&mut sender.sent), begun.elapsed());
+            self.note_move(volume, |it| (it.sent_bytes, it.error) = (it.sent_bytes + sent, None)).await?;
+            let mut ours = site.snapshots(volume).await?;
+            ours.retain(|it| points.is_move(&it.label.name));
+            // Deleting starts merges on both sides, so only what many attempts have piled up is deleted here.
+            for old in &ours[..ours.len().saturating_sub(PASSES_MAX)] {
+                site.cluster.delete_snapshot(old.layer).await?;
+            }
+            if pass > 0 && (sent <= PASS_SIZE_SMALL || took <= PASS_TIME_SHORT) {
+                break;
+            }
+        }
+        // The tags or limits may have changed during a long copy.
+        let sender = Sender::prepare(site, &mut link, site.tracked_by_id(volume).await?, Purpose::Move).await?;
+        Ok((link, sender))
+    }
+
+    async fn switch(&self, peer: &Peer, link: &mut Link, sender: &mut Sender<'_>) -> Result<()> {
+        let (site, volume) = (&self.site, sender.tracked.id());
+        let name = site.point_names(peer).await?.now("move");
+        self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
+        let snapshot = site.cluster.create_snapshots(&[volume], &name).await?.remove(0).label.id.to_string();
+        sender.send_all(link).await?;
+        let export_back = !site.store.list::<Mark>(&crate::attach::paused_key(volume, "")).await?.is_empty();
+        let tracked = &mut sender.tracked;
+        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back });
+        tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };
+        let mut batch = Batch::new().delete(exports::key(&peer.fingerprint, &tracked.global_id));
+        if export_back {
+            batch = batch.put(kept_key(volume), &Mark {});
+        }
+        site.save_one(batch.put(switched_key(volume), &Mark {}), tracked).await
+    }
+
+    /// The data is freed only after the peer has confirmed that it has the volume.
+    async fn finish_move(&self, peer: &Peer, mut tracked: Tracked) -> Result<()> {
+        let (store, volume) = (&self.site.store, tracked.id());
+        if store.get::<Mark>(&switched_key(volume)).await?.is_none() {
+            return Err(Error::Refused(format!("volume {} is no longer the primary", tracked.name)));
+        }
+        if tracked.handover.is_some() {
+            self.confirm(peer, std::slice::from_mut(&mut tracked)).await?;
+        }
+        match store.get::<Mark>(&kept_key(volume)).await? {
+            Some(_) => self.clear(volume).await?,
+            None => self.delete(&tracked).await?,
+        }
+        self.end_move(volume, MoveState::Done, Batch::new()).await
+    }
+
+    async fn end_move(&self, volume: VolumeId, state: MoveState, batch: Batch) -> Result<()> {
+        let Some(record) = moves::get(&self.site.store, volume).await? else { return Ok(()) };
+        let what = if state == MoveState::Done { "has moved" } else { "no longer moves" };
+        let text = format!("volume {} {what} to cluster {}", record.volume, record.to);
+        let batch = batch.delete(kept_key(volume)).delete(switched_key(volume)).event(Severity::Info, "BRG-3001", text);
+        self.site.store.commit(batch.put(moves::key(volume), &Move { state, error: None, ..record })).await?;
+        Ok(())
+    }
+
+    /// The volume was deleted: by this move, or by a user during the copy.
+    async fn end_without_volume(&self, record: &Move) -> Result<()> {
+        let volume = VolumeId(record.volume_id);
+        match self.site.store.get::<Mark>(&switched_key(volume)).await? {
+            Some(_) => self.end_move(volume, MoveState::Done, Batch::new()).await,
+            None => self.abandon(record, false).await,
+        }
+    }
+
+    pub(super) async fn cancel_move(&self, volume: VolumeId) -> Result<()> {
+        let _claim = self.claims.seize([volume]).await;
+        let record = moves::get(&self.site.store, volume).await?.filter(|it| it.state == MoveState::Copying);
+        match (record, self.site.store.get::<Mark>(&switched_key(volume)).await?) {
+            (Some(record), None) => self.abandon(&record, true).await,
+            _ => Err(Error::Refused("the volume has switched to the other cluster already; move it back".to_owned())),
+        }
+    }
+
+    async fn abandon(&self, record: &Move, exists: bool) -> Result<()> {
+        let (site, volume) = (&self.site, VolumeId(record.volume_id));
+        let key = exports::key(&record.fingerprint, &record.global_id);
+        let is_exported = exists && site.store.get::<Export>(&key).await?.is_some_and(|it| !it.value.is_for_move);
+        self.end_switch(volume).await?;
+        self.end_move(volume, MoveState::Cancelled, if is_exported { Batch::new() } else { Batch::new().delete(key) })
+            .await?;
+        let Ok(peer) = site.peer(&record.fingerprint).await else { return Ok(()) };
+        if let Some(note) =
+            site.notify(&peer, Request::Withdraw { global_id: record.global_id.clone(), is_exported }).await
+        {
+            self.note_move(volume, |it| it.error = Some(note.clone())).await?;
+        }
+        if exists { self.delete_move_points(volume, &peer).await } else { Ok(()) }
+    }
+
+    pub(super) async fn delete_move_points(&self, volume: VolumeId, peer: &Peer) -> Result<()> {
+        let points = self.site.point_names(peer).await?;
+        for snapshot in self.site.snapshots(volume).await?.iter().filter(|it| points.is_move(&it.label.name)) {
+            self.site.cluster.delete_snapshot(snapshot.layer).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Exists from the switch to the end of a move.
+fn switched_key(volume: VolumeId) -> String {
+    format!("bridge/switched/{}", volume.0)
+}
+
+/// The same, if a client here goes on using the volume.
+fn kept_key(volume: VolumeId) -> String {
+    format!("bridge/kept/{}", volume.0)
+}

@@ -1,0 +1,132 @@
+//! Makes a replica or an arriving volume writable: when its peer has given it up, or when an operator forces it.
+
+use super::Bridge;
+use super::inbound::not_shared;
+use crate::exports::Export;
+use crate::net::message::{Label, Promotion};
+use crate::peers::Peer;
+use crate::replication::{Origin, Outgoing, Switched, common_point, outgoing_key};
+use crate::site::optional;
+use crate::tracked::{Role, Tracked};
+use cairn_admin::transfer::{is_staging, progress_key};
+use cairn_admin::{Error, Result, locks, volumes};
+use cairn_service::Batch;
+use cairn_wire::mds::Severity;
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, SnapshotInfo};
+
+impl Bridge {
+    /// Promotes what a peer has given up. The request may be repeated.
+    pub(super) async fn take_over(&self, peer: &Peer, volumes: &[Promotion]) -> Result<()> {
+        if volumes.len() > CUT_MEMBERS_MAX {
+            return Err(Error::Invalid(format!("a group has at most {CUT_MEMBERS_MAX} volumes")));
+        }
+        let (site, mut waiting) = (&self.site, Vec::new());
+        for volume in volumes {
+            let tracked = site.find(&volume.global_id).await?.ok_or_else(not_shared)?;
+            match tracked.source() {
+                // Only a handover that has happened is confirmed again. A forced failover is none.
+                _ if tracked.taken_at.as_ref() == Some(&volume.snapshot) => {}
+                Some(source) if source == peer.fingerprint => waiting.push((tracked.id(), volume)),
+                _ => return Err(not_shared()),
+            }
+        }
+        let _claim = self.claims.seize(waiting.iter().map(|(id, _)| *id)).await;
+        let (mut batch, mut records, mut moved) = (Batch::new(), Vec::new(), Vec::new());
+        for (id, volume) in waiting {
+            let mut tracked = site.tracked_by_id(id).await?;
+            let is_move = tracked.is_arriving_from(&peer.fingerprint);
+            let newest = site.snapshots(id).await?.pop().filter(|it| it.label.id.to_string() == volume.snapshot);
+            // A request that was delayed names an older snapshot.
+            let newest =
+                newest.filter(|_| is_move || tracked.is_replica_of(&peer.fingerprint)).ok_or_else(not_shared)?;
+            if site.store.get::<locks::Mark>(&progress_key(id)).await?.is_some() {
+                self.reset(&newest).await?;
+            }
+            if volume.export_back && is_move {
+                let export = Export::of(&tracked, &peer.fingerprint, false);
+                batch = batch.put(export.key(), &export);
+            }
+            batch = self.unlock(batch, &mut tracked, &newest).await?;
+            tracked.taken_at = Some(volume.snapshot.clone());
+            moved.extend(is_move.then_some(id));
+            records.push(tracked);
+        }
+        if !records.is_empty() {
+            let text = format!("{} took over from cluster {}, with nothing lost", names(&records), peer.name);
+            site.save(batch.event(Severity::Info, "BRG-2001", text), &mut records).await?;
+        }
+        for id in moved {
+            // They are only clutter now, so the move does not fail for them.
+            if let Err(error) = self.delete_move_points(id, peer).await {
+                tracing::warn!("{id}: the snapshots of its move were not deleted: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Promotes a group of replicas without asking their primary.
+    pub(super) async fn force(&self, group: &[Tracked], point: Option<&str>) -> Result<Vec<Switched>> {
+        let (site, _claim) = (&self.site, self.claims.seize(group.iter().map(Tracked::id)).await);
+        let (mut records, mut batch, mut report) = (self.reload(group).await?, Batch::new(), Vec::new());
+        let (points, here) = (common_point(site, &records, point).await?, site.name().await?);
+        for (tracked, point) in records.iter_mut().zip(&points) {
+            self.reset(point).await?;
+            batch = self.unlock(batch, tracked, point).await?;
+            tracked.forked_at = Some(point.label.id.to_string());
+            report.push(Switched {
+                volume: tracked.name.clone(),
+                primary: Some(here.clone()),
+                point: Some(point.label.name.clone()),
+                lost_after_ns: Some(point.label.created_ns),
+                ..Switched::default()
+            });
+        }
+        let text = format!("{} took over by force at recovery point {}", names(&records), points[0].label.name);
+        site.save(batch.event(Severity::Warning, "BRG-2002", text), &mut records).await?;
+        Ok(report)
+    }
+
+    pub(super) async fn reload(&self, group: &[Tracked]) -> Result<Vec<Tracked>> {
+        futures::future::try_join_all(group.iter().map(|it| self.site.tracked_by_id(it.id()))).await
+    }
+
+    /// Gives a locked volume the content of a snapshot, without what an unfinished transfer has left.
+    async fn reset(&self, point: &SnapshotInfo) -> Result<()> {
+        let (cluster, store) = (&self.site.cluster, &self.site.store);
+        locks::enter(store, point.volume).await?;
+        cluster.rollback(point).await?;
+        store.commit(Batch::new().delete(progress_key(point.volume))).await?;
+        for staged in cluster.snapshots(Some(point.volume)).await?.iter().filter(|it| is_staging(it)) {
+            optional(cluster.delete_snapshot(staged.layer).await)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the record that of a primary. A replica is from then on sent to its former source.
+    async fn unlock(&self, mut batch: Batch, tracked: &mut Tracked, point: &SnapshotInfo) -> Result<Batch> {
+        if let Some(limits) = tracked.limits.take() {
+            let (iops_limit, bandwidth_limit) = (Some(limits.iops), Some(limits.bandwidth));
+            let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
+            volumes::set(&self.site.cluster, tracked.id(), VolumeChange { settings, ..Default::default() }).await?;
+        }
+        match std::mem::replace(&mut tracked.role, Role::Primary) {
+            Role::Replica { peer } if self.site.store.get::<Peer>(&crate::peers::peer_key(&peer)).await?.is_some() => {
+                let old = self.site.store.get::<Outgoing>(&outgoing_key(tracked.id(), &peer)).await?;
+                let out =
+                    old.map_or_else(|| Outgoing::new(tracked, &peer, tracked.schedule, Origin::Volume), |it| it.value);
+                let out = Outgoing { newest: Some(Label::from(&point.label)), error: None, is_diverged: false, ..out };
+                batch = batch.put(out.key(), &out);
+            }
+            _ => tracked.home = None,
+        }
+        (tracked.handover, tracked.forked_at, tracked.taken_at, tracked.newest) = (None, None, None, None);
+        Ok(batch)
+    }
+}
+
+/// `volume a` or `volumes a, b`.
+pub(super) fn names(records: &[Tracked]) -> String {
+    let names: Vec<&str> = records.iter().map(|it| it.name.as_str()).collect();
+    format!("volume{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+}

@@ -1,0 +1,179 @@
+//! One round of replication for a group of volumes: it sends what is pending, takes a recovery point, and prunes.
+
+use super::Bridge;
+use super::sender::Sender;
+use crate::net::link::Link;
+use crate::net::message::{Label, Purpose};
+use crate::peers::Peer;
+use crate::replication::{Outgoing, PointNames, outgoing, outgoing_key, with_groups};
+use crate::site::{SECOND_NS, optional, unavailable};
+use crate::tracked::{Role, Tracked};
+use cairn_admin::{Error, Result};
+use cairn_env_real::clock::wall_ns;
+use cairn_policy::{Hold, hold_key};
+use cairn_service::Batch;
+use cairn_types::VolumeId;
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeMap;
+
+/// Groups that one order of an operator works on at a time.
+pub(super) const GROUPS_AT_ONCE_MAX: usize = 16;
+
+/// The replication of a group to one peer, over one link.
+pub(super) struct Round<'a> {
+    bridge: &'a Bridge,
+    link: Link,
+    points: PointNames,
+    pub members: Vec<(Outgoing, Sender<'a>)>,
+}
+
+/// True when the newest recovery point is an interval old.
+pub(super) fn is_due(out: &Outgoing) -> bool {
+    let every_ns = out.schedule.every_seconds.saturating_mul(SECOND_NS);
+    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| wall_ns().abs_diff(newest.created_ns) >= every_ns)
+}
+
+impl<'a> Round<'a> {
+    /// The caller has claimed the volumes. Those that are not sent to the peer are left out.
+    pub(super) async fn open(bridge: &'a Bridge, peer: &Peer, group: Vec<Tracked>) -> Result<Self> {
+        let site = &bridge.site;
+        let (link, points) = (site.connect(peer).await?, site.point_names(peer).await?);
+        let mut round = Self { bridge, link, points, members: Vec::new() };
+        for tracked in group {
+            let key = outgoing_key(tracked.id(), &peer.fingerprint);
+            let Some(out) = site.store.get::<Outgoing>(&key).await?.map(|stored| stored.value) else { continue };
+            let mut sender = Sender::prepare(site, &mut round.link, tracked, Purpose::Replica(out.effective())).await?;
+            sender.bandwidth_limit = out.schedule.bandwidth_limit;
+            if sender.remote.is_primary != out.is_diverged {
+                bridge.update(&key, |out| out.is_diverged = sender.remote.is_primary).await?;
+            }
+            round.members.push((out, sender));
+        }
+        match round.members.iter().find(|(_, sender)| sender.remote.is_primary) {
+            Some((out, _)) => Err(Error::Refused(format!(
+                "volume {} is writable in cluster {} too; run `cairn replication failback` where it came from",
+                out.name, peer.name
+            ))),
+            None => Ok(round),
+        }
+    }
+
+    /// Takes one recovery point of all members, and returns its name.
+    pub(super) async fn cut(&self) -> Result<String> {
+        let ids: Vec<VolumeId> = self.members.iter().map(|(out, _)| out.id()).collect();
+        let name = self.points.now("rp");
+        self.bridge.site.cluster.create_snapshots(&ids, &name).await?;
+        Ok(name)
+    }
+
+    /// Sends the recovery points and the policy's snapshots that the peer lacks.
+    pub(super) async fn send(&mut self) -> Result<()> {
+        for (out, sender) in &mut self.members {
+            let is_policys = |name: &str| out.policy.as_ref().is_some_and(|it| cairn_policy::owns(&it.name, name));
+            let outcome =
+                sender.send_newer(&mut self.link, |name| self.points.is_point(name) || is_policys(name)).await;
+            let (sent, newest) = (std::mem::take(&mut sender.sent), outcome.as_ref().ok().cloned());
+            if sent > 0 || newest.as_ref().is_some_and(|newest| *newest != out.newest) {
+                let note = |it: &mut Outgoing| {
+                    it.total_bytes += sent;
+                    if let Some(newest) = &newest {
+                        (it.newest, it.last_bytes) = (newest.clone(), sent);
+                    }
+                };
+                self.bridge.update(&out.key(), note).await?;
+            }
+            out.newest = outcome?;
+        }
+        Ok(())
+    }
+
+    /// Only after the whole group has arrived, so that its replicas always have a recovery point in common.
+    async fn prune(&mut self) -> Result<()> {
+        let site = &self.bridge.site;
+        for (out, sender) in &mut self.members {
+            let of = |test: &dyn Fn(&str) -> bool| -> Vec<Label> {
+                sender.remote.snapshots.iter().filter(|it| test(&it.name)).cloned().collect()
+            };
+            let mut expired = of(&|name| self.points.is_point(name));
+            expired.truncate(expired.len().saturating_sub(out.schedule.keep.max(1).into()));
+            if let (Some(policy), Some(newest)) = (&out.policy, &out.newest) {
+                expired.extend(
+                    policy.keep.expired(of(&|name| cairn_policy::owns(&policy.name, name)), |it| it.created_ns),
+                );
+                let hold = Hold { snapshot: newest.id.clone() };
+                site.store.commit(Batch::new().put(hold_key(out.id(), &out.peer), &hold)).await?;
+            }
+            sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
+            let mut ours = site.snapshots(out.id()).await?;
+            ours.retain(|it| self.points.is_point(&it.label.name));
+            for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
+                optional(site.cluster.delete_snapshot(old.layer).await)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Bridge {
+    /// Changes a replication, unless it was deleted meanwhile.
+    pub(super) async fn update(&self, key: &str, change: impl Fn(&mut Outgoing)) -> Result<()> {
+        let change = |mut out: Option<Outgoing>| {
+            out.iter_mut().for_each(&change);
+            Ok::<_, Error>(out)
+        };
+        self.site.store.update(key, change).await.map(drop)
+    }
+
+    /// Runs a round and notes its outcome. With `force` it takes a recovery point, due or not.
+    pub(super) async fn replicate(&self, fingerprint: &str, volumes: &[VolumeId], force: bool) -> Result<()> {
+        let ids = volumes.iter().copied();
+        let claim = if force { self.claims.seize(ids).await } else { self.claims.wait(ids).await };
+        let work = async {
+            let mut group = Vec::new();
+            for volume in volumes {
+                group.extend(optional(self.site.tracked_by_id(*volume).await)?.filter(|it| it.role == Role::Primary));
+            }
+            let mut round = Round::open(self, &self.site.peer(fingerprint).await?, group).await?;
+            round.send().await?;
+            if round.members.iter().any(|(out, _)| force || is_due(out)) {
+                round.cut().await?;
+                round.send().await?;
+            }
+            round.prune().await
+        };
+        let outcome = tokio::select! {
+            outcome = claim.yielding(work) => outcome,
+            () = self.revoked(fingerprint) => Err(unavailable("the peer was removed")),
+        };
+        let error = outcome.as_ref().err().map(ToString::to_string);
+        for key in volumes.iter().map(|volume| outgoing_key(*volume, fingerprint)) {
+            if self.site.store.get::<Outgoing>(&key).await?.is_some_and(|out| out.value.error != error) {
+                self.update(&key, |out| out.error.clone_from(&error)).await?;
+            }
+        }
+        outcome
+    }
+
+    pub(super) async fn sync(&self, names: &[String]) -> Result<()> {
+        let sync = async |group: Vec<Tracked>| {
+            let mut by_peer: BTreeMap<String, Vec<VolumeId>> = BTreeMap::new();
+            for tracked in &group {
+                if tracked.source().is_some() {
+                    return Err(Error::Refused(format!(
+                        "volume {} is a replica; run this at its primary",
+                        tracked.name
+                    )));
+                }
+                for out in outgoing(&self.site.store, Some(tracked.id())).await? {
+                    by_peer.entry(out.peer).or_default().push(tracked.id());
+                }
+            }
+            for (peer, volumes) in by_peer {
+                self.replicate(&peer, &volumes, true).await?;
+            }
+            Ok(())
+        };
+        let groups = futures::stream::iter(with_groups(&self.site, names, false).await?).map(Ok);
+        groups.try_for_each_concurrent(GROUPS_AT_ONCE_MAX, |group| sync(group)).await
+    }
+}

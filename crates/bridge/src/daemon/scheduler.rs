@@ -1,0 +1,318 @@
+//! Starts the bridge's work when it is due, and keeps the records in step with volumes, rules and policies.
+
+use super::{Bridge, rounds};
+use crate::exports;
+use crate::moves::{self, MoveState};
+use crate::peers;
+use crate::replication::{Origin, Outgoing, RULES, Rule, Schedule, has_tag, outgoing};
+use crate::site::{SECOND_NS, optional};
+use crate::tracked::{self, Role, Tracked};
+use cairn_admin::{Result, locks, volumes};
+use cairn_policy::GROUP_TAG;
+use cairn_service::{Batch, Change};
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::VolumeDetails;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+const TICK: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_secs(3);
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// The volumes are listed again after a change, but at most this often.
+const RECONCILE_EVERY: Duration = Duration::from_secs(2);
+const TRANSFERS_MAX: usize = 32;
+const MOVE_KEPT_NS: u64 = 86_400 * SECOND_NS;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Probe(String),
+    Reconcile,
+    /// A switch that was interrupted.
+    Settle(Vec<VolumeId>),
+    Move(VolumeId),
+    Replicate(String, Vec<VolumeId>),
+}
+
+/// The records that decide what is due.
+#[derive(Default)]
+struct Known {
+    peers: Vec<peers::Peer>,
+    tracked: Vec<Tracked>,
+    outgoing: Vec<Outgoing>,
+    moves: Vec<moves::Move>,
+}
+
+#[derive(Default)]
+struct Scheduler {
+    known: Known,
+    needs_reconcile: bool,
+    /// The replications whose policy has not run since their last round began.
+    current: BTreeSet<Work>,
+    running: BTreeSet<Work>,
+    not_before: BTreeMap<Work, Instant>,
+    tasks: JoinSet<(Work, Result<()>)>,
+}
+
+pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
+    let mut changes = bridge.site.handle.subscribe().await?;
+    let mut scheduler = Scheduler { needs_reconcile: true, ..Scheduler::default() };
+    let (mut is_stale, mut tick) = (true, tokio::time::interval(TICK));
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    bridge.peers_changed.send_replace(());
+    loop {
+        tokio::select! {
+            _ = tick.tick() => {
+                if std::mem::take(&mut is_stale) {
+                    scheduler.known = Known::read(bridge).await?;
+                }
+                scheduler.start_due(bridge);
+            }
+            Some(ended) = scheduler.tasks.join_next() => {
+                let (work, outcome) = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+                is_stale |= !matches!(work, Work::Probe(_));
+                scheduler.ended(work, outcome);
+            }
+            changed = changes.next() => {
+                let changed = changed?;
+                if changed.touches(peers::PEERS) {
+                    bridge.peers_changed.send_replace(());
+                }
+                if changed.touches(cairn_policy::PREFIX) {
+                    scheduler.current.clear();
+                }
+                if changed.touches(moves::PREFIX) {
+                    tick.reset_immediately();
+                }
+                is_stale |= changed.touches(crate::PREFIX);
+                scheduler.needs_reconcile |= changed.touches(RULES)
+                    || changed.touches(cairn_policy::RULES_PREFIX)
+                    || changed.changes.iter().any(|(_, change)| matches!(change, Change::Volume(_)));
+            }
+        }
+    }
+}
+
+impl Known {
+    async fn read(bridge: &Bridge) -> Result<Self> {
+        let store = &bridge.site.store;
+        let (peers, tracked, outgoing, moves) =
+            tokio::try_join!(peers::all(store), tracked::all(store), outgoing(store, None), moves::list(store))?;
+        Ok(Self { peers, tracked, outgoing, moves })
+    }
+}
+
+impl Scheduler {
+    fn due(&self) -> Vec<Work> {
+        let Known { peers, tracked, outgoing, moves } = &self.known;
+        let mut due: Vec<Work> = peers.iter().map(|peer| Work::Probe(peer.fingerprint.clone())).collect();
+        due.extend((self.needs_reconcile && !(peers.is_empty() && tracked.is_empty())).then_some(Work::Reconcile));
+        let mut unsettled: BTreeMap<_, Vec<VolumeId>> = BTreeMap::new();
+        for it in tracked {
+            match (&it.role, &it.handover) {
+                (Role::Switching { .. }, _) => due.push(Work::Settle(vec![it.id()])),
+                (Role::Replica { peer }, Some(_)) => {
+                    unsettled.entry((peer, it.group.as_ref().ok_or(it.volume))).or_default().push(it.id());
+                }
+                _ => {}
+            }
+        }
+        due.extend(unsettled.into_values().map(Work::Settle));
+        due.extend(
+            moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| Work::Move(VolumeId(it.volume_id))),
+        );
+        let dormant: BTreeSet<u64> = tracked.iter().filter(|it| it.role != Role::Primary).map(|it| it.volume).collect();
+        let mut groups: BTreeMap<_, Vec<&Outgoing>> = BTreeMap::new();
+        for out in outgoing.iter().filter(|out| !dormant.contains(&out.volume)) {
+            groups.entry((&out.peer, out.group.as_ref().ok_or(out.volume))).or_default().push(out);
+        }
+        for ((peer, _), group) in groups {
+            let work = Work::Replicate(peer.clone(), group.iter().map(|out| out.id()).collect());
+            let has_news = |out: &Outgoing| out.policy.is_some() && !self.current.contains(&work);
+            if group.iter().any(|out| rounds::is_due(out) || out.error.is_some() || has_news(out)) {
+                due.push(work);
+            }
+        }
+        due
+    }
+
+    fn start_due(&mut self, bridge: &Rc<Bridge>) {
+        let now = Instant::now();
+        self.not_before.retain(|_, at| *at > now);
+        let is_transfer = |work: &Work| matches!(work, Work::Move(_) | Work::Replicate(..));
+        let mut due = self.due();
+        // The oldest recovery points first, so that none waits for ever when there is too much to do.
+        let newest: BTreeMap<VolumeId, u64> =
+            self.known.outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns))).collect();
+        due.sort_by_key(|work| if let Work::Replicate(_, ids) = work { newest.get(&ids[0]) } else { None });
+        for work in due {
+            let is_full =
+                is_transfer(&work) && self.running.iter().filter(|it| is_transfer(it)).count() >= TRANSFERS_MAX;
+            if is_full || self.not_before.contains_key(&work) || !self.running.insert(work.clone()) {
+                continue;
+            }
+            match work {
+                Work::Reconcile => self.needs_reconcile = false,
+                Work::Replicate(..) => drop(self.current.insert(work.clone())),
+                _ => {}
+            }
+            let bridge = Rc::clone(bridge);
+            self.tasks.spawn_local(async move { (work.clone(), bridge.carry_out(work).await) });
+        }
+    }
+
+    fn ended(&mut self, work: Work, outcome: Result<()>) {
+        let pause = match (&work, &outcome) {
+            (Work::Probe(_), _) => PROBE_EVERY,
+            (_, Err(_)) => RETRY_AFTER,
+            (Work::Reconcile, _) => RECONCILE_EVERY,
+            _ => TICK,
+        };
+        if let Err(error) = outcome {
+            tracing::debug!("{work:?}: {error}");
+            self.needs_reconcile |= work == Work::Reconcile;
+        }
+        self.running.remove(&work);
+        self.not_before.insert(work, Instant::now() + pause);
+    }
+}
+
+impl Bridge {
+    async fn carry_out(&self, work: Work) -> Result<()> {
+        match work {
+            Work::Probe(fingerprint) => self.site.watch_peer(&self.site.peer(&fingerprint).await?).await,
+            Work::Reconcile => self.sweep().await.and(self.reconcile().await),
+            Work::Settle(volumes) => self.settle(&volumes).await,
+            Work::Move(volume) => self.advance_move(volume).await,
+            Work::Replicate(peer, volumes) => self.replicate(&peer, &volumes, false).await,
+        }
+    }
+
+    async fn settle(&self, volumes: &[VolumeId]) -> Result<()> {
+        // Whoever has a claim is still at work on the switch.
+        let Some(claims) = volumes.iter().map(|it| self.claims.try_take(*it)).collect::<Option<Vec<_>>>() else {
+            return Ok(());
+        };
+        let mut group = Vec::new();
+        for volume in volumes {
+            self.end_switch(*volume).await?;
+            let tracked = tracked::get(&self.site.store, *volume).await?;
+            group.extend(tracked.filter(|it| it.handover.is_some() && matches!(it.role, Role::Replica { .. })));
+        }
+        let Some(peer) = group.first().and_then(Tracked::source) else { return Ok(()) };
+        let peer = self.site.peer(peer).await?;
+        claims[0].yielding(self.confirm(&peer, &mut group)).await
+    }
+
+    /// Deletes the records of deleted volumes and of old moves, and names a volume whose creation was interrupted.
+    async fn sweep(&self) -> Result<()> {
+        let (site, now) = (&self.site, cairn_env_real::clock::wall_ns());
+        let (tracked, exports) = (tracked::all(&site.store).await?, exports::all(&site.store).await?);
+        let outgoing = outgoing(&site.store, None).await?;
+        if !(tracked.is_empty() && exports.is_empty() && outgoing.is_empty()) {
+            // Listed after the records, which are written after their volumes. A rename can hide one from a listing.
+            let listed: BTreeMap<u64, String> =
+                site.cluster.volumes().await?.into_iter().map(|it| (it.volume.0, it.name)).collect();
+            let is_gone = async |id: u64| -> Result<bool> {
+                Ok(!listed.contains_key(&id) && optional(site.info(VolumeId(id)).await)?.is_none())
+            };
+            for it in &tracked {
+                if is_gone(it.volume).await? {
+                    self.forget(it).await?;
+                } else if listed.get(&it.volume).is_some_and(|name| name.starts_with(".incoming-")) {
+                    let _ = volumes::rename(&site.cluster, it.id(), it.name.clone()).await;
+                }
+            }
+            for export in &exports {
+                if is_gone(export.volume).await? {
+                    site.store.commit(Batch::new().delete(export.key())).await?;
+                }
+            }
+            for out in &outgoing {
+                if is_gone(out.volume).await? {
+                    site.stop_replicating(out, true).await?;
+                }
+            }
+        }
+        for old in site.store.list::<moves::Move>(moves::PREFIX).await? {
+            if old.value.state != MoveState::Copying && now.saturating_sub(old.value.started_ns) > MOVE_KEPT_NS {
+                site.store.commit(Batch::new().expect(&old.key, old.revision).delete(&old.key)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates, changes and ends the replications that rules and policies ask for.
+    async fn reconcile(&self) -> Result<()> {
+        let store = &self.site.store;
+        // Before the rules: a rule is written before the replications that it sets up.
+        let mut existing: BTreeMap<(u64, String), Outgoing> =
+            outgoing(store, None).await?.into_iter().map(|out| ((out.volume, out.peer.clone()), out)).collect();
+        let (rules, policies) = (store.list::<Rule>(RULES).await?, cairn_policy::list(store).await?);
+        let sends = |it: &cairn_policy::PolicyInfo| it.policy.copy.as_ref().is_some_and(|copy| copy.peer.is_some());
+        if existing.is_empty() && rules.is_empty() && !policies.iter().any(sends) {
+            return Ok(());
+        }
+        let ((infos, details), peers) = (volumes::list(&self.site.cluster).await?, peers::all(store).await?);
+        let mut skipped = locks::locked(store).await?;
+        let moves = moves::list(store).await?;
+        skipped.extend(moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| VolumeId(it.volume_id)));
+        let volumes = infos.iter().zip(&details);
+        for (info, details) in
+            volumes.filter(|(it, _)| !skipped.contains(&it.volume) && !it.name.starts_with(".incoming-"))
+        {
+            let policy = cairn_policy::choose(&policies, details);
+            for peer in &peers {
+                let policy =
+                    policy.filter(|it| it.copy.as_ref().is_some_and(|it| it.peer.as_ref() == Some(&peer.name)));
+                let mut matching = rules.iter().map(|it| &it.value).filter(|it| it.peer == peer.fingerprint);
+                let rule = matching.find(|rule| has_tag(details, &rule.tag));
+                let old = existing.remove(&(info.volume.0, peer.fingerprint.clone()));
+                let wanted = match (&old, rule, policy) {
+                    (Some(old), ..) if old.origin == Origin::Volume => Some((old.schedule, Origin::Volume)),
+                    (_, Some(rule), _) => Some((rule.schedule, Origin::Tag(rule.tag.clone()))),
+                    (_, None, Some(_)) => Some((Schedule::default(), Origin::Policy)),
+                    (_, None, None) => None,
+                };
+                match (old, wanted) {
+                    (None, None) => {}
+                    (Some(old), None) => drop(self.site.stop_replicating(&old, true).await?),
+                    (old, Some(wanted)) => self.set_up(old, (info, details), &peer.fingerprint, wanted, policy).await?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_up(
+        &self,
+        old: Option<Outgoing>,
+        (info, details): (&cairn_wire::mds::VolumeInfo, &VolumeDetails),
+        peer: &str,
+        (schedule, origin): (Schedule, Origin),
+        policy: Option<&cairn_policy::Policy>,
+    ) -> Result<()> {
+        let change = |out: &mut Outgoing| {
+            (out.name, out.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());
+            out.set_policy(policy);
+            // An operator may have just set this volume's own schedule.
+            if out.origin != Origin::Volume {
+                (out.schedule, out.origin) = (schedule, origin.clone());
+            }
+        };
+        let mut new = match &old {
+            Some(old) => old.clone(),
+            None => Outgoing::new(&self.site.tracked(info).await?, peer, schedule, origin.clone()),
+        };
+        change(&mut new);
+        match old {
+            Some(old) if old == new => Ok(()),
+            Some(_) => self.update(&new.key(), change).await,
+            None => {
+                Ok(self.site.store.commit(Batch::new().expect(new.key(), 0).put(new.key(), &new)).await.map(drop)?)
+            }
+        }
+    }
+}

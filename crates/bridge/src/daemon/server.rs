@@ -1,0 +1,141 @@
+//! Accepts connections, and decides who may ask for what.
+
+use super::Bridge;
+use crate::net::link::{CONNECT_TIME_MAX, LIMITS, Link, STRANGER_LIMITS};
+use crate::net::message::{Failure, Order, Reply, Request};
+use crate::peers::{Identity, Peer, peer_key};
+use crate::site::unavailable;
+use cairn_admin::{Error, Result};
+use cairn_service::Batch;
+use cairn_types::VolumeId;
+use cairn_wire::mds::Severity;
+use serde::de::IgnoredAny;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+const CONNECTIONS_MAX: usize = 4096;
+/// How long a sender may go on after an error. Closing at once would reset the link before it has read the reason.
+const LINGER: Duration = Duration::from_secs(2);
+
+pub(super) async fn accept(bridge: &Rc<Bridge>, listener: &TcpListener, acceptor: &TlsAcceptor) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((socket, from)) => {
+                    let (bridge, acceptor) = (Rc::clone(bridge), acceptor.clone());
+                    connections.spawn_local(async move {
+                        if let Err(error) = bridge.connection(&acceptor, socket).await {
+                            tracing::debug!("the connection of {from} ended: {error}");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!("could not accept a connection: {error}");
+                    tokio::time::sleep(super::RETRY_PAUSE).await;
+                }
+            },
+        }
+    }
+}
+
+fn not_a_peer() -> Error {
+    Error::Forbidden("this cluster is not a peer there; it was removed or never added".to_owned())
+}
+
+fn reply_of(outcome: Result<Reply>) -> Reply {
+    outcome.unwrap_or_else(|error| Reply::Failed(Failure::of(&error)))
+}
+
+impl Bridge {
+    async fn connection(&self, acceptor: &TlsAcceptor, socket: TcpStream) -> Result<()> {
+        let slow = |_| unavailable("the client took too long");
+        let (mut link, fingerprint) =
+            timeout(CONNECT_TIME_MAX, Link::accept(acceptor, socket)).await.map_err(slow)??;
+        let is_home = Identity::read(&self.site.store).await?.key()?.fingerprint() == fingerprint;
+        if !is_home && self.site.store.get::<Peer>(&peer_key(&fingerprint)).await?.is_none() {
+            let outcome = match timeout(CONNECT_TIME_MAX, link.reader.read(STRANGER_LIMITS)).await.map_err(slow)??.0 {
+                Request::Join { secret, cluster } => self.site.admit(&fingerprint, &secret, cluster).await,
+                _ => Err(not_a_peer()),
+            };
+            return link.writer.send(&reply_of(outcome)).await;
+        }
+        loop {
+            let request: Request = link.reader.read((LIMITS.0, 0)).await?.0;
+            let is_stream = matches!(request, Request::Receive { .. } | Request::Attach { .. });
+            let is_attachment = matches!(request, Request::Attach { .. });
+            let outcome = match request {
+                Request::Ping => Ok(Reply::Done),
+                request if is_home => Box::pin(self.administer("this cluster", request)).await,
+                request => Box::pin(self.answer(&fingerprint, request, &mut link)).await,
+            };
+            // An attachment may have ended in the middle of a frame.
+            if is_attachment && outcome.is_ok() {
+                return Ok(());
+            }
+            let is_last = is_stream && outcome.is_err();
+            link.writer.send(&reply_of(outcome)).await?;
+            if is_last {
+                let _ = timeout(LINGER, async { while link.reader.read::<IgnoredAny>(LIMITS).await.is_ok() {} }).await;
+                return Ok(());
+            }
+        }
+    }
+
+    /// The peer is looked up for each request, so that its removal takes effect at once.
+    async fn answer(&self, fingerprint: &str, request: Request, link: &mut Link) -> Result<Reply> {
+        let site = &self.site;
+        let peer: &Peer = &site.store.get::<Peer>(&peer_key(fingerprint)).await?.ok_or_else(not_a_peer)?.value;
+        let done = |()| Reply::Done;
+        match request {
+            Request::Join { secret, cluster } => site.admit(fingerprint, &secret, cluster).await,
+            Request::Introduce => site.introduction().await.map(Reply::Cluster),
+            Request::Leave => site.forget(peer).await.map(done),
+            Request::Check { volume, purpose, data_size } => {
+                self.check(peer, &volume, purpose, data_size).await.map(done)
+            }
+            Request::Prepare { volume, purpose } => self.prepare(peer, &volume, purpose).await.map(Reply::Volume),
+            Request::Inspect { global_id } => self.inspect(peer, &global_id).await.map(Reply::Volume),
+            Request::Receive { global_id, snapshot, base, size } => {
+                self.receive(peer, link, &global_id, (snapshot, size), base).await.map(done)
+            }
+            Request::Prune { global_id, snapshots } => self.prune(peer, &global_id, &snapshots).await.map(done),
+            Request::StopReplica { global_id } => self.stop_replica(peer, &global_id).await.map(done),
+            Request::Promote { volumes } => self.take_over(peer, &volumes).await.map(done),
+            Request::HandOver { global_ids } => self.hand_over_to(peer, &global_ids).await.map(Reply::Switched),
+            Request::Withdraw { global_id, is_exported } => {
+                self.withdraw(peer, &global_id, is_exported).await.map(done)
+            }
+            Request::Attach { global_id, read_only } => {
+                self.attachments.serve(peer, &global_id, read_only, link).await.map(done)
+            }
+            request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
+            _ => Err(Error::Forbidden("this cluster is a peer there, but not a member".to_owned())),
+        }
+    }
+
+    /// Requests of this cluster and of members.
+    async fn administer(&self, who: &str, request: Request) -> Result<Reply> {
+        match request {
+            Request::Locate { name } => self.site.locate_here(&name).await.map(Reply::Located),
+            Request::Command { words } => {
+                let quoted: Vec<String> = words.iter().map(cairn_types::text::shell_quote).collect();
+                let text: String = format!("{who} runs: cairn {}", quoted.join(" ")).chars().take(1000).collect();
+                self.site.store.commit(Batch::new().event(Severity::Info, "BRG-1003", text)).await?;
+                (self.runner)(words).await.map(Reply::Output)
+            }
+            Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),
+            Request::Order(Order::Failover(order)) => self.failover(&order).await.map(Reply::Switched),
+            Request::Order(Order::Failback(order)) => self.failback(&order).await.map(Reply::Switched),
+            Request::Order(Order::CancelMove { volume }) => {
+                self.cancel_move(VolumeId(volume)).await.map(|()| Reply::Done)
+            }
+            _ => Err(Error::Invalid("only another cluster can ask for this".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Planned failover and failback. The primary is locked for good before the replica is unlocked.
+
+use super::Bridge;
+use super::inbound::not_shared;
+use super::promote::names;
+use super::rounds::{GROUPS_AT_ONCE_MAX, Round};
+use crate::net::message::{Order, Promotion, Reply, Request, VolumeState, expect_reply};
+use crate::peers::Peer;
+use crate::replication::{Failback, Failover, Switched, outgoing, with_groups};
+use crate::site::unavailable;
+use crate::tracked::{self, Role, Tracked};
+use cairn_admin::transfer::{differs, progress_key};
+use cairn_admin::{Error, Result, locks};
+use cairn_env_real::clock::wall_ns;
+use cairn_service::Batch;
+use cairn_types::VolumeId;
+use cairn_wire::mds::Severity;
+use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, ChainOf};
+use futures::StreamExt;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a client that has just closed a volume may take to give its lease back.
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
+const RELEASE_POLL: Duration = Duration::from_millis(5);
+
+impl Bridge {
+    /// Locks primaries, waits until no client holds them, and enters them. The caller calls [`Bridge::end_switch`].
+    pub(super) async fn begin_switch(&self, group: &mut [Tracked], is_move: bool, wait: Duration) -> Result<()> {
+        if group.len() > CUT_MEMBERS_MAX || group.iter().any(|it| it.source().is_some()) {
+            return Err(Error::Refused(format!("{} cannot switch as one group now", names(group))));
+        }
+        group.iter_mut().for_each(|it| it.role = Role::Switching { is_move });
+        self.site.save(Batch::new(), group).await?;
+        let deadline = Instant::now() + wait;
+        for tracked in group.iter() {
+            while self.site.is_held(tracked.id()).await? {
+                if Instant::now() > deadline {
+                    return Err(in_use(tracked, is_move));
+                }
+                tokio::time::sleep(RELEASE_POLL).await;
+            }
+            locks::enter(&self.site.store, tracked.id()).await?;
+        }
+        Ok(())
+    }
+
+    /// Unlocks a primary whose switch was not committed. The peer was told nothing that would unlock its side.
+    pub(super) async fn end_switch(&self, volume: VolumeId) -> Result<()> {
+        match tracked::get(&self.site.store, volume).await? {
+            Some(it @ Tracked { role: Role::Switching { .. }, .. }) => {
+                self.site.save_one(Batch::new(), &mut Tracked { role: Role::Primary, ..it }).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn end_switches<T>(&self, group: &[Tracked], outcome: Result<T>) -> Result<T> {
+        for tracked in group.iter().filter(|_| outcome.is_err()) {
+            self.end_switch(tracked.id()).await?;
+        }
+        outcome
+    }
+
+    /// Tells the peer to take what was given up here, and notes that it has.
+    pub(super) async fn confirm(&self, peer: &Peer, group: &mut [Tracked]) -> Result<()> {
+        let volumes: Vec<Promotion> = group.iter().filter_map(|it| it.handover.clone()).collect();
+        let told = async { self.site.connect(peer).await?.call(&Request::Promote { volumes }).await };
+        told.await.map_err(|error| {
+            unavailable(format!("{error}. This side is locked, and its bridge goes on trying to unlock the other"))
+        })?;
+        group.iter_mut().for_each(|it| it.handover = None);
+        self.site.save(Batch::new(), group).await
+    }
+
+    async fn hand_over(&self, peer: &Peer, group: &[Tracked]) -> Result<Vec<Switched>> {
+        let _claim = self.claims.seize(group.iter().map(Tracked::id)).await;
+        let mut group = self.reload(group).await?;
+        if !group.iter().all(|it| it.is_replica_of(&peer.fingerprint) && it.handover.is_some()) {
+            let outcome = Box::pin(self.give_up(peer, &mut group)).await;
+            self.end_switches(&group, outcome).await?;
+        }
+        self.confirm(peer, &mut group).await?;
+        let report = |it: Tracked| Switched {
+            volume: it.name,
+            primary: Some(peer.name.clone()),
+            point: it.newest.map(|label| label.name),
+            ..Switched::default()
+        };
+        Ok(group.into_iter().map(report).collect())
+    }
+
+    async fn give_up(&self, peer: &Peer, group: &mut [Tracked]) -> Result<()> {
+        if let Some(replica) = group.iter().find(|it| it.source().is_some()) {
+            return Err(Error::Refused(format!("volume {} is not the primary", replica.name)));
+        }
+        let mut round = Round::open(self, peer, group.to_vec()).await?;
+        if round.members.len() != group.len() {
+            return Err(Error::Refused(format!("{} is not replicated to cluster {}", names(group), peer.name)));
+        }
+        self.begin_switch(group, false, RELEASE_WAIT).await?;
+        round.members.iter_mut().for_each(|(_, sender)| sender.bandwidth_limit = 0);
+        let name = round.cut().await?;
+        round.send().await?;
+        for (tracked, (out, _)) in group.iter_mut().zip(round.members) {
+            let last = out
+                .newest
+                .filter(|it| it.name == name)
+                .ok_or_else(|| unavailable("the last recovery point was deleted"))?;
+            let (global_id, snapshot) = (tracked.global_id.clone(), last.id.clone());
+            tracked.handover = Some(Promotion { global_id, snapshot, export_back: false });
+            tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
+            (tracked.newest, tracked.schedule, tracked.group) = (Some(last), out.schedule, out.group);
+        }
+        self.site.save(Batch::new(), group).await
+    }
+
+    /// A peer may ask for a volume that belongs there. Only a member may ask for one that belongs here.
+    pub(super) async fn hand_over_to(&self, peer: &Peer, global_ids: &[String]) -> Result<Vec<Switched>> {
+        let mut group: Vec<Tracked> = Vec::new();
+        for global_id in global_ids {
+            let tracked = self.site.find(global_id).await?.ok_or_else(not_shared)?;
+            if !self.sends(tracked.id(), peer).await? || group.iter().any(|it| it.volume == tracked.volume) {
+                return Err(not_shared());
+            }
+            if !peer.is_member && tracked.home.as_ref() != Some(&peer.fingerprint) {
+                let how = "run `cairn replication failover` there, or --force it here";
+                return Err(Error::Forbidden(format!("only a member may start a planned failover from afar; {how}")));
+            }
+            group.push(tracked);
+        }
+        if group.is_empty() { Err(not_shared()) } else { self.hand_over(peer, &group).await }
+    }
+
+    /// Asks the primary side of replicas for a planned failover.
+    async fn fetch(&self, group: &[Tracked]) -> Result<Vec<Switched>> {
+        let peer = self.site.peer(group[0].source().unwrap_or_default()).await?;
+        if group.iter().all(|it| it.handover.is_some()) {
+            return self.hand_over(&peer, group).await;
+        }
+        let mut link = self.site.connect(&peer).await.map_err(|error| {
+            unavailable(format!("{error}. If that cluster is lost, `failover --force` takes the newest recovery point"))
+        })?;
+        let request = Request::HandOver { global_ids: group.iter().map(|it| it.global_id.clone()).collect() };
+        let theirs = expect_reply!(link.call_and_wait(&request).await?, Reply::Switched(it) => it)?;
+        let primary = Some(self.site.name().await?);
+        let report = |(it, theirs): (&Tracked, Switched)| Switched {
+            volume: it.name.clone(),
+            primary: primary.clone(),
+            point: theirs.point,
+            ..Switched::default()
+        };
+        Ok(group.iter().zip(theirs).map(report).collect())
+    }
+
+    /// Runs `work` on each group. It fails only if all groups do.
+    async fn for_groups(
+        &self,
+        (volumes, alone): (&[String], bool),
+        work: impl AsyncFn(&[Tracked]) -> Result<Vec<Switched>>,
+    ) -> Result<Vec<Switched>> {
+        let groups = with_groups(&self.site, volumes, alone).await?;
+        let outcomes = futures::stream::iter(&groups).map(|group| work(group)).buffered(GROUPS_AT_ONCE_MAX);
+        let mut outcomes: Vec<_> = outcomes.collect().await;
+        if outcomes.iter().all(Result::is_err) {
+            outcomes.truncate(1);
+            return outcomes.pop().unwrap_or(Ok(Vec::new()));
+        }
+        let report = |(group, outcome): (&Vec<Tracked>, Result<Vec<Switched>>)| {
+            outcome.unwrap_or_else(|error| {
+                let failed = Switched { error: Some(error.to_string()), ..Switched::default() };
+                group.iter().map(|it| Switched { volume: it.name.clone(), ..failed.clone() }).collect()
+            })
+        };
+        Ok(groups.iter().zip(outcomes).flat_map(report).collect())
+    }
+
+    pub(super) async fn failover(&self, order: &Failover) -> Result<Vec<Switched>> {
+        let work = async |group: &[Tracked]| match (order.force, group[0].source(), &order.to) {
+            (true, ..) => self.force(group, order.point.as_deref()).await,
+            (_, Some(_), None) => self.fetch(group).await,
+            (_, _, Some(name)) => self.hand_over(&self.site.peer_named(name).await?, group).await,
+            (_, None, None) => match &outgoing(&self.site.store, Some(group[0].id())).await?[..] {
+                [only] => self.hand_over(&self.site.peer(&only.peer).await?, group).await,
+                _ => Err(Error::Invalid(format!("{} has several replicas; choose one with --to", names(group)))),
+            },
+        };
+        self.for_groups((&order.volumes, order.alone), work).await
+    }
+
+    pub(super) async fn failback(&self, order: &Failback) -> Result<Vec<Switched>> {
+        let work = async |group: &[Tracked]| match (&group[0].home, group[0].source()) {
+            (Some(_), Some(_)) => Err(Error::Refused(format!("{} has not failed over", names(group)))),
+            (Some(home), None) => self.send_home(&self.site.peer(home).await?, group, order.prepare).await,
+            (None, source) => {
+                let mut report: Vec<Switched> = match source {
+                    Some(_) => {
+                        group.iter().map(|it| Switched { volume: it.name.clone(), ..Default::default() }).collect()
+                    }
+                    None => self.demote(group, order.prepare).await?,
+                };
+                if !order.prepare {
+                    for (ours, fetched) in report.iter_mut().zip(self.fetch(&self.reload(group).await?).await?) {
+                        *ours = Switched { diverged: ours.diverged.take(), ..fetched };
+                    }
+                }
+                Ok(report)
+            }
+        };
+        self.for_groups((&order.volumes, order.alone), work).await
+    }
+
+    async fn ask_state(&self, peer: &Peer, group: &[Tracked]) -> Result<Vec<VolumeState>> {
+        let (mut link, mut states) = (self.site.connect(peer).await?, Vec::new());
+        for global_id in group.iter().map(|it| it.global_id.clone()) {
+            states.push(expect_reply!(link.call(&Request::Inspect { global_id }).await?, Reply::Volume(it) => it)?);
+        }
+        Ok(states)
+    }
+
+    /// A failback that was started at the recovery site.
+    async fn send_home(&self, home: &Peer, group: &[Tracked], prepare: bool) -> Result<Vec<Switched>> {
+        if home.is_member && self.ask_state(home, group).await?.iter().any(|state| state.is_primary) {
+            let volumes = vec![group[0].global_id.clone()];
+            let order = Request::Order(Order::Failback(Failback { volumes, alone: group.len() == 1, prepare }));
+            return expect_reply!(self.site.connect(home).await?.call_and_wait(&order).await?, Reply::Switched(it) => it);
+        }
+        if prepare {
+            return Err(Error::Refused(format!("run `failback --prepare` in cluster {}", home.name)));
+        }
+        self.hand_over(home, group).await
+    }
+
+    /// Makes primaries replicas of the peer that took over by force, and keeps what only they have in a snapshot.
+    async fn demote(&self, group: &[Tracked], may_be_in_use: bool) -> Result<Vec<Switched>> {
+        let mut found = Err(Error::Refused(format!("{} has not failed over", names(group))));
+        for out in outgoing(&self.site.store, Some(group[0].id())).await? {
+            let peer = self.site.peer(&out.peer).await?;
+            match self.ask_state(&peer, group).await {
+                Ok(states) if states.iter().all(|state| state.is_primary) => found = Ok((peer, states, out)),
+                Ok(states) if states.iter().any(|state| state.is_primary) => {
+                    return Err(Error::Refused("only a part of the group has failed over; use --alone".to_owned()));
+                }
+                Err(error) if found.is_err() => found = Err(error),
+                _ => {}
+            }
+        }
+        let (peer, states, out) = found?;
+        if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
+            let how = "stop its clients there first. `failback --prepare` sends the changes while they run";
+            return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
+        }
+        let _claim = self.claims.seize(group.iter().map(Tracked::id)).await;
+        let mut group = self.reload(group).await?;
+        let demoted = async {
+            self.begin_switch(&mut group, false, RELEASE_WAIT).await?;
+            let (diverged, mut batch) = (self.keep_diverged(&group, &states).await?, Batch::new());
+            for it in &mut group {
+                it.role = Role::Replica { peer: peer.fingerprint.clone() };
+                (it.newest, it.since_ns, it.schedule, it.group) = (None, wall_ns(), out.schedule, out.group.clone());
+                batch = batch.delete(progress_key(it.id()));
+            }
+            let text = format!("{} now follows cluster {}, which took over by force", names(&group), peer.name);
+            self.site.save(batch.event(Severity::Info, "BRG-2003", text), &mut group).await?;
+            Ok::<_, Error>(diverged)
+        };
+        let demoted = demoted.await;
+        let diverged: Option<String> = self.end_switches(&group, demoted).await?;
+        let report = |it: Tracked| Switched {
+            volume: it.name,
+            primary: Some(peer.name.clone()),
+            diverged: diverged.clone(),
+            ..Switched::default()
+        };
+        Ok(group.into_iter().map(report).collect())
+    }
+
+    async fn keep_diverged(&self, group: &[Tracked], states: &[VolumeState]) -> Result<Option<String>> {
+        let (cluster, mut has_diverged) = (&self.site.cluster, false);
+        for (tracked, state) in group.iter().zip(states) {
+            cluster.settle(tracked.id()).await?;
+            let snapshots = self.site.snapshots(tracked.id()).await?;
+            has_diverged |= match snapshots.iter().find(|it| Some(it.label.id.to_string()) == state.forked_at) {
+                Some(fork) => differs(cluster, ChainOf::Layer(fork.layer), ChainOf::Volume(tracked.id())).await?,
+                None => true,
+            };
+        }
+        if !has_diverged {
+            return Ok(None);
+        }
+        let name = format!("diverged-{}", cairn_policy::stamp(wall_ns()));
+        cluster.create_snapshots(&group.iter().map(Tracked::id).collect::<Vec<_>>(), &name).await?;
+        Ok(Some(name))
+    }
+}
+
+fn in_use(volume: &Tracked, is_move: bool) -> Error {
+    let how = match is_move {
+        true => "by a client that does not follow moves; the move waits until that is stopped or restarted",
+        false => "in the cluster of its primary; stop its clients first",
+    };
+    Error::Refused(format!("volume {} is in use {how}", volume.name))
+}

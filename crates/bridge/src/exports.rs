@@ -1,0 +1,164 @@
+//! Exports: volumes and snapshots that a peer may attach.
+
+use crate::net::message::{Description, Purpose, Request};
+use crate::peers;
+use crate::site::{Site, optional};
+use crate::tracked::{self, Role};
+use cairn_admin::{Error, Result};
+use cairn_layers::admin::Target;
+use cairn_service::{Batch, Record, Store};
+use cairn_types::{GlobalId, LayerId, VolumeId};
+use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::layers::ChainOf;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub(crate) const PREFIX: &str = "bridge/export/";
+
+/// The permission of one peer to attach one volume or snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Export {
+    pub peer: String,
+    pub global_id: String,
+    pub name: String,
+    pub volume: u64,
+    pub layer: Option<u64>,
+    pub read_only: bool,
+    /// It lasts only while the volume moves to that peer.
+    pub is_for_move: bool,
+}
+
+impl Record for Export {}
+
+pub(crate) fn key(peer: &str, global_id: &str) -> String {
+    format!("{PREFIX}{peer}/{global_id}")
+}
+
+pub(crate) async fn all(store: &Store) -> Result<Vec<Export>> {
+    Ok(store.list(PREFIX).await?.into_iter().map(|stored| stored.value).collect())
+}
+
+impl Export {
+    pub(crate) fn of(volume: &tracked::Tracked, peer: &str, read_only: bool) -> Self {
+        let (peer, global_id, name) = (peer.to_owned(), volume.global_id.clone(), volume.name.clone());
+        Self { peer, global_id, name, volume: volume.volume, layer: None, read_only, is_for_move: false }
+    }
+
+    pub(crate) fn key(&self) -> String {
+        key(&self.peer, &self.global_id)
+    }
+
+    pub(crate) fn chain_of(&self) -> ChainOf {
+        self.layer.map_or(ChainOf::Volume(VolumeId(self.volume)), |layer| ChainOf::Layer(LayerId(layer)))
+    }
+}
+
+/// An export to or from a peer.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PeerExport {
+    /// The name of the volume or snapshot in this cluster.
+    pub name: String,
+    /// Its id in all clusters.
+    pub global_id: String,
+    /// `out` if the data is in this cluster, `in` if it is in the peer.
+    pub direction: &'static str,
+    /// The other cluster.
+    pub peer: String,
+    /// True when it cannot be written through this export.
+    pub read_only: bool,
+    /// True while the volume moves along this export.
+    pub moving: bool,
+}
+
+/// An export to create.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewPeerExport {
+    /// A volume, or a snapshot as `VOLUME@NAME`.
+    pub name: String,
+    /// The peer.
+    pub to: String,
+    /// Does not let the peer write. A snapshot is always read-only.
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+fn show(export: Export, peer: String) -> PeerExport {
+    let Export { name, global_id, read_only, is_for_move, .. } = export;
+    PeerExport { name, global_id, direction: "out", peer, read_only, moving: is_for_move }
+}
+
+/// Lets a peer attach a volume or snapshot. It appears there as a volume of the same name.
+pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
+    let peer = site.peer_named(&new.to).await?;
+    let (export, size) = match site.cluster.resolve(&new.name).await? {
+        Target::Volume(info) => {
+            let tracked = site.primary(&info.volume.0.to_string()).await?;
+            crate::moves::refuse_if_moving(site, &tracked).await?;
+            (Export::of(&tracked, &peer.fingerprint, new.read_only), info.size)
+        }
+        Target::Snapshot(snapshot) => {
+            cairn_admin::snapshots::finish(&site.cluster, &snapshot).await?;
+            let export = Export {
+                peer: peer.fingerprint.clone(),
+                global_id: GlobalId { cluster: site.id(), id: snapshot.layer.0 }.to_string(),
+                name: format!("{}@{}", snapshot.volume_name, snapshot.label.name),
+                volume: snapshot.volume.0,
+                layer: Some(snapshot.layer.0),
+                read_only: true,
+                is_for_move: false,
+            };
+            (export, snapshot.size)
+        }
+    };
+    let (global_id, name, settings) = (export.global_id.clone(), export.name.clone(), Settings::default());
+    let volume = Description { global_id, name, size, template: None, settings, tags: Default::default() };
+    let purpose = Purpose::Export { read_only: export.read_only };
+    site.connect(&peer).await?.call(&Request::Prepare { volume, purpose }).await?;
+    site.store.commit(Batch::new().put(export.key(), &export)).await?;
+    Ok(show(export, peer.name))
+}
+
+/// The exports of this cluster and those to it, by name.
+pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
+    let (peers, mut found) = (peers::all(&site.store).await?, Vec::new());
+    for mut export in all(&site.store).await? {
+        let Some(info) = optional(site.info(VolumeId(export.volume)).await)? else { continue };
+        export.name = if export.layer.is_some() { export.name } else { info.name };
+        let peer = peers::name_of(&peers, &export.peer);
+        found.push(show(export, peer));
+    }
+    for tracked in tracked::all(&site.store).await? {
+        let Role::Remote { peer, read_only, is_arriving } = &tracked.role else { continue };
+        let Some(info) = optional(site.info(tracked.id()).await)? else { continue };
+        let (name, peer, read_only, moving) = (info.name, peers::name_of(&peers, peer), *read_only, *is_arriving);
+        found.push(PeerExport { name, global_id: tracked.global_id, direction: "in", peer, read_only, moving });
+    }
+    found.sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));
+    Ok(found)
+}
+
+/// Withdraws the exports of a volume or snapshot at once, also from clients that use them. Returns notes for the user.
+pub async fn delete(site: &Site, name: &str, to: Option<&str>) -> Result<Vec<String>> {
+    let target = optional(site.cluster.resolve(name).await)?.map(|target| target.chain_of());
+    let mut exports = all(&site.store).await?;
+    exports.retain(|it| target.map_or(it.name == name, |target| target == it.chain_of()) || it.global_id == name);
+    if let Some(to) = to {
+        let peer = site.peer_named(to).await?;
+        exports.retain(|export| export.peer == peer.fingerprint);
+    }
+    if exports.is_empty() {
+        return Err(Error::NotFound(format!("this cluster has no such export of `{name}`")));
+    }
+    if let Some(ChainOf::Volume(volume)) = target {
+        crate::moves::refuse_if_moving(site, &site.tracked_by_id(volume).await?).await?;
+    }
+    site.store.commit(exports.iter().fold(Batch::new(), |batch, export| batch.delete(export.key()))).await?;
+    let mut notes = Vec::new();
+    for Export { peer, global_id, .. } in exports {
+        if let Ok(peer) = site.peer(&peer).await {
+            notes.extend(site.notify(&peer, Request::Withdraw { global_id, is_exported: false }).await);
+        }
+    }
+    Ok(notes)
+}

@@ -1,0 +1,187 @@
+//! A connection between two clusters: frames of a JSON header and a payload, over TLS.
+
+use super::message::{Reply, Request};
+use super::tls::{Key, RELEASE, sha256};
+use crate::site::unavailable;
+use cairn_admin::{Error, Result};
+use cairn_env::{Buf, BufMut};
+use rustls::pki_types::ServerName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsStream};
+
+/// Largest payload: a compare-and-write or the largest request of a front end.
+pub(crate) const PAYLOAD_MAX: usize = 64 << 20;
+/// Largest header and payload from a known peer, and from anybody else.
+pub(crate) const LIMITS: (usize, usize) = (16 << 20, PAYLOAD_MAX);
+pub(crate) const STRANGER_LIMITS: (usize, usize) = (16 << 10, 0);
+pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+const CALL_TIME_MAX: Duration = Duration::from_secs(120);
+/// A connection whose other end acknowledges nothing for this long has failed.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+const BUFFER_SIZE: usize = 64 << 10;
+
+fn broken(error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => unavailable("the other cluster closed the link"),
+        _ => unavailable(format!("the link between the clusters failed: {error}")),
+    }
+}
+
+pub(crate) struct Reader(BufReader<ReadHalf<TlsStream<TcpStream>>>);
+
+impl Reader {
+    /// The next frame. After a cancellation the link is unusable.
+    pub(crate) async fn read<T: DeserializeOwned>(&mut self, limits: (usize, usize)) -> Result<(T, Buf)> {
+        let header_size = self.0.read_u32_le().await.map_err(broken)? as usize;
+        let payload_size = self.0.read_u32_le().await.map_err(broken)? as usize;
+        if header_size > limits.0 || payload_size > limits.1 {
+            return Err(Error::Invalid("a message of the other cluster is too large".to_owned()));
+        }
+        let (mut header, mut payload) = (vec![0; header_size], BufMut::recycled(payload_size));
+        self.0.read_exact(&mut header).await.map_err(broken)?;
+        self.0.read_exact(&mut payload).await.map_err(broken)?;
+        let header = serde_json::from_slice(&header);
+        let malformed = |error| Error::Invalid(format!("a message of the other cluster is malformed: {error}"));
+        Ok((header.map_err(malformed)?, payload.freeze()))
+    }
+}
+
+pub(crate) struct Writer(BufWriter<WriteHalf<TlsStream<TcpStream>>>);
+
+impl Writer {
+    /// Queues a frame and returns its size.
+    pub(crate) async fn write(&mut self, header: &impl Serialize, payload: &[Buf]) -> Result<u64> {
+        let header = serde_json::to_vec(header).expect("a message is JSON");
+        let payload_size: usize = payload.iter().map(|part| part.len()).sum();
+        let sizes = [(header.len() as u32).to_le_bytes(), (payload_size as u32).to_le_bytes()].concat();
+        for part in [&sizes[..], &header].into_iter().chain(payload.iter().map(|part| &part[..])) {
+            self.0.write_all(part).await.map_err(broken)?;
+        }
+        Ok((sizes.len() + header.len() + payload_size) as u64)
+    }
+
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.0.flush().await.map_err(broken)
+    }
+
+    /// Sends a frame without a payload.
+    pub(crate) async fn send(&mut self, header: &impl Serialize) -> Result<()> {
+        self.write(header, &[]).await?;
+        self.flush().await
+    }
+}
+
+pub(crate) struct Link {
+    pub reader: Reader,
+    pub writer: Writer,
+    /// Begins the message of each error that the other side reports.
+    origin: String,
+}
+
+fn tune(socket: &TcpStream) -> io::Result<()> {
+    let (options, probe) = (socket2::SockRef::from(socket), SILENCE_MAX / 4);
+    options.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(probe).with_interval(probe))?;
+    options.set_tcp_user_timeout(Some(SILENCE_MAX))?;
+    socket.set_nodelay(true)
+}
+
+fn explain(error: &io::Error) -> String {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
+            format!("it runs another release than {RELEASE}")
+        }
+        Some(rustls::Error::InvalidCertificate(_)) => "the bridge there belongs to another cluster".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+impl Link {
+    fn new(stream: TlsStream<TcpStream>, origin: String) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        let reader = Reader(BufReader::with_capacity(BUFFER_SIZE, reader));
+        Self { reader, writer: Writer(BufWriter::with_capacity(BUFFER_SIZE, writer)), origin }
+    }
+
+    /// Connects to whichever address first proves the key with this fingerprint. `name` is for messages.
+    pub(crate) async fn connect(key: &Key, name: &str, fingerprint: &str, addresses: &[String]) -> Result<Self> {
+        let connector = key.connector(fingerprint);
+        let attempt = async |address: &String| {
+            let connected = async {
+                let socket = TcpStream::connect(address.as_str()).await?;
+                tune(&socket)?;
+                connector.connect(ServerName::try_from("cairn").expect("a valid name"), socket).await
+            };
+            match tokio::time::timeout(CONNECT_TIME_MAX, connected).await {
+                Ok(connected) => connected.map_err(|error| format!("{address}: {}", explain(&error))),
+                Err(_) => Err(format!("{address}: no answer within {} s", CONNECT_TIME_MAX.as_secs())),
+            }
+        };
+        let unreachable = |why: String| unavailable(format!("the bridge of cluster {name} is unreachable ({why})"));
+        if addresses.is_empty() {
+            return Err(unreachable("it has no address".to_owned()));
+        }
+        let first = futures::future::select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
+        let origin = if fingerprint == key.fingerprint() { String::new() } else { format!("cluster {name}: ") };
+        Ok(Self::new(first.map_err(unreachable)?.0.into(), origin))
+    }
+
+    /// Completes the handshake, and returns the fingerprint of the key that the client has proven.
+    pub(crate) async fn accept(acceptor: &TlsAcceptor, socket: TcpStream) -> Result<(Self, String)> {
+        tune(&socket).map_err(broken)?;
+        let stream = acceptor.accept(socket).await.map_err(broken)?;
+        let key = stream.get_ref().1.peer_certificates().and_then(|keys| keys.first());
+        let fingerprint = sha256(key.ok_or_else(|| Error::Forbidden("the client has no key".to_owned()))?);
+        Ok((Self::new(stream.into(), String::new()), fingerprint))
+    }
+
+    /// Waits for a reply, however long it takes.
+    pub(crate) async fn reply(&mut self) -> Result<Reply> {
+        match self.reader.read(LIMITS).await?.0 {
+            Reply::Failed(failure) => Err(failure.into_error(&self.origin)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Sends a request that is answered soon.
+    pub(crate) async fn call(&mut self, request: &Request) -> Result<Reply> {
+        let answered = tokio::time::timeout(CALL_TIME_MAX, self.call_and_wait(request)).await;
+        answered.map_err(|_| unavailable(format!("{}no answer within {} s", self.origin, CALL_TIME_MAX.as_secs())))?
+    }
+
+    /// Sends a request that may move data before it is answered.
+    pub(crate) async fn call_and_wait(&mut self, request: &Request) -> Result<Reply> {
+        self.writer.send(request).await?;
+        self.reply().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The fingerprint that the server saw, or the client's error.
+    async fn connect(server: &Key, client: &Key, expected: &Key) -> Result<String, String> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], expected.fingerprint());
+        let accept = async { Link::accept(&server.acceptor(), listener.accept().await.unwrap().0).await };
+        let (accepted, connected) = tokio::join!(accept, Link::connect(client, "b", &pin, &addresses));
+        connected.map(|_| accepted.unwrap().1).map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn both_sides_prove_their_keys_and_their_release() {
+        let key = |release| Key::parse(&Key::generate(), release).unwrap();
+        let (server, client) = (key(RELEASE), key(RELEASE));
+        assert_eq!(connect(&server, &client, &server).await, Ok(client.fingerprint()));
+        let error = connect(&server, &client, &key(RELEASE)).await.unwrap_err();
+        assert!(error.contains("belongs to another cluster"), "{error}");
+        let other = key("9.9");
+        let error = connect(&other, &client, &other).await.unwrap_err();
+        assert!(error.contains("runs another release"), "{error}");
+    }
+}

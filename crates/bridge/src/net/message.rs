@@ -1,0 +1,261 @@
+//! What bridges say to each other. Volumes and snapshots are named by their global ids.
+
+use crate::replication::{Schedule, Switched};
+use crate::site::unavailable;
+use cairn_admin::{Error, Result};
+use cairn_types::GlobalId;
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::layers::SnapshotLabel;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// What a cluster says about itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Introduction {
+    pub name: String,
+    pub cluster_id: String,
+    pub location: Option<String>,
+    pub addresses: Vec<String>,
+}
+
+/// A snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Label {
+    pub name: String,
+    pub id: String,
+    pub created_ns: u64,
+}
+
+impl From<&SnapshotLabel> for Label {
+    fn from(label: &SnapshotLabel) -> Self {
+        Self { name: label.name.clone(), id: label.id.to_string(), created_ns: label.created_ns }
+    }
+}
+
+pub(crate) fn parse_id(text: &str) -> Result<GlobalId> {
+    let id = GlobalId::parse(text).filter(|id| id.to_string() == text);
+    id.ok_or_else(|| Error::Invalid("a global id is malformed".to_owned()))
+}
+
+/// What another cluster needs to create its side of a volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Description {
+    pub global_id: String,
+    pub name: String,
+    pub size: u64,
+    pub template: Option<String>,
+    pub settings: Settings,
+    pub tags: BTreeMap<String, String>,
+}
+
+/// Why a cluster is told about a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Purpose {
+    Replica(Schedule),
+    Export { read_only: bool },
+    Move,
+}
+
+/// The other cluster's side of a volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct VolumeState {
+    /// Oldest first.
+    pub snapshots: Vec<Label>,
+    pub is_primary: bool,
+    pub is_in_use: bool,
+    /// The snapshot at which it was promoted by force.
+    pub forked_at: Option<String>,
+}
+
+/// A volume that changes sides.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Promotion {
+    pub global_id: String,
+    /// The snapshot with its final content.
+    pub snapshot: String,
+    /// A client in the old cluster goes on using it.
+    pub export_back: bool,
+}
+
+/// Where a name leads in one cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Location {
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The global id of the volume.
+    pub global_id: String,
+    /// False for a replica and for a volume that the cluster only attaches.
+    pub is_primary: bool,
+}
+
+/// The outcome of a command in another cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CommandOutput {
+    /// Its exit code.
+    pub code: i32,
+    /// Its standard output.
+    pub stdout: String,
+    /// Its standard error.
+    pub stderr: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// The only request that a stranger may send.
+    Join {
+        secret: String,
+        cluster: Introduction,
+    },
+    Ping,
+    Introduce,
+    Leave,
+    /// Would `Prepare` succeed, and is there space for `data_size` bytes?
+    Check {
+        volume: Description,
+        purpose: Purpose,
+        data_size: u64,
+    },
+    Prepare {
+        volume: Description,
+        purpose: Purpose,
+    },
+    Inspect {
+        global_id: String,
+    },
+    /// Answered with the offset from which [`Part`]s follow, and again after the last.
+    Receive {
+        global_id: String,
+        snapshot: Label,
+        base: Option<String>,
+        size: u64,
+    },
+    Prune {
+        global_id: String,
+        snapshots: Vec<String>,
+    },
+    /// No more recovery points will come.
+    StopReplica {
+        global_id: String,
+    },
+    /// The caller has locked these volumes for good, and the receiver has their final content.
+    Promote {
+        volumes: Vec<Promotion>,
+    },
+    /// Asks the primary side for a planned failover.
+    HandOver {
+        global_ids: Vec<String>,
+    },
+    /// Ends an export or a move. `is_exported` says that the volume can still be attached.
+    Withdraw {
+        global_id: String,
+        is_exported: bool,
+    },
+    /// The link then carries block operations.
+    Attach {
+        global_id: String,
+        read_only: bool,
+    },
+    /// For members.
+    Locate {
+        name: String,
+    },
+    /// For members.
+    Command {
+        words: Vec<String>,
+    },
+    /// From the bridge's own cluster.
+    Order(Order),
+}
+
+/// Work that must not overlap with the bridge's own.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Order {
+    Sync { volumes: Vec<String> },
+    Failover(crate::replication::Failover),
+    Failback(crate::replication::Failback),
+    CancelMove { volume: u64 },
+}
+
+/// A part of a snapshot.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Part {
+    /// The payload belongs at this offset.
+    Data(u64),
+    Zero(u64, u64),
+    End,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    Done,
+    Failed(Failure),
+    Cluster(Introduction),
+    Volume(VolumeState),
+    Offset(u64),
+    Attached { size: u64 },
+    Located(Option<Location>),
+    Output(CommandOutput),
+    Switched(Vec<Switched>),
+}
+
+/// The content of a reply of the expected kind.
+macro_rules! expect_reply {
+    ($reply:expr, $pattern:pat => $content:expr) => {
+        match $reply {
+            $pattern => Ok($content),
+            _ => Err(cairn_admin::Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
+        }
+    };
+}
+pub(crate) use expect_reply;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Failure {
+    Invalid(String),
+    NotFound(String),
+    Exists(String),
+    Refused(String),
+    Forbidden(String),
+    Unavailable(String),
+}
+
+impl Failure {
+    pub(crate) fn of(error: &Error) -> Self {
+        let text = error.to_string();
+        match error {
+            _ if error.is_not_found() => Self::NotFound(text),
+            Error::Invalid(_) => Self::Invalid(text),
+            Error::Exists(_) => Self::Exists(text),
+            Error::Forbidden(_) => Self::Forbidden(text),
+            // The description of a client may name other volumes.
+            Error::InUse { .. } => Self::Refused("the volume is in use".to_owned()),
+            Error::Service(error) => match error.mds() {
+                Some(MdsError::Invalid(_)) => Self::Invalid(text),
+                Some(MdsError::Exists(_)) => Self::Exists(text),
+                Some(MdsError::Refused(_)) => Self::Refused(text),
+                _ => Self::Unavailable(text),
+            },
+            _ => Self::Refused(text),
+        }
+    }
+
+    pub(crate) fn into_error(self, origin: &str) -> Error {
+        let from = |text: String| format!("{origin}{}", text.chars().take(2000).collect::<String>());
+        match self {
+            Self::Invalid(text) => Error::Invalid(from(text)),
+            Self::NotFound(text) => Error::NotFound(from(text)),
+            Self::Exists(text) => Error::Exists(from(text)),
+            Self::Refused(text) => Error::Refused(from(text)),
+            Self::Forbidden(text) => Error::Forbidden(from(text)),
+            Self::Unavailable(text) => unavailable(from(text)),
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! The identity of this cluster, its peers, and the invitations through which they meet.
+
+use crate::net::link::Link;
+use crate::net::message::{Introduction, Reply, Request, expect_reply};
+use crate::net::tls::{Key, RELEASE, sha256};
+use crate::site::{SECOND_NS, Site, unavailable};
+use cairn_admin::access::{hex, unhex};
+use cairn_admin::locks::Mark;
+use cairn_admin::{Error, Result};
+use cairn_env_real::clock::wall_ns;
+use cairn_policy::peer_name_key;
+use cairn_service::{Batch, Record, Store};
+use cairn_wire::mds::Severity;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+pub(crate) const IDENTITY: &str = "bridge/identity";
+pub(crate) const PEERS: &str = "bridge/peer/";
+const STATES: &str = "bridge/state/";
+const INVITATIONS: &str = "bridge/invitation/";
+const TOKEN_PREFIX: &str = "cairn-peer-";
+const ADDRESSES_MAX: usize = 8;
+const TEXT_SIZE_MAX: usize = 255;
+const PEERS_MAX: usize = 63;
+const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
+const INVITATION_SECONDS: std::ops::RangeInclusive<u64> = 1..=30 * 86_400;
+
+/// This cluster. The first bridge creates the record.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Identity {
+    private_key: String,
+    /// The newest first.
+    pub addresses: Vec<String>,
+    location: Option<String>,
+}
+
+impl Record for Identity {}
+
+impl Identity {
+    pub(crate) async fn read(store: &Store) -> Result<Self> {
+        let none = || Error::Refused("this cluster has no bridge yet; start `cairn bridge` first".to_owned());
+        Ok(store.get(IDENTITY).await?.ok_or_else(none)?.value)
+    }
+
+    /// Notes the address of a bridge.
+    pub(crate) async fn register(store: &Store, address: &str, location: Option<&str>) -> Result<()> {
+        check_text(address).and(location.map_or(Ok(()), check_text))?;
+        let add = |old: Option<Self>| {
+            let new = || Self { private_key: Key::generate(), addresses: Vec::new(), location: None };
+            let mut identity = old.unwrap_or_else(new);
+            identity.addresses.retain(|other| other != address);
+            identity.addresses.insert(0, address.to_owned());
+            identity.addresses.truncate(ADDRESSES_MAX);
+            identity.location = location.map(str::to_owned).or(identity.location);
+            Ok::<_, Error>(Some(identity))
+        };
+        store.update(IDENTITY, add).await.map(drop)
+    }
+
+    pub(crate) fn key(&self) -> Result<Key> {
+        Key::parse(&self.private_key, RELEASE)
+    }
+}
+
+/// Another cluster. Other records name it by its fingerprint, so that no later peer inherits anything with a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Peer {
+    pub fingerprint: String,
+    pub name: String,
+    pub cluster_id: String,
+    pub location: Option<String>,
+    pub addresses: Vec<String>,
+    pub is_member: bool,
+}
+
+impl Record for Peer {}
+
+/// What the bridge last saw of a peer. It is written only when it changes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PeerState {
+    error: Option<String>,
+}
+
+impl Record for PeerState {}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Invitation {
+    name: Option<String>,
+    is_member: bool,
+    expires_ns: u64,
+}
+
+impl Record for Invitation {}
+
+#[derive(Serialize, Deserialize)]
+struct Token {
+    release: String,
+    name: String,
+    fingerprint: String,
+    addresses: Vec<String>,
+    secret: String,
+    is_member: bool,
+}
+
+/// A peer.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PeerInfo {
+    /// Its name in this cluster.
+    pub name: String,
+    /// The id of its cluster.
+    pub cluster_id: String,
+    /// Where it says that it is.
+    pub location: Option<String>,
+    /// The addresses of its bridges.
+    pub addresses: Vec<String>,
+    /// The SHA-256 of its public key.
+    pub fingerprint: String,
+    /// True for a member of the same multi-cluster, which may run commands here.
+    pub member: bool,
+    /// `connected`, `unreachable`, or `unknown` before the first attempt.
+    pub state: &'static str,
+    /// The time that a message takes there and back, in microseconds.
+    pub round_trip_us: Option<u64>,
+    /// Why it is unreachable.
+    pub error: Option<String>,
+}
+
+/// An invitation to create.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NewInvitation {
+    /// The name that the peer gets here. The default is the name of its cluster.
+    pub name: Option<String>,
+    /// Makes the two clusters members of one multi-cluster. Each then administers the other's volumes.
+    pub member: bool,
+    /// Seconds for which the token is valid. The default is an hour.
+    pub expires_in_seconds: Option<u64>,
+}
+
+/// A new invitation.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct CreatedInvitation {
+    /// The token. It works once, and is shown only now.
+    pub token: String,
+    /// When it expires, in nanoseconds since 1970.
+    pub expires_ns: u64,
+}
+
+/// An invitation to accept.
+#[derive(Clone, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewPeer {
+    /// The token from the other cluster.
+    pub token: String,
+    /// The name that the peer gets here. The default is the name of its cluster.
+    pub name: Option<String>,
+    /// Must be true exactly for an invitation as a member.
+    #[serde(default)]
+    pub member: bool,
+}
+
+pub(crate) fn peer_key(fingerprint: &str) -> String {
+    format!("{PEERS}{fingerprint}")
+}
+
+fn check_text(text: &str) -> Result<()> {
+    if text.is_empty() || text.len() > TEXT_SIZE_MAX || text.contains(char::is_control) {
+        return Err(Error::Invalid(format!("an address or a location has 1 to {TEXT_SIZE_MAX} bytes, on one line")));
+    }
+    Ok(())
+}
+
+fn check_name(name: &str) -> Result<()> {
+    match cairn_wire::auth::is_cluster_name(name) {
+        true => Ok(()),
+        false => Err(Error::Invalid("the name of a peer has 1 to 63 of a-z A-Z 0-9 - _".to_owned())),
+    }
+}
+
+impl Introduction {
+    fn check(&self) -> Result<()> {
+        if !(1..=ADDRESSES_MAX).contains(&self.addresses.len()) {
+            return Err(Error::Invalid(format!("a cluster has 1 to {ADDRESSES_MAX} addresses")));
+        }
+        self.addresses.iter().chain(&self.location).chain([&self.cluster_id]).try_for_each(|text| check_text(text))
+    }
+}
+
+impl Peer {
+    fn info(self, probe: Option<Result<Option<Duration>, String>>) -> PeerInfo {
+        let Self { fingerprint, name, cluster_id, location, addresses, is_member: member } = self;
+        let (state, round_trip_us, error) = match probe {
+            Some(Ok(time)) => ("connected", time.map(|time| time.as_micros() as u64), None),
+            Some(Err(error)) => ("unreachable", None, Some(error)),
+            None => ("unknown", None, None),
+        };
+        PeerInfo { name, cluster_id, location, addresses, fingerprint, member, state, round_trip_us, error }
+    }
+}
+
+pub(crate) async fn all(store: &Store) -> Result<Vec<Peer>> {
+    let mut peers: Vec<Peer> = store.list(PEERS).await?.into_iter().map(|stored| stored.value).collect();
+    peers.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(peers)
+}
+
+pub(crate) fn name_of(peers: &[Peer], fingerprint: &str) -> String {
+    let peer = peers.iter().find(|peer| peer.fingerprint == fingerprint);
+    peer.map_or("(removed)".to_owned(), |peer| peer.name.clone())
+}
+
+impl Site {
+    pub(crate) async fn name(&self) -> Result<String> {
+        Ok(cairn_admin::cluster::stat(&self.local.client).await?.name)
+    }
+
+    pub(crate) async fn introduction(&self) -> Result<Introduction> {
+        let Identity { addresses, location, .. } = Identity::read(&self.store).await?;
+        Ok(Introduction { name: self.name().await?, cluster_id: self.id().to_string(), location, addresses })
+    }
+
+    pub(crate) async fn peer_named(&self, name: &str) -> Result<Peer> {
+        let found = all(&self.store).await?.into_iter().find(|peer| peer.name == name);
+        found.ok_or_else(|| Error::NotFound(format!("there is no peer `{name}`; `cairn peer list` shows the peers")))
+    }
+
+    pub(crate) async fn peer(&self, fingerprint: &str) -> Result<Peer> {
+        let removed = || Error::Refused("the other cluster is no longer a peer".to_owned());
+        Ok(self.store.get(&peer_key(fingerprint)).await?.ok_or_else(removed)?.value)
+    }
+
+    pub(crate) async fn connect(&self, peer: &Peer) -> Result<Link> {
+        let key = Identity::read(&self.store).await?.key()?;
+        Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses).await
+    }
+
+    /// Connects to the active bridge of this cluster.
+    pub(crate) async fn connect_home(&self) -> Result<Link> {
+        let identity = Identity::read(&self.store).await?;
+        let key = identity.key()?;
+        let link = Link::connect(&key, &self.name().await?, &key.fingerprint(), &identity.addresses).await;
+        link.map_err(|error| unavailable(format!("{error}; this needs `cairn bridge` running in this cluster")))
+    }
+
+    /// Tells a peer something that it can do without. Returns a note for the user if that fails.
+    pub(crate) async fn notify(&self, peer: &Peer, request: Request) -> Option<String> {
+        let told = async { self.connect(peer).await?.call(&request).await };
+        let error = match tokio::time::timeout(PROBE_TIME_MAX, told).await {
+            Ok(told) => told.err()?.to_string(),
+            Err(_) => "it did not answer in time".to_owned(),
+        };
+        Some(format!("cluster {} was not told: {error}", peer.name))
+    }
+
+    /// The round trip to a peer, and what it says about itself.
+    async fn probe(&self, peer: &Peer) -> Result<(Duration, Introduction), String> {
+        let probe = async {
+            let mut link = self.connect(peer).await?;
+            let cluster = expect_reply!(link.call(&Request::Introduce).await?, Reply::Cluster(it) => it)?;
+            let mut best = Duration::MAX;
+            for _ in 0..3 {
+                let begun = Instant::now();
+                link.call(&Request::Ping).await?;
+                best = best.min(begun.elapsed());
+            }
+            cluster.check().map(|()| (best, cluster))
+        };
+        let probed = tokio::time::timeout(PROBE_TIME_MAX, probe).await;
+        probed.map_err(|_| format!("no answer within {} s", PROBE_TIME_MAX.as_secs()))?.map_err(|it| it.to_string())
+    }
+
+    /// Probes a peer, and stores its state and its addresses if they have changed.
+    pub(crate) async fn watch_peer(&self, peer: &Peer) -> Result<()> {
+        let (probe, key) = (self.probe(peer).await, format!("{STATES}{}", peer.fingerprint));
+        let Some(stored) = self.store.get::<Peer>(&peer_key(&peer.fingerprint)).await? else { return Ok(()) };
+        let (batch, error) = (Batch::new().expect(&stored.key, stored.revision), probe.as_ref().err().cloned());
+        if self.store.get::<PeerState>(&key).await?.is_none_or(|old| old.value.error.is_some() != error.is_some()) {
+            self.store.commit(batch.clone().put(key, &PeerState { error })).await?;
+        }
+        if let Ok((_, Introduction { addresses, location, .. })) = probe {
+            let new = Peer { addresses, location, ..stored.value.clone() };
+            if new != stored.value {
+                self.store.commit(batch.put(&stored.key, &new)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a name or a key that is taken.
+    async fn check_new_peer(&self, name: &str, fingerprint: &str, how: &str) -> Result<()> {
+        check_name(name)?;
+        if fingerprint == Identity::read(&self.store).await?.key()?.fingerprint() {
+            return Err(Error::Refused("a cluster cannot be its own peer; use the token in the other one".into()));
+        }
+        let peers = all(&self.store).await?;
+        if name == self.name().await? || peers.iter().any(|peer| peer.name == name && peer.fingerprint != fingerprint) {
+            return Err(Error::Exists(format!("the name `{name}` is taken; choose another with `{how} --name`")));
+        }
+        match peers.iter().find(|peer| peer.fingerprint == fingerprint) {
+            Some(peer) if peer.name != name => {
+                Err(Error::Exists(format!("they are peers already, as `{}`", peer.name)))
+            }
+            None if peers.len() >= PEERS_MAX => Err(Error::Refused(format!("a cluster has at most {PEERS_MAX} peers"))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn store_peer(&self, batch: Batch, peer: &Peer) -> Result<()> {
+        let is_known = self.store.get::<Peer>(&peer_key(&peer.fingerprint)).await?.is_some();
+        let batch = if is_known { batch } else { batch.expect(peer_name_key(&peer.name), 0) };
+        let kind = if peer.is_member { "a member of this multi-cluster" } else { "a peer" };
+        let batch = batch.event(Severity::Info, "BRG-1001", format!("cluster {} is now {kind}", peer.name));
+        self.store
+            .commit(batch.put(peer_name_key(&peer.name), &Mark {}).put(peer_key(&peer.fingerprint), peer))
+            .await?;
+        Ok(())
+    }
+
+    /// Spends an invitation on the cluster that has proven this key.
+    pub(crate) async fn admit(&self, fingerprint: &str, secret: &str, cluster: Introduction) -> Result<Reply> {
+        let invitation = self.store.get::<Invitation>(&format!("{INVITATIONS}{}", sha256(secret.as_bytes()))).await?;
+        let spent = || Error::Forbidden("the token was used already or has expired; ask for a new one".to_owned());
+        let invitation = invitation.filter(|it| wall_ns() < it.value.expires_ns).ok_or_else(spent)?;
+        cluster.check()?;
+        let Introduction { name, cluster_id, location, addresses } = cluster;
+        let (name, is_member) = (invitation.value.name.unwrap_or(name), invitation.value.is_member);
+        self.check_new_peer(&name, fingerprint, "cairn peer invite").await?;
+        let peer = Peer { fingerprint: fingerprint.to_owned(), name, cluster_id, location, addresses, is_member };
+        let reply = Reply::Cluster(self.introduction().await?);
+        self.store_peer(Batch::new().expect(&invitation.key, invitation.revision).delete(invitation.key), &peer)
+            .await?;
+        Ok(reply)
+    }
+
+    /// Removes a peer, and then all that was exported or replicated to it.
+    pub(crate) async fn forget(&self, peer: &Peer) -> Result<()> {
+        let batch = Batch::new().delete(peer_key(&peer.fingerprint)).delete(peer_name_key(&peer.name));
+        let batch = batch.event(Severity::Info, "BRG-1002", format!("cluster {} is no longer a peer", peer.name));
+        self.store.commit(batch.delete(format!("{STATES}{}", peer.fingerprint))).await?;
+        // A policy names its peer, and must not go on with another cluster that gets the name.
+        for info in cairn_policy::list(&self.store).await? {
+            if info.policy.copy.is_some_and(|copy| copy.peer.as_deref() == Some(peer.name.as_str())) {
+                let change = |policy| Ok(cairn_policy::Policy { copy: None, ..policy });
+                cairn_policy::update(&self.store, &info.policy.name, change).await?;
+            }
+        }
+        for prefix in
+            [crate::exports::PREFIX, crate::replication::RULES, crate::replication::OUTGOING, "snapshot-hold/"]
+        {
+            let records = self.store.list::<Mark>(prefix).await?;
+            for record in records.iter().filter(|it| it.key.split('/').any(|part| part == peer.fingerprint)) {
+                self.store.commit(Batch::new().delete(&record.key)).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Succeeds when a bridge of this cluster is active.
+pub async fn check_bridge(site: &Site) -> Result<()> {
+    site.connect_home().await?.call(&Request::Ping).await.map(drop)
+}
+
+/// Creates a token with which one other cluster can become a peer.
+pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation> {
+    let seconds = new.expires_in_seconds.unwrap_or(3600);
+    if !INVITATION_SECONDS.contains(&seconds) {
+        return Err(Error::Invalid("an invitation is valid for 1 s to 30 days".to_owned()));
+    }
+    new.name.as_deref().map_or(Ok(()), check_name)?;
+    let (identity, secret) = (Identity::read(&site.store).await?, hex(&cairn_env_real::random_bytes::<32>()));
+    let (now, old) = (wall_ns(), site.store.list::<Invitation>(INVITATIONS).await?);
+    let expired = old.iter().filter(|it| it.value.expires_ns < now).take(100);
+    let invitation = Invitation { name: new.name, is_member: new.member, expires_ns: now + seconds * SECOND_NS };
+    let batch = expired.fold(Batch::new(), |batch, it| batch.delete(&it.key));
+    site.store.commit(batch.put(format!("{INVITATIONS}{}", sha256(secret.as_bytes())), &invitation)).await?;
+    let token = Token {
+        release: RELEASE.to_owned(),
+        name: site.name().await?,
+        fingerprint: identity.key()?.fingerprint(),
+        addresses: identity.addresses,
+        secret,
+        is_member: new.member,
+    };
+    let token = format!("{TOKEN_PREFIX}{}", hex(&serde_json::to_vec(&token).expect("a token is JSON")));
+    Ok(CreatedInvitation { token, expires_ns: invitation.expires_ns })
+}
+
+fn parse_token(text: &str) -> Result<Token> {
+    // A terminal or a mail program may have wrapped it.
+    let text: String = text.split_whitespace().collect();
+    let token = text.strip_prefix(TOKEN_PREFIX).and_then(unhex).and_then(|it| serde_json::from_slice(&it).ok());
+    let token: Option<Token> = token.filter(|token: &Token| token.addresses.len() <= ADDRESSES_MAX);
+    let token = token.ok_or_else(|| Error::Invalid("this is not a whole token from `cairn peer invite`".to_owned()))?;
+    if token.release != RELEASE {
+        return Err(Error::Refused(format!("that cluster runs release {}, and this one {RELEASE}", token.release)));
+    }
+    Ok(token)
+}
+
+/// Accepts an invitation. Both clusters then know each other.
+pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
+    let token = parse_token(&new.token)?;
+    let name = new.name.unwrap_or(token.name);
+    site.check_new_peer(&name, &token.fingerprint, "cairn peer add").await?;
+    if token.is_member != new.member {
+        return Err(Error::Refused(match token.is_member {
+            true => format!("this invitation lets cluster {name} administer this one too; agree to that with --member"),
+            false => "this invitation is not for a member; ask for one from `cairn peer invite --member`".to_owned(),
+        }));
+    }
+    let key = Identity::read(&site.store).await?.key()?;
+    let mut link = Link::connect(&key, &name, &token.fingerprint, &token.addresses).await?;
+    let join = Request::Join { secret: token.secret, cluster: site.introduction().await? };
+    let cluster = expect_reply!(link.call(&join).await?, Reply::Cluster(it) => it)?;
+    cluster.check()?;
+    let Introduction { cluster_id, location, addresses, .. } = cluster;
+    let peer = Peer { fingerprint: token.fingerprint, name, cluster_id, location, addresses, is_member: new.member };
+    site.store_peer(Batch::new(), &peer).await?;
+    let probe = site.probe(&peer).await;
+    Ok(peer.info(Some(probe.map(|(time, _)| Some(time)))))
+}
+
+/// The peers by name, each probed now. It takes 3 s at most.
+pub async fn list(site: &Site) -> Result<Vec<PeerInfo>> {
+    let probe = async |peer: Peer| {
+        let probe = site.probe(&peer).await;
+        peer.info(Some(probe.map(|(time, _)| Some(time))))
+    };
+    Ok(futures::future::join_all(all(&site.store).await?.into_iter().map(probe)).await)
+}
+
+/// The peers by name, as the bridge last saw them. It does not use the network between the clusters.
+pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
+    let peers = all(store).await?;
+    let states = if peers.is_empty() { Vec::new() } else { store.list::<PeerState>(STATES).await? };
+    let info = |peer: Peer| {
+        let state = states.iter().find(|state| state.key.ends_with(&peer.fingerprint));
+        peer.info(state.map(|state| state.value.error.clone().map_or(Ok(None), Err)))
+    };
+    Ok(peers.into_iter().map(info).collect())
+}
+
+/// Revokes a peer at once, whether it is reachable or not. Replicas stay on both sides. Returns a note for the user.
+pub async fn remove(site: &Site, name: &str) -> Result<Option<String>> {
+    let peer = site.peer_named(name).await?;
+    site.forget(&peer).await?;
+    Ok(site.notify(&peer, Request::Leave).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_must_be_whole_and_of_this_release() {
+        let text = |release: &str| {
+            let json = r#""name":"a","fingerprint":"0","addresses":[],"secret":"s","is_member":false}"#;
+            format!("{TOKEN_PREFIX}\n {}", hex(format!(r#"{{"release":"{release}",{json}"#).as_bytes()))
+        };
+        let error = |text: &str| parse_token(text).err().map(|error| error.to_string());
+        assert_eq!(error(&text(RELEASE)), None);
+        assert!(error(&text("9.9")).unwrap().contains("runs release 9.9"));
+        assert!(error(&text(RELEASE)[..60]).unwrap().contains("not a whole token"));
+    }
+}

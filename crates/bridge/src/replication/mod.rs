@@ -1,0 +1,255 @@
+//! Asynchronous replication and disaster recovery, as operators use them. The bridge does the work.
+
+mod records;
+mod recovery;
+
+pub(crate) use records::{OUTGOING, Origin, Outgoing, RULES, Rule, outgoing, outgoing_key};
+pub use records::{Replication, Schedule, list};
+pub use recovery::{Failback, Failover, RecoveryTest, Switched, TestClone, failback, failover, test};
+pub(crate) use recovery::{common_point, with_groups};
+
+use crate::net::message::{Order, Purpose, Request};
+use crate::peers::{self, Peer};
+use crate::site::{Site, optional};
+use crate::tracked::{Role, Tracked};
+use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::transfer::changed_size;
+use cairn_admin::{Error, Result, locks, volumes};
+use cairn_policy::GROUP_TAG;
+use cairn_service::Batch;
+use cairn_wire::mds::catalog::VolumeDetails;
+use cairn_wire::mds::layers::ChainOf;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+const EVERY_SECONDS: std::ops::RangeInclusive<u64> = 10..=31 * 86_400;
+const KEEP: std::ops::RangeInclusive<u16> = 1..=500;
+const KEEP_DEFAULT: u16 = 4;
+const BANDWIDTH_MIN: u64 = 64 << 10;
+
+/// A replication to create or change. Give either `volume` or `tag`.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewReplication {
+    /// The volume.
+    pub volume: Option<String>,
+    /// `KEY` or `KEY=VALUE`: every volume that has this tag, now or later.
+    pub tag: Option<String>,
+    /// The peer that gets the replicas.
+    pub to: String,
+    /// Seconds between recovery points, at least 10.
+    pub every_seconds: u64,
+    /// Recovery points to keep there. The default is 4.
+    pub keep: Option<u16>,
+    /// Most bytes per second for each volume; 0 for no limit.
+    #[serde(default)]
+    pub bandwidth_limit: u64,
+}
+
+/// Names replications. Give either `volume` or `tag`.
+#[derive(Clone, Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ReplicationSubject {
+    /// The volume.
+    pub volume: Option<String>,
+    /// The tag, as it was given.
+    pub tag: Option<String>,
+    /// The peer. The default is all.
+    pub to: Option<String>,
+}
+
+/// A rule that replicates the volumes with a tag.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct ReplicationRule {
+    /// The tag.
+    pub tag: String,
+    /// The peer.
+    pub peer: String,
+    /// Its settings.
+    pub schedule: Schedule,
+}
+
+pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
+    match limit {
+        1..BANDWIDTH_MIN => Err(Error::Invalid("a bandwidth limit is at least 64K per second, or 0 for none".into())),
+        _ => Ok(()),
+    }
+}
+
+fn one_subject() -> Error {
+    Error::Invalid("give either a volume or a tag".to_owned())
+}
+
+pub(crate) fn has_tag(details: &VolumeDetails, tag: &str) -> bool {
+    has_tags(&[split_tag(tag)], |key| details.tags.get(key).map(String::as_str))
+}
+
+impl Site {
+    /// The record of a volume that this cluster may send elsewhere.
+    pub(crate) async fn primary(&self, name: &str) -> Result<Tracked> {
+        let tracked = self.tracked_by_name(name).await?;
+        if tracked.name == ".cairn-metrics" {
+            return Err(Error::Refused("the metrics history stays in its cluster".to_owned()));
+        }
+        if tracked.role != Role::Primary || locks::locked(&self.store).await?.contains(&tracked.id()) {
+            let name = &tracked.name;
+            return Err(Error::Refused(format!("volume {name} is a replica or a copy, or is in another cluster")));
+        }
+        Ok(tracked)
+    }
+
+    /// Asks a peer whether it would take these volumes, all together.
+    pub(crate) async fn check_destination(&self, peer: &Peer, volumes: &[Tracked], purpose: Purpose) -> Result<()> {
+        let (mut link, mut data_size) = (self.connect(peer).await?, 0);
+        link.call(&Request::Ping).await?;
+        for tracked in volumes {
+            data_size += changed_size(&self.cluster, None, ChainOf::Volume(tracked.id())).await?;
+            link.call(&Request::Check { volume: self.describe(tracked).await?, purpose, data_size }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Starts a replication, or changes the settings of one. Returns those that it covers now.
+pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>> {
+    let (every_seconds, keep) = (new.every_seconds, new.keep.unwrap_or(KEEP_DEFAULT));
+    if !EVERY_SECONDS.contains(&every_seconds) || !KEEP.contains(&keep) {
+        return Err(Error::Invalid("the interval is 10 s to 31 days, and 1 to 500 recovery points are kept".into()));
+    }
+    check_bandwidth(new.bandwidth_limit)?;
+    let schedule = Schedule { every_seconds, keep, bandwidth_limit: new.bandwidth_limit };
+    let peer = site.peer_named(&new.to).await?;
+    let (chosen, origin) = match (&new.volume, &new.tag) {
+        (Some(volume), None) => (vec![site.primary(volume).await?], Origin::Volume),
+        (None, Some(tag)) => (tagged(site, tag).await?, Origin::Tag(tag.clone())),
+        _ => return Err(one_subject()),
+    };
+    for tracked in &chosen {
+        crate::moves::refuse_if_moving(site, tracked).await?;
+    }
+    let (mut fresh, known) = (chosen.clone(), outgoing(&site.store, None).await?);
+    fresh.retain(|it| !known.iter().any(|out| out.volume == it.volume && out.peer == peer.fingerprint));
+    site.check_destination(&peer, &fresh, Purpose::Replica(schedule)).await?;
+    if let Some(tag) = new.tag {
+        let rule = Rule { tag, peer: peer.fingerprint.clone(), schedule };
+        site.store.commit(Batch::new().put(rule.key(), &rule)).await?;
+    }
+    for tracked in &chosen {
+        let group = site.cluster.details(&[tracked.id()]).await?.remove(0).tags.remove(GROUP_TAG);
+        let change = |old: Option<Outgoing>| {
+            Ok::<_, Error>(Some(match old {
+                Some(old) if old.origin == Origin::Volume && origin != Origin::Volume => old,
+                Some(old) => Outgoing { schedule, origin: origin.clone(), ..old },
+                None => Outgoing {
+                    group: group.clone(),
+                    ..Outgoing::new(tracked, &peer.fingerprint, schedule, origin.clone())
+                },
+            }))
+        };
+        site.store.update(&outgoing_key(tracked.id(), &peer.fingerprint), change).await?;
+    }
+    let mut all = list(&site.store).await?;
+    all.retain(|it| it.peer == peer.name && chosen.iter().any(|tracked| tracked.volume == it.volume_id));
+    Ok(all)
+}
+
+async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
+    cairn_admin::access::Scope::parse(Some(tag))?;
+    let ((infos, details), locked) = (volumes::list(&site.cluster).await?, locks::locked(&site.store).await?);
+    let mut found = Vec::new();
+    for (info, _) in infos.iter().zip(&details).filter(|(info, it)| has_tag(it, tag) && !locked.contains(&info.volume))
+    {
+        found.push(site.tracked(info).await?);
+    }
+    Ok(found)
+}
+
+/// The rules that replicate by tag.
+pub async fn rules(site: &Site) -> Result<Vec<ReplicationRule>> {
+    let peers = peers::all(&site.store).await?;
+    let show = |Rule { tag, peer, schedule }| ReplicationRule { tag, peer: peers::name_of(&peers, &peer), schedule };
+    Ok(site.store.list::<Rule>(RULES).await?.into_iter().map(|stored| show(stored.value)).collect())
+}
+
+/// Stops replications. The replicas stay where they are, locked. Returns notes for the user.
+pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<String>> {
+    let only = match &subject.to {
+        Some(name) => Some(site.peer_named(name).await?.fingerprint),
+        None => None,
+    };
+    let is_meant = |peer: &String| only.as_ref().is_none_or(|only| only == peer);
+    let (volume, origin, mut is_found) = match (subject.volume, subject.tag) {
+        (Some(volume), None) => (Some(site.primary(&volume).await?.id()), Origin::Volume, false),
+        (None, Some(tag)) => {
+            let mut rules = site.store.list::<Rule>(RULES).await?;
+            rules.retain(|rule| rule.value.tag == tag && is_meant(&rule.value.peer));
+            site.store.commit(rules.iter().fold(Batch::new(), |batch, rule| batch.delete(&rule.key))).await?;
+            (None, Origin::Tag(tag), !rules.is_empty())
+        }
+        _ => return Err(one_subject()),
+    };
+    let (mut notes, mut hint) = (Vec::<String>::new(), "");
+    for out in outgoing(&site.store, volume).await?.into_iter().filter(|out| is_meant(&out.peer)) {
+        if out.origin != origin {
+            hint = "; one that a tag or a policy has set up ends with that tag or policy";
+            continue;
+        }
+        is_found = true;
+        // A peer that is unreachable is not waited for again.
+        let note = site.stop_replicating(&out, notes.is_empty()).await?;
+        notes.extend(note);
+    }
+    if is_found { Ok(notes) } else { Err(Error::NotFound(format!("there is no such replication{hint}"))) }
+}
+
+impl Site {
+    /// Deletes the record and the recovery points on this side. Returns a note if the peer could not be told.
+    pub(crate) async fn stop_replicating(&self, out: &Outgoing, tell: bool) -> Result<Option<String>> {
+        let hold = cairn_policy::hold_key(out.id(), &out.peer);
+        self.store.commit(Batch::new().delete(out.key()).delete(hold)).await?;
+        let Ok(peer) = self.peer(&out.peer).await else { return Ok(None) };
+        // After a failover these are the recovery points of a replica.
+        if optional(self.tracked_by_id(out.id()).await)?.is_some_and(|tracked| tracked.role == Role::Primary) {
+            let points = self.point_names(&peer).await?;
+            for snapshot in self.snapshots(out.id()).await?.iter().filter(|it| points.is_point(&it.label.name)) {
+                optional(self.cluster.delete_snapshot(snapshot.layer).await)?;
+            }
+        }
+        let request = Request::StopReplica { global_id: out.global_id.clone() };
+        Ok(if tell { self.notify(&peer, request).await } else { None })
+    }
+
+    pub(crate) async fn point_names(&self, peer: &Peer) -> Result<PointNames> {
+        let own = peers::Identity::read(&self.store).await?.key()?.fingerprint();
+        let number = |fingerprint: &str| u32::from_str_radix(fingerprint.get(..6).unwrap_or(""), 16).unwrap_or(0);
+        Ok(PointNames(format!("Z-{:06x}", number(&own) ^ number(&peer.fingerprint))))
+    }
+}
+
+/// The names of the snapshots that bridges take for one pair of clusters: `rp-TIME-PAIR` and `move-TIME-PAIR`.
+pub(crate) struct PointNames(String);
+
+impl PointNames {
+    pub(crate) fn now(&self, kind: &str) -> String {
+        let time = cairn_policy::stamp(cairn_env_real::clock::wall_ns());
+        format!("{kind}-{}{}", time.trim_end_matches('Z'), self.0)
+    }
+
+    pub(crate) fn is_point(&self, name: &str) -> bool {
+        name.starts_with("rp-") && name.ends_with(&self.0)
+    }
+
+    pub(crate) fn is_move(&self, name: &str) -> bool {
+        name.starts_with("move-") && name.ends_with(&self.0)
+    }
+}
+
+/// Takes a recovery point of these volumes and of their groups now, and returns when it has arrived.
+pub async fn sync(site: &Site, volumes: Vec<String>) -> Result<Vec<Replication>> {
+    let mut ids = Vec::new();
+    for name in &volumes {
+        ids.push(site.cluster.volume(name).await?.volume.0);
+    }
+    site.connect_home().await?.call_and_wait(&Request::Order(Order::Sync { volumes })).await?;
+    Ok(list(&site.store).await?.into_iter().filter(|it| ids.contains(&it.volume_id)).collect())
+}

@@ -1,0 +1,260 @@
+//! The records of replication, and the listing made of them.
+
+use crate::net::message::Label;
+use crate::peers;
+use crate::site::SECOND_NS;
+use crate::tracked::{self, Role, Tracked};
+use cairn_admin::Result;
+use cairn_env_real::clock::wall_ns;
+use cairn_policy::Retention;
+use cairn_service::{Record, Store};
+use cairn_types::VolumeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use utoipa::ToSchema;
+
+pub(crate) const OUTGOING: &str = "bridge/out/";
+pub(crate) const RULES: &str = "bridge/rule/";
+/// A recovery point is late when it is older than two intervals and this.
+const GRACE_SECONDS: u64 = 10;
+
+/// The settings of a replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct Schedule {
+    /// Seconds between recovery points; 0 if none are scheduled.
+    pub every_seconds: u64,
+    /// Recovery points that the replica keeps.
+    pub keep: u16,
+    /// Most bytes per second for each volume; 0 for no limit.
+    pub bandwidth_limit: u64,
+}
+
+/// What has set a replication up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Origin {
+    Volume,
+    Tag(String),
+    Policy,
+}
+
+/// The policy whose snapshots are sent too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SentPolicy {
+    pub name: String,
+    pub period_seconds: u64,
+    pub keep: Retention,
+}
+
+/// A volume that is sent to a peer while it is the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outgoing {
+    pub volume: u64,
+    pub global_id: String,
+    pub name: String,
+    pub group: Option<String>,
+    pub peer: String,
+    pub schedule: Schedule,
+    pub origin: Origin,
+    pub policy: Option<SentPolicy>,
+    pub since_ns: u64,
+    /// The newest snapshot that the peer has confirmed.
+    pub newest: Option<Label>,
+    pub last_bytes: u64,
+    pub total_bytes: u64,
+    pub error: Option<String>,
+    /// The peer has a primary of it too.
+    pub is_diverged: bool,
+}
+
+impl Record for Outgoing {}
+
+pub(crate) fn outgoing_key(volume: VolumeId, peer: &str) -> String {
+    format!("{OUTGOING}{}/{peer}", volume.0)
+}
+
+pub(crate) async fn outgoing(store: &Store, volume: Option<VolumeId>) -> Result<Vec<Outgoing>> {
+    let prefix = volume.map_or(OUTGOING.to_owned(), |volume| outgoing_key(volume, ""));
+    Ok(store.list(&prefix).await?.into_iter().map(|stored| stored.value).collect())
+}
+
+impl Outgoing {
+    pub(crate) fn new(tracked: &Tracked, peer: &str, schedule: Schedule, origin: Origin) -> Self {
+        Self {
+            volume: tracked.volume,
+            global_id: tracked.global_id.clone(),
+            name: tracked.name.clone(),
+            group: tracked.group.clone(),
+            peer: peer.to_owned(),
+            schedule,
+            origin,
+            policy: None,
+            since_ns: wall_ns(),
+            newest: None,
+            last_bytes: 0,
+            total_bytes: 0,
+            error: None,
+            is_diverged: false,
+        }
+    }
+
+    pub(crate) fn id(&self) -> VolumeId {
+        VolumeId(self.volume)
+    }
+
+    pub(crate) fn key(&self) -> String {
+        outgoing_key(self.id(), &self.peer)
+    }
+
+    /// The schedule, with the policy's period where there is no other.
+    pub(crate) fn effective(&self) -> Schedule {
+        match (&self.policy, self.schedule.every_seconds) {
+            (Some(policy), 0) => Schedule { every_seconds: policy.period_seconds, ..self.schedule },
+            _ => self.schedule,
+        }
+    }
+
+    pub(crate) fn set_policy(&mut self, policy: Option<&cairn_policy::Policy>) {
+        self.policy = policy.and_then(|policy| {
+            let keep = policy.copy.as_ref()?.keep;
+            Some(SentPolicy { name: policy.name.clone(), period_seconds: policy.period_seconds(), keep })
+        });
+    }
+}
+
+/// Replicates every volume with a tag.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Rule {
+    pub tag: String,
+    pub peer: String,
+    pub schedule: Schedule,
+}
+
+impl Record for Rule {}
+
+impl Rule {
+    pub(crate) fn key(&self) -> String {
+        format!("{RULES}{}/{}", self.peer, self.tag)
+    }
+}
+
+/// One volume's replication to or from one peer.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct Replication {
+    /// The name of the volume in this cluster.
+    pub volume: String,
+    /// Its id in this cluster.
+    pub volume_id: u64,
+    /// Its id in all clusters.
+    pub global_id: String,
+    /// The value of its tag `vm`.
+    pub group: Option<String>,
+    /// `primary` or `replica`: what this cluster has.
+    pub role: &'static str,
+    /// The other cluster.
+    pub peer: String,
+    /// `initial` before the first recovery point, `ok`, `failing` after a failed attempt, `late`, `diverged` when both
+    /// sides are writable, `switching` during a failover, or `stopped`.
+    pub state: &'static str,
+    /// Its settings.
+    pub schedule: Schedule,
+    /// The tag of the rule that has set it up.
+    pub tag: Option<String>,
+    /// The policy whose snapshots are sent.
+    pub policy: Option<String>,
+    /// The name of the newest recovery point that the replica has.
+    pub point: Option<String>,
+    /// When that was taken, in nanoseconds since 1970.
+    pub point_ns: Option<u64>,
+    /// Its age in seconds.
+    pub age_seconds: Option<u64>,
+    /// From this time on the replication is late, in nanoseconds since 1970.
+    pub late_ns: Option<u64>,
+    /// Bytes that were sent for the last recovery point. Only the primary side counts them.
+    pub last_bytes: u64,
+    /// Bytes that were sent in all.
+    pub total_bytes: u64,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+}
+
+impl Replication {
+    /// Fills in what depends on the time. A state that is set already stays.
+    fn at(mut self, now_ns: u64, newest: Option<Label>, since_ns: u64) -> Self {
+        (self.point_ns, self.point) = newest.map(|label| (label.created_ns, label.name)).unzip();
+        self.age_seconds = self.point_ns.map(|time| now_ns.saturating_sub(time) / SECOND_NS);
+        let allowed = self.schedule.every_seconds.saturating_mul(2).saturating_add(GRACE_SECONDS);
+        let late_ns = self.point_ns.unwrap_or(since_ns).saturating_add(allowed.saturating_mul(SECOND_NS));
+        self.late_ns = (self.schedule.every_seconds > 0).then_some(late_ns);
+        self.state = match self.late_ns {
+            _ if !self.state.is_empty() => self.state,
+            None => "stopped",
+            Some(late_ns) if now_ns > late_ns => "late",
+            _ if self.error.is_some() => "failing",
+            _ if self.point.is_none() => "initial",
+            _ => "ok",
+        };
+        self
+    }
+}
+
+/// All replications to and from this cluster, by volume name. It reads only records.
+pub async fn list(store: &Store) -> Result<Vec<Replication>> {
+    let (peers, tracked, now) = (peers::all(store).await?, tracked::all(store).await?, wall_ns());
+    let dormant: BTreeSet<u64> = tracked.iter().filter(|it| it.source().is_some()).map(|it| it.volume).collect();
+    let mut all = Vec::new();
+    for out in outgoing(store, None).await?.into_iter().filter(|out| !dormant.contains(&out.volume)) {
+        let replication = Replication {
+            schedule: out.effective(),
+            volume: out.name,
+            volume_id: out.volume,
+            global_id: out.global_id,
+            group: out.group,
+            role: "primary",
+            peer: peers::name_of(&peers, &out.peer),
+            state: if out.is_diverged { "diverged" } else { "" },
+            tag: if let Origin::Tag(tag) = out.origin { Some(tag) } else { None },
+            policy: out.policy.map(|policy| policy.name),
+            last_bytes: out.last_bytes,
+            total_bytes: out.total_bytes,
+            error: out.error,
+            ..Replication::default()
+        };
+        all.push(replication.at(now, out.newest, out.since_ns));
+    }
+    for replica in tracked {
+        let Role::Replica { peer } = &replica.role else { continue };
+        let is_removed = peers.iter().all(|it| it.fingerprint != *peer);
+        let replication = Replication {
+            volume: replica.name,
+            volume_id: replica.volume,
+            global_id: replica.global_id,
+            group: replica.group,
+            role: "replica",
+            peer: peers::name_of(&peers, peer),
+            state: if replica.handover.is_some() { "switching" } else { "" },
+            schedule: if is_removed { Schedule::default() } else { replica.schedule },
+            ..Replication::default()
+        };
+        all.push(replication.at(now, replica.newest, replica.since_ns));
+    }
+    all.sort_by(|a, b| (&a.volume, &a.peer).cmp(&(&b.volume, &b.peer)));
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_point_is_late_after_two_intervals_and_a_grace() {
+        let state = |every_seconds, point: Option<u64>, now: u64| {
+            let label = point.map(|at| Label { name: "p".into(), id: String::new(), created_ns: at * SECOND_NS });
+            let schedule = Schedule { every_seconds, ..Schedule::default() };
+            Replication { schedule, ..Replication::default() }.at(now * SECOND_NS, label, 0).state
+        };
+        assert_eq!([state(60, None, 130), state(60, None, 131)], ["initial", "late"]);
+        assert_eq!([state(60, Some(100), 230), state(60, Some(100), 231)], ["ok", "late"]);
+        assert_eq!([state(0, Some(100), 9999), state(u64::MAX, Some(100), 9999)], ["stopped", "ok"]);
+    }
+}

@@ -1,0 +1,185 @@
+//! Disaster recovery as operators ask for it: tests, failover and failback.
+
+use crate::net::message::{Order, Reply, Request, expect_reply};
+use crate::site::{Site, optional};
+use crate::tracked::{self, Role, Tracked};
+use cairn_admin::{Error, Result, volumes};
+use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::layers::SnapshotInfo;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// A failover.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Failover {
+    /// The volumes. Each brings the other volumes of its virtual machine along.
+    pub volumes: Vec<String>,
+    /// Leaves the other volumes of the virtual machine out.
+    pub alone: bool,
+    /// On the primary side, the peer that takes over. It is needed only if there are several.
+    pub to: Option<String>,
+    /// Promotes replicas without their primary. What was written there after the recovery point is missing.
+    pub force: bool,
+    /// With `force`, the recovery point. The default is the newest that the whole group has.
+    pub point: Option<String>,
+}
+
+/// A failback.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Failback {
+    /// The volumes. Each brings the other volumes of its virtual machine along.
+    pub volumes: Vec<String>,
+    /// Leaves the other volumes of the virtual machine out.
+    pub alone: bool,
+    /// Only makes the original volumes replicas, so that they catch up while the other side stays in use.
+    pub prepare: bool,
+}
+
+/// What a failover or failback did with one volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Switched {
+    /// The name of the volume in this cluster.
+    pub volume: String,
+    /// The cluster in which it is writable now.
+    pub primary: Option<String>,
+    /// The snapshot whose content it has.
+    pub point: Option<String>,
+    /// After a forced failover, it lacks what was written after this time, in nanoseconds since 1970.
+    pub lost_after_ns: Option<u64>,
+    /// The snapshot that keeps what only the original volume had.
+    pub diverged: Option<String>,
+    /// Why it has not switched.
+    pub error: Option<String>,
+}
+
+/// A test of disaster recovery.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RecoveryTest {
+    /// The replicas. Each brings the other volumes of its virtual machine along.
+    pub volumes: Vec<String>,
+    /// Leaves the other volumes of the virtual machine out.
+    pub alone: bool,
+    /// The recovery point. The default is the newest that the whole group has.
+    pub point: Option<String>,
+    /// What is appended to the name of each clone. The default is `-test`.
+    pub suffix: Option<String>,
+}
+
+/// A writable clone of a recovery point.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct TestClone {
+    /// The name of the clone.
+    pub volume: String,
+    /// The recovery point, as `VOLUME@NAME`.
+    pub point: String,
+    /// When that was taken, in nanoseconds since 1970.
+    pub point_ns: u64,
+}
+
+/// The named volumes in groups. A group shares its tag `vm`, its role and its peers.
+pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> Result<Vec<Vec<Tracked>>> {
+    if names.is_empty() {
+        return Err(Error::Invalid("name at least one volume".to_owned()));
+    }
+    let (outgoing, tracked) = (super::outgoing(&site.store, None).await?, tracked::all(&site.store).await?);
+    let mut sides: BTreeMap<u64, (Option<&String>, bool, Vec<&str>)> = BTreeMap::new();
+    for out in &outgoing {
+        sides.entry(out.volume).or_insert((out.group.as_ref(), true, Vec::new())).2.push(&out.peer);
+    }
+    for it in &tracked {
+        match &it.role {
+            Role::Replica { peer } => drop(sides.insert(it.volume, (it.group.as_ref(), false, vec![peer.as_str()]))),
+            Role::Remote { .. } => drop(sides.remove(&it.volume)),
+            _ => {}
+        }
+    }
+    let mut groups: BTreeMap<Vec<u64>, Vec<Tracked>> = BTreeMap::new();
+    for name in names {
+        let id = site.cluster.volume(name).await?.volume.0;
+        let side = sides.get(&id).ok_or_else(|| Error::Refused(format!("volume {name} is not replicated")))?;
+        let same = sides.iter().filter(|(_, other)| *other == side).map(|(id, _)| *id);
+        groups.entry(if alone || side.0.is_none() { vec![id] } else { same.collect() }).or_default();
+    }
+    for (ids, group) in &mut groups {
+        for id in ids {
+            group.extend(optional(site.tracked_by_id(cairn_types::VolumeId(*id)).await)?);
+        }
+    }
+    Ok(groups.into_values().filter(|group| !group.is_empty()).collect())
+}
+
+/// For each replica of a group, the snapshot `wanted`, or else the newest one that all of them have.
+pub(crate) async fn common_point(site: &Site, group: &[Tracked], wanted: Option<&str>) -> Result<Vec<SnapshotInfo>> {
+    let mut lists = Vec::new();
+    for replica in group {
+        if !matches!(replica.role, Role::Replica { .. }) {
+            let name = &replica.name;
+            return Err(Error::Refused(format!(
+                "volume {name} is the primary; run this in the cluster of its replica"
+            )));
+        }
+        let mut list = site.snapshots(replica.id()).await?;
+        // What only this side had before a failback is no recovery point.
+        list.retain(|it| wanted.is_some() || !it.label.name.starts_with("diverged-"));
+        lists.push(list);
+    }
+    let of_all = |name: &str| -> Option<Vec<SnapshotInfo>> {
+        lists.iter().map(|list| list.iter().find(|it| it.label.name == name).cloned()).collect()
+    };
+    let found = match wanted {
+        Some(name) => of_all(name),
+        None => lists[0].iter().rev().find_map(|it| of_all(&it.label.name)),
+    };
+    found.ok_or_else(|| {
+        let names = group.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+        let point = wanted.map_or("recovery point".to_owned(), |name| format!("recovery point `{name}`"));
+        Error::NotFound(match group.len() {
+            1 => format!("volume {names} has no {point}"),
+            _ => format!("volumes {names} have no {point} in common; --alone takes them one by one"),
+        })
+    })
+}
+
+/// Clones a recovery point of each replica. Replication goes on, and the clones are ordinary volumes.
+pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
+    let mut plan = Vec::new();
+    for group in with_groups(site, &test.volumes, test.alone).await? {
+        for point in common_point(site, &group, test.point.as_deref()).await? {
+            let name = format!("{}{}", point.volume_name, test.suffix.as_deref().unwrap_or("-test"));
+            cairn_wire::mds::catalog::check_name(&name)?;
+            if optional(site.cluster.volume(&name).await)?.is_some() {
+                return Err(Error::Exists(format!("volume {name} exists; delete it, or choose another suffix")));
+            }
+            plan.push((name, point));
+        }
+    }
+    let mut clones = Vec::new();
+    for (volume, point) in plan {
+        volumes::clone(&site.cluster, Some(volume.clone()), &point, VolumeChange::default()).await?;
+        let (point_ns, point) = (point.label.created_ns, format!("{}@{}", point.volume_name, point.label.name));
+        clones.push(TestClone { volume, point, point_ns });
+    }
+    Ok(clones)
+}
+
+async fn order(site: &Site, order: Order) -> Result<Vec<Switched>> {
+    let reply = site.connect_home().await?.call_and_wait(&Request::Order(order)).await?;
+    expect_reply!(reply, Reply::Switched(it) => it)
+}
+
+/// Makes the replicas writable and the primaries replicas. It fails only if no group has switched.
+pub async fn failover(site: &Site, failover: Failover) -> Result<Vec<Switched>> {
+    if failover.point.is_some() && !failover.force {
+        return Err(Error::Invalid("only a forced failover goes back to a recovery point".to_owned()));
+    }
+    order(site, Order::Failover(failover)).await
+}
+
+/// Returns volumes to the cluster that they came from. It fails only if no group has switched.
+pub async fn failback(site: &Site, failback: Failback) -> Result<Vec<Switched>> {
+    order(site, Order::Failback(failback)).await
+}

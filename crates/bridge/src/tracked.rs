@@ -1,0 +1,189 @@
+//! The role of a volume that other clusters know too. The record and the lock of the volume change in one commit.
+
+use crate::net::message::{Description, Label, Promotion, parse_id};
+use crate::replication::Schedule;
+use crate::site::{Site, optional};
+use cairn_admin::Result;
+use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
+use cairn_service::{Batch, Record, Store};
+use cairn_types::{GlobalId, VolumeId};
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::{Limits, Settings};
+use serde::{Deserialize, Serialize};
+
+pub(crate) const PREFIX: &str = "bridge/volume/";
+
+/// `peer` is the fingerprint of the cluster that has the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Role {
+    /// Clients write to it here.
+    Primary,
+    /// The primary, locked while its last changes are sent. With `is_move`, clients pause and then follow it.
+    Switching {
+        is_move: bool,
+    },
+    Replica {
+        peer: String,
+    },
+    /// It has no data, or with `is_arriving` not all of it yet. Front ends forward to the peer.
+    Remote {
+        peer: String,
+        read_only: bool,
+        is_arriving: bool,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tracked {
+    pub volume: u64,
+    pub global_id: String,
+    /// As last seen, for listings that read only records.
+    pub name: String,
+    pub group: Option<String>,
+    pub role: Role,
+    /// The peer in which the volume belongs when nothing has failed over; none if it belongs here.
+    pub home: Option<String>,
+    /// The limits of its source. They apply when it is promoted, so that they do not slow its transfers.
+    pub limits: Option<Limits>,
+    /// Of a replica: the schedule of its source, which applies in reverse after a failover.
+    pub schedule: Schedule,
+    /// Of a replica: its newest recovery point, or when it began to wait for one.
+    pub newest: Option<Label>,
+    pub since_ns: u64,
+    /// The volume was given up here, and the peer has not confirmed that it has taken it.
+    pub handover: Option<Promotion>,
+    /// The snapshot at which it was promoted by force.
+    pub forked_at: Option<String>,
+    /// The snapshot at which its peer last handed it over.
+    pub taken_at: Option<String>,
+    /// The revision that was read; zero for a volume without a record.
+    #[serde(skip)]
+    pub revision: u64,
+}
+
+impl Record for Tracked {}
+
+pub(crate) fn key(volume: VolumeId) -> String {
+    format!("{PREFIX}{}", volume.0)
+}
+
+pub(crate) async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
+    Ok(store.get::<Tracked>(&key(volume)).await?.map(|it| Tracked { revision: it.revision, ..it.value }))
+}
+
+pub(crate) async fn all(store: &Store) -> Result<Vec<Tracked>> {
+    let stored = store.list::<Tracked>(PREFIX).await?;
+    Ok(stored.into_iter().map(|it| Tracked { revision: it.revision, ..it.value }).collect())
+}
+
+impl Tracked {
+    pub(crate) fn new(volume: VolumeId, global_id: String, name: String) -> Self {
+        Self {
+            volume: volume.0,
+            global_id,
+            name,
+            group: None,
+            role: Role::Primary,
+            home: None,
+            limits: None,
+            schedule: Schedule::default(),
+            newest: None,
+            since_ns: cairn_env_real::clock::wall_ns(),
+            handover: None,
+            forked_at: None,
+            taken_at: None,
+            revision: 0,
+        }
+    }
+
+    pub(crate) fn id(&self) -> VolumeId {
+        VolumeId(self.volume)
+    }
+
+    /// The peer that has the primary; none if this cluster does.
+    pub(crate) fn source(&self) -> Option<&str> {
+        match &self.role {
+            Role::Replica { peer } | Role::Remote { peer, .. } => Some(peer),
+            Role::Primary | Role::Switching { .. } => None,
+        }
+    }
+
+    pub(crate) fn is_replica_of(&self, fingerprint: &str) -> bool {
+        matches!(&self.role, Role::Replica { peer } if peer == fingerprint)
+    }
+
+    pub(crate) fn is_arriving_from(&self, fingerprint: &str) -> bool {
+        matches!(&self.role, Role::Remote { peer, is_arriving: true, .. } if peer == fingerprint)
+    }
+
+    pub(crate) fn alias_key(&self) -> String {
+        format!("{}{}", locks::alias_prefix(&self.global_id), self.volume)
+    }
+
+    /// Adds the record and the lock that its role needs to a batch.
+    pub(crate) fn write(&self, batch: Batch) -> Batch {
+        let batch = batch.expect(key(self.id()), self.revision).put(key(self.id()), self);
+        locks::set(batch, self.id(), self.role != Role::Primary)
+    }
+}
+
+impl Site {
+    /// Commits a batch together with records, which fails if any of them has changed since it was read.
+    pub(crate) async fn save(&self, batch: Batch, records: &mut [Tracked]) -> Result<()> {
+        let revision = self.store.commit(records.iter().fold(batch, |batch, record| record.write(batch))).await?;
+        records.iter_mut().for_each(|record| record.revision = revision);
+        Ok(())
+    }
+
+    pub(crate) async fn save_one(&self, batch: Batch, record: &mut Tracked) -> Result<()> {
+        self.save(batch, std::slice::from_mut(record)).await
+    }
+
+    /// The record of a volume. One without a record is a primary with its own global id.
+    pub(crate) async fn tracked(&self, info: &VolumeInfo) -> Result<Tracked> {
+        let (global_id, name) = (GlobalId { cluster: self.id(), id: info.volume.0 }.to_string(), info.name.clone());
+        Ok(match get(&self.store, info.volume).await? {
+            Some(tracked) => Tracked { name, ..tracked },
+            None => Tracked::new(info.volume, global_id, name),
+        })
+    }
+
+    pub(crate) async fn tracked_by_id(&self, volume: VolumeId) -> Result<Tracked> {
+        self.tracked(&self.info(volume).await?).await
+    }
+
+    pub(crate) async fn tracked_by_name(&self, name: &str) -> Result<Tracked> {
+        self.tracked(&self.cluster.volume(name).await?).await
+    }
+
+    /// The volume with a global id. Names and tags play no part, because users choose those.
+    pub(crate) async fn find(&self, global_id: &str) -> Result<Option<Tracked>> {
+        let (parsed, prefix) = (parse_id(global_id)?, locks::alias_prefix(global_id));
+        let aliases = self.store.list::<Mark>(&prefix).await?;
+        let aliased = aliases.iter().filter_map(|alias| alias.key[prefix.len()..].parse().ok());
+        for id in (parsed.cluster == self.id()).then_some(parsed.id).into_iter().chain(aliased) {
+            let tracked = optional(self.tracked_by_id(VolumeId(id)).await)?;
+            if let Some(tracked) = tracked.filter(|tracked| tracked.global_id == global_id) {
+                return Ok(Some(tracked));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn describe(&self, tracked: &Tracked) -> Result<Description> {
+        let info = self.info(tracked.id()).await?;
+        let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
+        details.tags.remove(GLOBAL_ID_TAG);
+        let settings = Settings {
+            redundancy: Some(info.redundancy),
+            failure_domain: Some(info.failure_domain),
+            tier: Some(info.tier),
+            chunk_size: Some(info.chunk_size),
+            iops_limit: Some(details.limits.iops),
+            bandwidth_limit: Some(details.limits.bandwidth),
+        };
+        let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
+        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags })
+    }
+}

@@ -1,0 +1,136 @@
+//! `cairn bridge`, and the commands that it runs for members.
+
+use super::ClustersCommand;
+use crate::context::{Context, block_on_config};
+use crate::exit::usage;
+use crate::verbs::snapshot::SnapshotVerb;
+use crate::{Cli, Verb};
+use anyhow::{Context as _, Result};
+use cairn_admin::{Error, Local};
+use cairn_bridge::daemon::{Options, Runner};
+use cairn_bridge::{CommandOutput, PORT_DEFAULT};
+use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_wire::mds::{MdsError, SessionKind};
+use clap::{Args, Parser};
+use futures::future::LocalBoxFuture;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Most output of a command, in bytes. As JSON it must still fit a message.
+const OUTPUT_SIZE_MAX: usize = 8 << 20;
+const REVOCATION_CHECK: Duration = Duration::from_secs(1);
+
+/// Options of `bridge`.
+#[derive(Args, Debug)]
+pub struct BridgeArgs {
+    /// Address to listen on, `IP[:PORT]`. Default: this host's address in the cluster, and port 2590.
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<String>,
+    /// The address at which peers and the hosts of this cluster reach it, if that is another.
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// Where this cluster is, as peers list it.
+    #[arg(long, value_name = "TEXT")]
+    location: Option<String>,
+}
+
+pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
+    let has_port = |text: &String| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if !args.advertise.as_ref().is_none_or(has_port) {
+        return Err(usage("--advertise needs a host and a port, as in dr.example.com:2590"));
+    }
+    let addr = match &args.listen {
+        Some(text) => crate::address::listen(text, PORT_DEFAULT)?,
+        None => SocketAddr::new(context.own_ip()?, PORT_DEFAULT),
+    };
+    let mut config = context.client_config(SessionKind::Client, "bridge")?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
+    block_on_config(config.clone(), async |client| {
+        let mut stop = std::pin::pin!(crate::verbs::nbd::stop_signal());
+        if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
+            return stopped;
+        }
+        let listener = tokio::net::TcpListener::bind(addr).await.with_context(|| format!("listen on {addr}"))?;
+        let ip = if addr.ip().is_unspecified() { context.own_ip()? } else { addr.ip() };
+        let address = args.advertise.clone().unwrap_or(SocketAddr::new(ip, listener.local_addr()?.port()).to_string());
+        config.purpose = "bridge, for peers".to_owned();
+        let second = LocalClient::connect(config).await?;
+        let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned()));
+        let options =
+            Options { local: local(&client), attachments: local(&second), listener, address, location, runner };
+        let revoked = async {
+            loop {
+                match client.revoked().or(second.revoked()) {
+                    Some(session) => break MdsError::SessionRevoked(session),
+                    None => tokio::time::sleep(REVOCATION_CHECK).await,
+                }
+            }
+        };
+        let outcome: Result<()> = tokio::select! {
+            biased;
+            stopped = stop => stopped,
+            error = revoked => Err(error.into()),
+            served = cairn_bridge::daemon::serve(options) => served.map_err(Into::into),
+        };
+        outcome.and(second.close().await.map_err(Into::into))
+    })
+}
+
+/// A member administers volumes. It gets neither the files, sockets and other clusters of the bridge's host, nor the
+/// servers, users and peers of this cluster.
+fn check(words: &[String]) -> Result<(), Error> {
+    let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
+    let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
+    let is_allowed = match &cli.verb {
+        Verb::Snapshot(verb) => !matches!(verb, SnapshotVerb::Send { .. } | SnapshotVerb::Receive { .. }),
+        Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
+        Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
+        verb => matches!(
+            verb,
+            Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat | Verb::GetConfig
+        ),
+    };
+    if !is_allowed || cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster {
+        return Err(Error::Forbidden(
+            "a member may run volume, snapshot (but not send or receive), template, policy, replication, export, job, \
+             stat, get-config and peer list, without -c, -M and --mds-addr"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+fn runner(cluster: String) -> Runner {
+    Rc::new(move |words: Vec<String>| -> LocalBoxFuture<'static, Result<CommandOutput, Error>> {
+        let mut command = tokio::process::Command::new("/proc/self/exe");
+        command.arg0("cairn").arg(format!("--cluster={cluster}")).args(&words);
+        command.stdin(std::process::Stdio::null()).kill_on_drop(true);
+        Box::pin(async move {
+            check(&words)?;
+            let output = command.output().await.map_err(cairn_export::Error::Io)?;
+            if output.stdout.len() + output.stderr.len() > OUTPUT_SIZE_MAX {
+                return Err(Error::Refused("the command has run, but its output is too long to pass on".to_owned()));
+            }
+            let [stdout, stderr] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it).into_owned());
+            Ok(CommandOutput { code: output.status.code().unwrap_or(crate::exit::FAILED), stdout, stderr })
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_member_gets_volumes_and_nothing_of_the_host() {
+        let check = |line: &str| super::check(&line.split(' ').map(str::to_owned).collect::<Vec<_>>()).is_ok();
+        for line in ["volume list -o json", "snapshot create a b", "peer list", "replication list", "stat"] {
+            assert!(check(line), "{line}");
+        }
+        let refused = ["snapshot send a@b", "peer invite", "token list", "quickstart", "cluster cmd a stat", "bridge"];
+        for line in refused.into_iter().chain(["stat -c other", "-M volume list", "stat --mds-addr a", "volume"]) {
+            assert!(!check(line), "{line}");
+        }
+    }
+}

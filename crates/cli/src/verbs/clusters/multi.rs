@@ -1,0 +1,171 @@
+//! `cairn cluster cmd` and `cairn -M`: commands that run in another member of the multi-cluster.
+
+use super::{print_json, print_notes, with_site};
+use crate::context::Context;
+use crate::exit::{DONE, FAILED, usage};
+use crate::verbs::nbd::NbdVerb;
+use crate::verbs::snapshot::SnapshotVerb;
+use crate::verbs::volume::VolumeVerb;
+use crate::{Verb, confirm, quote};
+use anyhow::{Result, bail, ensure};
+use cairn_bridge::{CommandOutput, members};
+use serde_json::Value;
+
+fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<CommandOutput> {
+    let has_format = words.iter().any(|word| word.starts_with("-o") || word.starts_with("--output"));
+    if context.json() && !has_format {
+        words.insert(0, "--output=json".to_owned());
+    }
+    with_site(context, async |site| members::command(site, cluster, words).await)
+}
+
+fn print(output: &CommandOutput) {
+    output.stdout.lines().for_each(|line| println!("{}", quote::escape(line)));
+    output.stderr.lines().for_each(|line| eprintln!("{line}"));
+}
+
+/// Runs a command in a member, prints what it printed, and returns its exit code.
+pub(super) fn forward(context: &Context, cluster: &str, words: Vec<String>) -> Result<i32> {
+    let output = run_in(context, cluster, words)?;
+    print(&output);
+    Ok(output.code)
+}
+
+/// The arguments without those that choose the cluster.
+fn portable(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
+    let (mut arguments, mut words) = (arguments.into_iter(), Vec::new());
+    while let Some(word) = arguments.next() {
+        let joined = ["-c", "-Mc", "--cluster=", "--mds-addr="].iter().any(|option| word.starts_with(option));
+        match word.as_str() {
+            "--" => words.extend([word].into_iter().chain(&mut arguments)),
+            "-c" | "-Mc" | "--cluster" | "--mds-addr" => drop(arguments.next()),
+            "-M" | "--multi-cluster" => {}
+            _ if joined => {}
+            _ => words.push(word),
+        }
+    }
+    words
+}
+
+fn own_words() -> Vec<String> {
+    portable(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
+}
+
+/// The volumes and snapshots that a command is about, and whether it must still be confirmed.
+fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
+    use {SnapshotVerb as S, VolumeVerb as V};
+    Some(match verb {
+        Verb::Volume(V::Info { name, .. } | V::Set { name, .. } | V::Rename { name, .. } | V::Flatten { name, .. }) => {
+            (vec![name], false)
+        }
+        Verb::Volume(V::Resize { name, shrink, yes, .. }) => (vec![name], *shrink && !yes),
+        Verb::Volume(V::Delete { name, yes, .. } | V::Rollback { snapshot: name, yes }) => (vec![name], !yes),
+        Verb::Volume(V::Clone { snapshot, .. }) => (vec![snapshot], false),
+        Verb::Volume(V::Move(args)) => (vec![&args.name], false),
+        Verb::Snapshot(S::Create { words, .. }) => (words.iter().take((words.len() - 1).max(1)).collect(), false),
+        Verb::Snapshot(S::List { volume, .. }) => (volume.iter().collect(), false),
+        Verb::Snapshot(S::Info { snapshot, .. } | S::Rename { snapshot, .. } | S::Send { snapshot, .. }) => {
+            (vec![snapshot], false)
+        }
+        Verb::Snapshot(S::Delete { snapshots, yes }) => (snapshots.iter().collect(), !yes),
+        Verb::Snapshot(S::Diff { from, to }) => (vec![from, to], false),
+        _ => return None,
+    })
+}
+
+/// Does what `-M` adds to a command. Returns the exit code if that was all, and none if it is to run here.
+pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
+    match verb {
+        Verb::Volume(VolumeVerb::List { .. }) | Verb::Snapshot(SnapshotVerb::List { volume: None, .. }) => {
+            return list_everywhere(context);
+        }
+        Verb::Nbd(NbdVerb::Serve { volumes, .. }) => {
+            return volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
+        }
+        _ => {}
+    }
+    let Some((names, needs_consent)) = subjects(verb) else { return Ok(None) };
+    let mut clusters = Vec::new();
+    for name in names {
+        clusters.push(with_site(context, async |site| members::locate(site, name).await)?.cluster);
+    }
+    clusters.dedup();
+    let [cluster] = &clusters[..] else {
+        return Err(usage(format!("these volumes are in different clusters: {}", clusters.join(", "))));
+    };
+    if cluster == context.name()? {
+        return Ok(None);
+    }
+    let mut words = own_words();
+    // The command has no terminal there.
+    match if needs_consent { confirm::ask(&format!("This destroys data in cluster {cluster}. Go on?"))? } else { None }
+    {
+        Some(false) => bail!("nothing was changed"),
+        Some(true) => words.insert(words.iter().position(|it| it == "--").unwrap_or(words.len()), "--yes".to_owned()),
+        None => {}
+    }
+    forward(context, cluster, words).map(Some)
+}
+
+/// Starts to move a volume here, or has a snapshot exported. Either can be attached when this returns.
+fn bring_here(context: &Context, name: &str) -> Result<()> {
+    let (here, found) = (context.name()?, with_site(context, async |site| members::locate(site, name).await)?);
+    if found.cluster == here {
+        return Ok(());
+    }
+    let command = if name.contains('@') { ["export", "create"] } else { ["volume", "move"] };
+    let words = [command[0], command[1], &format!("--to={here}"), "--", name].map(str::to_owned).to_vec();
+    let output = run_in(context, &found.cluster, words)?;
+    ensure!(output.code == DONE, "bring {name} here from cluster {}: {}", found.cluster, output.stderr.trim());
+    eprintln!("{name} comes from cluster {}", found.cluster);
+    Ok(())
+}
+
+/// A listing of each member that is reachable. As JSON it is one list, whose entries have the field `cluster`.
+fn list_everywhere(context: &Context) -> Result<Option<i32>> {
+    let (up, down) = with_site(context, async |site| members::names(site).await)?;
+    print_notes(down.iter().map(|name| format!("cluster {name} is unreachable, and is left out")));
+    if up.is_empty() {
+        return Ok(None);
+    }
+    let here = context.name()?.to_owned();
+    let local = std::process::Command::new(std::env::current_exe()?)
+        .arg(format!("--cluster={here}"))
+        .args(own_words())
+        .output()?;
+    let [stdout, stderr] = [local.stdout, local.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let local = CommandOutput { code: local.status.code().unwrap_or(FAILED), stdout, stderr };
+    let (mut merged, mut code) = (Vec::new(), DONE);
+    let others = up.iter().map(|name| (name, run_in(context, name, own_words())));
+    for (cluster, output) in [(&here, Ok(local))].into_iter().chain(others) {
+        match output {
+            Ok(output) if output.code == DONE && context.json() => {
+                let mut items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(&output.stdout)?;
+                items.iter_mut().for_each(|item| drop(item.insert("cluster".to_owned(), cluster.as_str().into())));
+                merged.extend(items);
+            }
+            Ok(output) => {
+                if !context.json() {
+                    println!("Cluster {cluster}:");
+                }
+                print(&output);
+                code = code.max(output.code);
+            }
+            Err(error) => eprintln!("note: cluster {cluster} is left out: {error}"),
+        }
+    }
+    if context.json() {
+        print_json(&merged)?;
+    }
+    Ok(Some(code))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_the_options_that_choose_the_cluster_are_removed() {
+        let portable = |line: &str| super::portable(line.split(' ').map(str::to_owned)).join(" ");
+        assert_eq!(portable("-c a -M volume info v --cluster=a -o json -cb"), "volume info v -o json");
+        assert_eq!(portable("--multi-cluster --mds-addr x volume info -- -c"), "volume info -- -c");
+    }
+}

@@ -1,0 +1,223 @@
+//! `cairn replication …`: asynchronous replication and disaster recovery.
+
+use super::{or_dash, print_notes, show, with_site};
+use crate::context::Context;
+use crate::units::{format_seconds, format_time, seconds};
+use anyhow::{Result, bail};
+use cairn_bridge::replication::{
+    self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
+    TestClone,
+};
+use cairn_types::format_size;
+use clap::{Args, Subcommand};
+
+/// Commands for replication. Volumes with the same tag `vm` are cut, tested and switched together.
+#[derive(Subcommand, Debug)]
+pub enum ReplicationCommand {
+    /// Replicates a volume, or every volume with a tag, to a peer. Run it again to change the settings.
+    Create {
+        /// What to replicate.
+        #[command(flatten)]
+        subject: Subject,
+        /// The peer.
+        #[arg(long, value_name = "CLUSTER")]
+        to: String,
+        /// Time between recovery points, from 10s.
+        #[arg(long, value_name = "TIME", default_value = "15m", value_parser = seconds)]
+        every: u64,
+        /// Recovery points that the peer keeps. Default: 4.
+        #[arg(long, value_name = "N")]
+        keep: Option<u16>,
+        /// Most bytes per second for each volume, such as 10M.
+        #[arg(long, value_name = "SIZE", value_parser = crate::size)]
+        bandwidth_limit: Option<u64>,
+    },
+    /// Lists the replications to and from this cluster, with the age of the newest recovery point.
+    List,
+    /// Lists the rules that replicate by tag.
+    Rules,
+    /// Takes a recovery point now, and returns when it has arrived.
+    Sync {
+        /// The volumes.
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
+    /// Ends a replication. The replica stays in the peer, locked.
+    Delete {
+        /// What was replicated.
+        #[command(flatten)]
+        subject: Subject,
+        /// The peer. Default: all.
+        #[arg(long, value_name = "CLUSTER")]
+        to: Option<String>,
+    },
+    /// In the cluster of the replicas: clones a recovery point. Replication goes on.
+    Test {
+        /// The replicas.
+        #[command(flatten)]
+        group: Group,
+        /// The recovery point. Default: the newest.
+        #[arg(long, value_name = "NAME")]
+        point: Option<String>,
+        /// What is appended to the name of each clone.
+        #[arg(long, default_value = "-test", allow_hyphen_values = true)]
+        suffix: String,
+    },
+    /// Makes the replicas writable and the primaries replicas. Nothing is lost; stop the clients first.
+    Failover {
+        /// The volumes.
+        #[command(flatten)]
+        group: Group,
+        /// In the cluster of the primaries: the peer that takes over, if there are several.
+        #[arg(long, value_name = "CLUSTER", conflicts_with = "force")]
+        to: Option<String>,
+        /// In the cluster of the replicas: takes over without the primaries, and so without their latest writes.
+        #[arg(long)]
+        force: bool,
+        /// The recovery point to take over with. Default: the newest.
+        #[arg(long, value_name = "NAME", requires = "force")]
+        point: Option<String>,
+    },
+    /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
+    Failback {
+        /// The volumes.
+        #[command(flatten)]
+        group: Group,
+        /// Only makes the original volumes replicas, so that they catch up while the other side stays in use.
+        #[arg(long)]
+        prepare: bool,
+    },
+}
+
+/// A volume or a tag.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub struct Subject {
+    /// Name or id of the volume.
+    volume: Option<String>,
+    /// Every volume that has this tag, now or later.
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    tag: Option<String>,
+}
+
+/// Volumes that bring their virtual machine's other volumes along.
+#[derive(Args, Debug)]
+pub struct Group {
+    /// Names or ids of the volumes.
+    #[arg(required_unless_present = "vm")]
+    volumes: Vec<String>,
+    /// The replicated volumes whose tag `vm` has this value; may be repeated.
+    #[arg(long, value_name = "NAME")]
+    vm: Vec<String>,
+    /// Leaves out the other volumes with the same tag `vm`.
+    #[arg(long)]
+    alone: bool,
+}
+
+impl Group {
+    async fn names(&self, site: &cairn_bridge::Site) -> cairn_admin::Result<Vec<String>> {
+        let mut names = self.volumes.clone();
+        for vm in &self.vm {
+            let mut found = replication::list(site.store()).await?;
+            found.retain(|it| it.group.as_ref() == Some(vm));
+            if found.is_empty() {
+                return Err(cairn_admin::Error::NotFound(format!("no replicated volume has the tag vm={vm}")));
+            }
+            names.extend(found.iter().map(|it| it.volume_id.to_string()));
+        }
+        Ok(names)
+    }
+}
+
+pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()> {
+    use ReplicationCommand as C;
+    match command {
+        C::Create { subject: Subject { volume, tag }, to, every, keep, bandwidth_limit } => {
+            let (volume, tag, to, bandwidth_limit) =
+                (volume.clone(), tag.clone(), to.clone(), bandwidth_limit.unwrap_or(0));
+            let new = NewReplication { volume, tag, to, every_seconds: *every, keep: *keep, bandwidth_limit };
+            print(context, &with_site(context, async |site| replication::create(site, new).await)?)
+        }
+        C::List => print(context, &with_site(context, async |site| replication::list(site.store()).await)?),
+        C::Sync { volumes } => {
+            print(context, &with_site(context, async |site| replication::sync(site, volumes.clone()).await)?)
+        }
+        C::Rules => {
+            let all = with_site(context, async |site| replication::rules(site).await)?;
+            let row =
+                |it: &ReplicationRule| [it.tag.clone(), it.peer.clone(), format_seconds(it.schedule.every_seconds)];
+            show(context, (&all, &all), ["TAG", "PEER", "EVERY"], row)
+        }
+        C::Delete { subject: Subject { volume, tag }, to } => {
+            let subject = ReplicationSubject { volume: volume.clone(), tag: tag.clone(), to: to.clone() };
+            with_site(context, async |site| replication::delete(site, subject).await).map(print_notes)
+        }
+        C::Test { group, point, suffix } => {
+            let (alone, point, suffix) = (group.alone, point.clone(), Some(suffix.clone()));
+            let clones = with_site(context, async |site| {
+                replication::test(site, RecoveryTest { volumes: group.names(site).await?, alone, point, suffix }).await
+            })?;
+            let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
+            show(context, (&clones, &clones), ["CLONE", "RECOVERY POINT", "TAKEN"], row)
+        }
+        C::Failover { group, to, force, point } => {
+            let order = Failover {
+                alone: group.alone,
+                to: to.clone(),
+                force: *force,
+                point: point.clone(),
+                volumes: Vec::new(),
+            };
+            let work = async |site: &_| {
+                replication::failover(site, Failover { volumes: group.names(site).await?, ..order }).await
+            };
+            report(context, &with_site(context, work)?)
+        }
+        C::Failback { group, prepare } => {
+            let (alone, prepare) = (group.alone, *prepare);
+            let work = async |site: &_| {
+                replication::failback(site, Failback { volumes: group.names(site).await?, alone, prepare }).await
+            };
+            report(context, &with_site(context, work)?)
+        }
+    }
+}
+
+fn print(context: &Context, all: &[Replication]) -> Result<()> {
+    let row = |it: &Replication| {
+        [
+            it.volume.clone(),
+            it.role.to_owned(),
+            it.peer.clone(),
+            it.state.to_owned(),
+            or_dash(Some(it.schedule.every_seconds).filter(|every| *every > 0).map(format_seconds)),
+            or_dash(it.age_seconds.map(format_seconds)),
+            or_dash((it.role == "primary").then(|| format_size(it.last_bytes))),
+            or_dash(it.group.as_ref()),
+        ]
+    };
+    show(context, (&all, all), ["VOLUME", "ROLE", "PEER", "STATE", "EVERY", "AGE", "LAST SENT", "VM"], row)?;
+    print_notes(all.iter().filter_map(|it| Some(format!("volume {}: {}", it.volume, it.error.as_ref()?))));
+    Ok(())
+}
+
+fn report(context: &Context, all: &[Switched]) -> Result<()> {
+    let now = cairn_env_real::clock::wall_ns();
+    let row = |it: &Switched| {
+        let outcome = match (&it.error, it.lost_after_ns, &it.diverged) {
+            (Some(error), ..) => format!("failed: {error}"),
+            (_, Some(time), _) => {
+                let age = format_seconds(now.saturating_sub(time) / 1_000_000_000);
+                format!("writes after {} ({age} ago) are lost here", format_time(time))
+            }
+            (_, _, Some(snapshot)) => format!("diverged data is kept in snapshot {snapshot}"),
+            _ => "nothing is lost".to_owned(),
+        };
+        [it.volume.clone(), or_dash(it.primary.as_ref()), outcome]
+    };
+    show(context, (&all, all), ["VOLUME", "WRITABLE IN", "OUTCOME"], row)?;
+    match all.iter().filter(|it| it.error.is_some()).count() {
+        0 => Ok(()),
+        failed => bail!("{failed} of {} volumes have not switched", all.len()),
+    }
+}

@@ -1,0 +1,166 @@
+//! `cairn policy …`: snapshot schedules and retention.
+
+use super::clusters::{or_dash, print_json};
+use super::diagnose::print_table;
+use super::manage::access::with_store;
+use crate::context::Context;
+use crate::units::{format_seconds, format_time, seconds};
+use anyhow::{Result, bail};
+use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
+use clap::{Args, Subcommand};
+
+/// Commands for snapshot policies. `cairn mgmt` runs them.
+#[derive(Subcommand, Debug)]
+pub enum PolicyCommand {
+    /// Creates a policy.
+    Create(PolicyArgs),
+    /// Changes the given settings of a policy. Snapshots that it no longer keeps are deleted at once.
+    Set(PolicyArgs),
+    /// Lists the policies.
+    List,
+    /// Shows one policy.
+    Info {
+        /// Name of the policy.
+        name: String,
+    },
+    /// Takes the snapshots of a policy now, and applies its retention.
+    Run {
+        /// Name of the policy.
+        name: String,
+    },
+    /// Deletes a policy. Its snapshots stay.
+    Delete {
+        /// Name of the policy.
+        name: String,
+    },
+}
+
+/// The settings of a policy.
+#[derive(Args, Debug)]
+pub struct PolicyArgs {
+    /// Name of the policy.
+    name: String,
+    /// The snapshots to keep, such as `hourly=24,daily=7`. The counts are last, hourly, daily, weekly and monthly.
+    #[arg(long, value_name = "COUNTS")]
+    keep: Option<Retention>,
+    /// Time between snapshots, such as 15m. Default, or with 0: the shortest period of --keep.
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    every: Option<u64>,
+    /// Applies to volumes with this tag; may be repeated. An empty value removes all.
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    tag: Vec<String>,
+    /// Applies to volumes of this template; may be repeated. An empty value removes all.
+    #[arg(long, value_name = "NAME")]
+    template: Vec<String>,
+    /// Applies to volumes that no other policy selects.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    default: Option<bool>,
+    /// Copies its snapshots to this peer.
+    #[arg(long, value_name = "CLUSTER", group = "copy")]
+    copy_to: Option<String>,
+    /// Copies its snapshots to this tier of this cluster.
+    #[arg(long, value_name = "TIER", group = "copy")]
+    copy_to_tier: Option<u8>,
+    /// Makes no more copies.
+    #[arg(long, group = "copy", conflicts_with = "copy_keep")]
+    no_copy: bool,
+    /// The copies to keep. Default: as --keep.
+    #[arg(long, value_name = "COUNTS")]
+    copy_keep: Option<Retention>,
+}
+
+impl PolicyArgs {
+    fn apply(&self, old: Policy) -> cairn_admin::Result<Policy> {
+        let list = |given: &[String], old| match given {
+            [] => old,
+            _ => given.iter().filter(|it| !it.is_empty()).cloned().collect(),
+        };
+        let keep = self.keep.unwrap_or(old.keep);
+        let copy_keep = self.copy_keep.or(old.copy.as_ref().map(|copy| copy.keep)).unwrap_or(keep);
+        let copy = match (self.copy_to_tier, self.copy_to.clone()) {
+            (None, None) => old.copy.filter(|_| !self.no_copy).map(|copy| PolicyCopy { keep: copy_keep, ..copy }),
+            (tier, peer) => Some(PolicyCopy { tier, peer, keep: copy_keep }),
+        };
+        if copy.is_none() && self.copy_keep.is_some() {
+            return Err(cairn_admin::Error::Invalid("--copy-keep needs --copy-to or --copy-to-tier".to_owned()));
+        }
+        Ok(Policy {
+            name: self.name.clone(),
+            every_seconds: self.every.or(old.every_seconds).filter(|every| *every > 0),
+            keep,
+            tags: list(&self.tag, old.tags),
+            templates: list(&self.template, old.templates),
+            default: self.default.unwrap_or(old.default),
+            copy,
+        })
+    }
+}
+
+/// Runs the command.
+pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
+    let one = match command {
+        PolicyCommand::Create(PolicyArgs { keep: None, .. }) => {
+            return Err(crate::exit::usage("say what to keep, as in --keep hourly=24,daily=7"));
+        }
+        PolicyCommand::Create(args) => {
+            with_store(context, async |store| cairn_policy::create(store, args.apply(Policy::default())?).await)?
+        }
+        PolicyCommand::Set(args) => {
+            with_store(context, async |store| cairn_policy::update(store, &args.name, |old| args.apply(old)).await)?
+        }
+        PolicyCommand::Info { name } => with_store(context, async |store| cairn_policy::get(store, name).await)?,
+        PolicyCommand::Delete { name } => {
+            return with_store(context, async |store| cairn_policy::delete(store, name).await);
+        }
+        PolicyCommand::Run { name } => return run_now(context, name),
+        PolicyCommand::List => {
+            let all = with_store(context, async |store| cairn_policy::list(store).await)?;
+            return if context.json() { print_json(&all) } else { print(context, &all) };
+        }
+    };
+    if context.json() { print_json(&one) } else { print(context, &[one]) }
+}
+
+fn run_now(context: &Context, name: &str) -> Result<()> {
+    let run = context.with_local(async |local| Ok(cairn_policy::run(local, name, true).await?))?;
+    if context.json() {
+        print_json(&run)?;
+    } else {
+        run.created.iter().for_each(|name| println!("created {}", crate::quote::escape(name)));
+        run.deleted.iter().for_each(|name| println!("deleted {}", crate::quote::escape(name)));
+    }
+    run.errors.iter().for_each(|error| eprintln!("{error}"));
+    if !run.errors.is_empty() {
+        bail!("the policy failed {} time(s)", run.errors.len());
+    }
+    Ok(())
+}
+
+fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
+    let row = |PolicyInfo { policy, status }: &PolicyInfo| {
+        let tags = policy.tags.iter().map(|tag| format!("tag {tag}"));
+        let templates = policy.templates.iter().map(|name| format!("template {name}"));
+        let chosen: Vec<String> = tags.chain(templates).chain(policy.default.then(|| "default".to_owned())).collect();
+        let copy = policy.copy.as_ref().map(|copy| {
+            format!("{} ({})", copy.peer.clone().unwrap_or_else(|| format!("tier {}", or_dash(copy.tier))), copy.keep)
+        });
+        [
+            policy.name.clone(),
+            format_seconds(policy.period_seconds()),
+            policy.keep.to_string(),
+            if chosen.is_empty() { "nothing".to_owned() } else { chosen.join(", ") },
+            or_dash(copy),
+            or_dash(status.as_ref().map(|it| it.volumes)),
+            or_dash(status.as_ref().map(|it| format_time(it.run_ns))),
+        ]
+    };
+    print_table(["NAME", "EVERY", "KEEP", "APPLIES TO", "COPY", "VOLUMES", "LAST RUN"], all.iter().map(row));
+    for (name, error) in all.iter().filter_map(|it| Some((&it.policy.name, it.status.as_ref()?.error.as_ref()?))) {
+        eprintln!("policy {name}: {error}");
+    }
+    let clients = context.block_on(async |client| Ok(crate::context::stat(&client).await?.clients))?;
+    if !all.is_empty() && !clients.iter().any(|client| client.purpose.starts_with("mgmt")) {
+        eprintln!("note: no management service is running, so no snapshot is scheduled; start `cairn mgmt`");
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! Replication and disaster recovery, and the metrics of policies, peers and replication.
+
+use super::peers::PeerNotes;
+use crate::prelude::*;
+use cairn_bridge::Site;
+use cairn_bridge::replication::{
+    self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
+    TestClone,
+};
+use cairn_telemetry::prometheus::Families;
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_replications, create_replication, delete_replication))
+        .routes(routes!(list_replication_rules))
+        .routes(routes!(sync_replication))
+        .routes(routes!(test_recovery))
+        .routes(routes!(fail_over))
+        .routes(routes!(fail_back))
+}
+
+/// Lists the replications to and from this cluster.
+#[utoipa::path(get, path = "/replications", tag = "replication", params(PageQuery),
+    responses((status = 200, body = Page<Replication>)))]
+async fn list_replications(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Replication>>> {
+    page.of(replication::list(&app.store).await?, |it| (it.volume.clone(), it.peer.clone(), it.volume_id)).map(Json)
+}
+
+/// Replicates a volume, or every volume with a tag, or changes the settings for it.
+#[utoipa::path(post, path = "/replications", tag = "replication", request_body = NewReplication,
+    responses((status = 201, body = Vec<Replication>)))]
+async fn create_replication(
+    _: Operator,
+    app: App,
+    Json(new): Json<NewReplication>,
+) -> ApiResult<(StatusCode, Json<Vec<Replication>>)> {
+    let created = app.run(async move |local| replication::create(&Site::new(&local), new).await).await?;
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Ends a replication. The replicas stay.
+#[utoipa::path(delete, path = "/replications", tag = "replication", params(ReplicationSubject),
+    responses((status = 200, body = PeerNotes)))]
+async fn delete_replication(_: Operator, app: App, Query(it): Query<ReplicationSubject>) -> ApiResult<Json<PeerNotes>> {
+    Ok(Json(PeerNotes { notes: app.run(async move |local| replication::delete(&Site::new(&local), it).await).await? }))
+}
+
+/// Lists the rules that replicate by tag.
+#[utoipa::path(get, path = "/replications/rules", tag = "replication", params(PageQuery),
+    responses((status = 200, body = Page<ReplicationRule>)))]
+async fn list_replication_rules(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<ReplicationRule>>> {
+    let all = app.run(async |local| replication::rules(&Site::new(&local)).await).await?;
+    page.of(all, |it| (it.tag.clone(), it.peer.clone())).map(Json)
+}
+
+/// Volumes to bring up to date.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ReplicationSync {
+    /// The volumes. Each brings the other volumes of its virtual machine along.
+    volumes: Vec<String>,
+}
+
+/// Takes a recovery point now, and answers when it has arrived.
+#[utoipa::path(post, path = "/replications/sync", tag = "replication", request_body = ReplicationSync,
+    responses((status = 200, body = Vec<Replication>)))]
+async fn sync_replication(_: Operator, app: App, Json(it): Json<ReplicationSync>) -> ApiResult<Json<Vec<Replication>>> {
+    app.run(async move |local| replication::sync(&Site::new(&local), it.volumes).await).await.map(Json)
+}
+
+/// Clones a recovery point of replicas, without disturbing their replication.
+#[utoipa::path(post, path = "/replications/test", tag = "replication", request_body = RecoveryTest,
+    responses((status = 200, body = Vec<TestClone>)))]
+async fn test_recovery(_: Operator, app: App, Json(it): Json<RecoveryTest>) -> ApiResult<Json<Vec<TestClone>>> {
+    app.run(async move |local| replication::test(&Site::new(&local), it).await).await.map(Json)
+}
+
+/// Makes replicas writable. If only some groups fail, their volumes have an `error`.
+#[utoipa::path(post, path = "/replications/failover", tag = "replication", request_body = Failover,
+    responses((status = 200, body = Vec<Switched>)))]
+async fn fail_over(_: Operator, app: App, Json(it): Json<Failover>) -> ApiResult<Json<Vec<Switched>>> {
+    app.run(async move |local| replication::failover(&Site::new(&local), it).await).await.map(Json)
+}
+
+/// Returns volumes to the cluster that they came from. If only some groups fail, their volumes have an `error`.
+#[utoipa::path(post, path = "/replications/failback", tag = "replication", request_body = Failback,
+    responses((status = 200, body = Vec<Switched>)))]
+async fn fail_back(_: Operator, app: App, Json(it): Json<Failback>) -> ApiResult<Json<Vec<Switched>>> {
+    app.run(async move |local| replication::failback(&Site::new(&local), it).await).await.map(Json)
+}
+
+/// The series for Prometheus; none in a cluster without policies and peers.
+pub(super) async fn metrics(store: &cairn_service::Store) -> cairn_admin::Result<String> {
+    let (policies, peers, replications) =
+        tokio::try_join!(cairn_policy::list(store), cairn_bridge::peers::last_seen(store), replication::list(store))?;
+    let (mut out, flag) = (Families::default(), |is_set: bool| f64::from(u8::from(is_set)));
+    let runs = || policies.iter().filter_map(|it| Some((vec![it.policy.name.clone()], it.status.as_ref()?)));
+    let family = out.gauge("policy_volumes", &["policy"], "Volumes to which the policy applied in its last run.");
+    runs().for_each(|(labels, run)| family.set(labels, run.volumes as f64));
+    let family = out.gauge("policy_last_run_timestamp_seconds", &["policy"], "When its last run began.");
+    runs().for_each(|(labels, run)| family.set(labels, run.run_ns as f64 / 1e9));
+    let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume.");
+    runs().for_each(|(labels, run)| family.set(labels, flag(run.error.is_some())));
+    let family = out.gauge("peer_up", &["peer"], "1 if the bridge reached the peer when it last tried.");
+    peers.iter().for_each(|peer| family.set(vec![peer.name.clone()], flag(peer.state == "connected")));
+    let names = ["volume", "peer", "role"];
+    let each = || replications.iter().map(|it| (vec![it.volume.clone(), it.peer.clone(), it.role.to_owned()], it));
+    let family = out.gauge("replication_age_seconds", &names, "Age of the newest recovery point.");
+    each().filter_map(|(labels, it)| Some((labels, it.age_seconds?))).for_each(|(it, age)| family.set(it, age as f64));
+    let family = out.gauge("replication_late", &names, "1 if that is too old, or both sides are writable.");
+    each().for_each(|(labels, it)| family.set(labels, flag(matches!(it.state, "late" | "diverged"))));
+    let family = out.counter("replication_sent_bytes", &names, "Bytes sent to the peer.");
+    each().filter(|(_, it)| it.role == "primary").for_each(|(labels, it)| family.set(labels, it.total_bytes as f64));
+    Ok(out.into_text())
+}

@@ -1,0 +1,94 @@
+//! Copies the snapshots of a policy to a locked volume on another tier.
+
+use crate::runner::{Hold, Run, hold_key};
+use cairn_admin::transfer::{Intake, read_changes};
+use cairn_admin::{Error, Result, locks, volumes};
+use cairn_service::{Batch, Record};
+use cairn_types::VolumeId;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use serde::{Deserialize, Serialize};
+
+/// The volume that holds the copies of another one.
+#[derive(Serialize, Deserialize)]
+struct TierCopy {
+    volume: u64,
+}
+
+impl Record for TierCopy {}
+
+pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
+    let Some((tier, keep)) = run.policy.copy.as_ref().and_then(|copy| Some((copy.tier?, copy.keep))) else {
+        return Ok(());
+    };
+    // Two runs, in one client or in two, must not write to one head.
+    let (store, guard) = (&run.store, format!("policy/copying/{}", source.volume.0));
+    match store.commit(Batch::new().expect(&guard, 0).put_ephemeral(&guard, &locks::Mark {})).await {
+        Err(cairn_service::Error::Conflict { .. }) => {
+            return Err(Error::Refused("another run of the policy is copying it".to_owned()));
+        }
+        entered => entered?,
+    };
+    let copied = async {
+        let copy = destination(run, source, tier).await?;
+        send_missing(run, source.volume, copy).await?;
+        run.delete(keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns)).await
+    };
+    let copied = copied.await;
+    while store.commit(Batch::new().delete(&guard)).await.is_err_and(|error| error.is_unavailable()) {}
+    copied
+}
+
+async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<VolumeId> {
+    let (cluster, key) = (&run.local.cluster, format!("policy/copy/{}/{tier}", source.volume.0));
+    let temporary = format!(".incoming-{}-tier{tier}", source.volume.0);
+    let known = run.store.get::<TierCopy>(&key).await?;
+    let found = match known {
+        Some(known) => cluster.volume(&known.value.volume.to_string()).await.map(Some),
+        None => Ok(None),
+    };
+    let volume = match found {
+        Ok(Some(info)) if info.name != temporary => return Ok(info.volume),
+        Ok(Some(info)) => info.volume,
+        Err(error) if !error.is_not_found() => return Err(error.into()),
+        _ => {
+            let settings = Settings {
+                redundancy: Some(source.redundancy),
+                failure_domain: Some(source.failure_domain),
+                chunk_size: Some(source.chunk_size),
+                tier: Some(tier),
+                ..Settings::default()
+            };
+            let change = VolumeChange { settings, ..VolumeChange::default() };
+            // An interrupted run may have left one. Only an empty one is taken.
+            let volume = match cluster.volume(&temporary).await {
+                Ok(left) if left.chunks == 0 => left.volume,
+                _ => volumes::create(cluster, Some(temporary), source.size, change).await?,
+            };
+            run.store.commit(locks::set(Batch::new(), volume, true).put(key, &TierCopy { volume: volume.0 })).await?;
+            volume
+        }
+    };
+    if volumes::rename(cluster, volume, format!("{}.tier{tier}", source.name)).await.is_err() {
+        volumes::rename(cluster, volume, format!("copy-{}.tier{tier}", volume.0)).await?;
+    }
+    Ok(volume)
+}
+
+async fn send_missing(run: &Run<'_>, source: VolumeId, copy: VolumeId) -> Result<()> {
+    let cluster = &run.local.cluster;
+    let (ours, theirs) = (run.snapshots(source).await?, cluster.snapshots(Some(copy)).await?);
+    let common = ours.iter().rposition(|it| theirs.iter().any(|other| other.label.id == it.label.id));
+    let mut base = common.map(|position| &ours[position]);
+    for snapshot in &ours[common.map_or(0, |position| position + 1)..] {
+        let (label, base_id) = (snapshot.label.clone(), base.map(|base| base.label.id));
+        let mut intake = Intake::begin((cluster, &run.store), copy, label, snapshot.size, base_id).await?;
+        let start = intake.offset();
+        Box::pin(read_changes(cluster, snapshot, base, start, async |piece| intake.write(piece).await)).await?;
+        Box::pin(intake.finish()).await?;
+        let hold = Hold { snapshot: snapshot.label.id.to_string() };
+        run.store.commit(Batch::new().put(hold_key(source, "tier"), &hold)).await?;
+        base = Some(snapshot);
+    }
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! Snapshot policies: schedules, retention and copies on another tier. Guide: `docs/guide/policies.md`.
+//!
+//! A policy owns the snapshots whose names begin with `auto-POLICY-` and a time, and never deletes any other. It keeps
+//! no schedule of its own: a snapshot is due when the newest one belongs to an earlier period.
+//!
+//! Start at [`Policy`]; [`run`] applies one, and [`schedule`] does so whenever it is due.
+
+mod copy;
+mod policy;
+mod retention;
+mod runner;
+mod scheduler;
+
+pub use policy::{
+    PREFIX, Policy, PolicyCopy, PolicyInfo, PolicyStatus, RULES_PREFIX, choose, create, delete, get, list,
+    peer_name_key, update,
+};
+pub use retention::{Retention, stamp};
+pub use runner::{GROUP_TAG, Hold, PolicyRun, hold_key, owns, run};
+pub use scheduler::schedule;

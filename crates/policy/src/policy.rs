@@ -1,0 +1,262 @@
+//! Policies as records, and which one applies to a volume. Format: `docs/formats/bridge.md`.
+
+use crate::Retention;
+use crate::retention::Period;
+use cairn_admin::locks::Mark;
+use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::{Error, Result};
+use cairn_service::{Batch, Record, Store};
+use cairn_wire::mds::catalog::VolumeDetails;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The prefix of all keys of this crate.
+pub const PREFIX: &str = "policy/";
+/// The prefix of the policies' keys.
+pub const RULES_PREFIX: &str = "policy/rule/";
+const STATUS_PREFIX: &str = "policy/status/";
+const NAME_SIZE_MAX: usize = 64;
+const EVERY_SECONDS: std::ops::RangeInclusive<u64> = 10..=366 * 86_400;
+/// Leaves space in a chain of 1,000 layers for other snapshots.
+const KEPT_MAX: u32 = 500;
+const SELECTORS_MAX: usize = 64;
+
+/// When volumes get snapshots, and how long those are kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Policy {
+    /// Its name.
+    pub name: String,
+    /// Seconds between snapshots. The default is the shortest period of `keep`.
+    pub every_seconds: Option<u64>,
+    /// The snapshots to keep.
+    pub keep: Retention,
+    /// It applies to volumes with any of these tags, each `KEY` or `KEY=VALUE`.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    /// It applies to volumes of these templates that no policy selects by tag.
+    #[serde(default)]
+    pub templates: Vec<String>,
+    /// It applies to volumes that no other policy selects.
+    #[serde(default)]
+    pub default: bool,
+    /// Where its snapshots are copied.
+    pub copy: Option<PolicyCopy>,
+}
+
+impl Record for Policy {}
+
+/// A second place for the snapshots of a policy. Give either `tier` or `peer`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyCopy {
+    /// A tier of this cluster, 0 to 3.
+    pub tier: Option<u8>,
+    /// The name of a peer.
+    pub peer: Option<String>,
+    /// The snapshots to keep there.
+    pub keep: Retention,
+}
+
+/// The last run of a policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PolicyStatus {
+    /// When it began, in nanoseconds since 1970.
+    pub run_ns: u64,
+    /// Number of volumes to which the policy applied.
+    pub volumes: u64,
+    /// The first failure.
+    pub error: Option<String>,
+}
+
+impl Record for PolicyStatus {}
+
+/// A policy and its last run.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PolicyInfo {
+    /// The policy.
+    pub policy: Policy,
+    /// Absent until it has run with its present settings.
+    pub status: Option<PolicyStatus>,
+}
+
+pub(crate) fn key(name: &str) -> String {
+    format!("{RULES_PREFIX}{name}")
+}
+
+pub(crate) fn status_key(name: &str) -> String {
+    format!("{STATUS_PREFIX}{name}")
+}
+
+/// The key that exists while a peer has this name.
+pub fn peer_name_key(name: &str) -> String {
+    format!("bridge/name/{name}")
+}
+
+impl Policy {
+    pub(crate) fn period(&self) -> Period {
+        self.every_seconds.map(Period::Seconds).or(self.keep.finest()).unwrap_or(Period::Month)
+    }
+
+    /// The longest time between two snapshots, in seconds.
+    pub fn period_seconds(&self) -> u64 {
+        self.period().seconds()
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        let name = &self.name;
+        if name.len() > NAME_SIZE_MAX
+            || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            || !name.chars().all(is_allowed)
+        {
+            return Err(format!(
+                "the name of a policy has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a \
+                 letter or digit"
+            ));
+        }
+        let mut retentions = [&self.keep].into_iter().chain(self.copy.as_ref().map(|copy| &copy.keep));
+        if retentions.any(|keep| !(1..=KEPT_MAX).contains(&keep.total())) {
+            return Err(format!("a policy keeps 1 to {KEPT_MAX} snapshots in each place"));
+        }
+        match self.every_seconds {
+            Some(every) if !EVERY_SECONDS.contains(&every) => return Err("the interval is 10 s to a year".into()),
+            None if self.keep.finest().is_none() => {
+                return Err("a policy that keeps only the last snapshots needs an interval".into());
+            }
+            _ => {}
+        }
+        if self.tags.len() + self.templates.len() > SELECTORS_MAX {
+            return Err(format!("a policy names at most {SELECTORS_MAX} tags and templates"));
+        }
+        for tag in &self.tags {
+            cairn_admin::access::Scope::parse(Some(tag)).map_err(|error| error.to_string())?;
+        }
+        match &self.copy {
+            Some(copy) if copy.tier.is_some() == copy.peer.is_some() => Err("copy to either a tier or a peer".into()),
+            Some(PolicyCopy { tier: Some(4..), .. }) => Err("a tier is 0 to 3".into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// How specifically it selects a volume; lower is more specific.
+    fn rank(&self, volume: &VolumeDetails) -> Option<u8> {
+        let has = |tag: &String| has_tags(&[split_tag(tag)], |key| volume.tags.get(key).map(String::as_str));
+        let by_template = volume.template.as_ref().is_some_and(|template| self.templates.contains(template));
+        [(self.tags.iter().any(has), 0), (by_template, 1), (self.default, 2)]
+            .into_iter()
+            .find_map(|(applies, rank)| applies.then_some(rank))
+    }
+}
+
+/// The policy of a volume: by tag, else by template, else the default. Among equals the first name wins.
+pub fn choose<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Option<&'a Policy> {
+    let ranked = policies.iter().filter_map(|PolicyInfo { policy, .. }| Some((policy.rank(volume)?, policy)));
+    ranked.min_by_key(|(rank, policy)| (*rank, &policy.name)).map(|(_, policy)| policy)
+}
+
+/// All policies, by name.
+pub async fn list(store: &Store) -> Result<Vec<PolicyInfo>> {
+    let policies = store.list::<Policy>(RULES_PREFIX).await?;
+    let statuses = if policies.is_empty() { Vec::new() } else { store.list::<PolicyStatus>(STATUS_PREFIX).await? };
+    let status = |name: &str| statuses.iter().find(|it| it.key == status_key(name)).map(|it| it.value.clone());
+    Ok(policies.into_iter().map(|it| PolicyInfo { status: status(&it.value.name), policy: it.value }).collect())
+}
+
+pub(crate) fn missing(name: &str) -> Error {
+    Error::NotFound(format!("there is no policy `{name}`"))
+}
+
+/// One policy.
+pub async fn get(store: &Store, name: &str) -> Result<PolicyInfo> {
+    list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
+}
+
+async fn write(store: &Store, policy: Policy, revision: u64) -> Result<PolicyInfo> {
+    policy.check().map_err(Error::Invalid)?;
+    let mut batch = Batch::new().expect(key(&policy.name), revision);
+    if let Some(peer) = policy.copy.as_ref().and_then(|copy| copy.peer.as_ref()) {
+        let known = store.get::<Mark>(&peer_name_key(peer)).await?;
+        let known = known.ok_or_else(|| Error::NotFound(format!("there is no peer `{peer}`")))?;
+        batch = batch.expect(known.key, known.revision);
+    }
+    let is_other_default = |it: &PolicyInfo| policy.default && it.policy.default && it.policy.name != policy.name;
+    if let Some(other) = list(store).await?.into_iter().find(is_other_default) {
+        return Err(Error::Refused(format!("policy `{}` is the default already", other.policy.name)));
+    }
+    store.commit(batch.put(key(&policy.name), &policy).delete(status_key(&policy.name))).await?;
+    Ok(PolicyInfo { policy, status: None })
+}
+
+/// Creates a policy.
+pub async fn create(store: &Store, policy: Policy) -> Result<PolicyInfo> {
+    policy.check().map_err(Error::Invalid)?;
+    if store.get::<Policy>(&key(&policy.name)).await?.is_some() {
+        return Err(Error::Exists(format!("policy `{}` exists already", policy.name)));
+    }
+    write(store, policy, 0).await
+}
+
+/// Changes a policy. It keeps its name.
+pub async fn update(store: &Store, name: &str, change: impl FnOnce(Policy) -> Result<Policy>) -> Result<PolicyInfo> {
+    let old = store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
+    let new = change(old.value)?;
+    if new.name != name {
+        return Err(Error::Invalid("a policy cannot be renamed, because its snapshots carry its name".to_owned()));
+    }
+    write(store, new, old.revision).await
+}
+
+/// Deletes a policy. Its snapshots and their copies stay.
+pub async fn delete(store: &Store, name: &str) -> Result<()> {
+    store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
+    store.commit(Batch::new().delete(key(name)).delete(status_key(name))).await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORED: &str = r#"{"name":"gold","every_seconds":900,"keep":{"last":4,"hourly":0,"daily":7,"weekly":0,"monthly":0},"tags":["class=gold"],"templates":[],"default":false,"copy":{"tier":null,"peer":"dr","keep":{"last":0,"hourly":0,"daily":30,"weekly":0,"monthly":0}}}"#;
+
+    fn gold() -> Policy {
+        serde_json::from_str(STORED).unwrap()
+    }
+
+    #[test]
+    fn stored_records_are_read() {
+        assert_eq!(serde_json::to_string(&gold()).unwrap(), STORED);
+        let status: PolicyStatus = serde_json::from_str(r#"{"run_ns":5,"volumes":2,"error":null}"#).unwrap();
+        assert_eq!(status, PolicyStatus { run_ns: 5, volumes: 2, error: None });
+    }
+
+    #[test]
+    fn a_tag_wins_over_a_template_and_that_over_the_default() {
+        let plain = |name: &str| Policy { name: name.into(), ..Policy::default() };
+        let policies = [Policy { default: true, ..plain("a") }, Policy { templates: vec!["t".into()], ..plain("b") }];
+        let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo { policy, status: None });
+        let all: Vec<_> = all.collect();
+        let chosen = |class: &str, template: &str| {
+            let (tags, template) = ([("class".into(), class.into())].into(), Some(template.into()));
+            choose(&all, &VolumeDetails { tags, template, ..VolumeDetails::default() }).unwrap().name.clone()
+        };
+        assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold", "b", "a"]);
+        assert_eq!(choose(&all[1..], &VolumeDetails::default()), None);
+    }
+
+    #[test]
+    fn a_policy_that_cannot_work_is_refused_with_the_reason() {
+        let last = Retention { last: 1, ..Retention::default() };
+        for (policy, reason) in [
+            (Policy { name: "a/b".into(), ..gold() }, "the name"),
+            (Policy { every_seconds: Some(9), ..gold() }, "10 s"),
+            (Policy { every_seconds: None, keep: last, ..gold() }, "needs an interval"),
+            (Policy { keep: Retention::default(), ..gold() }, "keeps 1 to"),
+            (Policy { tags: vec!["a b".into()], ..gold() }, "a tag is"),
+            (Policy { copy: Some(PolicyCopy { keep: last, ..PolicyCopy::default() }), ..gold() }, "either"),
+        ] {
+            assert!(policy.check().unwrap_err().contains(reason), "{reason}");
+        }
+    }
+}

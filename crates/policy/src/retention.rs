@@ -1,0 +1,168 @@
+//! Periods of the calendar, and which snapshots to keep. All times are nanoseconds since 1970, in UTC.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+use utoipa::ToSchema;
+
+const SECOND_NS: u64 = 1_000_000_000;
+const DAY_SECONDS: u64 = 86_400;
+
+/// A way to divide time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Period {
+    Seconds(u64),
+    /// From Monday.
+    Week,
+    Month,
+}
+
+impl Period {
+    /// The number of the period that holds a time.
+    pub(crate) fn of(self, time_ns: u64) -> u64 {
+        let seconds = time_ns / SECOND_NS;
+        match self {
+            Self::Seconds(length) => seconds / length.max(1),
+            // 1 January 1970 was a Thursday.
+            Self::Week => (seconds / DAY_SECONDS + 3) / 7,
+            Self::Month => stamp(time_ns)[..6].parse().expect("a year and a month"),
+        }
+    }
+
+    /// Its greatest length in seconds.
+    pub(crate) fn seconds(self) -> u64 {
+        match self {
+            Self::Seconds(length) => length,
+            Self::Week => 7 * DAY_SECONDS,
+            Self::Month => 31 * DAY_SECONDS,
+        }
+    }
+}
+
+/// A time as part of a name, to the millisecond: `20260131T235900.000Z`.
+pub fn stamp(time_ns: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(time_ns)).to_string().replace(['-', ':'], "")
+}
+
+/// How many snapshots to keep. A snapshot stays while any of the rules keeps it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Retention {
+    /// The newest ones, whatever their age.
+    pub last: u16,
+    /// The newest one of each of the last hours that have any.
+    pub hourly: u16,
+    /// The same for days.
+    pub daily: u16,
+    /// The same for weeks, which begin on Monday.
+    pub weekly: u16,
+    /// The same for months.
+    pub monthly: u16,
+}
+
+impl Retention {
+    fn calendar(&self) -> [(Period, u16); 4] {
+        let (hour, day) = (Period::Seconds(3600), Period::Seconds(DAY_SECONDS));
+        [(hour, self.hourly), (day, self.daily), (Period::Week, self.weekly), (Period::Month, self.monthly)]
+    }
+
+    /// The shortest period of which any is kept.
+    pub(crate) fn finest(&self) -> Option<Period> {
+        self.calendar().into_iter().find(|(_, count)| *count > 0).map(|(period, _)| period)
+    }
+
+    /// The most snapshots that it keeps.
+    pub fn total(&self) -> u32 {
+        [self.last, self.hourly, self.daily, self.weekly, self.monthly].into_iter().map(u32::from).sum()
+    }
+
+    /// The items that it does not keep, oldest first. `items` are oldest first too, and the newest always stays.
+    pub fn expired<T>(&self, items: Vec<T>, time_ns: impl Fn(&T) -> u64) -> Vec<T> {
+        let mut rules = self.calendar().map(|(period, count)| (period, count, None));
+        let mut expired = Vec::new();
+        for (position, item) in items.into_iter().rev().enumerate() {
+            let mut is_kept = position < usize::from(self.last.max(1));
+            for (period, left, previous) in &mut rules {
+                let this = Some(period.of(time_ns(&item)));
+                if *left > 0 && this != *previous {
+                    (*left, *previous, is_kept) = (*left - 1, this, true);
+                }
+            }
+            expired.extend((!is_kept).then_some(item));
+        }
+        expired.reverse();
+        expired
+    }
+}
+
+impl fmt::Display for Retention {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { last, hourly, daily, weekly, monthly } = *self;
+        let all = [("last", last), ("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
+        let set = all.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{name}={count}"));
+        f.pad(&set.collect::<Vec<_>>().join(","))
+    }
+}
+
+impl std::str::FromStr for Retention {
+    type Err = String;
+
+    /// Reads `hourly=24,daily=7`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut keep = Self::default();
+        for word in text.split(',').map(str::trim) {
+            let wrong = || format!("`{word}` is not last=N, hourly=N, daily=N, weekly=N or monthly=N");
+            let (name, count) = word.split_once('=').ok_or_else(wrong)?;
+            let field = match name.trim() {
+                "last" => &mut keep.last,
+                "hourly" => &mut keep.hourly,
+                "daily" => &mut keep.daily,
+                "weekly" => &mut keep.weekly,
+                "monthly" => &mut keep.monthly,
+                _ => return Err(wrong()),
+            };
+            *field = count.trim().parse().map_err(|_| wrong())?;
+        }
+        Ok(keep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is left of a snapshot at each full hour from 1 January to 10 March 2026, pruned after each.
+    fn left(keep: &str) -> Vec<String> {
+        let (keep, start, mut kept): (Retention, _, _) = (keep.parse().unwrap(), 1_767_225_600, Vec::new());
+        for hour in 0..=68 * 24 + 2 {
+            kept.push((start + hour * 3600) * SECOND_NS);
+            let expired = keep.expired(kept.clone(), |time| *time);
+            kept.retain(|time| !expired.contains(time));
+        }
+        kept.into_iter().map(|time| stamp(time)[4..11].to_owned()).collect()
+    }
+
+    #[test]
+    fn each_rule_keeps_the_newest_snapshot_of_its_last_periods() {
+        assert_eq!(left("last=2"), ["0310T01", "0310T02"]);
+        assert_eq!(left("hourly=2,daily=3"), ["0308T23", "0309T23", "0310T01", "0310T02"]);
+        // 1 and 8 March are Sundays.
+        assert_eq!(left("weekly=3"), ["0301T23", "0308T23", "0310T02"]);
+        assert_eq!(left("monthly=12"), ["0131T23", "0228T23", "0310T02"]);
+    }
+
+    #[test]
+    fn a_long_pause_expires_nothing_and_the_newest_always_stays() {
+        let times = vec![0, DAY_SECONDS * SECOND_NS, 900 * DAY_SECONDS * SECOND_NS];
+        assert_eq!(Retention { daily: 3, ..Retention::default() }.expired(times.clone(), |time| *time), [0; 0]);
+        assert_eq!(Retention::default().expired(times.clone(), |time| *time), times[..2]);
+    }
+
+    #[test]
+    fn a_retention_is_read_as_it_is_printed() {
+        assert_eq!(" daily = 7, last=1".parse::<Retention>().unwrap().to_string(), "last=1,daily=7");
+        for text in ["", "daily", "yearly=1", "daily=-1", "daily=70000"] {
+            assert!(text.parse::<Retention>().is_err(), "{text}");
+        }
+    }
+}

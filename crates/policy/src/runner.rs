@@ -1,0 +1,172 @@
+//! One run of a policy: it takes the snapshots that are due, copies them, and deletes those that have expired.
+
+use crate::policy::{self, Policy, PolicyStatus, choose};
+use crate::{copy, stamp};
+use cairn_admin::{Local, Result, locks, volumes};
+use cairn_env_real::clock::wall_ns;
+use cairn_service::{Batch, Handle, Record, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::layers::SnapshotInfo;
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Volumes with the same value of this tag are cut at one instant.
+pub const GROUP_TAG: &str = "vm";
+const GROUPS_AT_ONCE_MAX: usize = 8;
+
+/// A snapshot that a copy builds on, and that retention therefore keeps.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Hold {
+    /// Its global id.
+    pub snapshot: String,
+}
+
+impl Record for Hold {}
+
+/// The key of the hold that `holder` has on a volume.
+pub fn hold_key(volume: VolumeId, holder: &str) -> String {
+    format!("snapshot-hold/{}/{holder}", volume.0)
+}
+
+/// True when a snapshot of this name belongs to the policy.
+pub fn owns(policy: &str, snapshot: &str) -> bool {
+    let time = snapshot.strip_prefix("auto-").and_then(|rest| rest.strip_prefix(policy)?.strip_prefix('-'));
+    let shape = |time: &str| time.replace(|c: char| c.is_ascii_digit(), "0");
+    time.is_some_and(|time| shape(time) == "00000000T000000.000Z")
+}
+
+/// What a run did.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct PolicyRun {
+    /// The snapshots that it took, as `VOLUME@NAME`.
+    pub created: Vec<String>,
+    /// The snapshots that it deleted.
+    pub deleted: Vec<String>,
+    /// What failed. The other volumes were not affected.
+    pub errors: Vec<String>,
+}
+
+/// A run in progress.
+pub(crate) struct Run<'a> {
+    pub local: &'a Local,
+    pub store: Store,
+    pub policy: &'a Policy,
+    pub outcome: RefCell<PolicyRun>,
+}
+
+/// Runs a policy. With `force` every volume gets a snapshot, due or not.
+pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
+    let (store, run_ns) = (Handle::attach(&local.client, &local.cluster).store(), wall_ns());
+    let stored = store.get::<Policy>(&policy::key(name)).await?.ok_or_else(|| policy::missing(name))?;
+    let policies = policy::list(&store).await?;
+    let (infos, details) = volumes::list(&local.cluster).await?;
+    let locked = locks::locked(&store).await?;
+    let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
+    for (info, details) in infos.into_iter().zip(details) {
+        let is_chosen = choose(&policies, &details).is_some_and(|chosen| chosen.name == name);
+        // Copies and replicas have such a name until they are locked.
+        if is_chosen && !locked.contains(&info.volume) && !info.name.starts_with(".incoming-") {
+            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
+        }
+    }
+    let run = Run { local, store, policy: &stored.value, outcome: RefCell::default() };
+    let apply = async |group: &Vec<VolumeInfo>| {
+        run.note(&group[0], run.cut(group, force).await);
+        for volume in group {
+            run.note(volume, Box::pin(copy::to_tier(&run, volume)).await);
+            run.note(volume, run.prune(volume).await);
+        }
+    };
+    futures::stream::iter(groups.values()).for_each_concurrent(GROUPS_AT_ONCE_MAX, |group| apply(group)).await;
+    let (outcome, volumes) = (run.outcome.take(), groups.values().map(Vec::len).sum::<usize>() as u64);
+    let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
+    let batch = Batch::new().expect(&stored.key, stored.revision).put(policy::status_key(name), &status);
+    match run.store.commit(batch).await {
+        // The policy was changed, and runs again for that.
+        Ok(_) | Err(cairn_service::Error::Conflict { .. }) => Ok(outcome),
+        Err(error) => Err(error.into()),
+    }
+}
+
+impl Run<'_> {
+    fn note(&self, volume: &VolumeInfo, outcome: Result<()>) {
+        if let Err(error) = outcome {
+            self.outcome.borrow_mut().errors.push(format!("volume {}: {error}", volume.name));
+        }
+    }
+
+    /// The policy's snapshots of a volume, oldest first.
+    pub async fn snapshots(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
+        let mut all = self.local.cluster.snapshots(Some(volume)).await?;
+        all.retain(|snapshot| owns(&self.policy.name, &snapshot.label.name));
+        Ok(all)
+    }
+
+    async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
+        let (period, now, mut is_due) = (self.policy.period(), wall_ns(), force);
+        for volume in group {
+            // The name has the time of the clock that decides here.
+            let is_current = |name: &str| time_of(name).is_some_and(|time| period.of(time) == period.of(now));
+            is_due |= !self.snapshots(volume.volume).await?.last().is_some_and(|last| is_current(&last.label.name));
+        }
+        if is_due {
+            let ids: Vec<VolumeId> = group.iter().map(|volume| volume.volume).collect();
+            let name = format!("auto-{}-{}", self.policy.name, stamp(now));
+            let created = self.local.cluster.create_snapshots(&ids, &name).await?;
+            self.outcome.borrow_mut().created.extend(created.iter().map(full_name));
+        }
+        Ok(())
+    }
+
+    async fn prune(&self, volume: &VolumeInfo) -> Result<()> {
+        let mut expired = self.policy.keep.expired(self.snapshots(volume.volume).await?, |it| it.label.created_ns);
+        if !expired.is_empty() && self.policy.copy.is_some() {
+            let holds = self.store.list::<Hold>(&hold_key(volume.volume, "")).await?;
+            expired.retain(|it| holds.iter().all(|hold| hold.value.snapshot != it.label.id.to_string()));
+        }
+        self.delete(expired).await
+    }
+
+    pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {
+        for snapshot in snapshots {
+            match self.local.cluster.delete_snapshot(snapshot.layer).await {
+                Err(error) if error.is_not_found() => continue,
+                deleted => deleted?,
+            }
+            self.outcome.borrow_mut().deleted.push(full_name(&snapshot));
+        }
+        Ok(())
+    }
+}
+
+fn full_name(snapshot: &SnapshotInfo) -> String {
+    format!("{}@{}", snapshot.volume_name, snapshot.label.name)
+}
+
+/// The time in the name of a policy's snapshot.
+fn time_of(name: &str) -> Option<u64> {
+    let time = name.rsplit('-').next()?;
+    let part = |range: std::ops::Range<usize>| time.get(range);
+    let text = format!("{}-{}-{}:{}:{}", part(0..4)?, part(4..6)?, part(6..11)?, part(11..13)?, time.get(13..)?);
+    humantime::parse_rfc3339(&text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_policy_owns_only_the_names_that_it_gives() {
+        let time = 1_767_225_600_123_000_000;
+        let name = format!("auto-gold-{}", stamp(time));
+        assert_eq!((name.as_str(), time_of(&name)), ("auto-gold-20260101T000000.123Z", Some(time)));
+        assert!(owns("gold", &name));
+        for other in ["auto-gold-keep", "auto-gold-2-20260101T000000.123Z", "auto-gold-20260101T000000.123Z-keep"] {
+            assert!(!owns("gold", other), "{other}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Snapshot policies.
+
+use super::{MIB, Sites};
+use cairn_tests::process::{HANGS, poll};
+use serde_json::json;
+
+#[test]
+fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let mut content = a.volume("root", 4 * MIB);
+    for line in [
+        "template create fast tier=0",
+        "volume set root tag.vm=web tag.class=gold",
+        "volume create data 1M --tag vm=web --tag class=gold --template fast",
+        "volume create other 1M --template fast",
+        "snapshot create root mine",
+        "policy create gold --every 300d --keep last=2 --tag class=gold --copy-to quickstart2 --copy-keep last=3",
+        "policy create by-template --every 300d --keep last=1 --template fast --copy-to-tier 1 --copy-keep last=2",
+    ] {
+        a.done(line);
+    }
+    let api = a.api();
+    api.post("/policies", json!({"name": "rest", "keep": {"monthly": 2}, "default": true})).expect(201);
+    poll("the management service has run each policy", HANGS, || {
+        api.list("/policies").iter().all(|it| !it["status"].is_null()).then_some(())
+    });
+    assert_eq!(a.snapshots("root")[1..], a.snapshots("data"), "one instant, one name");
+    assert!(a.snapshots("data")[0].starts_with("auto-gold-") && a.snapshots("demo")[0].starts_with("auto-rest-"));
+    assert!(a.snapshots("other")[0].starts_with("auto-by-template-"));
+
+    let mut disk = a.attach("root");
+    for round in 0..3 {
+        disk.write(&mut content, round * MIB..round * MIB + 8192);
+        a.done("policy run gold");
+        let newest = a.snapshots("root").pop();
+        poll("the peer has the snapshot", HANGS, || {
+            (a.replication("root", "quickstart2")["point"].as_str() == newest.as_deref()).then_some(())
+        });
+    }
+    let ours = a.snapshots("root");
+    assert_eq!((ours.len(), ours[0].as_str()), (3, "mine"), "{ours:?}");
+    let theirs = poll("the peer keeps three", HANGS, || Some(b.snapshots("root")).filter(|it| it.len() == 3));
+    assert_eq!(theirs[1..], ours[1..]);
+    b.assert_content(&format!("root@{}", ours[2]), &content);
+
+    let mut small = vec![0; MIB];
+    for _ in 0..2 {
+        a.attach("other").write(&mut small, 4096..65536);
+        assert_eq!(api.post("/policies/by-template/run", json!({})).expect(200)["errors"], json!([]));
+    }
+    let copies = a.snapshots("other.tier1");
+    assert_eq!((copies.len(), &copies[1..]), (2, &a.snapshots("other")[..]));
+    assert_eq!(a.json("volume info other.tier1")["tier"], 1);
+    a.assert_content(&format!("other.tier1@{}", copies[1]), &small);
+    a.assert_locked("other.tier1");
+    assert!(api.get_root("/metrics").text.contains("cairn_policy_volumes{policy=\"gold\"} 2"));
+
+    a.refused("policy create second --keep daily=1 --default", "`rest` is the default already");
+    a.refused("policy set gold --copy-to nowhere", "no peer `nowhere`");
+    a.run("policy set gold --every 5s").must_fail("a short interval", 2, "10 s");
+    a.done("policy delete gold");
+    assert_eq!(a.snapshots("root"), ours);
+}

@@ -1,0 +1,113 @@
+//! Replication, tests of recovery, failover and failback.
+
+use super::{MIB, Sites};
+use serde_json::json;
+
+const A: &str = "quickstart";
+const B: &str = "quickstart2";
+const C: &str = "quickstart3";
+
+#[test]
+fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let (mut root, data) = (a.volume("root", 8 * MIB), a.volume("data", MIB));
+    a.done("volume set root tag.vm=web");
+    a.done("volume set data tag.vm=web");
+    a.done(&format!("replication create --tag vm=web --to {B} --every 1h --keep 2"));
+    a.done("replication sync root");
+    let before = a.replication("root", B)["total_bytes"].as_u64().expect("a count");
+    let mut disk = a.attach("root");
+    for block in 0..50 {
+        disk.write(&mut root, block * 40 * 4096..(block * 40 + 1) * 4096);
+    }
+    disk.nbd.discard(MIB as u64, MIB as u32).expect("discard");
+    root[MIB..2 * MIB].fill(0);
+    a.api().post("/replications/sync", json!({"volumes": ["data"]})).expect(200);
+    let sent = a.replication("root", B)["total_bytes"].as_u64().expect("a count") - before;
+    assert!((40 * 4096..50 * 4096 * 11 / 10).contains(&sent), "{sent} bytes were sent");
+    assert_eq!((b.snapshots("root").len(), a.snapshots("root").len()), (2, 1));
+    assert_eq!(b.snapshots("root").last(), b.snapshots("data").last());
+    assert_eq!(b.json("volume info root")["global_id"], a.json("volume info root")["global_id"]);
+    assert!(b.api().get_root("/metrics").text.contains("cairn_replication_age_seconds{volume=\"root\""));
+    b.assert_locked("root");
+    b.refused("snapshot create root mine", "is locked");
+
+    assert_eq!(b.column("replication test data", "volume"), ["root-test", "data-test"]);
+    b.assert_content("root-test", &root);
+    b.attach("root-test").write(&mut root.clone(), 0..MIB);
+    a.refused("replication failover root", "is in use");
+    a.refused("replication failback root", "has not failed over");
+
+    let mut diverged = root.clone();
+    disk.write(&mut diverged, 3 * MIB..5 * MIB);
+    a.signal("bridge", libc::SIGTERM);
+    b.refused("replication failover root", "--force");
+    assert!(b.done("replication failover --vm web --force").matches("are lost").count() == 2);
+    b.assert_content("data", &data);
+    let mut recovered = b.attach("root");
+    recovered.assert_content(&root);
+    recovered.write(&mut root, 7 * MIB..7 * MIB + 8192);
+
+    let _bridge = a.start_bridge();
+    a.refused("replication sync root", "writable in cluster quickstart2 too");
+    assert_eq!(a.replication("root", B)["state"], "diverged");
+    drop(disk);
+    a.refused("replication failback root", "is in use in cluster quickstart2");
+    drop(recovered);
+    let report = a.json("replication failback root");
+    let kept = report[0]["diverged"].as_str().expect("a snapshot");
+    a.assert_content("root", &root);
+    a.assert_content(&format!("root@{kept}"), &diverged);
+    b.assert_locked("root");
+
+    a.attach("root").write(&mut root, 0..4096);
+    b.api().post("/replications/failover", json!({"volumes": ["root"]})).expect(200);
+    a.assert_locked("data");
+    b.assert_content("root", &root);
+    b.attach("root").write(&mut root, 8192..16384);
+    let before = b.replication("root", A)["total_bytes"].as_u64().expect("a count");
+    assert!(before < MIB as u64 / 8, "the failback sent {before} bytes, and not only the difference");
+    b.done("replication failback root");
+    a.assert_content("root", &root);
+    a.done("replication delete --tag vm=web");
+    assert_eq!(b.replication("root", A)["state"], "stopped");
+    b.done("volume delete root --snapshots --yes");
+}
+
+#[test]
+#[ignore = "soak"]
+fn three_clusters_protect_each_other_in_all_four_models() {
+    let sites = Sites::start(3);
+    let all = [1, 2, 3].map(|number| sites.site(number));
+    let [a, b, c] = &all;
+    let protect = |from: &super::Site<'_>, name: &str, peers: &[&str]| {
+        let content = from.volume(name, MIB);
+        for peer in peers {
+            from.done(&format!("replication create {name} --to {peer} --every 15m"));
+        }
+        from.done(&format!("replication sync {name}"));
+        content
+    };
+    // Active-passive, and then both ways.
+    let (from_a, from_b) = (protect(a, "of-a", &[B]), protect(b, "of-b", &[A]));
+    a.done("replication failover of-a");
+    b.done("replication failover of-b");
+    b.assert_content("of-a", &from_a);
+    a.assert_content("of-b", &from_b);
+    // Many to one, with one name in both sources.
+    let (first, second) = (protect(a, "db", &[C]), protect(b, "db", &[C]));
+    c.done(&format!("replication failover --force db db.{B}"));
+    c.assert_content("db", &first);
+    c.assert_content(&format!("db.{B}"), &second);
+    // A mesh: each cluster is the primary of one volume and has replicas of the two others.
+    for (position, site) in all.iter().enumerate() {
+        let (next, last, name) = (&all[(position + 1) % 3], &all[(position + 2) % 3], format!("mesh{position}"));
+        let content = protect(site, &name, &[&next.name, &last.name]);
+        site.run(&format!("replication failover {name}")).must_fail("two replicas", 2, "choose one with --to");
+        site.done(&format!("replication failover {name} --to {}", next.name));
+        next.assert_content(&name, &content);
+        site.assert_locked(&name);
+        last.assert_locked(&name);
+    }
+}

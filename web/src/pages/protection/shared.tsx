@@ -1,0 +1,52 @@
+// What the pages for policies, replication and peers share.
+
+import { useQuery } from "@tanstack/react-query";
+import { api, everything, live } from "../../api/client";
+import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { When } from "../../ui/display";
+import { type Bound, SelectField, useField } from "../../ui/fields";
+import { Tabs } from "../../ui/layout";
+
+/** These lists change without an event. */
+export const POLLED = { refetchInterval: GAUGE_PERIOD_MS };
+
+const UNITS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 };
+
+export function ProtectionTabs() {
+  const tabs = { "/policies": "Snapshot policies", "/replication": "Replication", "/peers": "Peers" };
+  return <Tabs label="Data protection" tabs={tabs} />;
+}
+
+export const usePeers = () => useQuery(live(["peers"], [], () => everything((page) => api.GET("/peers", page)), POLLED));
+
+/** A choice among the peers. Its value is the first one until another is chosen. */
+export function usePeerField(): Bound<string> & { options: string[] } {
+  const field = useField("");
+  const options = usePeers().data?.map(({ name }) => name) ?? [];
+  return { ...field, value: field.value || (options[0] ?? ""), options };
+}
+
+export function PeerField(field: ReturnType<typeof usePeerField>) {
+  return <SelectField label="Peer" {...field} />;
+}
+
+/** Reads `15m` as seconds. */
+export function parseInterval(text: string): number | undefined {
+  const [, count, unit = ""] = /^(\d+)\s*([smhd])$/.exec(text.trim()) ?? [];
+  const length = UNITS[unit];
+  return length && Number(count) * length;
+}
+
+export function exactInterval(seconds: number): string {
+  const [unit, length] = Object.entries(UNITS).findLast(([, length]) => seconds % length === 0) ?? ["s", 1];
+  return `${seconds / length}${unit}`;
+}
+
+export function WhenNs({ ns }: { ns: number | null | undefined }) {
+  return <When seconds={ns && ns / 1e9} />;
+}
+
+/** A result, followed by what the other cluster could not be told. */
+export function withNotes(result: string, { notes }: { notes: string[] }): string {
+  return [result, ...notes.map((note) => `Note: ${note}.`)].join(" ");
+}
