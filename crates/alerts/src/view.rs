@@ -27,6 +27,8 @@ pub struct View {
     pub failing_channels: Vec<FailingChannel>,
     /// High availability.
     pub ha: cairn_ha::status::Status,
+    /// Policies, peers and replications.
+    pub protection: crate::Protection,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

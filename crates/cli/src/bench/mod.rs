@@ -7,6 +7,7 @@
 
 mod awake;
 pub mod baseline;
+mod bridge;
 pub mod cpu;
 mod encoding;
 mod growth;
@@ -37,7 +38,7 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, recovery, snapshots, encoding, management, overhead, targets or s3";
+const SUITES: &str = "core, recovery, snapshots, encoding, management, overhead, targets, bridge or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -75,8 +76,8 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `encoding`, `management`, `overhead`, `targets` or `s3` (always in a temporary one). `s3` needs `minio` on the
-    /// PATH.
+    /// `encoding`, `management`, `overhead`, `targets`, `bridge` or `s3` (always in a temporary one). `s3` needs `minio`
+    /// on the PATH.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -148,6 +149,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "management" => management::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
+            "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
         };
     }

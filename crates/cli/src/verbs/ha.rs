@@ -27,9 +27,6 @@ pub enum HaCommand {
     /// Prepares a host for maintenance, and takes it back.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Acts on the cluster as a whole.
-    #[command(subcommand)]
-    Cluster(cluster::PowerCommand),
 }
 
 /// The group that a command is about.
@@ -100,7 +97,6 @@ fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> Result<T>)
 pub fn run(context: &Context, command: &HaCommand) -> Result<()> {
     match command {
         HaCommand::Node(command) => node::run(context, command),
-        HaCommand::Cluster(command) => cluster::run(context, command),
         HaCommand::Ha(command) => run_ha(context, command),
     }
 }

@@ -128,6 +128,10 @@ pub enum VolumeVerb {
     },
     /// Prints the `<disk>` element with which a libvirt domain uses a volume, over NBD or iSCSI.
     LibvirtXml(libvirt::DiskArgs),
+    /// Moves a volume to another cluster, with its snapshots and its global id, also while it is in use.
+    Move(super::clusters::moves::MoveArgs),
+    /// Lists the moves out of this cluster.
+    Moves,
 }
 
 /// Runs the command.
@@ -144,6 +148,8 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
         VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
         VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
+        VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
+        VolumeVerb::Moves => return super::clusters::moves::list(context),
         _ => {}
     }
     context.with_cluster(async |client, cluster| {

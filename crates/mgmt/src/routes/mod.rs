@@ -9,6 +9,9 @@ pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
 pub(crate) mod nvme;
+mod peers;
+pub(crate) mod policies;
+pub(crate) mod replication;
 mod s3;
 mod servers;
 mod session;
@@ -40,6 +43,9 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        policies::routes(),
+        peers::routes(),
+        replication::routes(),
         jobs::routes(),
         ha::routes(),
         events::routes(),
