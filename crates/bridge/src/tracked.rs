@@ -176,12 +176,13 @@ impl Site {
         let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
         details.tags.remove(GLOBAL_ID_TAG);
         let settings = Settings {
-            redundancy: Some(info.redundancy),
+            redundancy: details.encoding.is_none().then_some(info.redundancy),
             failure_domain: Some(info.failure_domain),
             tier: Some(info.tier),
             chunk_size: Some(info.chunk_size),
             iops_limit: Some(details.limits.iops),
             bandwidth_limit: Some(details.limits.bandwidth),
+            encoding: details.encoding,
         };
         let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
         Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags })
