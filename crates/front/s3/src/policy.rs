@@ -349,7 +349,8 @@ mod tests {
     fn a_new_policy_must_name_what_exists() {
         let check = |principal: &str, action: &str, resource: &str| {
             let statement = serde_json::json!({
-                "Effect": "Deny", "Principal": {"AWS": principal}, "Action": action, "Resource": format!("{ARN}{resource}")
+                "Effect": "Deny", "Principal": {"AWS": principal},
+                "Action": action, "Resource": format!("{ARN}{resource}")
             });
             Policy::parse(&format!(r#"{{"Statement": {statement}}}"#)).unwrap().check_names("b", &[]).is_ok()
         };
