@@ -162,7 +162,7 @@ fn the_scheme_of_a_volume_in_use_changes_and_bad_ones_are_refused() {
     refused(&cluster, "volume create unplaced 1M --encoding 3+2", 1, "needs 5 failure domains");
     refused(&cluster, "volume set recoded encoding=30+3", 2, "M+N <= 32");
     refused(&cluster, "volume set recoded encoding=three", 2, "is not M+N");
-    refused(&cluster, "volume set recoded encoding=2+1 replicas=3", 1, "either replicas or encoding");
+    refused(&cluster, "volume set recoded encoding=2+1 replicas=3", 2, "either replicas or encoding");
     fill(&mut disk);
     for scheme in ["3+1", "1+0", "2+2"] {
         assert_eq!(json(&cluster, &format!("volume set recoded encoding={scheme}"))["encoding"], scheme);
