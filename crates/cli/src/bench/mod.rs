@@ -8,7 +8,6 @@
 mod awake;
 pub mod baseline;
 pub mod cpu;
-mod encoding;
 mod growth;
 pub mod load;
 mod management;
@@ -60,7 +59,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 1)]
     jobs: u32,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
-    /// With `--suite targets`: size of each volume (default 256M). With `--suite encoding`: data in each (default 512M).
+    /// With `--suite targets`: size of each volume (default 256M).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
@@ -71,7 +70,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `encoding`, `management` or `targets` (always in a temporary one).
+    /// `management` or `targets` (always in a temporary one).
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -138,10 +137,9 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
-            "encoding" => encoding::run(cluster, args),
             "management" => management::run(cluster, args),
             "targets" => targets::run(cluster, args),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, encoding, management or targets"))),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, management or targets"))),
         };
     }
     let shape = args.shape()?;

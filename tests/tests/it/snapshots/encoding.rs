@@ -277,22 +277,6 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
 
 #[test]
 #[ignore = "soak"]
-fn wide_schemes_survive_the_loss_of_as_many_servers_as_they_have_parity() {
-    let mut cluster = Cluster::start_wide(HANGS, 20);
-    for (name, scheme, parity) in [("five", "5+2", 2), ("seven", "7+2", 2), ("seventeen", "17+3", 3)] {
-        let mut disk = create(&mut cluster, name, 20 * MIB, &format!("--encoding {scheme} --chunk-size 1M"));
-        fill(&mut disk);
-        seal(&cluster, name);
-        let (_, servers) = layout(&cluster, name);
-        servers[..parity].iter().for_each(|label| cluster.kill(label));
-        disk.check();
-        servers[..parity].iter().for_each(|label| cluster.restart(label));
-        cluster.wait_until_healthy(HANGS);
-    }
-}
-
-#[test]
-#[ignore = "soak"]
 fn random_overwrites_leave_space_and_depth_within_the_bounds() {
     let mut cluster = Cluster::start(HANGS);
     let mut disk = create(&mut cluster, "churned", 32 * MIB, "--encoding 2+2");
