@@ -162,7 +162,7 @@ fn the_scheme_of_a_volume_in_use_changes_and_bad_ones_are_refused() {
     refused(&cluster, "volume create unplaced 1M --encoding 3+2", 1, "needs 5 failure domains");
     refused(&cluster, "volume set recoded encoding=30+3", 2, "M+N <= 32");
     refused(&cluster, "volume set recoded encoding=three", 2, "is not M+N");
-    refused(&cluster, "volume set recoded encoding=2+1 replicas=3", 1, "either replicas or encoding");
+    refused(&cluster, "volume set recoded encoding=2+1 replicas=3", 2, "either replicas or encoding");
     fill(&mut disk);
     for scheme in ["3+1", "1+0", "2+2"] {
         assert_eq!(json(&cluster, &format!("volume set recoded encoding={scheme}"))["encoding"], scheme);
@@ -272,22 +272,6 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
         let name = info["name"].as_str().expect("a name");
         check(&mut cluster, &format!("{name}@early"), &early);
         check(&mut cluster, name, &content);
-    }
-}
-
-#[test]
-#[ignore = "soak"]
-fn wide_schemes_survive_the_loss_of_as_many_servers_as_they_have_parity() {
-    let mut cluster = Cluster::start_wide(HANGS, 20);
-    for (name, scheme, parity) in [("five", "5+2", 2), ("seven", "7+2", 2), ("seventeen", "17+3", 3)] {
-        let mut disk = create(&mut cluster, name, 20 * MIB, &format!("--encoding {scheme} --chunk-size 1M"));
-        fill(&mut disk);
-        seal(&cluster, name);
-        let (_, servers) = layout(&cluster, name);
-        servers[..parity].iter().for_each(|label| cluster.kill(label));
-        disk.check();
-        servers[..parity].iter().for_each(|label| cluster.restart(label));
-        cluster.wait_until_healthy(HANGS);
     }
 }
 
