@@ -24,8 +24,8 @@ impl Timer {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new, and nothing else owns it.
-        Ok(Self(AsyncFd::with_interest(unsafe { OwnedFd::from_raw_fd(fd) }, Interest::READABLE)?))
+        // SAFETY: the descriptor is new, and nothing else owns it, so it stays open for as long as it is registered.
+        Ok(Self(unsafe { AsyncFd::register_with_interest(OwnedFd::from_raw_fd(fd), Interest::READABLE) }?))
     }
 
     /// Waits until `at`, and at least until the next whole millisecond. Each call replaces the previous deadline.

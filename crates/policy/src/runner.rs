@@ -81,7 +81,7 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
             run.note(volume, run.prune(volume).await);
         }
     };
-    futures::stream::iter(groups.values()).for_each_concurrent(GROUPS_AT_ONCE_MAX, |group| apply(group)).await;
+    futures::stream::iter(groups.values()).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
     let (outcome, volumes) = (run.outcome.take(), groups.values().map(Vec::len).sum::<usize>() as u64);
     let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
     let batch = Batch::new().expect(&stored.key, stored.revision).put(policy::status_key(name), &status);
