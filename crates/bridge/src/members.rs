@@ -48,7 +48,7 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
         let answer = tokio::time::timeout(if is_here { LOCAL_WAIT_MAX } else { REMOTE_WAIT_MAX }, answer).await;
         answer.ok().and_then(Result::ok).map(|found| found.map(|it| Location { cluster: member.clone(), ..it }))
     };
-    let answers = futures::future::join_all(asked.iter().map(|member| ask(member))).await;
+    let answers = futures::future::join_all(asked.iter().map(ask)).await;
     let missing: Vec<&str> = asked.iter().zip(&answers).filter(|it| it.1.is_none()).map(|it| it.0.as_str()).collect();
     let found: Vec<Location> = here.into_iter().chain(answers.into_iter().flatten().flatten()).collect();
     let Some(first) = found.first() else {

@@ -174,6 +174,6 @@ impl Bridge {
             Ok(())
         };
         let groups = futures::stream::iter(with_groups(&self.site, names, false).await?).map(Ok);
-        groups.try_for_each_concurrent(GROUPS_AT_ONCE_MAX, |group| sync(group)).await
+        groups.try_for_each_concurrent(GROUPS_AT_ONCE_MAX, sync).await
     }
 }

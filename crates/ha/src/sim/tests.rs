@@ -86,7 +86,7 @@ fn moves_after_outage(seed: u64) -> bool {
     let (before, back_at) = (world.placement(), world.time + 60_000);
     world.outage_until = back_at;
     for (machine, delay) in world.machines.iter_mut().zip([0, 40_000, 120_000]) {
-        if seed % 2 == 0 {
+        if seed.is_multiple_of(2) {
             machine.crash(back_at + delay);
         } else {
             machine.cut_until = back_at + delay;
