@@ -149,6 +149,6 @@ mod tests {
         assert_eq!(again::<Group>(group), *group);
         assert_eq!(again::<Lease>(lease), *lease);
         assert_eq!(serde_json::to_value(crate::host::Settings::deserialize(settings).unwrap()).unwrap(), *settings);
-        assert!(CLUSTER < GROUP && CLUSTER < MEMBER);
+        assert!([CLUSTER, GROUP, MEMBER].is_sorted());
     }
 }

@@ -38,8 +38,7 @@ const KEYS: &str = "m:MDS c:CS d:disks u:clients l:volumes e:events i:columns v:
 const HELP: &str = "\
 a            All tables. Rates are per second, averaged over 20 seconds.
 m c d u l e  Only metadata servers, chunk servers, disks, clients, volumes or
-             events. The arrow keys, PgUp, PgDn, Home and End scroll.
-r            Only HA resources.
+             events. r: only HA resources. Arrows, PgUp, PgDn, Home, End scroll.
 i            The next set of columns for chunk servers and clients.
 v            More summary lines.
 

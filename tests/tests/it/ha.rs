@@ -78,6 +78,7 @@ fn the_watchdog_acts_before_a_resource_that_cannot_be_stopped_starts_elsewhere()
 #[test]
 fn groups_start_in_order_move_together_and_are_removed() {
     let mut site = Site::new(None);
+    site.done("ha set-config LOCK_TIMEOUT=300");
     site.add("early").must_fail("before any join", 1, "no host has joined");
     site.join(&[]);
     site.add("db --stopped").must_succeed("add");

@@ -114,18 +114,23 @@ impl Supervisor {
         }
         self.units.retain(|name, unit| !unit.is_empty() || self.orders.groups.contains_key(name));
 
-        let active = self.units.iter().map(|(name, unit)| (name.clone(), unit.active().cloned().collect::<Vec<_>>()));
-        let groups: BTreeMap<_, _> = active.filter(|(_, resources)| !resources.is_empty()).collect();
-        if groups.is_empty() && std::mem::take(&mut self.is_tripped) {
+        let active = || self.units.iter().filter(|(_, unit)| unit.active().next().is_some());
+        let is_active = active().next().is_some();
+        if !is_active && std::mem::take(&mut self.is_tripped) {
             effects.push(Effect::Recover);
-        } else if !groups.is_empty() && now >= self.trip_at && !self.is_tripped && !planted("watchdog_never_acts") {
+        } else if is_active && now >= self.trip_at && !self.is_tripped && !planted("watchdog_never_acts") {
             self.is_tripped = true;
             effects.insert(first, Effect::Trip(self.orders.policy.clone()));
         }
-        let journal = Journal { policy: self.orders.policy.clone(), groups };
-        if journal != self.journal {
-            self.journal = journal.clone();
-            effects.insert(first, Effect::Save(journal));
+        let is_saved =
+            |(name, unit): (&String, &Unit)| self.journal.groups.get(name).is_some_and(|it| unit.active().eq(it));
+        if self.journal.policy != self.orders.policy
+            || active().count() != self.journal.groups.len()
+            || !active().all(is_saved)
+        {
+            let groups = active().map(|(name, unit)| (name.clone(), unit.active().cloned().collect())).collect();
+            self.journal = Journal { policy: self.orders.policy.clone(), groups };
+            effects.insert(first, Effect::Save(self.journal.clone()));
         }
     }
 
@@ -151,7 +156,7 @@ impl Supervisor {
     pub fn device(&self, now: Millis) -> Device {
         if self.is_idle() {
             Device::Disarm
-        } else if (now < self.stop_at && !self.is_tripped) || planted("device_is_always_fed") {
+        } else if now < self.stop_at && !self.is_tripped {
             Device::Feed { seconds: self.orders.policy.timing.device_seconds() }
         } else {
             Device::Starve

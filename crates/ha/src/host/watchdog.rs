@@ -10,8 +10,6 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
-/// An action that takes longer gives way to the next one, before another node takes over.
-const FILTER_TIME_MAX: Duration = Duration::from_secs(1);
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(30);
 const TABLE: &str = "cairn_fence";
 const SSH_PORT: u16 = 22;
@@ -40,13 +38,15 @@ async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), Stri
     Runner::within(COMMAND_TIME_MAX, async |runner| runner.run(command.arg(word), &log).await).await
 }
 
-async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, ports: &[u16]) -> Result<(), String> {
+async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, policy: &Policy) -> Result<(), String> {
+    // A filter that takes longer gives way to the next action, before another node takes over.
+    let limit = Duration::from_millis((policy.timing.lock_ms - policy.timing.watchdog_ms) / 2);
     let sysrq = |key| std::fs::write("/proc/sysrq-trigger", key).map_err(|it| format!("/proc/sysrq-trigger: {it}"));
     match (action, &settings.watchdog_command) {
         (WatchdogAction::None, _) => Ok(()),
         (_, Some(command)) => run_command(host, command, &action.name()).await,
         _ if !settings.watchdog => Err("this host joined without --watchdog".to_owned()),
-        (WatchdogAction::Netfilter, _) => nft(FILTER_TIME_MAX, &filter_rules(ports)).await,
+        (WatchdogAction::Netfilter, _) => nft(limit, &filter_rules(&policy.ports)).await,
         (WatchdogAction::Reboot, _) => sysrq("b"),
         (WatchdogAction::Crash, _) => sysrq("c"),
         (WatchdogAction::Halt, _) => sysrq("o"),
@@ -57,7 +57,7 @@ async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, ports: 
 pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
     for action in &policy.actions {
         tracing::error!("resources have not stopped in time; the watchdog applies {}", action.name());
-        match apply(host, settings, *action, &policy.ports).await {
+        match apply(host, settings, *action, policy).await {
             Ok(()) => return *action == WatchdogAction::Netfilter,
             Err(error) => tracing::error!("the watchdog action {} failed: {error}", action.name()),
         }

@@ -5,15 +5,17 @@ use super::world::{GROUPS, NODES, World};
 use crate::model::Stage;
 use crate::operations::{Move, enable_in, move_in};
 
-const CHAOS_SECONDS: u64 = 300;
+const CHAOS_SECONDS: u64 = 200;
+const FAULT_KINDS: u64 = 16;
+const COMMAND_KINDS: u64 = 10;
 const CALM_MS: u64 = 150_000;
 
-fn inject(world: &mut World) {
-    let (time, index) = (world.time, world.rng.below(world.machines.len() as u64) as usize);
+fn inject(world: &mut World, index: usize, kind: u64) {
+    let time = world.time;
     // Many faults end near the moment of a takeover.
     let length = if world.rng.chance(1, 2) { world.rng.range(12_000, 19_000) } else { world.rng.below(45_000) };
     let (until, machine) = (time + length, &mut world.machines[index]);
-    match world.rng.below(16) {
+    match kind {
         0 => machine.crash(until),
         1 | 2 => machine.cut_until = until,
         3..=5 => machine.slow_until = until + 15_000,
@@ -30,9 +32,9 @@ fn inject(world: &mut World) {
     }
 }
 
-fn command(world: &mut World) {
+fn command(world: &mut World, kind: u64) {
     let (group, node) = (*world.rng.choose(&GROUPS).unwrap(), *world.rng.choose(&NODES).unwrap());
-    let (kind, is_rare) = (world.rng.below(10), world.rng.chance(1, 5));
+    let is_rare = world.rng.chance(1, 3);
     world.administer(|store, change| {
         let cluster = &mut change.state.cluster;
         match kind {
@@ -46,23 +48,40 @@ fn command(world: &mut World) {
     });
 }
 
-/// Returns the world at the end, or the first violation.
-pub fn run(seed: u64) -> Result<World, String> {
+/// A few kinds, or all. Runs that concentrate on a few reach combinations that are otherwise too rare.
+fn kinds(world: &mut World, count: u64) -> Vec<u64> {
+    if world.rng.chance(1, 4) { (0..count).collect() } else { (0..4).map(|_| world.rng.below(count)).collect() }
+}
+
+/// Returns the world after the last fault has begun, or the first violation.
+pub fn chaos(seed: u64) -> Result<World, String> {
     let mut world = World::new(seed);
     world.store.state.cluster.config.outage_grace = world.rng.below(2) * 30;
     if world.rng.chance(1, 8) {
         world.machines.push(Machine::new(NODES[0], "clone".to_owned(), Guard::Device, 1000));
     }
-    let (fault_period, command_period) = (world.rng.range(3, 12), world.rng.range(1, 12));
+    let (faults, commands) = (kinds(&mut world, FAULT_KINDS), kinds(&mut world, COMMAND_KINDS));
+    let (fault_period, command_period) = (world.rng.range(4, 16), world.rng.range(1, 6));
     for _ in 0..CHAOS_SECONDS {
         if world.rng.chance(1, fault_period) {
-            inject(&mut world);
+            let index = world.rng.below(world.machines.len() as u64) as usize;
+            for _ in 0..=world.rng.below(3) {
+                let kind = *world.rng.choose(&faults).unwrap();
+                inject(&mut world, index, kind);
+            }
         }
         if world.rng.chance(1, command_period) {
-            command(&mut world);
+            let kind = *world.rng.choose(&commands).unwrap();
+            command(&mut world, kind);
         }
         world.run(1000)?;
     }
+    Ok(world)
+}
+
+/// As [`chaos`], and then everything must run again.
+pub fn run(seed: u64) -> Result<World, String> {
+    let mut world = chaos(seed)?;
     world.run(CALM_MS / 2)?;
     world.administer(|_, change| {
         change.state.cluster.stage = None;

@@ -7,6 +7,9 @@ use crate::cores::{Orders, Report};
 use cairn_stdx::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// How often an idle supervisor looks at its clock.
+const TICK_MS: u64 = 500;
+
 /// The faults that a host is protected against. It suffers only those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guard {
@@ -125,11 +128,12 @@ impl Machine {
             (self.supervisor, self.is_attached) = (Some(Supervisor::new(now, self.journal.clone())), true);
             self.orders = self.agent.as_ref().and_then(|agent| agent.last_orders.clone());
         }
-        if time < self.paused_until {
+        let has_news = self.orders.is_some() || self.operations.values().any(|it| time >= it.ends_at);
+        if time < self.paused_until || !(has_news || time.is_multiple_of(TICK_MS)) {
             return;
         }
         let Some(mut core) = self.supervisor.take() else { return };
-        let (mut effects, has_link) = (Vec::new(), time >= self.lag_until || rng.chance(1, 30));
+        let (mut effects, has_link) = (Vec::new(), time >= self.lag_until || rng.chance(1, 10));
         if !self.is_attached {
             core.orphaned(now, &mut effects);
         } else if let Some(orders) = self.orders.take_if(|_| has_link) {
@@ -165,7 +169,7 @@ impl Machine {
             Device::Starve if self.is_isolated => self.resets_at = self.resets_at.map(|_| now + 1000),
             Device::Feed { .. } | Device::Starve => {}
         }
-        if self.is_attached && (time >= self.lag_until || rng.chance(1, 60)) {
+        if self.is_attached && (time >= self.lag_until || rng.chance(1, 20)) {
             self.report = Some(core.report());
         }
         self.supervisor = Some(core).filter(|core| self.is_attached || !core.is_idle());

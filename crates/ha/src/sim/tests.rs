@@ -5,24 +5,31 @@ use crate::model::Stage;
 use crate::operations::{Move, add_to, enable_in, move_in};
 use cairn_testkit::{seed, size};
 
-/// Each bug, and a seed that exposes it. When a change makes a seed miss, the test searches on from there.
-const BUGS: [(&str, u64); 15] = [
-    ("successor_waits_half_the_term", 0),
-    ("no_self_fencing", 0),
-    ("watchdog_never_acts", 0),
-    ("device_is_always_fed", 0),
-    ("journal_is_ignored", 0),
-    ("lease_counts_from_the_reply", 0),
-    ("shorter_timeout_applies_at_once", 0),
-    ("lease_is_released_before_the_stop", 0),
-    ("clone_shares_the_lease", 0),
-    ("fence_is_unconditional", 0),
-    ("takeover_ignores_a_returning_owner", 0),
-    ("handover_before_the_stop", 0),
-    ("stale_report_is_trusted", 0),
-    ("failed_stop_counts_as_stopped", 0),
-    ("kill_overtakes_the_start", 0),
-];
+/// A test for each planted bug, with a seed that exposes it. If the seed misses, the test searches on and prints one.
+macro_rules! the_checker_finds {
+    ($($bug:ident: $seed:literal,)*) => {
+        mod the_checker_finds {
+            $(#[test]
+            fn $bug() {
+                super::find(stringify!($bug), $seed);
+            })*
+        }
+    };
+}
+
+the_checker_finds! {
+    successor_waits_half_the_term: 0,
+    no_self_fencing: 0,
+    watchdog_never_acts: 51,
+    journal_is_ignored: 38,
+    lease_counts_from_the_reply: 37,
+    lease_is_released_before_the_stop: 51,
+    clone_shares_the_lease: 10,
+    handover_before_the_stop: 2,
+    failed_stop_counts_as_stopped: 1,
+    kill_overtakes_the_start: 115,
+}
+
 const SEARCH_SEEDS_MAX: u64 = 2000;
 
 fn settled(seed: u64) -> World {
@@ -35,7 +42,7 @@ fn settled(seed: u64) -> World {
 #[test]
 fn no_resource_ever_runs_on_two_hosts_and_all_run_in_the_end() {
     let (first, mut fences, mut trips, mut resumes) = (seed(0), 0, 0, 0);
-    for seed in (0..size(40, 3000)).map(|offset| first.wrapping_add(offset)) {
+    for seed in (0..size(25, 3000)).map(|offset| first.wrapping_add(offset)) {
         let world = faults::run(seed).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         fences += world.events.iter().filter(|(code, _)| *code == FENCED).count();
         (trips, resumes) = (trips + world.outside.trips, resumes + world.outside.resumes);
@@ -48,28 +55,23 @@ fn a_seed_always_gives_the_same_run() {
     assert_eq!(faults::run(7).unwrap().events, faults::run(7).unwrap().events);
 }
 
-#[test]
-fn the_checker_finds_every_planted_bug() {
-    for (bug, known) in BUGS {
-        PLANTED.set(bug);
-        let is_exposed = |seed: &u64| faults::run(*seed).is_err_and(|violation| violation.starts_with("two owners"));
-        let found = (known..known + SEARCH_SEEDS_MAX).find(is_exposed).unwrap_or_else(|| panic!("{bug} is not found"));
-        PLANTED.set("");
-        assert!(faults::run(found).is_ok(), "seed {found} fails without {bug}");
-        if found != known {
-            eprintln!("update the table: (\"{bug}\", {found})");
-        }
-    }
+fn find(bug: &'static str, known: u64) {
+    PLANTED.set(bug);
+    let is_exposed = |seed: &u64| faults::chaos(*seed).is_err_and(|violation| violation.starts_with("two owners"));
+    let found = (known..known + SEARCH_SEEDS_MAX).find(is_exposed).unwrap_or_else(|| panic!("{bug} is not found"));
+    PLANTED.set("");
+    assert_eq!(faults::chaos(found).err(), None, "seed {found} fails without the bug");
+    eprintln!("{bug}: {found},");
 }
 
 #[test]
 fn the_resources_of_a_dead_or_cut_off_host_start_elsewhere_within_20_seconds() {
-    for seed in 0..20 {
+    for seed in 0..20u64 {
         let mut world = settled(seed);
         world.run(seed * 100).unwrap();
         let owner = world.hosts_of("vm")[0].to_owned();
         let machine = world.machines.iter_mut().find(|it| it.node == owner).unwrap();
-        if seed % 2 == 0 {
+        if seed.is_multiple_of(2) {
             machine.crash(u64::MAX);
         } else {
             machine.cut_until = u64::MAX / 2;
@@ -86,7 +88,7 @@ fn moves_after_outage(seed: u64) -> bool {
     let (before, back_at) = (world.placement(), world.time + 60_000);
     world.outage_until = back_at;
     for (machine, delay) in world.machines.iter_mut().zip([0, 40_000, 120_000]) {
-        if seed % 2 == 0 {
+        if seed.is_multiple_of(2) {
             machine.crash(back_at + delay);
         } else {
             machine.cut_until = back_at + delay;

@@ -29,4 +29,4 @@ migration_host = "$address"
 END
 hostname "libvirt$number"
 PATH=$PATH:/usr/sbin
-libvirtd --listen
+libvirtd --listen 2>"${0%.sh}$number.log"

@@ -67,7 +67,7 @@ fn the_watchdog_isolates_a_virtual_machine_starves_its_device_and_resets_it() {
     let Some(program) = find_program() else { return };
     let site = Site::new(None);
     // The emulated machine is slow.
-    site.done("ha set-config LOCK_TIMEOUT=30");
+    site.done("ha set-config LOCK_TIMEOUT=50 WATCHDOG_TIMEOUT=20");
     let share = site.path("share");
     std::fs::create_dir(&share).expect("create a directory");
     std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
@@ -79,5 +79,6 @@ fn the_watchdog_isolates_a_virtual_machine_starves_its_device_and_resets_it() {
     let commands = format!("bash /share/watchdog.sh {mds_port} {}", other.local_addr().expect("an address").port());
     let outcome = guest(&program, &share, &commands);
     assert_eq!(site.lines("share/passed"), ["netfilter", "device", "reboot"], "{}", outcome.text());
-    assert_eq!(outcome.code, 125, "the machine is reset: {}", outcome.text());
+    // The commands neither ended nor timed out. The exit code for a machine that is gone varies.
+    assert!(![0, 124].contains(&outcome.code), "the machine is reset: {}", outcome.text());
 }

@@ -35,12 +35,12 @@ kill -STOP $agent
 await is_filtered
 not reaches "$2"
 reaches "$1"
-sleep 10
+sleep 28
 not has_fired
 rm /tmp/stuck
 await not is_filtered
 reaches "$2"
-sleep 10
+sleep 28
 not has_fired
 kill -CONT $agent
 echo netfilter >>/share/passed
