@@ -110,7 +110,7 @@ fn groups_start_in_order_move_together_and_are_removed() {
         ("ha move db nowhere", 1, "there is no node"),
         ("ha start nothing", 1, "there is no resource or group"),
         ("ha join --name b", 1, "has joined as"),
-        ("ha set-config WATCHDOG_TIMEOUT=15", 2, "must act before"),
+        ("ha set-config WATCHDOG_TIMEOUT=300", 2, "must act before"),
     ] {
         site.run(line).must_fail(line, code, cause);
     }
