@@ -4,6 +4,7 @@
 
 mod faults;
 mod machine;
+mod races;
 mod tests;
 mod world;
 

@@ -44,6 +44,8 @@ pub struct World {
     pub machines: Vec<Machine>,
     pub outside: Outside,
     pub outage_until: Millis,
+    /// How long every transaction but a renewal takes to reach the store.
+    pub commit_delay_ms: u64,
     pub events: Vec<(&'static str, String)>,
     revision: u64,
     next_request: u64,
@@ -87,6 +89,7 @@ impl World {
             machines,
             outside: Outside::default(),
             outage_until: 0,
+            commit_delay_ms: 0,
             events: Vec::new(),
             revision: 0,
             next_request: 0,
@@ -146,6 +149,7 @@ impl World {
         let (machine, time) = (&self.machines[index], self.time);
         let mut delay = || if time < machine.slow_until && self.rng.chance(1, 5) { self.rng.below(16_000) } else { 0 };
         let (there, back) = (delay(), delay());
+        let there = there + if matches!(request, Request::Commit(_)) { self.commit_delay_ms } else { 0 };
         let open_at = machine.cut_until.max(self.outage_until);
         self.next_request += 1;
         let patience = if time < machine.slow_until { 15_000 } else { 2000 };
