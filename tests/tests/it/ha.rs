@@ -78,6 +78,7 @@ fn the_watchdog_acts_before_a_resource_that_cannot_be_stopped_starts_elsewhere()
 #[test]
 fn groups_start_in_order_move_together_and_are_removed() {
     let mut site = Site::new(None);
+    site.done("ha set-config LOCK_TIMEOUT=300");
     site.add("early").must_fail("before any join", 1, "no host has joined");
     site.join(&[]);
     site.add("db --stopped").must_succeed("add");
@@ -109,7 +110,7 @@ fn groups_start_in_order_move_together_and_are_removed() {
         ("ha move db nowhere", 1, "there is no node"),
         ("ha start nothing", 1, "there is no resource or group"),
         ("ha join --name b", 1, "has joined as"),
-        ("ha set-config WATCHDOG_TIMEOUT=15", 2, "must act before"),
+        ("ha set-config WATCHDOG_TIMEOUT=300", 2, "must act before"),
     ] {
         site.run(line).must_fail(line, code, cause);
     }
