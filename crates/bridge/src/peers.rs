@@ -25,6 +25,7 @@ const ADDRESSES_MAX: usize = 8;
 const TEXT_SIZE_MAX: usize = 255;
 const PEERS_MAX: usize = 63;
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
+const NOTIFY_TIME_MAX: Duration = Duration::from_secs(60);
 const INVITATION_SECONDS: std::ops::RangeInclusive<u64> = 1..=30 * 86_400;
 
 /// This cluster. The first bridge creates the record.
@@ -247,7 +248,7 @@ impl Site {
     /// Tells a peer something that it can do without. Returns a note for the user if that fails.
     pub(crate) async fn notify(&self, peer: &Peer, request: Request) -> Option<String> {
         let told = async { self.connect(peer).await?.call(&request).await };
-        let error = match tokio::time::timeout(PROBE_TIME_MAX, told).await {
+        let error = match tokio::time::timeout(NOTIFY_TIME_MAX, told).await {
             Ok(told) => told.err()?.to_string(),
             Err(_) => "it did not answer in time".to_owned(),
         };

@@ -1,11 +1,13 @@
 //! Writes an incoming snapshot to the head of a locked volume, and then makes it a snapshot with its original label.
+//!
+//! A small difference is kept in memory instead and received as one stream, which takes far fewer commits.
 
 use super::Piece;
 use crate::{Error, Result, locks, volumes};
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_export::{Cluster, Volume};
 use cairn_layers::stream::ReceiveOptions;
-use cairn_layers::stream::format::{Begin, Writer};
+use cairn_layers::stream::format::{Begin, PAYLOAD_MAX, Writer};
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{BLOCK_SIZE_U64, GlobalId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo, SnapshotLabel};
@@ -14,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 const WRITES_IN_FLIGHT_MAX: usize = 32;
+/// A difference up to this size is kept in memory.
+const BUFFER_SIZE_MAX: u64 = 8 << 20;
 /// The progress is stored after this many bytes.
 const CHECKPOINT_SIZE: u64 = 64 << 20;
 /// The snapshot that holds the complete content until it has its label.
@@ -51,6 +55,9 @@ pub struct Intake {
     base: Option<SnapshotInfo>,
     /// Present when an earlier attempt has written everything.
     staged: Option<SnapshotInfo>,
+    /// Present until the head is needed.
+    buffer: Option<Vec<Piece>>,
+    is_resumed: bool,
     head: Option<Volume>,
     writes: VecDeque<oneshot::Receiver<BlockResult>>,
     offset: u64,
@@ -85,6 +92,8 @@ impl Intake {
             base: base.map(find).transpose()?,
             staged: snapshots.iter().find(|it| it.label.name == staging_name(&label)).cloned(),
             label,
+            buffer: None,
+            is_resumed: false,
             head: None,
             writes: VecDeque::new(),
             offset: 0,
@@ -98,6 +107,8 @@ impl Intake {
         {
             intake.offset = stored.value.offset;
         }
+        intake.is_resumed = intake.offset > 0;
+        intake.buffer = (intake.base.is_some() && !intake.is_resumed).then(Vec::new);
         Ok(intake)
     }
 
@@ -120,7 +131,7 @@ impl Intake {
         if let Some(head) = &self.head {
             return Ok(head.clone());
         }
-        let (cluster, is_new) = (&self.cluster, self.offset == 0);
+        let (cluster, is_new) = (&self.cluster, !self.is_resumed);
         locks::enter(&self.store, self.volume).await?;
         if is_new {
             self.store.commit(Batch::new().delete(progress_key(self.volume))).await?;
@@ -139,23 +150,41 @@ impl Intake {
         Ok(self.head.insert(head).clone())
     }
 
-    /// Writes the next piece. Pieces are whole blocks in ascending order.
+    /// Writes the next piece. Pieces are whole blocks in ascending order, with 1 MiB of data at most.
     pub async fn write(&mut self, piece: Piece) -> Result<()> {
-        let (offset, len, op) = match piece {
-            Piece::Data(offset, data) => (offset, data.len() as u64, BlockOp::Write { offset, data, fua: false }),
-            Piece::Zero(offset, len) => (offset, len, BlockOp::WriteZeroes { offset, len, fua: false }),
+        let (offset, len, cost) = match &piece {
+            Piece::Data(offset, data) => (*offset, data.len() as u64, data.len() as u64),
+            Piece::Zero(offset, len) => (*offset, *len, BLOCK_SIZE_U64),
         };
-        let fits = (self.offset..self.size).contains(&offset) && (1..=self.size - offset).contains(&len);
+        let fits = cost <= PAYLOAD_MAX as u64
+            && (self.offset..self.size).contains(&offset)
+            && (1..=self.size - offset).contains(&len);
         if !fits || !(offset | len).is_multiple_of(BLOCK_SIZE_U64) {
             return Err(Error::Invalid(format!("the {len} bytes at {offset} are out of order or out of range")));
         }
-        let head = self.open().await?;
-        self.unsaved += if matches!(op, BlockOp::Write { .. }) { len } else { BLOCK_SIZE_U64 };
-        let (sender, written) = oneshot::channel();
-        head.submit(op, Box::new(move |result| drop(sender.send(result))));
-        self.writes.push_back(written);
-        self.offset = offset + len;
-        if self.unsaved >= CHECKPOINT_SIZE { self.checkpoint().await } else { self.drain(WRITES_IN_FLIGHT_MAX).await }
+        (self.offset, self.unsaved) = (offset + len, self.unsaved + cost);
+        if let Some(buffer) = self.buffer.as_mut().filter(|_| self.unsaved <= BUFFER_SIZE_MAX) {
+            buffer.push(piece);
+            return Ok(());
+        }
+        self.submit(Some(piece)).await?;
+        if self.unsaved >= CHECKPOINT_SIZE { self.checkpoint().await } else { Ok(()) }
+    }
+
+    /// Starts to write what is buffered, and then `last`.
+    async fn submit(&mut self, last: Option<Piece>) -> Result<()> {
+        for piece in self.buffer.take().into_iter().flatten().chain(last) {
+            let op = match piece {
+                Piece::Data(offset, data) => BlockOp::Write { offset, data, fua: false },
+                Piece::Zero(offset, len) => BlockOp::WriteZeroes { offset, len, fua: false },
+            };
+            let (sender, written) = oneshot::channel();
+            let head = self.open().await.inspect_err(|_| self.has_gap = true)?;
+            head.submit(op, Box::new(move |result| drop(sender.send(result))));
+            self.writes.push_back(written);
+            self.drain(WRITES_IN_FLIGHT_MAX).await?;
+        }
+        Ok(())
     }
 
     async fn drain(&mut self, left: usize) -> Result<()> {
@@ -167,6 +196,7 @@ impl Intake {
     }
 
     async fn checkpoint(&mut self) -> Result<()> {
+        self.submit(None).await?;
         self.drain(0).await?;
         let Some(head) = self.head.clone().filter(|_| !self.has_gap) else { return Ok(()) };
         head.run(BlockOp::Flush).await.inspect_err(|_| self.has_gap = true)?;
@@ -188,7 +218,7 @@ impl Intake {
     pub async fn finish(mut self) -> Result<SnapshotInfo> {
         let content = match (self.staged.take(), &self.base) {
             (Some(staged), _) => staged,
-            (None, Some(base)) if self.offset == 0 => base.clone(),
+            (None, Some(base)) if self.buffer.is_some() => base.clone(),
             _ => {
                 let head = self.open().await?;
                 self.drain(0).await?;
@@ -198,10 +228,14 @@ impl Intake {
                 staged?.remove(0)
             }
         };
-        // Only a stream can give a snapshot the id and the time of its source. This one has no data.
+        // Only a stream can give a snapshot the id and the time of its source.
         let mut stream: Vec<u8> = Vec::new();
         let begin = Begin { snapshot: self.label.clone(), base: Some(content.label), size: self.size, data_size: 0 };
-        Writer::begin(&mut stream, &begin).await?.end().await?;
+        let mut writer = Writer::begin(&mut stream, &begin).await?;
+        for piece in self.buffer.take().into_iter().flatten() {
+            writer.record(&piece).await?;
+        }
+        writer.end().await?;
         locks::enter(&self.store, self.volume).await?;
         let name = self.volume.0.to_string();
         let snapshot = self.cluster.receive(&name, &stream[..], ReceiveOptions { force: true }, |_, _| ()).await?;

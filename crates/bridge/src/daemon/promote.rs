@@ -40,7 +40,9 @@ impl Bridge {
             // A request that was delayed names an older snapshot.
             let newest =
                 newest.filter(|_| is_move || tracked.is_replica_of(&peer.fingerprint)).ok_or_else(not_shared)?;
-            if site.store.get::<locks::Mark>(&progress_key(id)).await?.is_some() {
+            // An operator may have rolled it back meanwhile.
+            let is_elsewhere = site.cluster.details(&[id]).await?.remove(0).parent != Some(newest.layer);
+            if is_elsewhere || site.store.get::<locks::Mark>(&progress_key(id)).await?.is_some() {
                 self.reset(&newest).await?;
             }
             if volume.export_back && is_move {

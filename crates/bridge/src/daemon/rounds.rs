@@ -73,6 +73,10 @@ impl<'a> Round<'a> {
             let outcome =
                 sender.send_newer(&mut self.link, |name| self.points.is_point(name) || is_policys(name)).await;
             let (sent, newest) = (std::mem::take(&mut sender.sent), outcome.as_ref().ok().cloned());
+            if let Some(Some(newest)) = newest.as_ref().filter(|_| out.policy.is_some()) {
+                let hold = Hold { snapshot: newest.id.clone() };
+                self.bridge.site.store.commit(Batch::new().put(hold_key(out.id(), &out.peer), &hold)).await?;
+            }
             if sent > 0 || newest.as_ref().is_some_and(|newest| *newest != out.newest) {
                 let note = |it: &mut Outgoing| {
                     it.total_bytes += sent;
@@ -96,12 +100,10 @@ impl<'a> Round<'a> {
             };
             let mut expired = of(&|name| self.points.is_point(name));
             expired.truncate(expired.len().saturating_sub(out.schedule.keep.max(1).into()));
-            if let (Some(policy), Some(newest)) = (&out.policy, &out.newest) {
+            if let Some(policy) = &out.policy {
                 expired.extend(
                     policy.keep.expired(of(&|name| cairn_policy::owns(&policy.name, name)), |it| it.created_ns),
                 );
-                let hold = Hold { snapshot: newest.id.clone() };
-                site.store.commit(Batch::new().put(hold_key(out.id(), &out.peer), &hold)).await?;
             }
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;

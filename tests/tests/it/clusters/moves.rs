@@ -32,11 +32,10 @@ fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
     b.done("template create gold replicas=2");
     b.done("volume create vm 1M");
     let other = b.json("volume info vm")["global_id"].as_str().expect("an id").to_owned();
-    for (line, id) in
-        [("volume move vm --to quickstart2", &other), ("-M volume info vm", &other), ("-M volume info vm", &id)]
-    {
-        a.refused(line, id);
-    }
+    a.refused("volume move vm --to quickstart2", &other);
+    // A member that is slow to answer is not waited for.
+    let refusal = poll("the name is refused", HANGS, || Some(a.run("-M volume info vm")).filter(|it| it.code != 0));
+    assert!(refusal.stderr.contains(&id) && refusal.stderr.contains(&other), "{}", refusal.text());
     b.done("volume delete vm --yes");
     assert_eq!(b.json("-M volume info vm")["global_id"], id.as_str());
 
@@ -72,7 +71,9 @@ fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
     disk.write(&mut content, 0..MIB);
     poll("attaching has moved it", HANGS, || (a.column("volume moves", "state") == ["done"]).then_some(()));
     disk.assert_content(&content);
-    assert_eq!(a.column("-M volume list", "cluster"), ["quickstart", "quickstart2"]);
+    poll("both are listed", HANGS, || {
+        (a.column("-M volume list", "cluster") == ["quickstart", "quickstart2"]).then_some(())
+    });
     b.signal("bridge", libc::SIGTERM);
     a.done("-M snapshot create demo local-work");
 }

@@ -8,7 +8,8 @@ use cairn_tests::process::{HANGS, poll};
 fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
-    let listed = &a.json("peer list")[0];
+    let listed =
+        poll("the peer answers", HANGS, || Some(a.json("peer list")[0].clone()).filter(|it| it["error"].is_null()));
     assert!(listed["member"] == true && listed["state"] == "connected" && listed["round_trip_us"].is_u64(), "{listed}");
     assert!(std::fs::read_to_string(a.dir.join("env")).expect("env").contains("CAIRN_PEER=quickstart2"));
     assert_eq!(b.column("cluster cmd quickstart volume list", "name"), ["demo"]);
@@ -56,7 +57,7 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let mut disk = b.attach("shared@first --read-only");
     assert!(a.run("peer remove quickstart2").stderr.contains("was not told"));
     poll("the revoked peer is cut off", HANGS, || disk.nbd.read_at(&mut [0; 4096], 0).err());
-    assert!(b.json("peer list")[0]["error"].as_str().expect("an error").contains("not a peer there"));
+    poll("it is told why", HANGS, || b.done("-o json peer list").contains("not a peer there").then_some(()));
     assert!(a.column("export list", "name").is_empty() && a.column("replication list", "volume").is_empty());
     b.assert_locked("shared");
 }

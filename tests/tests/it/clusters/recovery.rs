@@ -68,6 +68,9 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     b.attach("root").write(&mut root, 8192..16384);
     let before = b.replication("root", A)["total_bytes"].as_u64().expect("a count");
     assert!(before < MIB as u64 / 8, "the failback sent {before} bytes, and not only the difference");
+    b.done("volume resize root 12M");
+    root.resize(12 * MIB, 0);
+    b.attach("root").write(&mut root, 2 * MIB..11 * MIB);
     b.done("replication failback root");
     a.assert_content("root", &root);
     a.done("replication delete --tag vm=web");

@@ -150,7 +150,9 @@ function Invite() {
         const { token, expires_ns } = await call(api.POST("/peer-invitations", { body }));
         openDialog(
           <Dialog title="The invitation">
-            <p>Accept it in the other cluster. It is shown only now, and works once until {dateTime(expires_ns / 1e9)}.</p>
+            <p>
+              Accept it in the other cluster. It is shown only now, and works once until {dateTime(expires_ns / 1e9)}.
+            </p>
             <Copyable text={token} />
           </Dialog>,
         );
@@ -211,7 +213,9 @@ function Export() {
       blocked={(!peer.value && "Add a peer first.") || (!name.value && "Enter a volume or a snapshot.")}
       command={cairn("export create", [name.value || "VOLUME"], { to: peer.value, "read-only": readOnly.value })}
       run={async () => {
-        await call(api.POST("/peer-exports", { body: { name: name.value, to: peer.value, read_only: readOnly.value } }));
+        await call(
+          api.POST("/peer-exports", { body: { name: name.value, to: peer.value, read_only: readOnly.value } }),
+        );
         return `Exported ${name.value} to ${peer.value}.`;
       }}
     >

@@ -17,7 +17,8 @@ export function ProtectionTabs() {
   return <Tabs label="Data protection" tabs={tabs} />;
 }
 
-export const usePeers = () => useQuery(live(["peers"], [], () => everything((page) => api.GET("/peers", page)), POLLED));
+export const usePeers = () =>
+  useQuery(live(["peers"], [], () => everything((page) => api.GET("/peers", page)), POLLED));
 
 /** A choice among the peers. Its value is the first one until another is chosen. */
 export function usePeerField(): Bound<string> & { options: string[] } {
