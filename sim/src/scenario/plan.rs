@@ -83,7 +83,7 @@ const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh s
 /// From this seed on, every eleventh works with snapshots and clones, whatever its other remainders are.
 pub(crate) const SEEDS_LAYERS: u64 = LEVELS[1].0;
 pub(crate) const SEEDS_LAYERS_OF: u64 = 11;
-/// From this seed on, every other one of those has erasure coding. No recorded seed is among them.
+/// From this seed on, every other one of those has erasure coding.
 pub(crate) const SEEDS_STRIPES: u64 = SEEDS_LAYERS + SEEDS_LAYERS_OF * ((1 << 20) + 1);
 pub(crate) const SEEDS_STRIPES_OF: u64 = 2 * SEEDS_LAYERS_OF;
 
