@@ -1,4 +1,4 @@
-//! The further clusters of `quickstart --clusters N`. Each is a quickstart directory below the first, without front ends.
+//! The further clusters of `quickstart --clusters N`: quickstart directories below the first, without front ends.
 
 use super::children::{self, Children, StopFlag};
 use super::layout::{Layout, free_ports};

@@ -124,7 +124,7 @@ export function Peers() {
         <Loaded query={useQuery(live(["moves"], [], readMoves, POLLED))}>
           {(rows) => (
             <Table
-              label="Moves"
+              label="Moves out of this cluster"
               columns={MOVES}
               rows={rows}
               rowKey={(row) => String(row.volume_id)}
