@@ -256,7 +256,9 @@ impl ShardReader {
             }
         }
         if sources.len() < needed {
-            let is_hopeless = lost.contains(&at.position) && lost.len() > self.geometry.encoding.parity.into();
+            // A longer run is tried again in halves: the damage may be in different blocks.
+            let is_hopeless = (count > 1 && !lost.is_empty())
+                || (lost.contains(&at.position) && lost.len() > self.geometry.encoding.parity.into());
             return Err(if is_hopeless { Erasure::Lost } else { Erasure::Unavailable });
         }
         sources.sort_unstable_by_key(|(position, _)| *position);

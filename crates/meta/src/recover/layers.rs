@@ -47,6 +47,8 @@ impl Recovery<'_> {
             |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
         // A volume whose root was moved to another data volume is never plain again, whatever is left in its own.
         let roots = self.headers.iter().filter(|(data, header)| header.parent.is_none() && **data != header.volume);
+        // A discarded draft can have left its header on a server that was down.
+        let roots = roots.filter(|(data, _)| !self.stripes.lacks_shards(**data));
         let moved: BTreeSet<VolumeId> = roots.map(|(_, header)| header.volume).collect();
         // A root gets its header before any child does, and loses it when the volume becomes plain again.
         let is_plain = |volume: VolumeId| {
@@ -104,14 +106,15 @@ impl Recovery<'_> {
         }
         let mut layers = Layers::new();
         // Of the data volumes that claim one layer, the first one met is taken. That is the newest complete rewrite,
-        // else the oldest. One that a merge has copied, and an incomplete rewrite, come last.
+        // else the one with the lowest parent, which has absorbed the others and need not be the oldest. One that a
+        // merge has copied, and an incomplete rewrite, come last.
         let merged: BTreeSet<VolumeId> = self.headers.values().filter_map(|it| Some(it.merged_from?.0)).collect();
         let mut claims: Vec<_> = self.headers.iter().collect();
-        claims.sort_by_key(|(data, _)| match self.stripes.is_complete(**data) {
-            Some(false) => (3, !data.0),
-            _ if merged.contains(*data) => (2, data.0),
-            Some(true) => (0, !data.0),
-            None => (1, data.0),
+        claims.sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
+            Some(false) => (3, None, !data.0),
+            _ if merged.contains(*data) => (2, None, data.0),
+            Some(true) => (0, None, !data.0),
+            None => (1, header.parent, data.0),
         });
         for (data, header) in claims {
             let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| inode.nlink > 0 && inode.chunks > 0);

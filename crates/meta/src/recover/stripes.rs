@@ -47,6 +47,14 @@ impl Stripes {
         })
     }
 
+    /// True for a sealed layer of which too few shards are known to decode all groups.
+    pub(super) fn lacks_shards(&self, data: VolumeId) -> bool {
+        self.sealed.get(&data).is_some_and(|info| {
+            let found = self.shards.values().filter(|((of, _), _)| *of == data).count() as u64;
+            found < info.groups * u64::from(info.form.encoding.data)
+        })
+    }
+
     /// For a data volume that was written to replace another, whether all its data was found.
     pub(super) fn is_complete(&self, data: VolumeId) -> Option<bool> {
         let chunks = self.rewritten.get(&data)?;

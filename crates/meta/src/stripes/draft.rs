@@ -105,8 +105,14 @@ impl<K: Kv> Meta<K> {
         Ok(shards)
     }
 
+    /// A draft that still has the form of its volume. A weaker one must not replace the layers that it was made from.
+    fn wanted_draft(&self, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
+        let draft = self.owned_draft(client, data)?;
+        if self.sealed(data).map(|it| it.info.form) == self.form_of(draft.volume) { Ok(draft) } else { Err(changed()) }
+    }
+
     pub(super) fn draft_group(&mut self, client: ClientId, data: VolumeId) -> Answer {
-        self.owned_draft(client, data)?;
+        self.wanted_draft(client, data)?;
         let mut sealed = self.sealed(data).ok_or_else(changed)?;
         let written = self.last_written(data, &sealed)?;
         let servers = self.place_group(sealed.info.form).map_err(MdsError::NoSpace)?;
@@ -121,7 +127,7 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn draft_commit(&mut self, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
-        let draft = self.owned_draft(client, data)?;
+        let draft = self.wanted_draft(client, data)?;
         let (layers, id) = (self.unchanged(&draft.sources)?, draft.sources[0].0);
         let policy = self.block_volume(draft.volume)?.policy;
         self.check_released(data, Epoch(1))?;
