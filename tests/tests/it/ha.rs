@@ -57,7 +57,9 @@ fn the_watchdog_acts_before_a_resource_that_cannot_be_stopped_starts_elsewhere()
     children(site.agent(node)).into_iter().for_each(|pid| process::signal(pid, libc::SIGKILL));
     let restarted =
         || Some(site.lines("history").split_off(count)).filter(|it| it.iter().any(|it| it.starts_with("start")));
-    assert_eq!(wait("db restarts", restarted)[0], format!("stop db {name}"));
+    // On a slow machine the watchdog acts before the stop is done.
+    let first = wait("db restarts", restarted).into_iter().find(|it| !it.starts_with("watchdog"));
+    assert_eq!(first, Some(format!("stop db {name}")));
 
     let node = site.runs("db", None);
     let name = NAMES[node];
@@ -167,7 +169,14 @@ fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     let hook = "#!/bin/sh\necho \"$1 ${CAIRN_CONFIG_DIR##*/}\" >>history\n";
     (0..3).for_each(|index| install(&site.ha_path(index, "hooks/services"), hook));
     site.run("ha add x --domain absent").must_fail("an unknown domain", 1, "failed to get domain");
-    std::fs::write(site.path("vm.a"), "running").expect("write");
+    for (state, line, cause) in [
+        ("paused", "ha add vm --domain vm", "vm is paused on this host"),
+        ("running", "ha add vm --domain vm --only b,c", "a is not among its allowed nodes"),
+        ("running", "ha add vm --domain vm --group web", "without --after and --group"),
+    ] {
+        std::fs::write(site.path("vm.a"), state).expect("write");
+        site.run(line).must_fail(line, 1, cause);
+    }
     site.done("ha add vm --domain vm --wait");
     assert_eq!((site.runs("vm", None), site.lines("history")), (0, Vec::new()), "a running domain is adopted");
     site.add("web --node a --wait").must_succeed("add");

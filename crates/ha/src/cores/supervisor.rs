@@ -60,6 +60,8 @@ pub enum Device {
 pub struct Supervisor {
     orders: Orders,
     stop_at: Millis,
+    /// The stop deadline of the lease. Unlike `stop_at`, it stays when the agent ends.
+    feed_until: Millis,
     trip_at: Millis,
     units: BTreeMap<String, Unit>,
     journal: Journal,
@@ -86,6 +88,7 @@ impl Supervisor {
         self.tick(now, effects);
         let timing = orders.policy.timing;
         (self.stop_at, self.trip_at) = (orders.renewed_at + timing.stop_ms, orders.renewed_at + timing.watchdog_ms);
+        self.feed_until = self.stop_at;
         for name in orders.groups.keys() {
             self.units.entry(name.clone()).or_default();
         }
@@ -156,10 +159,57 @@ impl Supervisor {
     pub fn device(&self, now: Millis) -> Device {
         if self.is_idle() {
             Device::Disarm
-        } else if now < self.stop_at && !self.is_tripped {
+        } else if now < self.feed_until && !self.is_tripped {
             Device::Feed { seconds: self.orders.policy.timing.device_seconds() }
         } else {
             Device::Starve
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cores::{Order, Progress, Want};
+    use crate::model::{Config, Kind};
+
+    fn orders(want: Want) -> Orders {
+        let kind = Kind::Domain { domain: "vm".to_owned() };
+        let resource = Resource { name: "vm".to_owned(), kind, memory_bytes: 0, timeout_seconds: 120 };
+        let order = Order { resources: vec![resource], want, generation: 0, resume: false };
+        let policy = Policy { timing: Config::default().timing(), ..Policy::default() };
+        Orders { serial: 1, renewed_at: 0, policy, groups: BTreeMap::from([("vm".to_owned(), order)]) }
+    }
+
+    /// The check has had the id 1, and the start the id 2.
+    fn running() -> Supervisor {
+        let (mut core, mut effects) = (Supervisor::new(0, Journal::default()), Vec::new());
+        core.ordered(0, orders(Want::Run), &mut effects);
+        core.done(0, 1, Ok(()), &mut effects);
+        core.done(0, 2, Ok(()), &mut effects);
+        assert_eq!(core.report().groups["vm"], Progress::Running);
+        core
+    }
+
+    #[test]
+    fn the_device_is_fed_until_the_stop_deadline_after_the_agent_ends() {
+        let mut core = running();
+        core.orphaned(1000, &mut Vec::new());
+        assert_eq!([core.device(9999), core.device(10_000)], [Device::Feed { seconds: 4 }, Device::Starve]);
+    }
+
+    #[test]
+    fn a_migration_is_cancelled_when_its_target_changes() {
+        let migrate = |node: &str| orders(Want::Migrate { node: node.to_owned(), uri: node.to_owned() });
+        let (mut core, mut effects) = (running(), Vec::new());
+        core.ordered(0, migrate("b"), &mut effects);
+        core.ordered(0, migrate("b"), &mut effects);
+        assert!(!effects.contains(&Effect::Cancel { id: 3 }));
+        core.ordered(0, migrate("c"), &mut effects);
+        assert_eq!(effects.last(), Some(&Effect::Cancel { id: 3 }));
+        core.done(0, 3, Err("cancelled".to_owned()), &mut effects);
+        assert!(
+            matches!(effects.last(), Some(Effect::Run { action: Action::Migrate { node, .. }, .. }) if node == "c")
+        );
     }
 }

@@ -142,6 +142,12 @@ impl Unit {
         while self.slots.len() > kept && self.slots.last_mut().is_some_and(|slot| slot.stop(false, context)) {
             self.slots.pop();
         }
+        // A migration that went on would leave the domain paused on a node that is not going to own it.
+        let is_withdrawn = |it: &Operation| match (&it.action, &order.want) {
+            (Action::Migrate { node, .. }, Want::Migrate { node: wanted, .. }) => node != wanted,
+            (action, _) => matches!(action, Action::Migrate { .. }),
+        };
+        self.slots.iter_mut().for_each(|slot| slot.cancel_if(context, is_withdrawn));
         match &order.want {
             Want::Migrate { node, uri } => {
                 if let [slot] = &mut self.slots[..kept]
@@ -210,11 +216,11 @@ impl Unit {
                 self.slots.remove(index);
                 self.migration = Some(Ok(node));
             }
-            (Action::Migrate { .. }, Err(error)) => self.migration = Some(Err(error)),
             // The supervisor itself ended it, so it does not count as a failure.
             (Action::Check, Err(_)) if is_cancelled && !is_late => drop(self.slots.remove(index)),
             (Action::Start { .. }, Err(_)) if is_cancelled && !is_late => slot.step = Step::Stopping,
-            (Action::Monitor, Err(_)) if is_cancelled && !is_late => {}
+            (Action::Monitor | Action::Migrate { .. }, Err(_)) if is_cancelled && !is_late => {}
+            (Action::Migrate { .. }, Err(error)) => self.migration = Some(Err(error)),
             (Action::Check | Action::Start { .. } | Action::Monitor, Err(error)) => {
                 self.failure.get_or_insert(error);
                 self.not_before = now + RESTART_DELAY_MS;

@@ -116,7 +116,15 @@ impl Floating<'_> {
     }
 
     pub async fn add(&self) -> Result<(), String> {
-        self.assign("add", &self.link().await?).await?;
+        let link = self.link().await?;
+        if self.address.ip.is_ipv4() {
+            // Otherwise, deleting the first address of a subnet deletes all others in it.
+            let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", link.ifname);
+            if let Err(error) = std::fs::write(&path, "1") {
+                tracing::warn!("could not write {path}: {error}");
+            }
+        }
+        self.assign("add", &link).await?;
         loop {
             match self.find().await? {
                 Some((_, Assigned { dadfailed: false, tentative: true, .. })) => self.job.runner.sleep(200).await?,

@@ -101,6 +101,9 @@ impl Host {
     /// Returns at once if this host has not joined, and otherwise when it has left or the agent has stopped.
     async fn serve(&self, local: &Local, is_stopping: &Cell<bool>, wake: &Notify) -> io::Result<()> {
         let Some(settings) = self.settings()? else { return Ok(()) };
+        if std::env::var_os("CAIRN_SANDBOXED").is_some() {
+            return Err(io::Error::other("cairn-agent@ has a sandbox; enable cairn-ha-agent@ instead"));
+        }
         let lock = self.lock_file("agent.lock")?;
         lock.try_lock().map_err(|_| io::Error::other("another agent runs it"))?;
         let known = lock.metadata()?;
@@ -225,6 +228,11 @@ impl Node<'_> {
             return Ok(());
         }
         let cairn_wire::mds::MdsReply::Stat(stat) = self.handle.call(MdsRequest::Stat).await? else { return Ok(()) };
+        // If a node has renewed its lease meanwhile, the commit will conflict, and nobody is fenced.
+        let latest = records::load(&self.handle.store()).await?;
+        if change.expected.iter().any(|(node, revision)| latest.revision(node) != *revision) {
+            return Ok(());
+        }
         for session in stat.clients.iter().filter(|it| it.leases > 0 && it.purpose != AGENT_PURPOSE) {
             if hosts.contains(&&session.host_name) {
                 match self.handle.call(MdsRequest::SessionRevoke { client: session.client }).await {

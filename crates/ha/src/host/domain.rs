@@ -32,22 +32,35 @@ pub struct Domain<'a> {
 }
 
 impl Domain<'_> {
-    async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
-        let uri = self.settings.libvirt_uri.as_ref().ok_or("this host did not join with --libvirt")?;
+    async fn run_virsh(&self, command: &[&str], options: &[&str]) -> Result<String, String> {
+        let uri = self.settings.libvirt_uri.as_deref().ok_or("this host did not join with --libvirt")?;
         let mut virsh = process::command("virsh");
-        virsh.args(["--quiet", "--connect", uri, command, "--domain", self.name]).args(options);
+        virsh.args(["--quiet", "--connect", uri]).args(command).args(options);
         Ok(self.runner.output(&mut virsh).await?.trim().to_owned())
+    }
+
+    async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
+        self.run_virsh(&[command, "--domain", self.name], options).await
     }
 
     async fn state(&self) -> Result<String, String> {
         match self.virsh("domstate", &[]).await {
-            Err(error) if error.contains("failed to get domain") => Ok("undefined".to_owned()),
+            // virsh says this for any lookup that fails, also when libvirt restarts during the call.
+            Err(error) if error.contains("failed to get domain") => {
+                let active = self.run_virsh(&["list"], &["--name"]).await?;
+                if active.lines().any(|it| it.trim() == self.name) { Err(error) } else { Ok("undefined".to_owned()) }
+            }
             other => other,
         }
     }
 
     async fn is_off(&self) -> Result<bool, String> {
         Ok(matches!(&self.state().await?[..], "shut off" | "undefined"))
+    }
+
+    /// Discards a managed save, because the domain may have run on another host since.
+    async fn boot(&self) -> Result<(), String> {
+        self.virsh("start", &["--force-boot"]).await.map(drop)
     }
 
     async fn destroy(&self) -> Result<(), String> {
@@ -65,11 +78,11 @@ impl Domain<'_> {
             Action::Start { resume } => match &self.state().await?[..] {
                 "running" => Ok(()),
                 "paused" if *resume => self.virsh("resume", &[]).await.map(drop),
-                "shut off" => self.virsh("start", &[]).await.map(drop),
+                "shut off" => self.boot().await,
                 // What an abandoned migration left here has memory that no longer matches its disks.
                 _ => {
                     self.destroy().await?;
-                    self.virsh("start", &[]).await.map(drop)
+                    self.boot().await
                 }
             },
             Action::Monitor => match self.state().await.as_deref() {
@@ -110,7 +123,7 @@ pub struct LocalDomain {
 }
 
 impl Host {
-    /// Looks a domain up, and refuses one that libvirt would start by itself.
+    /// Looks a domain up, and refuses one that libvirt would start by itself or that is neither running nor shut off.
     ///
     /// # Errors
     /// The reason.
@@ -121,8 +134,12 @@ impl Host {
         if field("Autostart:") == "enable" {
             return Err(format!("libvirt starts {name} at boot; run `virsh autostart --disable {name}` on each host"));
         }
+        let state = field("State:");
+        if !matches!(state, "running" | "shut off") {
+            return Err(format!("{name} is {state} on this host; resume it or shut it down first"));
+        }
         let kib: u64 = field("Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
-        Ok(LocalDomain { is_running: field("State:") == "running", memory_bytes: kib.saturating_mul(1024) })
+        Ok(LocalDomain { is_running: state == "running", memory_bytes: kib.saturating_mul(1024) })
     }
 }
 

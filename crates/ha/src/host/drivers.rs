@@ -98,6 +98,10 @@ impl Job {
         match action {
             Action::Start { .. } => {
                 floating.add().await?;
+                // Another gateway that listens on all addresses would answer in place of this one.
+                std::net::TcpListener::bind(listen)
+                    .map(drop)
+                    .map_err(|error| format!("listen on {listen}: {error}"))?;
                 let mut command = self.host.cairn();
                 command.args([protocol.name(), "serve", "--listen", &listen.to_string()]).args(args);
                 process::log_to(&mut command, &self.log("out"));

@@ -179,13 +179,29 @@ impl Shell {
         Ok(())
     }
 
-    fn start(&mut self, id: u64, resource: Resource, action: Action) {
-        // `ha join` may have changed the settings. Those of running resources stay, so that they can be stopped.
-        if action == Action::Check
-            && let Ok(Some(mut settings)) = self.host.settings()
-        {
+    /// `ha join` may have changed the settings. Those of running resources stay, so that they can be stopped.
+    fn reload_settings(&mut self, action: &Action) {
+        let Ok(Some(mut settings)) = self.host.settings() else { return };
+        if !settings.watchdog || settings.watchdog_device != self.settings.watchdog_device {
+            let _ = self.timer.take().map(Timer::disarm);
+        }
+        if *action == Action::Check {
             settings.libvirt_uri = settings.libvirt_uri.or(self.settings.libvirt_uri.take());
             self.settings = settings;
+            return;
+        }
+        self.settings.watchdog = settings.watchdog;
+        self.settings.watchdog_device = settings.watchdog_device;
+        self.settings.watchdog_command = settings.watchdog_command;
+        if let Err(error) = self.drive_device() {
+            tracing::error!("{error}");
+        }
+    }
+
+    fn start(&mut self, id: u64, resource: Resource, action: Action) {
+        // Neither happens while the watchdog is tripped, so it recovers with the settings with which it acted.
+        if matches!(action, Action::Check | Action::Monitor) {
+            self.reload_settings(&action);
         }
         let is_start = matches!(action, Action::Check | Action::Start { .. });
         let prepared = if is_start { self.save().and_then(|()| self.drive_device()) } else { Ok(()) };
@@ -246,7 +262,10 @@ impl Shell {
             self.timer = Some(Timer::open(path).map_err(failed)?);
         }
         match (device, &mut self.timer) {
-            (Device::Feed { seconds }, Some(timer)) => timer.feed(seconds).map_err(failed),
+            // A device that refuses the timeout is armed all the same, and must not reset a host that has its lease.
+            (Device::Feed { seconds }, Some(timer)) => {
+                timer.feed(seconds).or_else(|error| timer.keep().and(Err(error))).map_err(failed)
+            }
             (Device::Starve, Some(timer)) if self.is_isolated.get() => timer.keep().map_err(failed),
             (Device::Disarm, timer) => timer.take().map_or(Ok(()), Timer::disarm).map_err(failed),
             _ => Ok(()),

@@ -8,6 +8,8 @@ use utoipa::ToSchema;
 const NAME_SIZE_MAX: usize = 63;
 const ARGUMENTS_MAX: usize = 32;
 const TIMEOUT_SECONDS_MAX: u64 = 3600;
+/// The options that a portal passes on. Others could select another cluster, or listen on another address.
+const S3_OPTIONS: [&str; 5] = ["--domain", "--tls-cert", "--tls-key", "--shards", "--template"];
 
 /// An address with its prefix length, written as `10.0.0.9/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,6 +213,23 @@ pub fn check_interface(name: &str) -> Result<(), String> {
     if name.len() < libc::IFNAMSIZ { Ok(()) } else { Err(format!("the interface name {name} is too long")) }
 }
 
+fn check_portal_args(protocol: Protocol, args: &[String]) -> Result<(), String> {
+    for arg in args {
+        let option = arg.split_once('=').map_or(arg.as_str(), |(option, _)| option);
+        if protocol != Protocol::S3 {
+            return Err(format!("an {} portal takes no arguments", protocol.name()));
+        }
+        if option.starts_with('-') && !S3_OPTIONS.contains(&option) {
+            return Err(format!("an s3 portal does not take {option:?}; its options are {}", S3_OPTIONS.join(", ")));
+        }
+    }
+    Ok(())
+}
+
+fn is_uuid(text: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_hexdigit() || c == '-') && text.replace('-', "").len() == 32
+}
+
 impl Resource {
     /// Checks the definition. Hosts check it again before they act on it.
     ///
@@ -235,9 +254,14 @@ impl Resource {
             Kind::Domain { domain } if domain.parse::<u64>().is_ok() => {
                 Err(format!("{domain} is a number; give the name of the domain"))
             }
+            // One domain could otherwise be two resources.
+            Kind::Domain { domain } if is_uuid(domain) => {
+                Err(format!("{domain} is a UUID; give the name of the domain"))
+            }
             Kind::Domain { domain } => check_name("domain", domain),
             Kind::Portal { port: Some(0), .. } => Err("the port of a portal cannot be 0".to_owned()),
-            Kind::Portal { .. } | Kind::Address { .. } => Ok(()),
+            Kind::Portal { protocol, args, .. } => check_portal_args(*protocol, args),
+            Kind::Address { .. } => Ok(()),
         }
     }
 }
@@ -256,6 +280,41 @@ mod tests {
         }
         for text in ["10.0.0.9/24", "fd00::9/64"] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
+        }
+    }
+
+    fn is_accepted(kind: Kind) -> bool {
+        Resource { name: "x".to_owned(), kind, memory_bytes: 0, timeout_seconds: 30 }.check().is_ok()
+    }
+
+    #[test]
+    fn a_domain_is_given_by_its_name() {
+        for (domain, expected) in [
+            ("vm1", true),
+            ("db-1", true),
+            ("7", false),
+            ("5f0c1a9e-0000-4000-8000-0000000000aa", false),
+            ("5f0c1a9e0000400080000000000000aa", false),
+        ] {
+            assert_eq!(is_accepted(Kind::Domain { domain: domain.to_owned() }), expected, "{domain}");
+        }
+    }
+
+    #[test]
+    fn a_portal_cannot_choose_another_cluster_or_address() {
+        let address: Address = "10.0.0.9/24".parse().unwrap();
+        for (protocol, line, expected) in [
+            (Protocol::Iscsi, "", true),
+            (Protocol::Iscsi, "-c other", false),
+            (Protocol::Nvme, "--listen 0.0.0.0:4420", false),
+            (Protocol::S3, "--domain s3.example --shards=4", true),
+            (Protocol::S3, "--domain s3.example -cother", false),
+            (Protocol::S3, "--listen=0.0.0.0:9000", false),
+            (Protocol::S3, "--link 10.0.0.1", false),
+        ] {
+            let args = line.split_whitespace().map(str::to_owned).collect();
+            let kind = Kind::Portal { protocol, address, interface: None, port: None, args };
+            assert_eq!(is_accepted(kind), expected, "{line}");
         }
     }
 }

@@ -89,7 +89,7 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
     site.done("ha set-config LOCK_TIMEOUT=300");
     site.join(&["--interface", "eth0"]);
     let portals = [("iscsi", "10.77.0.61", 3260), ("nvme", "10.77.0.62", 4420), ("iscsi", "10.77.0.63", 3260)];
-    let mut nodes = portals.map(|(protocol, address, port)| {
+    let nodes = portals.map(|(protocol, address, port)| {
         site.done(&format!("ha add {address} --portal {protocol} --address {address}/24 --wait"));
         on(&network.hosts()[3], || TcpStream::connect((address, port))).expect("connect to the portal");
         site.runs(address, None)
@@ -102,8 +102,12 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
     process::signal(old, libc::SIGKILL);
     wait("the gateway is started again", || gateway().filter(|new| *new != old));
     assert!(site.wait_for_group("10.77.0.61", "running")["error"].as_str().expect("text").contains("gateway ended"));
-    nodes.sort_unstable();
-    assert_eq!(nodes, [0, 1, 2]);
+    // A node that was slow to renew its lease gets its portal later.
+    wait("the portals spread", || {
+        let mut owners = portals.map(|(_, address, _)| site.runs(address, None));
+        owners.sort_unstable();
+        (owners == [0, 1, 2]).then_some(())
+    });
 }
 
 fn start_servers(site: &mut Site, index: usize) {

@@ -1,7 +1,7 @@
 //! Three HA nodes with agents, on loopback or in network namespaces.
 
 use crate::by_hand::{Node, first_mds, free_addrs};
-use cairn_tests::cluster::scratch;
+use cairn_tests::cluster::{SCRATCH_PREFIX, scratch};
 use cairn_tests::hosts::Network;
 use cairn_tests::process::{self, HANGS, poll};
 use serde_json::Value;
@@ -21,6 +21,13 @@ pub struct Site {
 pub fn install(path: &Path, text: &str) {
     std::fs::write(path, text).expect("write a script");
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("make it executable");
+    // The umask may have left its directories writable by the group, and then an agent refuses to run it.
+    let is_scratch = |dir: &Path| dir.file_name().is_some_and(|it| it.to_string_lossy().starts_with(SCRATCH_PREFIX));
+    let depth = path.ancestors().position(is_scratch).unwrap_or(0);
+    for dir in path.ancestors().take(depth).skip(1) {
+        let mode = dir.metadata().expect("it exists").permissions().mode();
+        std::fs::set_permissions(dir, PermissionsExt::from_mode(mode & 0o7755)).expect("protect a directory");
+    }
 }
 
 pub fn children(pid: u32) -> Vec<u32> {

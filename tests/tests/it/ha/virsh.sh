@@ -1,6 +1,10 @@
 #!/bin/sh
 # Stands in for virsh. The state of the domain `vm` is a file for each node, and a URI ends with the node's name.
 node=${3##*/} command=$4 domain=$6
+if [ "$command" = list ]; then
+    if grep -qsE 'running|paused' "vm.$node"; then echo vm; fi
+    exit 0
+fi
 if [ "$domain" != vm ]; then
     echo "error: failed to get domain '$domain'" >&2
     exit 1

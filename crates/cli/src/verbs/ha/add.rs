@@ -88,15 +88,25 @@ impl AddArgs {
     }
 }
 
-/// Checks the resource against this host, if it is a node that may run it.
+/// Checks the resource against this host, if it is a node. A domain may run here even if `--only` excludes this node.
 async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
-    let settings = host.settings().ok().flatten();
-    let settings = settings.filter(|it| new.allowed_nodes.is_empty() || new.allowed_nodes.contains(&it.node));
-    match (&new.kind, settings) {
-        (Kind::Script { script, .. }, Some(_)) => drop(host.script(script).map_err(|why| anyhow!(why))?),
-        (Kind::Domain { domain }, Some(settings)) if settings.libvirt_uri.is_some() => {
+    let Ok(Some(settings)) = host.settings() else { return Ok(()) };
+    let is_allowed = new.allowed_nodes.is_empty() || new.allowed_nodes.contains(&settings.node);
+    match &new.kind {
+        Kind::Script { script, .. } if is_allowed => drop(host.script(script).map_err(|why| anyhow!(why))?),
+        Kind::Domain { domain } if settings.libvirt_uri.is_some() => {
             check_name("domain", domain).map_err(usage)?;
-            let local = Host::local_domain(&settings, domain).await.map_err(|why| anyhow!(why))?;
+            let is_absent = |why: &str| why.contains("failed to get domain") || why.contains("failed to connect");
+            let local = match Host::local_domain(&settings, domain).await {
+                Ok(local) => local,
+                // A node that may not run it needs neither its definition nor a running libvirt.
+                Err(why) if !is_allowed && is_absent(&why) => return Ok(()),
+                Err(why) => return Err(anyhow!(why)),
+            };
+            // While its group waits or is stopped, no supervisor would know that it runs.
+            if local.is_running && (!new.after.is_empty() || new.group.is_some()) {
+                return Err(anyhow!("{domain} runs on this host; shut it down, or add it without --after and --group"));
+            }
             if new.memory_bytes == 0 {
                 new.memory_bytes = local.memory_bytes;
             }
@@ -125,6 +135,10 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
     };
     with_store(context, async |store| {
         inspect_here(&host(context)?, &mut new).await?;
-        conclude(context, store, &operations::add(store, &new).await?, args.wait, has_started).await
+        let group = operations::add(store, &new).await?;
+        if let (Kind::Domain { domain }, None) = (&new.kind, &new.node) {
+            eprintln!("warning: other hosts were not checked; if {domain} runs on one of them, it may run twice");
+        }
+        conclude(context, store, &group, args.wait, has_started).await
     })
 }

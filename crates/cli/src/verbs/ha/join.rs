@@ -88,6 +88,7 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
     with_store(context, async |store| Ok(operations::join(store, &settings.node, &member).await?))?;
     host.join(&settings).with_context(|| format!("write {}", host.path("node.json").display()))?;
     eprintln!("joined as {}; `cairn agent` runs its resources", settings.node);
+    eprintln!("with systemd, enable cairn-ha-agent@{} in place of cairn-agent@", context.name()?);
     eprintln!("scripts belong in {}", host.path("scripts").display());
     if member.watchdog == "none" {
         eprintln!("warning: without --watchdog, a resource that cannot be stopped here may also start elsewhere");
