@@ -112,7 +112,8 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
         }
     };
     let (global_id, name, settings) = (export.global_id.clone(), export.name.clone(), Settings::default());
-    let volume = Description { global_id, name, size, template: None, settings, tags: Default::default() };
+    let volume =
+        Description { global_id, name, size, template: None, settings, tags: Default::default(), is_home: true };
     let purpose = Purpose::Export { read_only: export.read_only };
     site.connect(&peer).await?.call(&Request::Prepare { volume, purpose }).await?;
     site.store.commit(Batch::new().put(export.key(), &export)).await?;

@@ -61,7 +61,13 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
             first.global_id, first.cluster, other.global_id, other.cluster
         )));
     }
-    Ok(found.iter().find(|it| it.is_primary).unwrap_or(first).clone())
+    let primary = found.iter().find(|it| it.is_primary);
+    // Otherwise a command that is meant for the primary would reach a replica.
+    if primary.is_none() && !missing.is_empty() {
+        let missing = missing.join(", ");
+        return Err(Error::Refused(format!("the primary of `{name}` was not found; {missing} did not answer")));
+    }
+    Ok(primary.unwrap_or(first).clone())
 }
 
 /// Runs a `cairn` command in a member, or through the bridge of this cluster if that is named.

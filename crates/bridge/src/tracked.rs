@@ -113,6 +113,11 @@ impl Tracked {
         matches!(&self.role, Role::Replica { peer } if peer == fingerprint)
     }
 
+    /// True for a replica whose source has ended the replication.
+    pub(crate) fn is_stopped(&self) -> bool {
+        matches!(self.role, Role::Replica { .. }) && self.schedule.every_seconds == 0
+    }
+
     pub(crate) fn is_arriving_from(&self, fingerprint: &str) -> bool {
         matches!(&self.role, Role::Remote { peer, is_arriving: true, .. } if peer == fingerprint)
     }
@@ -185,6 +190,7 @@ impl Site {
             encoding: details.encoding,
         };
         let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
-        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags })
+        let is_home = tracked.home.is_none();
+        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags, is_home })
     }
 }

@@ -124,6 +124,8 @@ impl Run<'_> {
 
     async fn prune(&self, volume: &VolumeInfo) -> Result<()> {
         let mut expired = self.policy.keep.expired(self.snapshots(volume.volume).await?, |it| it.label.created_ns);
+        // What another cluster took was kept by that cluster's retention, and may be the only long-term copy.
+        expired.retain(|it| Some(it.label.id.cluster) == self.local.client.cluster());
         if !expired.is_empty() && self.policy.copy.is_some() {
             let holds = self.store.list::<Hold>(&hold_key(volume.volume, "")).await?;
             expired.retain(|it| holds.iter().all(|hold| hold.value.snapshot != it.label.id.to_string()));

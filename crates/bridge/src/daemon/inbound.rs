@@ -65,6 +65,13 @@ impl Bridge {
         if name.starts_with('.') || (GlobalId::parse(name).is_some() && *name != volume.global_id) {
             return Err(Error::Refused(format!("the name `{name}` is reserved; rename the volume")));
         }
+        // The name of a volume also wins over `VOLUME@SNAPSHOT`.
+        if let Some((base, _)) = name.rsplit_once('@')
+            && let Some(owner) = optional(site.tracked_by_name(base).await)?
+            && owner.source() != Some(peer.fingerprint.as_str())
+        {
+            return Err(Error::Exists(format!("`{name}` would hide a snapshot of another volume there; rename one")));
+        }
         let Some(other) = optional(site.tracked_by_name(name).await)? else { return Ok(Place::New(name.clone())) };
         let qualified = format!("{name}.{}", peer.name);
         if matches!(purpose, Purpose::Replica(_))
@@ -152,7 +159,8 @@ impl Bridge {
                 volumes::create(&site.cluster, Some(temporary), volume.size, change).await?
             }
         };
-        let home = (parse_id(&volume.global_id)?.cluster != site.id()).then(|| peer.fingerprint.clone());
+        let is_theirs = volume.is_home || parse_id(&volume.global_id)?.cluster != site.id();
+        let home = is_theirs.then(|| peer.fingerprint.clone());
         let role = role_for(peer, purpose);
         let mut tracked = Tracked { role, home, ..Tracked::new(id, volume.global_id.clone(), name.clone()) };
         site.save_one(Batch::new().put(tracked.alias_key(), &Mark {}), &mut tracked).await?;

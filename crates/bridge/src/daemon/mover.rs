@@ -6,7 +6,7 @@ use crate::exports::{self, Export};
 use crate::moves::{self, Move, MoveState};
 use crate::net::link::Link;
 use crate::net::message::{Promotion, Purpose, Request};
-use crate::peers::Peer;
+use crate::peers::{Peer, peer_key};
 use crate::site::{optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::locks::Mark;
@@ -92,6 +92,10 @@ impl Bridge {
             if pass > 0 && (sent <= PASS_SIZE_SMALL || took <= PASS_TIME_SHORT) {
                 break;
             }
+            // The switch would pause the clients for as long. It ignores a limit, so a limited pass says nothing.
+            if pass == PASSES_MAX && record.bandwidth_limit == 0 && took > PAUSE_WAIT {
+                return Err(unavailable("the volume is written faster than the link carries it"));
+            }
         }
         // The tags or limits may have changed during a long copy.
         let sender = Sender::prepare(site, &mut link, site.tracked_by_id(volume).await?, Purpose::Move).await?;
@@ -154,8 +158,28 @@ impl Bridge {
         let record = moves::get(&self.site.store, volume).await?.filter(|it| it.state == MoveState::Copying);
         match (record, self.site.store.get::<Mark>(&switched_key(volume)).await?) {
             (Some(record), None) => self.abandon(&record, true).await,
-            _ => Err(Error::Refused("the volume has switched to the other cluster already; move it back".to_owned())),
+            (Some(record), Some(_)) => self.take_back(&record).await,
+            (None, _) => Err(switched_already()),
         }
+    }
+
+    /// Ends a move whose destination was removed as a peer after the switch. Like a forced failover, it asks nobody.
+    async fn take_back(&self, record: &Move) -> Result<()> {
+        let (site, volume) = (&self.site, VolumeId(record.volume_id));
+        if site.store.get::<Peer>(&peer_key(&record.fingerprint)).await?.is_some() {
+            return Err(switched_already());
+        }
+        let mut tracked = site.tracked_by_id(volume).await?;
+        // The destination has confirmed, and the data here may be freed in part.
+        if tracked.handover.take().is_none() {
+            self.end_move(volume, MoveState::Done, Batch::new()).await?;
+            return Err(switched_already());
+        }
+        tracked.role = Role::Primary;
+        let text = format!("volume {} was taken back by force from cluster {}", record.volume, record.to);
+        let batch = Batch::new().delete(switched_key(volume)).event(Severity::Warning, "BRG-2002", text);
+        site.save_one(batch, &mut tracked).await?;
+        self.abandon(record, true).await
     }
 
     async fn abandon(&self, record: &Move, exists: bool) -> Result<()> {
@@ -181,6 +205,10 @@ impl Bridge {
         }
         Ok(())
     }
+}
+
+fn switched_already() -> Error {
+    Error::Refused("the volume has switched to the other cluster already; move it back".to_owned())
 }
 
 /// Exists from the switch to the end of a move.

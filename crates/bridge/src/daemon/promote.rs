@@ -74,6 +74,11 @@ impl Bridge {
         let (points, here) = (common_point(site, &records, point).await?, site.name().await?);
         for (tracked, point) in records.iter_mut().zip(&points) {
             self.reset(point).await?;
+            // A replication that has ended does not start again in reverse, and the volume belongs here from now on.
+            if tracked.is_stopped() && tracked.home.is_some() {
+                batch = batch.delete(outgoing_key(tracked.id(), tracked.source().unwrap_or_default()));
+                tracked.role = Role::Primary;
+            }
             batch = self.unlock(batch, tracked, point).await?;
             tracked.forked_at = Some(point.label.id.to_string());
             report.push(Switched {

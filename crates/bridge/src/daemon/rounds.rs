@@ -6,7 +6,7 @@ use crate::net::link::Link;
 use crate::net::message::{Label, Purpose};
 use crate::peers::Peer;
 use crate::replication::{Outgoing, PointNames, outgoing, outgoing_key, with_groups};
-use crate::site::{SECOND_NS, optional, unavailable};
+use crate::site::{SECOND_NS, Site, optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::wall_ns;
@@ -31,6 +31,20 @@ pub(super) struct Round<'a> {
 pub(super) fn is_due(out: &Outgoing) -> bool {
     let every_ns = out.schedule.every_seconds.saturating_mul(SECOND_NS);
     every_ns > 0 && out.newest.as_ref().is_none_or(|newest| wall_ns().abs_diff(newest.created_ns) >= every_ns)
+}
+
+/// Keeps the policy from deleting the next snapshot to send, or its base, however long the transfer takes.
+async fn hold_next(site: &Site, out: &Outgoing, sender: &Sender<'_>) -> Result<()> {
+    let Some(policy) = &out.policy else { return Ok(()) };
+    let ours = site.snapshots(out.id()).await?;
+    let (known, missing) = ours.split_at(ours.iter().rposition(|it| sender.has(it)).map_or(0, |at| at + 1));
+    let Some(next) = missing.iter().find(|it| cairn_policy::owns(&policy.name, &it.label.name)) else { return Ok(()) };
+    let mut batch = Batch::new().put(out.next_hold_key(), &Hold { snapshot: next.label.id.to_string() });
+    if let Some(base) = known.last() {
+        batch = batch.put(hold_key(out.id(), &out.peer), &Hold { snapshot: base.label.id.to_string() });
+    }
+    site.store.commit(batch).await?;
+    Ok(())
 }
 
 impl<'a> Round<'a> {
@@ -69,13 +83,15 @@ impl<'a> Round<'a> {
     /// Sends the recovery points and the policy's snapshots that the peer lacks.
     pub(super) async fn send(&mut self) -> Result<()> {
         for (out, sender) in &mut self.members {
+            hold_next(&self.bridge.site, out, sender).await?;
             let is_policys = |name: &str| out.policy.as_ref().is_some_and(|it| cairn_policy::owns(&it.name, name));
             let outcome =
                 sender.send_newer(&mut self.link, |name| self.points.is_point(name) || is_policys(name)).await;
             let (sent, newest) = (std::mem::take(&mut sender.sent), outcome.as_ref().ok().cloned());
             if let Some(Some(newest)) = newest.as_ref().filter(|_| out.policy.is_some()) {
                 let hold = Hold { snapshot: newest.id.clone() };
-                self.bridge.site.store.commit(Batch::new().put(hold_key(out.id(), &out.peer), &hold)).await?;
+                let batch = Batch::new().put(hold_key(out.id(), &out.peer), &hold).delete(out.next_hold_key());
+                self.bridge.site.store.commit(batch).await?;
             }
             if sent > 0 || newest.as_ref().is_some_and(|newest| *newest != out.newest) {
                 let note = |it: &mut Outgoing| {

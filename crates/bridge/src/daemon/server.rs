@@ -65,8 +65,12 @@ impl Bridge {
             };
             return link.writer.send(&reply_of(outcome)).await;
         }
+        let mut revoked = std::pin::pin!(self.revoked(&fingerprint));
         loop {
-            let request: Request = link.reader.read((LIMITS.0, 0)).await?.0;
+            let request = tokio::select! {
+                read = link.reader.read::<Request>((LIMITS.0, 0)) => read?.0,
+                () = &mut revoked, if !is_home => return Err(not_a_peer()),
+            };
             let is_stream = matches!(request, Request::Receive { .. } | Request::Attach { .. });
             let is_attachment = matches!(request, Request::Attach { .. });
             let outcome = match request {

@@ -103,6 +103,7 @@ impl Bridge {
         let name = round.cut().await?;
         round.send().await?;
         for (tracked, (out, _)) in group.iter_mut().zip(round.members) {
+            let schedule = out.effective();
             let last = out
                 .newest
                 .filter(|it| it.name == name)
@@ -110,7 +111,7 @@ impl Bridge {
             let (global_id, snapshot) = (tracked.global_id.clone(), last.id.clone());
             tracked.handover = Some(Promotion { global_id, snapshot, export_back: false });
             tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
-            (tracked.newest, tracked.schedule, tracked.group) = (Some(last), out.schedule, out.group);
+            (tracked.newest, tracked.schedule, tracked.group) = (Some(last), schedule, out.group);
         }
         self.site.save(Batch::new(), group).await
     }
@@ -220,7 +221,17 @@ impl Bridge {
 
     /// A failback that was started at the recovery site.
     async fn send_home(&self, home: &Peer, group: &[Tracked], prepare: bool) -> Result<Vec<Switched>> {
-        if home.is_member && self.ask_state(home, group).await?.iter().any(|state| state.is_primary) {
+        let states = match self.ask_state(home, group).await {
+            // The handover creates a volume that the peer no longer has, and reports any other failure.
+            Err(_) if !home.is_member => Vec::new(),
+            states => states?,
+        };
+        // The home cluster has taken the volumes back by force, so this side is the stale one.
+        let has_forced = |state: &VolumeState| state.is_primary && state.forked_at.is_some();
+        if group.iter().all(|it| it.forked_at.is_none()) && states.iter().any(has_forced) {
+            return self.demote(group, true).await;
+        }
+        if home.is_member && states.iter().any(|state| state.is_primary) {
             let volumes = vec![group[0].global_id.clone()];
             let order = Request::Order(Order::Failback(Failback { volumes, alone: group.len() == 1, prepare }));
             return expect_reply!(self.site.connect(home).await?.call_and_wait(&order).await?, Reply::Switched(it) => it);
@@ -246,6 +257,10 @@ impl Bridge {
             }
         }
         let (peer, states, out) = found?;
+        if group.iter().any(|it| it.forked_at.is_some()) && states.iter().all(|state| state.forked_at.is_none()) {
+            let how = format!("run `cairn replication failback` in cluster {}", peer.name);
+            return Err(Error::Refused(format!("{} took over here by force; {how}", names(group))));
+        }
         if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
             let how = "stop its clients there first. `failback --prepare` sends the changes while they run";
             return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
@@ -257,7 +272,7 @@ impl Bridge {
             let (diverged, mut batch) = (self.keep_diverged(&group, &states).await?, Batch::new());
             for it in &mut group {
                 it.role = Role::Replica { peer: peer.fingerprint.clone() };
-                (it.newest, it.since_ns, it.schedule, it.group) = (None, wall_ns(), out.schedule, out.group.clone());
+                (it.newest, it.since_ns, it.schedule, it.group) = (None, wall_ns(), out.effective(), out.group.clone());
                 batch = batch.delete(progress_key(it.id()));
             }
             let text = format!("{} now follows cluster {}, which took over by force", names(&group), peer.name);

@@ -48,6 +48,8 @@ pub(crate) struct Description {
     pub template: Option<String>,
     pub settings: Settings,
     pub tags: BTreeMap<String, String>,
+    /// The volume belongs in the sender's cluster, wherever it was created.
+    pub is_home: bool,
 }
 
 /// Why a cluster is told about a volume.

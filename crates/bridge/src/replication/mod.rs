@@ -206,7 +206,7 @@ impl Site {
     /// Deletes the record and the recovery points on this side. Returns a note if the peer could not be told.
     pub(crate) async fn stop_replicating(&self, out: &Outgoing, tell: bool) -> Result<Option<String>> {
         let hold = cairn_policy::hold_key(out.id(), &out.peer);
-        self.store.commit(Batch::new().delete(out.key()).delete(hold)).await?;
+        self.store.commit(Batch::new().delete(out.key()).delete(hold).delete(out.next_hold_key())).await?;
         let Ok(peer) = self.peer(&out.peer).await else { return Ok(None) };
         // After a failover these are the recovery points of a replica.
         if optional(self.tracked_by_id(out.id()).await)?.is_some_and(|tracked| tracked.role == Role::Primary) {

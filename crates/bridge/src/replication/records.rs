@@ -106,6 +106,11 @@ impl Outgoing {
         outgoing_key(self.id(), &self.peer)
     }
 
+    /// The key of the hold on the policy's snapshot that is being sent.
+    pub(crate) fn next_hold_key(&self) -> String {
+        cairn_policy::hold_key(self.id(), &format!("{}/next", self.peer))
+    }
+
     /// The schedule, with the policy's period where there is no other.
     pub(crate) fn effective(&self) -> Schedule {
         match (&self.policy, self.schedule.every_seconds) {

@@ -80,7 +80,7 @@ pub struct TestClone {
     pub point_ns: u64,
 }
 
-/// The named volumes in groups. A group shares its tag `vm`, its role and its peers.
+/// The named volumes in groups. A group shares its tag `vm`, its role and its peers, and is stopped or not.
 pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> Result<Vec<Vec<Tracked>>> {
     if names.is_empty() {
         return Err(Error::Invalid("name at least one volume".to_owned()));
@@ -92,7 +92,11 @@ pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> R
     }
     for it in &tracked {
         match &it.role {
-            Role::Replica { peer } => drop(sides.insert(it.volume, (it.group.as_ref(), false, vec![peer.as_str()]))),
+            Role::Replica { peer } => {
+                // A stopped replica would hold the others back at its last recovery point.
+                let kind = if it.is_stopped() { "stopped" } else { "running" };
+                sides.insert(it.volume, (it.group.as_ref(), false, vec![peer.as_str(), kind]));
+            }
             Role::Remote { .. } => drop(sides.remove(&it.volume)),
             _ => {}
         }
@@ -114,7 +118,7 @@ pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> R
 
 /// For each replica of a group, the snapshot `wanted`, or else the newest one that all of them have.
 pub(crate) async fn common_point(site: &Site, group: &[Tracked], wanted: Option<&str>) -> Result<Vec<SnapshotInfo>> {
-    let mut lists = Vec::new();
+    let mut lists: Vec<Vec<SnapshotInfo>> = Vec::new();
     for replica in group {
         if !matches!(replica.role, Role::Replica { .. }) {
             let name = &replica.name;
@@ -137,9 +141,14 @@ pub(crate) async fn common_point(site: &Site, group: &[Tracked], wanted: Option<
     found.ok_or_else(|| {
         let names = group.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
         let point = wanted.map_or("recovery point".to_owned(), |name| format!("recovery point `{name}`"));
+        let oldest = group.iter().zip(&lists).min_by_key(|(_, list)| list.last().map(|it| it.label.created_ns));
+        let behind = match oldest {
+            Some((replica, _)) if wanted.is_none() => format!(", and {} is furthest behind", replica.name),
+            _ => String::new(),
+        };
         Error::NotFound(match group.len() {
             1 => format!("volume {names} has no {point}"),
-            _ => format!("volumes {names} have no {point} in common; --alone takes them one by one"),
+            _ => format!("volumes {names} have no {point} in common{behind}; --alone takes them one by one"),
         })
     })
 }

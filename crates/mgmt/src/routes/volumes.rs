@@ -100,6 +100,14 @@ fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
+/// Policies and the bridge adopt an empty volume named `.incoming-...`, and fill it with the data of another one.
+fn check_name(scope: &Scope, name: &str) -> cairn_admin::Result<()> {
+    if scope.is_limited() && name.starts_with(".incoming-") {
+        return Err(Error::Invalid("names that begin with `.incoming-` are reserved".to_owned()));
+    }
+    scope.check_name(name)
+}
+
 /// The state of a volume after a change.
 async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
     volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
@@ -116,7 +124,7 @@ async fn create_volume(
     let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
     scope.apply(&mut change)?;
-    scope.check_name(&new.name)?;
+    check_name(&scope, &new.name)?;
     let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
     let created = app.run(async move |local| {
         let volume = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
@@ -153,7 +161,7 @@ async fn update_volume(
     let (name, change) =
         (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
     caller.scope.check(&change)?;
-    name.iter().try_for_each(|name| caller.scope.check_name(name))?;
+    name.iter().try_for_each(|name| check_name(&caller.scope, name))?;
     let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {

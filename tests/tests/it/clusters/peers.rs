@@ -35,6 +35,9 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let mut content = a.volume("shared", 2 * MIB);
     a.done("snapshot create shared first");
     let first = content.clone();
+    b.done("volume create shared 1M");
+    a.refused("export create shared@first --to quickstart2", "would hide a snapshot");
+    b.done("volume delete shared --yes");
     a.done("export create shared@first --to quickstart2");
     a.done("export create shared --to quickstart2 --read-only");
     b.assert_content("shared@first --read-only", &first);

@@ -57,9 +57,22 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     a.assert_locked("other.tier1");
     assert!(api.get_root("/metrics").text.contains("cairn_policy_volumes{policy=\"gold\"} 2"));
 
+    let tenant = api.post("/tokens", json!({"name": "tenant", "role": "operator", "tag": "tenant=a"})).expect(201);
+    let tenant = api.with_token(tenant["token"].as_str().expect("a token"));
+    let reserved = tenant.post("/volumes", json!({"name": ".incoming-1-tier1", "size": MIB}));
+    reserved.expect_problem(400, "invalid");
+    assert!(reserved.text.contains("reserved"), "{}", reserved.text);
+
     a.refused("policy create second --keep daily=1 --default", "`rest` is the default already");
     a.refused("policy set gold --copy-to nowhere", "no peer `nowhere`");
     a.run("policy set gold --every 5s").must_fail("a short interval", 2, "10 s");
     a.done("policy delete gold");
     assert_eq!(a.snapshots("root"), ours);
+
+    b.done("replication failover root --force --alone");
+    b.done("policy create gold --every 300d --keep last=1 --tag class=gold");
+    poll("the peer's policy has run", HANGS, || (!b.api().list("/policies")[0]["status"].is_null()).then_some(()));
+    b.done("policy run gold");
+    let after = b.snapshots("root");
+    assert!(after.starts_with(&theirs), "a policy keeps what another cluster took: {after:?}");
 }

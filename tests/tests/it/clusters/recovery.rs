@@ -43,6 +43,7 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     disk.write(&mut diverged, 3 * MIB..5 * MIB);
     a.signal("bridge", libc::SIGTERM);
     b.refused("replication failover root", "--force");
+    b.refused("-M volume delete root --snapshots --yes", "quickstart did not answer");
     assert!(b.done("replication failover --vm web --force").matches("are lost").count() == 2);
     b.assert_content("data", &data);
     let mut recovered = b.attach("root");
@@ -73,6 +74,24 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     b.attach("root").write(&mut root, 2 * MIB..11 * MIB);
     b.done("replication failback root");
     a.assert_content("root", &root);
+
+    // The home cluster forces, so the other side is the one that yields.
+    a.done("replication failover root");
+    a.done("replication failover root --force");
+    a.attach("root").write(&mut root, 0..4096);
+    a.refused("replication failback root", "took over here by force");
+    b.done("replication failback root");
+    b.assert_locked("root");
+    a.done("replication sync root");
+    a.assert_content("root", &root);
+
+    // A stopped replica leaves its group, and is not sent back when it is promoted.
+    a.done("volume set data tag.vm=db");
+    b.wait_for_state("data", A, "stopped");
+    assert_eq!(b.column("replication test root --suffix _again", "volume"), ["root_again"]);
+    b.done("replication failover data --force");
+    assert!(b.replication("data", A).is_null());
+
     a.done("replication delete --tag vm=web");
     assert_eq!(b.replication("root", A)["state"], "stopped");
     b.done("volume delete root --snapshots --yes");

@@ -21,7 +21,7 @@ fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<Co
 
 fn print(output: &CommandOutput) {
     output.stdout.lines().for_each(|line| println!("{}", quote::escape(line)));
-    output.stderr.lines().for_each(|line| eprintln!("{line}"));
+    output.stderr.lines().for_each(|line| eprintln!("{}", quote::escape(line)));
 }
 
 /// Runs a command in a member, prints what it printed, and returns its exit code.
