@@ -316,6 +316,17 @@ fn a_draft_with_an_unreachable_shard_is_refused_and_freed() {
 }
 
 #[test]
+fn a_draft_is_refused_once_its_volume_has_another_scheme() {
+    let mut cluster = Cluster::with_draft(5);
+    let settings = Settings { encoding: "2+3".parse().ok(), ..Settings::default() };
+    let change = VolumeChange { settings, ..VolumeChange::default() };
+    let request = MdsRequest::Catalog(CatalogRequest::Change { volume: cluster.volume, change });
+    cluster.world.call(cluster.agent, request).unwrap();
+    assert!(matches!(cluster.commit(), Err(MdsError::Refused(_))));
+    assert_eq!(cluster.chain().layers[1].data, cluster.volume);
+}
+
+#[test]
 fn a_sealed_layer_cannot_be_opened_for_writing_and_goes_with_its_volume() {
     let mut cluster = Cluster::new(5);
     let request = MdsRequest::Stripe(StripeRequest::Group { data: cluster.data, group: 0 });
