@@ -68,8 +68,9 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
     for (info, details) in infos.into_iter().zip(details) {
         let is_chosen = choose(&policies, &details).is_some_and(|chosen| chosen.name == name);
-        // Copies and replicas have such a name until they are locked.
-        if is_chosen && !locked.contains(&info.volume) && !info.name.starts_with(".incoming-") {
+        // Copies and replicas have the first name until they are locked. The services own the second.
+        let is_internal = [".incoming-", ".cairn-"].iter().any(|prefix| info.name.starts_with(prefix));
+        if is_chosen && !locked.contains(&info.volume) && !is_internal {
             groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
         }
     }
