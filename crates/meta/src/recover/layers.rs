@@ -84,6 +84,7 @@ impl Recovery<'_> {
                 layers.entry(*id).or_insert_with(|| Layer { job: None, ..layer.clone() });
             }
         }
+        self.drop_remnants(&mut layers);
         use keys::{CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER};
         for table in [CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER] {
             self.clear(table);
@@ -93,6 +94,29 @@ impl Recovery<'_> {
             self.meta.change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
         self.install(layers, &old);
+    }
+
+    /// Drops what is left of sealed layers that a rewrite has replaced: the servers delete their shards and their
+    /// headers in any order. No head or snapshot reads them, so their missing shards are no loss.
+    fn drop_remnants(&self, layers: &mut Layers) {
+        let ancestry = |id: LayerId| {
+            let ids = std::iter::successors(Some(id), |id| layers.get(id)?.parent);
+            ids.take(layers.len())
+        };
+        let is_head = |layer: &Layer| layer.state == LayerState::Head;
+        let listed = layers.iter().filter(|(_, layer)| is_head(layer) || layer.snapshot.is_some());
+        let needed: BTreeSet<LayerId> = listed.flat_map(|(id, _)| ancestry(*id)).collect();
+        // Without a newer head, the layer may be the top of its volume, and then its loss must be reported.
+        let with_head: BTreeMap<VolumeId, LayerId> =
+            layers.iter().filter(|(_, layer)| is_head(layer)).map(|(id, layer)| (layer.volume, *id)).collect();
+        let is_broken = |id: LayerId| {
+            !needed.contains(&id) && layers.get(&id).is_some_and(|layer| self.stripes.lost_groups(layer.data) > 0)
+        };
+        let is_remnant = |(id, layer): &(&LayerId, &Layer)| {
+            with_head.get(&layer.volume).is_some_and(|head| head > *id) && ancestry(**id).any(is_broken)
+        };
+        let remnants: BTreeSet<LayerId> = layers.iter().filter(is_remnant).map(|(id, _)| *id).collect();
+        layers.retain(|id, _| !remnants.contains(id));
     }
 
     fn chunks_of(&self, data: VolumeId) -> u64 {

@@ -39,7 +39,7 @@ impl Stripes {
     }
 
     /// The number of groups of a sealed layer that have fewer than M shards.
-    fn lost_groups(&self, data: VolumeId) -> u64 {
+    pub(super) fn lost_groups(&self, data: VolumeId) -> u64 {
         self.sealed.get(&data).map_or(0, |info| {
             let groups = self.groups.range((data, 0)..(data, info.groups));
             let whole = groups.filter(|(_, shards)| shards.iter().flatten().count() >= info.form.encoding.data.into());
