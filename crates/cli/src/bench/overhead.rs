@@ -58,7 +58,8 @@ fn idle_line(dir: &Path) -> Result<Line> {
     let pids = std::fs::read_to_string(dir.join("pids")).context("read the processes of the quickstart cluster")?;
     let mut roles: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for (name, pid) in pids.lines().filter_map(|line| line.rsplit_once(' ')) {
-        roles.entry(name.trim_end_matches(|c: char| c.is_ascii_digit())).or_default().push(pid.parse()?);
+        let role = super::SERVER_ROLES.into_iter().find(|role| name.starts_with(role)).unwrap_or(name);
+        roles.entry(role).or_default().push(pid.parse()?);
     }
     let meters: Vec<_> = roles.into_iter().map(|(role, pids)| (role, Meter::start(pids))).collect();
     std::thread::sleep(IDLE_TIME);
