@@ -9,6 +9,7 @@ mod awake;
 pub mod baseline;
 mod bridge;
 pub mod cpu;
+mod encoding;
 mod growth;
 pub mod load;
 mod management;
@@ -37,7 +38,7 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, recovery, snapshots, management, overhead, targets, bridge or s3";
+const SUITES: &str = "core, recovery, snapshots, encoding, management, overhead, targets, bridge or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -64,7 +65,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 1)]
     jobs: u32,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
-    /// With `--suite targets`: size of each volume (default 256M).
+    /// With `--suite targets`: size of each volume (default 256M). With `--suite encoding`: data in each (default 512M).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
@@ -75,8 +76,8 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management`, `overhead`, `targets`, `bridge` or `s3` (always in a temporary one). `s3` needs `minio` on the
-    /// PATH.
+    /// `encoding`, `management`, `overhead`, `targets`, `bridge` or `s3` (always in a temporary one). `s3` needs
+    /// `minio` on the PATH.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -144,11 +145,13 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "recovery" => recovery::run(cluster, args),
             "s3" => s3::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
+            "encoding" => encoding::run(cluster, args),
             "management" => management::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
+            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, encoding, management or targets"))),
         };
     }
     let shape = args.shape()?;

@@ -274,3 +274,39 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
         check(&mut cluster, name, &content);
     }
 }
+
+#[test]
+#[ignore = "soak"]
+fn wide_schemes_survive_the_loss_of_as_many_servers_as_they_have_parity() {
+    let mut cluster = Cluster::start_wide(HANGS, 20);
+    for (name, scheme, parity) in [("five", "5+2", 2), ("seven", "7+2", 2), ("seventeen", "17+3", 3)] {
+        let mut disk = create(&mut cluster, name, 20 * MIB, &format!("--encoding {scheme} --chunk-size 1M"));
+        fill(&mut disk);
+        seal(&cluster, name);
+        let (_, servers) = layout(&cluster, name);
+        servers[..parity].iter().for_each(|label| cluster.kill(label));
+        disk.check();
+        servers[..parity].iter().for_each(|label| cluster.restart(label));
+        cluster.wait_until_healthy(HANGS);
+    }
+}
+
+#[test]
+#[ignore = "soak"]
+fn random_overwrites_leave_space_and_depth_within_the_bounds() {
+    let mut cluster = Cluster::start(HANGS);
+    let mut disk = create(&mut cluster, "churned", 32 * MIB, "--encoding 2+2");
+    fill(&mut disk);
+    for _ in 0..16 {
+        let head = layout(&cluster, "churned").0[0].data;
+        for _ in 0..400 {
+            let offset = disk.rng.below(2048) as usize * 16 * KIB;
+            disk.write(offset, 16 * KIB);
+        }
+        poll("the head is sealed", HANGS, || (layout(&cluster, "churned").0[0].data != head).then_some(()));
+        done(&cluster, "job wait");
+        let (depth, sealed) = (layout(&cluster, "churned").0.len(), sealed_bytes(&cluster, "churned"));
+        assert!(depth <= 9 && sealed <= 48 * MIB, "{depth} layers with {sealed} bytes");
+    }
+    disk.check();
+}
