@@ -13,7 +13,7 @@ use std::io::Read;
 
 /// A gateway, and who talks to it.
 #[derive(Clone)]
-struct S3 {
+pub struct S3 {
     host: String,
     signer: Option<Signer>,
     agent: ureq::Agent,
@@ -68,17 +68,34 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 impl S3 {
     /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
     fn first(cluster: &mut Cluster) -> Self {
-        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANGS));
-        let nobody = Self { host: String::new(), signer: None, agent: config.build().new_agent() };
-        let ann = nobody.with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
+        let ann = Self::nobody().with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
         ann.start(cluster, "s3", &["--shards", "2"])
+    }
+
+    /// A client of a gateway that something else runs. `user` is the output of `s3 user create`.
+    pub fn at(host: &str, user: &Value) -> Self {
+        Self::nobody().with_key(user).with_host(host.to_owned())
+    }
+
+    fn nobody() -> Self {
+        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANGS));
+        Self { host: String::new(), signer: None, agent: config.build().new_agent() }
+    }
+
+    fn with_host(&self, host: String) -> Self {
+        Self { host, ..self.clone() }
+    }
+
+    /// The body of the answer, if the request succeeded.
+    pub fn attempt(&self, method: &str, target: &str, body: &[u8]) -> Option<Vec<u8>> {
+        self.try_send(method, target, &[], body).ok().filter(|reply| reply.status == 200).map(|reply| reply.body)
     }
 
     /// Starts another gateway, which the cluster knows as `label`.
     fn start(&self, cluster: &mut Cluster, label: &str, options: &[&str]) -> Self {
         let host = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
         cluster.run_by_hand(label, &[&["s3", "serve", "--listen", &host][..], options].concat());
-        let other = Self { host, ..self.clone() };
+        let other = self.with_host(host);
         poll("the gateway answers", HANGS, || other.try_send("GET", "/", &[], b"").ok());
         other
     }

@@ -106,7 +106,7 @@ async fn volume_lines(client: &LocalClient, cluster: &Cluster, span: u64) -> Res
     seal(cluster, id).await?;
     let after = totals(client).await?;
     let per_byte = |after: u64, before: u64| after.saturating_sub(before) as f64 / span as f64;
-    let note = "bytes written per byte: three replicas, then 5/3 for the shards; no target".to_owned();
+    let note = "bytes written per byte: three replicas, then 5/3 for the shards; ideally 4.67".to_owned();
     let mut lines = vec![
         Line::new("3+2: write amplification of a fill", per_byte(after.0, before.0), "x", Goal::AtMost, 5.0, note),
         Line::new("3+2: raw space", per_byte(after.1, before.1), "x", Goal::AtMost, 1.75, "ideally 5/3".to_owned()),

@@ -2,6 +2,7 @@
 
 use super::site::{NAMES, Site, install, wait};
 use crate::by_hand::{active, voters};
+use crate::s3::S3;
 use cairn_tests::hosts::{self, Fabric, Host, Loss, Network};
 use cairn_tests::process::{self, HANGS, poll};
 use std::io::{BufRead, BufReader, Write};
@@ -108,6 +109,27 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
         owners.sort_unstable();
         (owners == [0, 1, 2]).then_some(())
     });
+}
+
+#[test]
+#[ignore = "soak"]
+fn an_s3_portal_serves_its_objects_from_another_node_when_its_host_dies() {
+    let Some(network) = network() else { return };
+    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
+    add_servers(&mut site, hosts);
+    site.join(&["--interface", "eth0"]);
+    let client = S3::at(&format!("{PORTAL}:9000"), &site.nodes[0].json(&["s3", "user", "create", "ann"]));
+    let send = |method, target, body| on(&hosts[3], || wait("an answer", || client.attempt(method, target, body)));
+    site.done(&format!("ha add portal --portal s3 --address {PORTAL}/24 --node b --wait -- --shards 2"));
+    send("PUT", "/bucket", b"");
+    send("PUT", "/bucket/before", b"written on b");
+
+    ip(&hosts[1], "link set eth0 down");
+    site.kill_node(1);
+    assert!(has(&hosts[site.runs("portal", Some(1))], PORTAL));
+    assert_eq!(send("GET", "/bucket/before", b""), b"written on b");
+    send("PUT", "/bucket/after", b"written elsewhere");
+    assert_eq!(send("GET", "/bucket/after", b""), b"written elsewhere");
 }
 
 fn start_servers(site: &mut Site, index: usize) {
