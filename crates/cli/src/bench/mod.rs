@@ -151,7 +151,6 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "targets" => targets::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
-            _ => Err(usage(format!("--suite {name}: use core, recovery, snapshots, encoding, management or targets"))),
         };
     }
     let shape = args.shape()?;
