@@ -4,6 +4,7 @@ use crate::{Error, lock};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_service::SharedVolume;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +15,7 @@ const FILE_START: u64 = LOG_START + LOG_SIZE as u64;
 const MAGIC: &[u8; 8] = b"CairnS3I";
 const FORMAT: u32 = 1;
 /// Writes that are collected before they are sent together.
-const PENDING_MAX: usize = 256;
+const PENDING_MAX: usize = 1024;
 const IO_SIZE_MAX: usize = 1 << 20;
 
 /// A volume for a thread that may block.
@@ -61,7 +62,8 @@ struct State {
     len: u64,
     /// The database has had its first commit. Until then the header records no length, and a crash starts over.
     is_ready: bool,
-    pending: Vec<BlockOp>,
+    /// Writes by their offset in the volume. None overlaps another.
+    pending: BTreeMap<u64, Vec<u8>>,
 }
 
 /// The database file. Clones are handles to the same file.
@@ -96,7 +98,7 @@ impl File {
         if len == 0 {
             file.device.run(vec![BlockOp::Discard { offset: FILE_START, len: volume_size - FILE_START }])?;
         }
-        *lock(&file.state) = State { len, is_ready: len != 0, pending: Vec::new() };
+        *lock(&file.state) = State { len, is_ready: len != 0, pending: BTreeMap::new() };
         Ok(file)
     }
 
@@ -111,16 +113,23 @@ impl File {
         self.device.write_durably(0, [&MAGIC[..], &FORMAT.to_le_bytes(), &[0; 4], &len.to_le_bytes()].concat())
     }
 
+    /// Adjacent pages go in one write, which costs little more than a single page.
     fn send(&self, state: &mut State) -> io::Result<()> {
-        self.device.run(std::mem::take(&mut state.pending)).map(drop).map_err(io::Error::other)
+        let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+        for (offset, data) in std::mem::take(&mut state.pending) {
+            match runs.last_mut() {
+                Some((start, run)) if *start + run.len() as u64 == offset => run.extend_from_slice(&data),
+                _ => runs.push((offset, data)),
+            }
+        }
+        let ops = runs.iter().flat_map(|(offset, run)| writes(*offset, run, false));
+        self.device.run(ops.collect()).map(drop).map_err(io::Error::other)
     }
 
     fn send_if_overlapping(&self, state: &mut State, start: u64, len: usize) -> io::Result<()> {
-        let overlaps = |op: &BlockOp| match op {
-            BlockOp::Write { offset, data, .. } => *offset < start + len as u64 && start < offset + data.len() as u64,
-            _ => true,
-        };
-        if state.pending.len() >= PENDING_MAX || state.pending.iter().any(overlaps) { self.send(state) } else { Ok(()) }
+        let last = state.pending.range(..start + len as u64).next_back();
+        let overlaps = last.is_some_and(|(offset, data)| start < offset + data.len() as u64);
+        if state.pending.len() >= PENDING_MAX || overlaps { self.send(state) } else { Ok(()) }
     }
 }
 
@@ -162,7 +171,7 @@ impl redb::StorageBackend for File {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut state = lock(&self.state);
         self.send_if_overlapping(&mut state, FILE_START + offset, data.len())?;
-        state.pending.extend(writes(FILE_START + offset, data, false));
+        state.pending.insert(FILE_START + offset, data.to_vec());
         Ok(())
     }
 }
