@@ -168,6 +168,20 @@ pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
     Ok(())
 }
 
+/// True for the name of a volume that belongs to the S3 store or to the metrics history.
+pub fn is_internal(name: &str) -> bool {
+    name.starts_with(S3_PREFIX) || name == cairn_metrics::HISTORY_VOLUME
+}
+
+/// Refuses an [internal](is_internal) volume. `action` says what was asked for, as in `exported`.
+pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
+    let content = if name.starts_with(S3_PREFIX) { "S3 objects" } else { "the metrics history" };
+    if is_internal(name) {
+        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}")));
+    }
+    Ok(())
+}
+
 /// Whoever owned a volume of this name would own the metrics history.
 fn check_not_reserved(name: Option<&str>) -> Result<()> {
     match name {

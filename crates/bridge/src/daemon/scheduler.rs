@@ -259,7 +259,7 @@ impl Bridge {
         let mut skipped = locks::locked(store).await?;
         let moves = moves::list(store).await?;
         skipped.extend(moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| VolumeId(it.volume_id)));
-        let volumes = infos.iter().zip(&details);
+        let volumes = infos.iter().zip(&details).filter(|(it, _)| !volumes::is_internal(&it.name));
         for (info, details) in
             volumes.filter(|(it, _)| !skipped.contains(&it.volume) && !it.name.starts_with(".incoming-"))
         {

@@ -88,9 +88,7 @@ impl Site {
     /// The record of a volume that this cluster may send elsewhere.
     pub(crate) async fn primary(&self, name: &str) -> Result<Tracked> {
         let tracked = self.tracked_by_name(name).await?;
-        if tracked.name == ".cairn-metrics" {
-            return Err(Error::Refused("the metrics history stays in its cluster".to_owned()));
-        }
+        volumes::check_not_internal(&tracked.name, "exported, replicated or moved")?;
         if tracked.role != Role::Primary || locks::locked(&self.store).await?.contains(&tracked.id()) {
             let name = &tracked.name;
             return Err(Error::Refused(format!("volume {name} is a replica or a copy, or is in another cluster")));
@@ -159,7 +157,9 @@ async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
     let mut found = Vec::new();
     for (info, _) in infos.iter().zip(&details).filter(|(info, it)| has_tag(it, tag) && !locked.contains(&info.volume))
     {
-        found.push(site.tracked(info).await?);
+        if !volumes::is_internal(&info.name) {
+            found.push(site.tracked(info).await?);
+        }
     }
     Ok(found)
 }

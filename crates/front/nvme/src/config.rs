@@ -329,6 +329,7 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
         return Err(invalid(format!("a namespace id is between 1 and {NAMESPACE_ID_MAX}, not {id}")));
     }
     let info = volume(handle, new.volume.clone()).await?;
+    cairn_admin::volumes::check_not_internal(&info.name, "exported")?;
     // A host refuses one namespace identity in two subsystems.
     for other in list(handle).await? {
         if let Some(old) = other.namespaces.iter().find(|it| it.volume_id == info.volume.0) {

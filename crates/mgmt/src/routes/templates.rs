@@ -1,7 +1,9 @@
 //! Templates of volume settings.
 
 use crate::prelude::*;
+use cairn_admin::access::{Caller, Role};
 use cairn_admin::templates::{self, NewTemplate, Template, TemplateUpdate};
+use cairn_objects::catalog::Catalog;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new().routes(routes!(list_templates, create_template)).routes(routes!(
@@ -9,6 +11,15 @@ pub fn routes() -> OpenApiRouter<App> {
         update_template,
         delete_template
     ))
+}
+
+/// The template of the S3 store decides the redundancy of new objects, and none can be written without it.
+async fn check_not_of_s3(app: &App, caller: &Caller, name: &str) -> ApiResult<()> {
+    let layout = Catalog::new(app.handle.clone()).layout().await?;
+    if caller.role < Role::Admin && layout.is_some_and(|layout| layout.template.as_deref() == Some(name)) {
+        return Err(Problem::forbidden(format!("the S3 store uses the template `{name}`; only an admin changes it")));
+    }
+    Ok(())
 }
 
 /// Lists the templates.
@@ -43,11 +54,12 @@ async fn get_template(_: Viewer, app: App, Path(name): Path<String>) -> ApiResul
 #[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     request_body = TemplateUpdate, responses((status = 200, body = Template)))]
 async fn update_template(
-    _: Operator,
+    Operator(caller): Operator,
     app: App,
     Path(name): Path<String>,
     Json(update): Json<TemplateUpdate>,
 ) -> ApiResult<Json<Template>> {
+    check_not_of_s3(&app, &caller, &name).await?;
     let changed =
         app.run(async move |local| templates::set(&local.cluster, &name, update.settings()?, false).await).await?;
     Ok(Json(Template::from(&changed)))
@@ -56,7 +68,8 @@ async fn update_template(
 /// Deletes a template. Volumes keep their settings.
 #[utoipa::path(delete, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     responses((status = 204)))]
-async fn delete_template(_: Operator, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+async fn delete_template(Operator(caller): Operator, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    check_not_of_s3(&app, &caller, &name).await?;
     app.run(async move |local| templates::delete(&local.cluster, &name).await).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -96,6 +96,23 @@ where
     })
 }
 
+/// As [`with_volume`], for a change. Only their services change the volumes of the S3 store and of the metrics history.
+fn change_volume<T, W>(
+    core: &Core,
+    scope: &Scope,
+    name: String,
+    work: W,
+) -> impl Future<Output = ApiResult<T>> + Send + use<T, W>
+where
+    T: Send + 'static,
+    W: AsyncFnOnce(Local, VolumeInfo) -> cairn_admin::Result<T> + Send + 'static,
+{
+    with_volume(core, scope, name, async move |local: Local, info: VolumeInfo| {
+        volumes::check_not_internal(&info.name, "changed through the API")?;
+        work(local, info).await
+    })
+}
+
 fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
@@ -162,7 +179,7 @@ async fn update_volume(
         (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
     caller.scope.check(&change)?;
     name.iter().try_for_each(|name| check_name(&caller.scope, name))?;
-    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {
             volumes::rename(&local.cluster, info.volume, name).await?;
@@ -184,7 +201,7 @@ async fn delete_volume(
     Path(path): Path<VolumePath>,
     Query(query): Query<DeleteQuery>,
 ) -> ApiResult<StatusCode> {
-    with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    change_volume(&app, &caller.scope, path.volume, async move |local, info| {
         crate::exports::refuse_exported(&local, &info).await?;
         let snapshots =
             volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
@@ -203,7 +220,7 @@ async fn resize_volume(
     Json(Resize { size, shrink }): Json<Resize>,
 ) -> ApiResult<Json<Volume>> {
     volumes::check_size(size)?;
-    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
         if size >= info.size {
             volumes::grow(&local.cluster, info.volume, size).await?;
         } else if shrink == Some(true) {
@@ -227,7 +244,7 @@ async fn roll_back_volume(
     Path(path): Path<VolumePath>,
     Json(to): Json<Rollback>,
 ) -> ApiResult<Json<Volume>> {
-    let volume = with_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
         volumes::rollback(&local, &local.cluster.snapshot_of(info.volume, &to.snapshot).await?).await?;
         changed(&local, info.volume).await
     });
@@ -243,7 +260,7 @@ async fn flatten_volume(
     Path(path): Path<VolumePath>,
 ) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
     app.cache.catch_up().await?;
-    let queued = with_volume(&app, &caller.scope, path.volume, async |local, info| {
+    let queued = change_volume(&app, &caller.scope, path.volume, async |local, info| {
         jobs::get_all(&local.cluster, &local.cluster.flatten(info.volume).await?).await
     });
     Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))
@@ -258,7 +275,7 @@ async fn seal_volume(
     Path(path): Path<VolumePath>,
 ) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
     app.cache.catch_up().await?;
-    let queued = with_volume(&app, &caller.scope, path.volume, async |local, info| {
+    let queued = change_volume(&app, &caller.scope, path.volume, async |local, info| {
         jobs::get_all(&local.cluster, &[local.cluster.seal(info.volume, SealEffort::Full).await?]).await
     });
     Ok(QueuedJobs::accepted(&app, &caller.scope, &queued.await?))

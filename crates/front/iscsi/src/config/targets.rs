@@ -3,6 +3,7 @@
 use super::records::{Lun, Target};
 use super::{Configuration, SectorFormat, await_gateways, change, exists, invalid, not_found, refused};
 use crate::server::{Allowed, is_iscsi_name};
+use cairn_admin::volumes::check_not_internal;
 use cairn_service::{Error, Handle, Local};
 use cairn_types::{BLOCK_SIZE_U64, VolumeId, format_size};
 use cairn_wire::mds::layers::ChainOf;
@@ -159,6 +160,7 @@ impl Configuration {
 
     /// Reservations tell initiators apart by port and not by target, so a volume is at most one LUN.
     fn insert_lun(&mut self, name: &str, volume: &VolumeInfo, new: &NewLun) -> Result<u8, Error> {
+        check_not_internal(&volume.name, "exported")?;
         let lun = self.free_lun(name, new.lun)?;
         for target in self.targets.values() {
             if let Some(other) = target.luns.iter().find(|it| it.volume == volume.volume.0) {
@@ -276,6 +278,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
             let mut config = Configuration::load(&handle.store()).await?;
             let (lun, target) = (config.free_lun(name, new.lun)?, config.target(name)?);
             let name = volume.unwrap_or_else(|| format!("{}-lun{lun}", target.name));
+            check_not_internal(&name, "exported")?;
             handle
                 .call(MdsRequest::VolumeCreate { name: name.clone(), size, options: VolumeOptions::default() })
                 .await?;

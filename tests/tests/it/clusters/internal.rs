@@ -1,0 +1,65 @@
+//! The volumes of the S3 store and of the metrics history stay out of an operator's reach.
+
+use super::Sites;
+use cairn_s3::signer::Signer;
+use cairn_tests::process::{HANGS, poll};
+use serde_json::json;
+
+#[test]
+fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(2), sites.site(1));
+    a.done("template create objects replicas=2");
+    let host = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+    let _gateway = a.start(&format!("s3 serve --listen {host} --shards 1 --template objects"));
+    let key = a.json("s3 user create ann");
+    let text = |name: &str| key[name].as_str().expect(name).to_owned();
+    let signer = Signer { access_key: text("access_key"), secret_key: text("secret_key") };
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    poll("a bucket is created", HANGS, || {
+        let headers = signer.sign("PUT", &host, "/anns", &[], cairn_env_real::clock::wall_ns() / 1_000_000);
+        let request = agent.put(format!("http://{host}/anns"));
+        headers.into_iter().fold(request, |request, (name, value)| request.header(name, value)).send("").ok()
+    });
+    let index = a.column("volume list", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
+    a.done("metrics retention --space 16M");
+    poll("the history has its volume", HANGS, || (a.run("volume info .cairn-metrics").code == 0).then_some(()));
+
+    let operator = a.api().with_role("operator");
+    operator.post("/iscsi/targets", json!({"name": "t"})).expect(201);
+    operator.post("/nvme/subsystems", json!({"name": "s"})).expect(201);
+    for name in [index.as_str(), ".cairn-metrics"] {
+        let id = a.json(&format!("volume info {name}"))["id"].to_string();
+        let path = format!("/volumes/{id}");
+        let replies = [
+            operator.patch(&path, json!({"name": "mine"})),
+            operator.patch(&path, json!({"replicas": "1"})),
+            operator.post(&format!("{path}/resize"), json!({"size": 1_u64 << 41})),
+            operator.post(&format!("{path}/seal"), json!({})),
+            operator.delete(&path),
+            operator.post("/iscsi/targets/t/luns", json!({"volume": id})),
+            operator.post("/nvme/subsystems/s/namespaces", json!({"volume": id})),
+            operator.post("/peer-exports", json!({"name": id, "to": b.name})),
+            operator.post("/moves", json!({"volume": id, "to": b.name})),
+            operator.post("/replications", json!({"volume": id, "to": b.name, "every_seconds": 60})),
+        ];
+        for reply in replies {
+            assert!(reply.expect_problem(409, "refused").contains("so it cannot be"), "{reply:?}");
+        }
+        a.refused(&format!("iscsi lun-add -t t --volume {name}"), "cannot be exported");
+        a.refused(&format!("nvme ns-add s {name}"), "cannot be exported");
+    }
+    let future = json!({"volume": index.replace("index", "segment-0000000000000009"), "size": 4096});
+    operator.post("/iscsi/targets/t/luns", future).expect_problem(409, "refused");
+    operator.patch("/templates/objects", json!({"replicas": "1"})).expect_problem(403, "forbidden");
+    operator.delete("/templates/objects").expect_problem(403, "forbidden");
+    a.api().patch("/templates/objects", json!({"replicas": "3"})).expect(200);
+
+    // The bridge has applied the rule when it has found a later volume with the same tag.
+    operator.post("/replications", json!({"tag": "service=s3", "to": b.name, "every_seconds": 60})).expect(201);
+    a.done("volume create later 1M --tag service=s3");
+    let replicated = poll("the rule is applied", HANGS, || {
+        Some(a.column("replication list", "volume")).filter(|all| all.iter().any(|it| it == "later"))
+    });
+    assert_eq!(replicated, ["later"]);
+}
