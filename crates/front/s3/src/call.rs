@@ -7,6 +7,7 @@ use crate::documents::POLICY;
 use crate::error::{Failure, Result};
 use crate::form::Form;
 use crate::policy::{Effect, Policy, Question};
+use crate::relay::Verified;
 use crate::{attributes, ops};
 use cairn_objects::catalog::{Bucket, User, View};
 use cairn_objects::model::{Grant, Grantee, Object, Permission, Which};
@@ -96,6 +97,9 @@ pub struct Call {
 
 impl Call {
     pub async fn new(objects: &Objects, mut request: S3Request<()>) -> Result<Self> {
+        if let Some(Verified(original)) = request.extensions.remove() {
+            request = original;
+        }
         let (view, mut user) = (objects.catalog().view(), None);
         if let Some(credentials) = &request.credentials {
             let found = view.user_of_key(&credentials.access_key).await?.filter(|user| !user.disabled);

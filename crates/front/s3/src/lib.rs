@@ -21,6 +21,7 @@ mod metrics;
 mod ops;
 #[doc(hidden)] // Public for its fuzz target.
 pub mod policy;
+mod relay;
 mod server;
 mod service;
 mod signatures;

@@ -6,6 +6,7 @@ use crate::digests::{Digests, hex};
 use crate::error::{Failure, Result};
 use crate::form::{FIELDS_SIZE_MAX, FILE_SIZE_MAX, Form};
 use crate::metrics::Requests;
+use crate::relay::Relay;
 use crate::signatures::{self, CLOCK_SKEW_MAX};
 use crate::{REGION, cors, documents, ops};
 use cairn_objects::Objects;
@@ -176,7 +177,7 @@ pub struct Service {
 impl Service {
     pub fn new(objects: Objects, domains: Vec<String>, requests: Requests) -> Self {
         let domains = Domains(domains.iter().map(|domain| domain.to_ascii_lowercase()).collect());
-        let build = |skew_max: u32| {
+        let builder = |skew_max: u32| {
             let mut config = S3Config::default();
             config.presigned_url_max_skew_time_secs = skew_max;
             config.xml_max_body_size = XML_SIZE_MAX;
@@ -188,9 +189,11 @@ impl Service {
             builder.set_auth(Keys(objects.clone()));
             builder.set_access(CheckedLater);
             builder.set_validation(BucketNames);
-            builder.build()
+            builder
         };
-        let (s3, s3_for_forms) = (build(CLOCK_SKEW_MAX as u32), build(FORM_AGE_MAX));
+        let mut s3 = builder(CLOCK_SKEW_MAX as u32);
+        s3.set_route(Relay(builder(CLOCK_SKEW_MAX as u32).build()));
+        let (s3, s3_for_forms) = (s3.build(), builder(FORM_AGE_MAX).build());
         let next_request = AtomicU64::new(u64::from_le_bytes(cairn_env_real::random_bytes()));
         Self { objects, s3, s3_for_forms, requests, domains, buffers: Buffers::default(), next_request }
     }

@@ -85,6 +85,32 @@ def presigned_urls(s3):
     assert fetch(url("get_object", -3600))[0] in (400, 403)
 
 
+def file_names(s3):
+    key, name = {"Bucket": BUCKET, "Key": "named"}, 'attachment; filename="ü 日本.txt"'
+
+    def url(operation, **more):
+        return s3.generate_presigned_url(operation, {**key, **more})
+
+    def header(address, which="Content-Disposition"):
+        with OPENER.open(address) as response:
+            assert response.read() == b"named"
+            return response.headers[which].encode("latin-1").decode()
+
+    s3.put_object(**key, Body=b"named", ContentDisposition=name)
+    assert header(url("get_object")) == name
+    s3.copy_object(**key, CopySource=key, MetadataDirective="REPLACE", ContentDisposition=name + "; é")
+    assert header(url("get_object")) == name + "; é"
+    renamed = url("get_object", ResponseContentDisposition="inline; filename=ö")
+    assert header(renamed) == "inline; filename=ö"
+    # Such a request is verified and authorized as any other.
+    assert fetch(renamed.replace("%C3%B6", "%C3%A4"))[0] == 403
+    assert fetch(renamed.split("?")[0], "PUT", b"other", {"Content-Disposition": name.encode()})[0] == 403
+    assert error_of(s3.put_object, Key="named", ContentDisposition=name, ContentMD5="A" * 22 + "==") == "BadDigest"
+    assert fetch(url("put_object"), "PUT", b"named", {"Content-Type": "", "Expires": "0"})[0] == 200
+    assert header(url("get_object"), "Expires") == "0"
+    s3.delete_object(**key)
+
+
 def tags(s3):
     def stored():
         return {tag["Key"]: tag["Value"] for tag in s3.get_object_tagging(Bucket=BUCKET, Key="tagged")["TagSet"]}
@@ -123,6 +149,7 @@ if sys.argv[1] == "write":
     for client in (v4, v2):
         forms(client)
         presigned_urls(client)
+        file_names(client)
     tags(v4)
 assert read(v4, "large") == LARGE
 pages = v2.get_paginator("list_objects").paginate(Bucket=BUCKET, MaxKeys=3)
