@@ -54,6 +54,19 @@ pub struct RemovalPlan {
     pub waits_for: Vec<String>,
 }
 
+/// The progress of a drain. The metadata servers carry it out, so it is not in the agents' list of jobs.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct DrainJob {
+    /// Id of the server.
+    pub cs: u32,
+    /// `running`; `done` once the server is dropped; `idle` if the drain was cancelled or none was started.
+    pub state: &'static str,
+    /// Number of replicas that the server still has, as it last reported.
+    pub chunks_left: u64,
+    /// Why a running drain cannot end as things stand. It continues by itself when the cause is gone.
+    pub waits_for: Vec<String>,
+}
+
 /// What removing a server would mean.
 #[derive(Clone, Debug)]
 pub struct Removal {
@@ -186,6 +199,26 @@ pub async fn drain(client: &LocalClient, cs: CsId) -> Result<Vec<String>> {
     removal.check_drain()?;
     client.call(MdsRequest::CsRemove { cs, force: false, cancel: false }).await?;
     Ok(removal.waits_for())
+}
+
+/// How far the drain of a server has come.
+pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
+    let info = find(client, cs).await?;
+    let job = |state, chunks_left, waits_for| Ok(DrainJob { cs: cs.0, state, chunks_left, waits_for });
+    if info.state == CsState::Dropped {
+        return job("done", 0, Vec::new());
+    }
+    if !info.draining {
+        return job("idle", info.stats.chunks, Vec::new());
+    }
+    let (stat, mut waits_for) = (cluster::stat(client).await?, Vec::new());
+    // Examining reads every chunk of the server, so it is done only while nothing is copied.
+    if stat.chunks.replicating == 0 {
+        let removal = Removal::examine(client, cs).await?;
+        waits_for.extend(stat.brake.iter().map(|brake| format!("automatic repair is suspended: {brake}")));
+        waits_for.extend(removal.waits_for().into_iter().chain(removal.against_drain));
+    }
+    job("running", info.stats.chunks, waits_for)
 }
 
 /// Stops a drain. The server keeps its remaining replicas.

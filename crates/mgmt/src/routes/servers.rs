@@ -1,8 +1,10 @@
 //! Chunk servers and their removal.
 
 use crate::prelude::*;
+use axum::http::header::LOCATION;
+use axum::response::{IntoResponse, Response};
 use cairn_admin::cluster::Server;
-use cairn_admin::servers::{self, Removal, RemovalPlan};
+use cairn_admin::servers::{self, DrainJob, Removal, RemovalPlan};
 use cairn_admin::{Error, Local};
 use cairn_types::CsId;
 
@@ -11,7 +13,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_servers))
         .routes(routes!(get_server, drop_server))
         .routes(routes!(plan_removal))
-        .routes(routes!(drain_server, cancel_drain))
+        .routes(routes!(drain_server, get_drain, cancel_drain))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -28,6 +30,14 @@ struct PlanQuery {
 struct DropQuery {
     /// Drops the server even if some chunks have no other intact, reachable replica. Their data is declared lost.
     lose_data: Option<bool>,
+}
+
+/// A server that is being drained.
+#[derive(Serialize, ToSchema)]
+struct DrainingServer {
+    #[serde(flatten)]
+    server: Server,
+    job: DrainJob,
 }
 
 async fn examine(local: &Local, id: u32) -> cairn_admin::Result<Removal> {
@@ -67,12 +77,22 @@ async fn plan_removal(
     Ok(Json(removal.plan(query.force == Some(true), query.lose_data == Some(true))))
 }
 
-/// Starts to move the replicas of a server to others. Its state becomes `dropped` when none is left.
+/// Starts to move the replicas of a server to others. Follow the job with GET on the same path.
 #[utoipa::path(post, path = "/servers/{id}/drain", tag = "servers", params(("id" = u32, Path)),
-    responses((status = 202, body = Server)))]
-async fn drain_server(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<(StatusCode, Json<Server>)> {
+    responses((status = 202, body = DrainingServer)))]
+async fn drain_server(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<Response> {
     app.run(async move |local| servers::drain(&local.client, CsId(id)).await).await?;
-    Ok((StatusCode::ACCEPTED, current(&app, id).await?))
+    let Json(server) = current(&app, id).await.map_err(Problem::partial)?;
+    let job = app.run(async move |local| servers::drain_job(&local.client, CsId(id)).await).await;
+    let body = Json(DrainingServer { server, job: job.map_err(Problem::partial)? });
+    Ok((StatusCode::ACCEPTED, [(LOCATION, format!("{}/servers/{id}/drain", super::BASE))], body).into_response())
+}
+
+/// Shows the progress of a drain, and what it waits for.
+#[utoipa::path(get, path = "/servers/{id}/drain", tag = "servers", params(("id" = u32, Path)),
+    responses((status = 200, body = DrainJob)))]
+async fn get_drain(_: Viewer, app: App, Path(id): Path<u32>) -> ApiResult<Json<DrainJob>> {
+    app.run(async move |local| servers::drain_job(&local.client, CsId(id)).await).await.map(Json)
 }
 
 /// Stops a drain. The server keeps its remaining replicas.

@@ -98,6 +98,34 @@ fn servers_clients_and_parameters_are_changed_with_the_guards_of_the_command_lin
 }
 
 #[test]
+fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
+    let cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    api.patch("/volumes/demo", json!({"replicas": "3:2"})).expect(200);
+    let mut nbd = cluster.nbd();
+    nbd.write_at(&[1; 4096], 0).and_then(|()| nbd.flush()).expect("write");
+    let server =
+        poll("a server has a replica", HANGS, || api.list("/servers").into_iter().find(|it| it["chunks"] != 0));
+    let path = format!("/servers/{}/drain", server["id"]);
+    let hold = |value: u8| api.patch("/config", json!({"values": {"mds.recovery.hold": value}})).expect(200);
+    hold(1);
+    let started = api.post(&path, json!({}));
+    assert_eq!(started.expect(202)["job"]["state"], "running");
+    let viewer = api.with_role("viewer");
+    let job = || viewer.get_root(started.header("location")).expect(200);
+    let stalled =
+        poll("it names the hold", HANGS, || Some(job()).filter(|it| it["waits_for"].to_string().contains("hold")));
+    assert!(stalled["state"] == "running" && stalled["chunks_left"] != 0, "{stalled}");
+    api.delete(&path).expect(200);
+    assert_eq!(job()["state"], "idle");
+    hold(0);
+    api.post(&path, json!({})).expect(202);
+    let ended = poll("the drain ends", HANGS, || Some(job()).filter(|it| it["state"] != "running"));
+    assert_eq!(ended, json!({"cs": server["id"], "state": "done", "chunks_left": 0, "waits_for": []}));
+    api.get("/servers/7/drain").expect_problem(404, "not_found");
+}
+
+#[test]
 fn quickstart_starts_the_api_once_its_cluster_is_upgraded_and_keeps_the_token() {
     crate::needs!("curl");
     let scratch = scratch();
