@@ -54,6 +54,7 @@ pub fn view() -> View {
         failing_channels: Vec::new(),
         ha: Default::default(),
         protection: Default::default(),
+        unserved: Default::default(),
         figures: None,
     }
 }

@@ -32,7 +32,7 @@ pub use explain::{Explanation, event_codes, explain_offline, explain_outage, exp
 pub use finding::{Finding, Remedy};
 pub use observer::newest_events;
 pub use operations::{AlertList, Alerts, TestOutcome};
-pub use rules::{Condition, Protection, RULES, Rule, RuleInfo, evaluate, outage_alert};
+pub use rules::{Condition, Protection, RULES, Rule, RuleInfo, Unserved, evaluate, outage_alert};
 pub use silence::{NewSilence, Silence};
 pub use timeline::Timeline;
 pub use view::{FailingChannel, Figures, Latency, Shortfall, View};

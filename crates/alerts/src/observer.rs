@@ -37,6 +37,7 @@ pub struct Observer {
     has_current_jobs: bool,
     has_current_groups: bool,
     protection: Option<crate::Protection>,
+    unserved: Option<crate::Unserved>,
     groups: Vec<Group>,
     next_scan: Option<Instant>,
     /// Checks the placement of the first page of volumes only.
@@ -55,6 +56,7 @@ impl Observer {
         self.has_current_jobs &= !any(|change| matches!(change, Change::Job(_)));
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
         self.protection.take_if(|_| crate::Protection::is_touched(changes));
+        self.unserved.take_if(|_| crate::Unserved::is_touched(changes));
         any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
     }
 
@@ -75,7 +77,12 @@ impl Observer {
             Some(known) => known.clone(),
             None => self.protection.insert(or_empty(crate::Protection::read(&handle.store()).await)?).clone(),
         };
-        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), ha, protection, figures, ..view }))
+        let unserved = match &self.unserved {
+            Some(known) => known.clone(),
+            None => self.unserved.insert(or_empty(crate::Unserved::read(handle).await)?).clone(),
+        };
+        let failing_channels = failing_channels.collect();
+        Ok(self.view.insert(View { failing_channels, ha, protection, unserved, figures, ..view }))
     }
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
@@ -115,6 +122,7 @@ impl Observer {
             failing_channels: Vec::new(),
             ha: Default::default(),
             protection: Default::default(),
+            unserved: Default::default(),
             figures: None,
         })
     }

@@ -29,6 +29,8 @@ pub struct View {
     pub ha: cairn_ha::status::Status,
     /// Policies, peers and replications.
     pub protection: crate::Protection,
+    /// What has no running gateway.
+    pub unserved: crate::Unserved,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -365,6 +365,11 @@ impl Catalog {
         Ok(self.store.list(GATEWAYS).await?.into_iter().map(|it| it.value).collect())
     }
 
+    /// True when there are buckets and no gateway runs.
+    pub async fn is_unserved(&self) -> Result<bool, Error> {
+        Ok(self.gateways().await?.is_empty() && !self.store.page::<Bucket>(BUCKETS, "", 1).await?.0.is_empty())
+    }
+
     /// Creates a bucket with a new id. If the name is taken, returns the bucket that has it.
     pub async fn create_bucket(&self, bucket: Bucket) -> Result<Option<Arc<Bucket>>, Error> {
         let bucket = &Bucket { id: random_u64(), epoch: 1, created_ms: crate::now_ms(), ..bucket };

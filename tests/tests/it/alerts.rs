@@ -124,6 +124,47 @@ fn each_channel_hears_once_of_a_dead_chunk_server_and_of_its_return() {
 }
 
 #[test]
+fn buckets_targets_and_subsystems_without_a_gateway_raise_alerts() {
+    const RULES: [&str; 3] = ["iscsi-gateway-missing", "nvme-gateway-missing", "s3-gateway-missing"];
+    let mut cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    watch_only(&api, &RULES);
+    let expect = |rules: &[&str]| {
+        poll(&format!("the alerts are {rules:?}"), HANGS, || {
+            let list = api.get("/alerts").expect(200);
+            let mut ids: Vec<&str> = list["items"].as_array()?.iter().filter_map(|it| it["id"].as_str()).collect();
+            ids.sort_unstable();
+            (ids == rules).then_some(())
+        });
+    };
+    let serve = |cluster: &mut Cluster, protocol: &str| {
+        cluster.run_by_hand(
+            protocol,
+            &[protocol, "serve", "--listen", &format!("127.0.0.1:{}", cairn_testkit::reserve_port())],
+        );
+    };
+    for line in ["iscsi create -n db", "nvme create db"] {
+        done(&cluster, line);
+    }
+    assert!(!done(&cluster, "explain").contains("gateway"), "nothing is started, and there is no bucket");
+    let s3 = crate::s3::S3::first(&mut cluster);
+    s3.put("/anns", "").ok();
+    for line in ["iscsi start -t db", "nvme start db"] {
+        done(&cluster, line);
+    }
+    expect(&RULES[..2]);
+    assert_eq!(wait_for_alert(&api, RULES[0])["summary"], "No gateway serves 1 iSCSI target");
+    serve(&mut cluster, "iscsi");
+    serve(&mut cluster, "nvme");
+    assert!(cluster.stop_by_hand("s3").success());
+    expect(&RULES[2..]);
+    serve(&mut cluster, "s3");
+    done(&cluster, "iscsi set -t db -a 127.0.0.2");
+    assert!(cluster.stop_by_hand("nvme").success());
+    expect(&RULES[..2]);
+}
+
+#[test]
 fn a_lost_quorum_is_reported_once_and_explained() {
     let mut cluster = Cluster::start(HANGS);
     let (api, hook) = (Api::of(&cluster), Sink::http(&[]));

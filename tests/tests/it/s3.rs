@@ -13,13 +13,13 @@ use std::io::Read;
 
 /// A gateway, and who talks to it.
 #[derive(Clone)]
-struct S3 {
+pub(crate) struct S3 {
     host: String,
     signer: Option<Signer>,
     agent: ureq::Agent,
 }
 
-struct Reply {
+pub(crate) struct Reply {
     status: u16,
     headers: ureq::http::HeaderMap,
     body: Vec<u8>,
@@ -41,7 +41,7 @@ impl Reply {
     }
 
     #[track_caller]
-    fn ok(self) -> Self {
+    pub(crate) fn ok(self) -> Self {
         assert!((200..300).contains(&self.status), "{}: {}", self.status, self.text());
         self
     }
@@ -67,7 +67,7 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 
 impl S3 {
     /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
-    fn first(cluster: &mut Cluster) -> Self {
+    pub(crate) fn first(cluster: &mut Cluster) -> Self {
         let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANGS));
         let nobody = Self { host: String::new(), signer: None, agent: config.build().new_agent() };
         let ann = nobody.with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
@@ -136,7 +136,7 @@ impl S3 {
     }
 
     #[track_caller]
-    fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Reply {
+    pub(crate) fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Reply {
         self.send("PUT", target, &[], body)
     }
 

@@ -1,6 +1,7 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
 mod data;
+mod gateways;
 mod ha;
 mod performance;
 mod protection;
@@ -13,6 +14,7 @@ use cairn_wire::mds::CsInfo;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+pub use gateways::Unserved;
 pub use protection::Protection;
 pub(crate) use upkeep::{failed_job, is_same_work};
 
@@ -188,6 +190,12 @@ pub static RULES: &[Rule] = &[
         "Automatic repair is suspended because too many servers are offline."),
     rule("ha-resource-down", &[Critical], 10, Check::State(ha::groups),
         "An HA resource has failed too often, fits on no node, or cannot be stopped."),
+    rule("s3-gateway-missing", &[Critical], 30, Check::State(gateways::s3),
+        "The S3 store has buckets, and no gateway is running."),
+    rule("iscsi-gateway-missing", &[Critical], 30, Check::State(gateways::iscsi),
+        "A started iSCSI target has no running gateway on its addresses."),
+    rule("nvme-gateway-missing", &[Critical], 30, Check::State(gateways::nvme),
+        "An NVMe subsystem is started, and no gateway is running."),
     rule("ha-node-down", &[Warning], 30, Check::State(ha::nodes),
         "An HA node that is not drained has no running agent."),
     rule("chunk-server-down", &[Warning, Critical], 30, Check::State(servers::down),

@@ -47,7 +47,7 @@ fn some_of(all: Vec<String>) -> String {
     if more == 0 { named } else { format!("{named}; and {more} more") }
 }
 
-fn raise(
+pub(super) fn raise(
     subjects: Vec<String>,
     noun: &str,
     predicate: &str,

@@ -10,7 +10,7 @@ pub(crate) use record::SubsystemRecord;
 use crate::Access;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
-use cairn_service::{Batch, Error, Handle, Local, Stored};
+use cairn_service::{Batch, Error, Handle, Local, Store, Stored};
 use cairn_wire::mds::{MdsError, VolumeInfo};
 use record::NamespaceRecord;
 use serde::{Deserialize, Serialize};
@@ -250,6 +250,15 @@ pub async fn gateways(handle: &Handle) -> Result<Vec<Gateway>, Error> {
         Gateway { port: port.id, host: port.host, addresses, up: port.is_up }
     };
     Ok(cairn_target::ports(&handle.store(), "nvme").await?.into_iter().map(gateway).collect())
+}
+
+/// The names of the running subsystems, if no gateway runs.
+pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
+    if cairn_target::ports(store, "nvme").await?.iter().any(|port| port.is_up) {
+        return Ok(Vec::new());
+    }
+    let all = store.list::<SubsystemRecord>(PREFIX).await?;
+    Ok(all.into_iter().filter(|it| it.value.running).map(|it| it.value.name).collect())
 }
 
 /// Creates a subsystem without namespaces.

@@ -1,14 +1,15 @@
 //! Targets as users see them: the configuration joined with the volumes and with what the gateways report.
 
-use super::records::{GATEWAYS, GatewayStatus, Lun, Target};
+use super::records::{GATEWAYS, GatewayStatus, Lun, TARGETS, Target};
 use super::targets::find_volume;
 use super::{Configuration, SectorFormat, SessionInfo, not_found, read_all};
-use cairn_service::{Error, Handle, Local};
+use cairn_service::{Error, Handle, Local, Store};
 use cairn_target::Port;
 use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
 use futures::future::try_join_all;
 use serde::Serialize;
+use std::net::SocketAddr;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -112,6 +113,16 @@ pub async fn target(handle: &Handle, name: &str, count_space: bool) -> Result<Ta
     Ok(info)
 }
 
+/// The names of the started targets that no running gateway offers.
+pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
+    let (targets, ports) =
+        (read_all::<Target>(store, TARGETS).await?, cairn_target::ports(store, crate::PROTOCOL).await?);
+    let addresses: Vec<SocketAddr> =
+        ports.into_iter().filter(|port| port.is_up).flat_map(|port| port.portals).collect();
+    let is_unserved = |target: &Target| target.started && !addresses.iter().any(|it| target.is_offered_on(it));
+    Ok(targets.into_values().filter(is_unserved).map(|target| target.name).collect())
+}
+
 /// One LUN.
 pub async fn lun(handle: &Handle, name: &str, number: u8) -> Result<LunInfo, Error> {
     let TargetInfo { name, luns, .. } = target(handle, name, false).await?;
@@ -124,6 +135,12 @@ async fn used_space(handle: &Handle, volume: VolumeId) -> Result<Option<u64>, Er
         Ok(space.map(|space| space.volume.exclusive + space.volume.shared))
     };
     handle.run(count).await
+}
+
+impl Target {
+    fn is_offered_on(&self, address: &SocketAddr) -> bool {
+        self.portals.is_empty() || address.ip().is_unspecified() || self.portals.contains(&address.ip())
+    }
 }
 
 struct Gateways {
@@ -141,7 +158,7 @@ impl Gateways {
     async fn describe(&self, handle: &Handle, target: &Target) -> Result<TargetInfo, Error> {
         let mut addresses = Vec::new();
         for (port, address) in self.ports.iter().flat_map(|port| port.portals.iter().map(move |it| (port, it))) {
-            if target.portals.is_empty() || address.ip().is_unspecified() || target.portals.contains(&address.ip()) {
+            if target.is_offered_on(address) {
                 let (host, address) = (port.host.clone(), address.to_string());
                 addresses.push(PortalInfo { gateway: port.id, host, address, up: port.is_up });
             }

@@ -11,7 +11,7 @@ mod targets;
 
 pub use crate::server::{SectorFormat, SessionInfo};
 pub use accounts::{AccountChange, AccountInfo, accounts, create_account, delete_account, set_account};
-pub use listing::{LunInfo, PortalInfo, TargetInfo, TargetStatus, lun, target, targets};
+pub use listing::{LunInfo, PortalInfo, TargetInfo, TargetStatus, lun, target, targets, unserved};
 pub use records::{Account, Mutual, Secret};
 pub use targets::{
     NewLun, NewTarget, TargetChange, add_lun, create_target, delete_lun, delete_target, ensure_exported, grow_lun,

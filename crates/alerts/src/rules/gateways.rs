@@ -1,0 +1,69 @@
+//! Rules about storage that is configured for S3, iSCSI or NVMe/TCP, but that no gateway serves.
+
+use super::Condition;
+use super::protection::raise;
+use crate::Severity::Critical;
+use crate::{Finding, View};
+use cairn_objects::catalog::Catalog;
+use cairn_service::{Changes, Error, Handle};
+
+/// The keys of the records that [`Unserved::read`] depends on.
+const PREFIXES: [&str; 5] = ["s3/gateways/", "s3/buckets/", "iscsi/targets/", "nvme/subsystems/", "ports/"];
+
+/// What has no running gateway.
+#[derive(Clone, Debug, Default)]
+pub struct Unserved {
+    /// True when buckets exist and no S3 gateway runs.
+    pub s3: bool,
+    /// The names of the started iSCSI targets that no gateway offers.
+    pub iscsi_targets: Vec<String>,
+    /// The names of the running NVMe subsystems, if no gateway runs.
+    pub nvme_subsystems: Vec<String>,
+}
+
+impl Unserved {
+    pub(crate) fn is_touched(changes: &Changes) -> bool {
+        PREFIXES.iter().any(|prefix| changes.touches(prefix))
+    }
+
+    pub(crate) async fn read(handle: &Handle) -> Result<Self, Error> {
+        let (catalog, store) = (Catalog::new(handle.clone()), handle.store());
+        let (s3, iscsi_targets, nvme_subsystems) = tokio::try_join!(
+            catalog.is_unserved(),
+            cairn_iscsi::config::unserved(&store),
+            cairn_nvme::config::unserved(&store)
+        )?;
+        Ok(Self { s3, iscsi_targets, nvme_subsystems })
+    }
+}
+
+pub(super) fn s3(view: &View) -> Vec<Condition> {
+    if !view.unserved.s3 {
+        return Vec::new();
+    }
+    let cause = "The S3 store has buckets, and no gateway is running.";
+    let finding = Finding::new(Critical, cause, "No object can be read or written. Nothing is lost.")
+        .run("systemctl status 'cairn-s3@*'", "On the gateway hosts, see why they stopped")
+        .run("cairn s3 serve", "Or start a gateway by hand");
+    Condition::of_cluster("No S3 gateway is running", finding)
+}
+
+pub(super) fn iscsi(view: &View) -> Vec<Condition> {
+    raise(view.unserved.iscsi_targets.clone(), "iSCSI target", "No gateway serves", |list| {
+        let cause = format!("These targets are started, and no gateway runs on their addresses: {list}.");
+        Finding::new(Critical, cause, "Initiators cannot connect, and their I/O waits or fails.")
+            .run("systemctl status 'cairn-iscsi@*'", "On the gateway hosts, see why they stopped")
+            .run("cairn iscsi list -t TARGET", "Show the addresses of a target")
+            .run("cairn iscsi stop -t TARGET", "If a target is no longer needed, stop it")
+    })
+}
+
+pub(super) fn nvme(view: &View) -> Vec<Condition> {
+    raise(view.unserved.nvme_subsystems.clone(), "NVMe subsystem", "No gateway serves", |list| {
+        let cause = format!("These subsystems are started, and no gateway is running: {list}.");
+        Finding::new(Critical, cause, "Hosts cannot connect, and their I/O waits or fails.")
+            .run("cairn nvme gateways", "Show where gateways ran")
+            .run("systemctl status 'cairn-nvme@*'", "On those hosts, see why they stopped")
+            .run("cairn nvme stop SUBSYSTEM", "If a subsystem is no longer needed, stop it")
+    })
+}
