@@ -4,7 +4,7 @@
 //! those headers and without the signature. The operation gets the sender and the original headers from [`Verified`].
 
 use crate::attributes::STANDARD_HEADERS;
-use crate::call::parameters;
+use crate::call::{header, parameters};
 use hyper::header::AUTHORIZATION;
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri};
@@ -42,7 +42,12 @@ fn plain_target(uri: &Uri) -> String {
 
 #[async_trait::async_trait]
 impl S3Route for Relay {
-    fn is_match(&self, _: &Method, uri: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
+    fn is_match(&self, method: &Method, uri: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
+        // The signature of a form is valid only together with its policy, which `s3s` checks later.
+        let kind = header(headers, "content-type").unwrap_or_default().to_ascii_lowercase();
+        if method == Method::POST && kind.contains("form-data") {
+            return false;
+        }
         headers.iter().any(|(name, value)| is_unparsable(name.as_str(), value.as_bytes()))
             || parameters(uri).any(|(name, value)| is_unparsable_override(&name, &value))
     }
