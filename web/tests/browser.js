@@ -191,6 +191,12 @@ const steps = {
     assert.deepEqual([quota, disabled, keys], [{ bytes: null, objects: 9 }, true, []]);
   },
 
+  async "the object store gets an encoding"() {
+    await visit(page, "Object storage");
+    await act(page, "Set redundancy", { "Replicas or encoding": "2+1" });
+    assert.equal(JSON.parse(await shell("cairn -o json s3 status")).encoding, "2+1");
+  },
+
   async "a drain shows its dry run first"() {
     await visit(page, "Hosts and disks", /^CS#/);
     const dialog = await open(page, "Drain and remove");

@@ -8,7 +8,8 @@ use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
 use cairn_types::{FailureDomain, InodeId, Redundancy};
-use cairn_wire::mds::{CsInfo, CsState, MdsRequest, VolumeInfo};
+use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::{CsInfo, CsState, MdsError, MdsRequest, VolumeInfo};
 use std::collections::BTreeSet;
 
 /// The attributes that decide where replicas go.
@@ -23,6 +24,16 @@ impl Placement {
     /// The placement of a block volume.
     pub fn of_volume(info: &VolumeInfo) -> Self {
         Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
+    }
+
+    /// The same with the failure domain and the tier of `settings`, where it has them.
+    #[must_use]
+    pub fn with(self, settings: &Settings) -> Self {
+        Self {
+            domain: settings.failure_domain.unwrap_or(self.domain),
+            tier: settings.tier.unwrap_or(self.tier),
+            ..self
+        }
     }
 
     /// The placement of a file, a directory or a volume.
@@ -55,17 +66,37 @@ impl Layout {
         })
     }
 
+    fn usable(&self, tier: u8) -> impl Iterator<Item = &CsInfo> {
+        let staying = self.servers.iter().filter(|cs| cs.state != CsState::Dropped && !cs.draining);
+        staying.filter(move |cs| !self.strict_tier || cs.tier == tier)
+    }
+
+    fn domain_count(&self, placement: Placement) -> usize {
+        self.usable(placement.tier).map(|cs| domain_of(cs, placement.domain)).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Refuses `scheme`, as in `encoding=3+2`, unless the cluster has `needed` failure domains for `placement`.
+    pub fn require(&self, placement: Placement, scheme: &str, needed: usize) -> Result<(), MdsError> {
+        let (Placement { domain, tier, .. }, found) = (placement, self.domain_count(placement));
+        if found >= needed {
+            return Ok(());
+        }
+        let in_tier = if self.strict_tier { format!(" in tier {tier}") } else { String::new() };
+        Err(MdsError::Refused(format!(
+            "{scheme} needs {needed} failure domains ({domain}s){in_tier}, but the cluster has {found}; add chunk \
+             servers, or choose a narrower scheme"
+        )))
+    }
+
     /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
     pub fn shortfall(&self, placement: Placement) -> Option<String> {
         let Placement { redundancy, domain, tier } = placement;
-        let stays = |cs: &&CsInfo| cs.state != CsState::Dropped && !cs.draining;
-        let usable = || self.servers.iter().filter(stays).filter(|cs| !self.strict_tier || cs.tier == tier);
-        let domains = usable().map(|cs| domain_of(cs, domain)).collect::<BTreeSet<_>>().len();
+        let domains = self.domain_count(placement);
         let (replicas, minimum) = (usize::from(redundancy.replicas()), usize::from(redundancy.minimum()));
         if domains >= replicas {
             return None;
         }
-        let places = if self.strict_domain { domains } else { usable().count() };
+        let places = if self.strict_domain { domains } else { self.usable(tier).count() };
         let effect = if places < minimum {
             "writes will wait or fail".to_owned()
         } else if places < replicas {

@@ -3,7 +3,7 @@
 
 use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View};
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
-use crate::{node, now_ms, random_u64};
+use crate::{Scheme, node, now_ms, random_u64};
 use cairn_service::{Batch, Error};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
@@ -105,6 +105,12 @@ pub struct Status {
     pub shards: usize,
     /// The shards whose index is held by a gateway.
     pub shards_served: usize,
+    /// The erasure coding scheme of the store, such as `3+2`, if it has one.
+    pub encoding: Option<String>,
+    /// The replicas that were set for the store, such as `3:2`. Without either, the defaults for volumes apply.
+    pub replicas: Option<String>,
+    /// The shards that are still converting their data after a change of either.
+    pub shards_converting: usize,
     /// The number of users.
     pub users: usize,
     /// The number of buckets.
@@ -382,10 +388,15 @@ impl Catalog {
             endpoint: gateway.endpoint.clone(),
             shards: (0..).zip(&owners).filter(|(_, owner)| **owner == Some(gateway)).map(|(n, _)| n).collect(),
         };
+        let (scheme, shards_converting) = self.scheme(indexes.len()).await?;
+        let settings = scheme.map(Scheme::settings).unwrap_or_default();
         Ok(Status {
             gateways: gateways.iter().map(describe).collect(),
             shards: indexes.len(),
             shards_served,
+            encoding: settings.encoding.map(|it| it.to_string()),
+            replicas: settings.redundancy.map(|it| it.to_string()),
+            shards_converting,
             users,
             buckets: buckets.len(),
             usage: buckets.iter().filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),

@@ -4,11 +4,12 @@
 //! changes are serializable, and one read of that key tells a gateway whether all that it has cached is current.
 
 use crate::model::{Grant, Usage, Versioning};
+use crate::scheme::{SCHEME, Scheme, template_settings};
 use crate::{index, lock, random_u64};
 use cairn_export::Cluster;
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
 use cairn_types::VolumeId;
-use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange, VolumeSource};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
@@ -164,9 +165,10 @@ pub(crate) async fn create_volume(
     name: String,
     size: u64,
     template: Option<String>,
+    settings: Settings,
 ) -> Result<VolumeId, cairn_export::Error> {
     let tags = vec![("service".to_owned(), Some("s3".to_owned()))];
-    let change = VolumeChange { template, tags, ..VolumeChange::default() };
+    let change = VolumeChange { template, settings, tags };
     let create = CatalogRequest::Create { name: Some(name), source: VolumeSource::Empty(size), change };
     match cluster.call(MdsRequest::Catalog(create)).await? {
         MdsReply::Volume(info) => Ok(info.volume),
@@ -340,10 +342,17 @@ impl Catalog {
         let create = self.handle.run(async move |local: Local| {
             let mut layout = Layout { id, indexes: Vec::new(), template };
             let outcome = async {
+                // The encoding of a template becomes the store's. An index is never erasure-coded.
+                let encoding = template_settings(&local.cluster, layout.template.as_deref()).await?.encoding;
+                let or_template = |old: Option<Scheme>| Ok::<_, Error>(old.or(encoding.map(Scheme::Encoding)));
+                let scheme = if encoding.is_some() { store.update(SCHEME, or_template).await? } else { None };
+                let settings = scheme.map(Scheme::replicated).unwrap_or_default();
                 for shard in 0..shards {
                     let (name, template) =
                         (format!("{VOLUME_PREFIX}{}-{shard}-index", layout.id), layout.template.clone());
-                    layout.indexes.push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template).await?);
+                    layout
+                        .indexes
+                        .push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template, settings).await?);
                 }
                 store.commit(Batch::new().expect(LAYOUT, 0).put(LAYOUT, &layout)).await
             };
@@ -472,6 +481,9 @@ mod tests {
             r#"{"grantee":"bucket_owner","permission":"full_control"},{"grantee":{"user":"04"},"permission":"read"}],"#,
             r#""quota":{"bytes":null,"objects":null},"documents":{"policy":"{}"}}"#
         ));
+        keeps::<Scheme>(r#"{"encoding":{"data":3,"parity":2}}"#);
+        keeps::<Scheme>(r#"{"replicas":{"replicas":3,"minimum":2}}"#);
+        keeps::<crate::scheme::Converted>(r#"{"revision":41,"next":7}"#);
         keeps::<KeyOwner>(r#"{"user":"02"}"#);
         keeps::<Purge>(r#"{"bucket":3}"#);
         keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);

@@ -18,6 +18,7 @@ mod node;
 mod objects;
 #[doc(hidden)] // Public for the schema lock and a fuzz target.
 pub mod protocol;
+mod scheme;
 mod shard;
 
 pub use body::{Body, BodyWriter};
@@ -25,6 +26,7 @@ pub use error::Error;
 pub use listing::{After, Entry, Kind, Listing, Page};
 pub use node::{Node, NodeOptions};
 pub use objects::{Found, Objects};
+pub use scheme::Scheme;
 
 /// Milliseconds since 1970.
 pub fn now_ms() -> u64 {

@@ -192,7 +192,7 @@ impl Inner {
             let opened = tokio::select! {
                 biased;
                 () = self.until(|| self.is_stopping.get()) => return,
-                opened = Shard::open(&self.local, &layout, number) => opened,
+                opened = Shard::open(&self.local, &self.store, &layout, number) => opened,
             };
             let shard = match opened {
                 Ok(shard) => Rc::new(shard),

@@ -7,11 +7,14 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::units::format_time;
 use anyhow::{Result, bail};
+use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Key, Quota};
 use cairn_objects::model::Versioning;
 use cairn_service::Handle;
+use cairn_types::Redundancy;
 use cairn_types::text::escape;
+use cairn_wire::mds::stripes::Encoding;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -22,6 +25,16 @@ pub enum S3Command {
     Serve(serve::ServeArgs),
     /// Shows the gateways, their shards and the sums of the store.
     Status,
+    /// Sets how objects are protected. The gateways convert existing ones while they are in use.
+    #[command(group(clap::ArgGroup::new("scheme").required(true)))]
+    Set {
+        /// Erasure coding with M data and N parity shards, such as 3+2. It needs M+N failure domains and an agent.
+        #[arg(long, value_name = "M+N", group = "scheme")]
+        encoding: Option<Encoding>,
+        /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
+        #[arg(long, group = "scheme")]
+        replicas: Option<Redundancy>,
+    },
     /// Manages S3 users.
     #[command(subcommand)]
     User(UserCommand),
@@ -168,6 +181,14 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
     match command {
         S3Command::Serve(args) => serve::run(context, args),
         S3Command::Status => show(context, with_catalog(context, "", async |it| it.status().await)?, print_status),
+        S3Command::Set { encoding, replicas } => {
+            let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
+            let set = async |it: &Catalog| {
+                it.set_scheme(scheme).await?;
+                it.status().await
+            };
+            show(context, with_catalog(context, &format!("s3 set --{scheme}"), set)?, print_status)
+        }
         S3Command::User(command) => user(context, command),
         S3Command::Key(KeyCommand::Create(UserName { user })) => {
             let key = with_catalog(context, &format!("s3 key create {user}"), async |it| it.create_key(user).await)?;
@@ -334,8 +355,18 @@ fn print_status(status: Status) {
         0 => "none yet; the first bucket creates them".to_owned(),
         all => format!("{} of {all} served", status.shards_served),
     };
+    let scheme = match (&status.encoding, &status.replicas) {
+        (Some(encoding), _) => format!("encoding={encoding}"),
+        (_, Some(replicas)) => format!("replicas={replicas}"),
+        _ => "the default for volumes".to_owned(),
+    };
+    let converting = match status.shards_converting {
+        0 => String::new(),
+        count => format!("; {count} of {} shards are converting", status.shards),
+    };
     print_fields([
         ("shards", shards),
+        ("redundancy", scheme + &converting),
         ("users", status.users.to_string()),
         ("buckets", status.buckets.to_string()),
         ("objects", status.usage.objects.to_string()),

@@ -23,7 +23,7 @@ const TEXT_LENGTH_MAX: usize = 900;
 const PUBLIC_FIELDS: &str = "all bandwidth_limit chunk_size duration_seconds enabled expires_in_seconds failure_domain \
     host iops_limit kind lun min_severity name read_only replicas role rule shrink size snapshot subject tag tags \
     template tier user values volume volumes \
-    alone every_seconds force keep member point prepare to words \
+    alone encoding every_seconds force keep member point prepare to words \
     allow allow_any_host block_size hosts id insecure_allow_any running sector_size users";
 
 #[derive(Serialize, Deserialize)]

@@ -1,12 +1,13 @@
 //! The users, keys and buckets of S3 object storage. Only admins change them: a key gives access to data.
 
 use crate::prelude::*;
+use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Key};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
-        .routes(routes!(get_s3_status))
+        .routes(routes!(get_s3_status, update_s3_store))
         .routes(routes!(list_s3_users, create_s3_user))
         .routes(routes!(get_s3_user, update_s3_user, delete_s3_user))
         .routes(routes!(create_s3_key))
@@ -17,6 +18,18 @@ pub fn routes() -> OpenApiRouter<App> {
 
 fn catalog(app: &App) -> Catalog {
     Catalog::new(app.handle.clone())
+}
+
+/// Give one of the two.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct S3StoreUpdate {
+    /// An erasure coding scheme `M+N`.
+    #[schema(example = json!(null))]
+    encoding: Option<String>,
+    /// Number of replicas, optionally with the minimum needed for writes: `3` or `3:2`.
+    #[schema(example = "3:2")]
+    replicas: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -56,6 +69,19 @@ struct S3BucketUpdate {
 #[utoipa::path(get, path = "/s3", tag = "s3", responses((status = 200, body = Status)))]
 async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
     Ok(Json(catalog(&app).status().await?))
+}
+
+/// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
+#[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)))]
+async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
+    let scheme = match (new.encoding, new.replicas) {
+        (Some(text), None) => text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}")),
+        (None, Some(text)) => text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}")),
+        _ => Err("give either `encoding` or `replicas`".to_owned()),
+    };
+    let catalog = catalog(&app);
+    catalog.set_scheme(scheme.map_err(Problem::invalid)?).await?;
+    Ok(Json(catalog.status().await?))
 }
 
 /// Lists the S3 users.

@@ -47,10 +47,10 @@ impl Shard {
                 tokio::time::sleep(PERIOD).await;
             }
         };
-        tokio::join!(accounting, space);
+        tokio::join!(accounting, space, self.convert(store));
     }
 
-    fn report(&self, what: &str, outcome: Result<(), Error>) {
+    pub(super) fn report(&self, what: &str, outcome: Result<(), Error>) {
         if let Err(error) = outcome {
             tracing::warn!("shard {}: {what}: {error}", self.number);
         }

@@ -2,6 +2,7 @@
 
 #[doc(hidden)]
 pub mod blobs;
+mod conversion;
 mod maintenance;
 mod segments;
 #[cfg(test)]
@@ -16,7 +17,8 @@ use blobs::{Extent, INLINE_MAX, Place, StoredPiece};
 use bytes::Bytes;
 use cairn_env::Buf;
 use cairn_export::Volume;
-use cairn_service::{Local, SharedVolume};
+use cairn_service::{Local, SharedVolume, Store};
+use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
 use segments::Segments;
 use std::cell::{Cell, RefCell};
@@ -34,6 +36,7 @@ pub struct Shard {
     local: Local,
     /// The index volume. Its lease makes this gateway the owner.
     volume: Volume,
+    volume_id: VolumeId,
     index: Worker,
     segments: Segments,
     /// Requests hold it shared.
@@ -56,14 +59,16 @@ fn apply(index: &mut Index, request: Request) -> Result<Reply, Error> {
 
 impl Shard {
     /// Takes the lease of the index volume, waiting for its holder, and opens the index.
-    pub async fn open(local: &Local, layout: &Layout, number: u16) -> Result<Self, Error> {
-        let volume = local.cluster.open(ChainOf::Volume(layout.indexes[usize::from(number)]), false).await?;
+    pub async fn open(local: &Local, store: &Store, layout: &Layout, number: u16) -> Result<Self, Error> {
+        let volume_id = layout.indexes[usize::from(number)];
+        let volume = local.cluster.open(ChainOf::Volume(volume_id), false).await?;
         Ok(Self {
             number,
             local: local.clone(),
             index: Worker::start(SharedVolume::new(volume.clone())).await?,
             volume,
-            segments: Segments::new(local.cluster.clone(), layout, number),
+            volume_id,
+            segments: Segments::new(local.cluster.clone(), store.clone(), layout, number),
             requests: RwLock::new(()),
             since_barrier: RefCell::default(),
             in_use: RefCell::default(),

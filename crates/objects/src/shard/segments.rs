@@ -4,10 +4,12 @@ use super::blobs::{Extent, SegmentUse};
 use super::versions::next_sequence;
 use crate::catalog::{Layout, VOLUME_PREFIX, create_volume};
 use crate::index::Worker;
+use crate::scheme::{SCHEME, Scheme};
 use crate::{Error, keys};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env::{Buf, BufMut};
 use cairn_export::{Cluster, Volume};
+use cairn_service::Store;
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
@@ -19,31 +21,41 @@ use tokio::time::Instant;
 const SEGMENT_SIZE: u64 = 1 << 30;
 /// A segment that is not used for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// In a store with an encoding, a segment takes no more pieces after this long without one, if it has this size.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+const PAUSED_SIZE_MIN: u64 = 64 << 20;
 
 pub struct Segments {
     cluster: Cluster,
+    store: Store,
     name_prefix: String,
     template: Option<String>,
     /// Open volumes, and when each was last used.
     open: RefCell<BTreeMap<u64, (Volume, Instant)>>,
     /// The segment that takes new pieces, and its end.
     current: Cell<Option<(u64, u64)>>,
+    /// The revision of the scheme with which that segment was created, and when it last took a piece.
+    current_revision: Cell<u64>,
+    appended: Cell<Instant>,
     creating: Mutex<()>,
 }
 
 impl Segments {
-    pub fn new(cluster: Cluster, layout: &Layout, shard: u16) -> Self {
+    pub fn new(cluster: Cluster, store: Store, layout: &Layout, shard: u16) -> Self {
         Self {
             cluster,
+            store,
             name_prefix: format!("{VOLUME_PREFIX}{}-{shard}-segment-", layout.id),
             template: layout.template.clone(),
             open: RefCell::default(),
             current: Cell::new(None),
+            current_revision: Cell::new(0),
+            appended: Cell::new(Instant::now()),
             creating: Mutex::new(()),
         }
     }
 
-    fn name(&self, segment: u64) -> String {
+    pub fn name(&self, segment: u64) -> String {
         format!("{}{segment:016x}", self.name_prefix)
     }
 
@@ -68,6 +80,32 @@ impl Segments {
         self.current.set(self.current.get().filter(|(current, _)| *current != segment));
     }
 
+    /// The segments from number `first` on that take no more pieces, ascending. The current one joins them if it is
+    /// older than the scheme at `revision`, or has waited for long to be erasure-coded.
+    pub async fn closed(&self, index: &Worker, first: u64, scheme: Scheme, revision: u64) -> Result<Vec<u64>, Error> {
+        let _creating = self.creating.lock().await;
+        let has_paused = matches!(scheme, Scheme::Encoding(_)) && self.appended.get().elapsed() > PAUSE_MAX;
+        let is_over = |end: u64| self.current_revision.get() < revision || (has_paused && end >= PAUSED_SIZE_MIN);
+        self.current.set(self.current.get().filter(|(_, end)| !is_over(*end)));
+        let current = self.current();
+        let list = index.run(move |index| {
+            let from = keys::numbered(keys::SEGMENTS, first);
+            let all = index.scan::<SegmentUse>(&[keys::SEGMENTS], &from)?;
+            all.map(|entry| keys::number_of(&entry?.0)).collect::<Result<Vec<u64>, Error>>()
+        });
+        Ok(list.await?.into_iter().filter(|segment| current.is_none_or(|current| *segment < current)).collect())
+    }
+
+    /// A segment is replicated while it fills, so that it becomes one sealed layer and not many.
+    async fn create(&self, segment: u64) -> Result<(), Error> {
+        let scheme = self.store.get::<Scheme>(SCHEME).await?;
+        let settings = scheme.as_ref().map(|it| it.value.replicated()).unwrap_or_default();
+        create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone(), settings).await?;
+        self.volume(segment).await?;
+        self.current_revision.set(scheme.map_or(0, |it| it.revision));
+        Ok(())
+    }
+
     async fn reserve(&self, index: &Worker, len: u32) -> Result<Extent, Error> {
         let _creating = self.creating.lock().await;
         let (segment, offset) = match self.current.get() {
@@ -80,13 +118,13 @@ impl Segments {
                     Ok(segment)
                 });
                 let segment = record.await?;
-                create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone()).await?;
-                self.volume(segment).await?;
+                self.create(segment).await?;
                 (segment, 0)
             }
         };
         let extent = Extent { segment, offset, len };
         self.current.set(Some((segment, offset + extent.padded_len())));
+        self.appended.set(Instant::now());
         Ok(extent)
     }
 

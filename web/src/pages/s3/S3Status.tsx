@@ -1,8 +1,11 @@
-// The sums of the object store, and its gateways.
+// The sums and the redundancy of the object store, and its gateways.
 
 import { type Schemas, api, call, useLive } from "../../api/client";
-import { bytes, count } from "../../lib/format";
+import { cairn } from "../../lib/command";
+import { bytes, count, plural } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
 import { Figures, None, Status } from "../../ui/display";
+import { TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { POLLED, S3Tabs, TITLE } from "./shared";
@@ -13,6 +16,39 @@ const COLUMNS: Columns<Schemas["S3Gateway"]> = [
   { title: "Shards", cell: ({ shards }) => shards.join(", ") || <None /> },
 ];
 
+function SetRedundancy({ before }: { before: string }) {
+  const field = useField(before);
+  const scheme = field.value.trim();
+  const error = !/^\d+([:+]\d+)?$/.test(scheme) && "Enter replicas as 3 or 3:2, or an encoding as 3+2.";
+  const body = scheme.includes("+") ? { encoding: scheme } : { replicas: scheme };
+  return (
+    <ActionDialog
+      title="Redundancy of the object store"
+      submit="Save"
+      blocked={error || (scheme === before && "Nothing is changed yet.")}
+      command={cairn("s3 set", [], body)}
+      run={async () => {
+        await call(api.PATCH("/s3", { body }));
+        return `The store now uses ${scheme}.`;
+      }}
+    >
+      <TextField label="Replicas or encoding" placeholder="3:2 or 3+2" error={error} {...field} />
+      <p>Existing objects are converted while they are in use. An encoding M+N needs M+N failure domains.</p>
+    </ActionDialog>
+  );
+}
+
+type Scheme = Pick<Schemas["S3Status"], "encoding" | "replicas" | "shards_converting">;
+
+function Redundancy({ encoding, replicas, shards_converting: converting }: Scheme) {
+  return (
+    <>
+      {encoding ?? replicas ?? <None>Default</None>}
+      {converting > 0 && <None> converting {plural(converting, "shard")}</None>}
+    </>
+  );
+}
+
 export function S3Status() {
   const status = useLive(["s3", "status"], ["clients"], () => call(api.GET("/s3")), POLLED);
   const empty = (
@@ -20,12 +56,18 @@ export function S3Status() {
       Start one with <code>cairn s3 serve</code>.
     </Empty>
   );
+  const before = status.data?.encoding ?? status.data?.replicas ?? "";
+  const actions = (
+    <Action needs="admin" dialog={<SetRedundancy before={before} />}>
+      Set redundancy
+    </Action>
+  );
   return (
-    <Page title={TITLE}>
+    <Page title={TITLE} actions={actions}>
       <S3Tabs />
       <Panel title="Store">
         <Loaded query={status}>
-          {({ shards, shards_served: served, users, buckets, usage }) => (
+          {({ shards, shards_served: served, users, buckets, usage, ...scheme }) => (
             <div className="body">
               <Figures>
                 {{
@@ -37,6 +79,7 @@ export function S3Status() {
                         {served} of {shards}
                       </Status>
                     ),
+                  Redundancy: <Redundancy {...scheme} />,
                   Users: count(users),
                   Buckets: count(buckets),
                   Objects: count(usage.objects),

@@ -1,0 +1,100 @@
+//! Gives the volumes of a shard the store's scheme. Agents do the work, and a shard has one job at a time, so that a
+//! change of the scheme neither fills the queue of jobs nor needs much free space.
+
+use super::Shard;
+use crate::Error;
+use crate::scheme::{Converted, SCHEME, Scheme, converted_key};
+use cairn_export::Cluster;
+use cairn_service::{Batch, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange};
+use cairn_wire::mds::jobs::JobState;
+use cairn_wire::mds::stripes::SealEffort;
+use cairn_wire::mds::{MdsError, MdsRequest};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const PERIOD: Duration = Duration::from_secs(2);
+const JOB_PERIOD: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+
+impl Shard {
+    /// Runs until it is dropped, which is safe at any point.
+    pub(super) async fn convert(&self, store: &Store) {
+        let mut failed: Option<(u64, Instant)> = None;
+        loop {
+            if let Ok(Some(wanted)) = store.get::<Scheme>(SCHEME).await
+                && failed.is_none_or(|(revision, at)| revision != wanted.revision || at.elapsed() > RETRY_PAUSE)
+            {
+                let outcome = self.convert_to(store, wanted.value, wanted.revision).await;
+                failed = outcome.is_err().then(|| (wanted.revision, Instant::now()));
+                self.report(&format!("convert to {}", wanted.value), outcome);
+            }
+            sleep(PERIOD).await;
+        }
+    }
+
+    async fn convert_to(&self, store: &Store, scheme: Scheme, revision: u64) -> Result<(), Error> {
+        let (cluster, key) = (&self.local.cluster, converted_key(self.number));
+        let before = store.get::<Converted>(&key).await?.map(|it| it.value).filter(|it| it.revision == revision);
+        if before.is_none() {
+            convert_index(cluster, self.volume_id, scheme).await?;
+        }
+        let (mut now, mut failure) = (before.unwrap_or(Converted { revision, next: 0 }), None);
+        for segment in self.segments.closed(&self.index, now.next, scheme, revision).await? {
+            if store.get::<Scheme>(SCHEME).await?.is_none_or(|it| it.revision != revision) {
+                return Ok(());
+            }
+            match convert_segment(cluster, &self.segments.name(segment), scheme).await {
+                // A segment that cannot be read must not keep the others from being converted.
+                Ok(Some(job)) => failure = Some(Error::Unavailable(format!("job {job} failed or was cancelled"))),
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                // If it is gone, it was compacted meanwhile.
+                _ => now.next = if failure.is_none() { segment + 1 } else { now.next },
+            }
+        }
+        if Some(now) != before && (before.is_some() || failure.is_none()) {
+            store.commit(Batch::new().put(key, &now)).await?;
+        }
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+async fn set(cluster: &Cluster, volume: VolumeId, scheme: Scheme) -> Result<(), cairn_export::Error> {
+    let change = VolumeChange { settings: scheme.settings(), ..VolumeChange::default() };
+    cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume, change })).await.map(drop)
+}
+
+/// An index stays replicated. With an encoding it gets N+1 replicas unless it has more.
+async fn convert_index(cluster: &Cluster, volume: VolumeId, scheme: Scheme) -> Result<(), cairn_export::Error> {
+    let (old, new) = (cluster.volume(&volume.0.to_string()).await?.redundancy, scheme.redundancy());
+    let is_due = if matches!(scheme, Scheme::Encoding(_)) { old.replicas() < new.replicas() } else { old != new };
+    if is_due { set(cluster, volume, Scheme::Replicas(new)).await } else { Ok(()) }
+}
+
+/// Gives a segment the scheme, and waits for the job that rewrites it. Returns that job if it did not succeed.
+async fn convert_segment(cluster: &Cluster, name: &str, scheme: Scheme) -> Result<Option<u64>, cairn_export::Error> {
+    let info = cluster.volume(name).await?;
+    let encoding = cluster.details(&[info.volume]).await?.remove(0).encoding;
+    let is_changed = encoding.map_or(Scheme::Replicas(info.redundancy), Scheme::Encoding) != scheme;
+    if is_changed {
+        set(cluster, info.volume, scheme).await?;
+    }
+    let plan = cluster.seal_plan(info.volume).await?;
+    if let Some(obstacle) = plan.obstacle {
+        return Err(MdsError::Refused(obstacle).into());
+    }
+    let is_unsealed = plan.form.is_some() && (is_changed || plan.runs.is_empty());
+    if !is_unsealed && plan.runs.iter().all(|run| run.is_in_form) {
+        return Ok(None);
+    }
+    // This is the job that the change has queued, unless that has ended.
+    let job = cluster.seal(info.volume, SealEffort::Head).await?;
+    loop {
+        match cluster.job(job).await?.state {
+            JobState::Done => return Ok(None),
+            state if state.is_final() => return Ok(Some(job)),
+            _ => sleep(JOB_PERIOD).await,
+        }
+    }
+}
