@@ -20,7 +20,7 @@ pub mod replication;
 mod site;
 mod tracked;
 
-pub use net::message::{CommandOutput, Location};
+pub use net::message::{CommandOutput, Location, RouteRequest, RouteResponse};
 pub use site::Site;
 
 /// The prefix of all keys of this crate.

@@ -1,6 +1,6 @@
 //! The members of a multi-cluster: finding volumes in them, and running commands there.
 
-use crate::net::message::{CommandOutput, Location, Reply, Request, expect_reply};
+use crate::net::message::{CommandOutput, Location, Reply, Request, RouteRequest, RouteResponse, expect_reply};
 use crate::peers;
 use crate::site::{Site, optional};
 use cairn_admin::{Error, Result};
@@ -77,4 +77,26 @@ pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<C
         false => site.connect(&site.peer_named(cluster).await?).await?,
     };
     expect_reply!(link.call_and_wait(&Request::Command { words }).await?, Reply::Output(it) => it)
+}
+
+/// Starts to move a volume here, or has a snapshot exported. Either can be attached when this returns. Returns the
+/// member that it comes from; none if it is here already.
+pub async fn bring_here(site: &Site, name: &str) -> Result<Option<String>> {
+    let (here, from) = (site.name().await?, locate(site, name).await?.cluster);
+    if from == here {
+        return Ok(None);
+    }
+    let verb = if name.contains('@') { ["export", "create"] } else { ["volume", "move"] };
+    let words = [verb[0], verb[1], &format!("--to={here}"), "--", name].map(str::to_owned).to_vec();
+    let output = command(site, &from, words).await?;
+    if output.code != 0 {
+        return Err(Error::Refused(format!("bring {name} here from cluster {from}: {}", output.stderr.trim())));
+    }
+    Ok(Some(from))
+}
+
+/// Has a member answer a request to the API.
+pub async fn route(site: &Site, cluster: &str, request: RouteRequest) -> Result<RouteResponse> {
+    let mut link = site.connect(&site.peer_named(cluster).await?).await?;
+    expect_reply!(link.call_and_wait(&Request::Route(request)).await?, Reply::Routed(it) => it)
 }

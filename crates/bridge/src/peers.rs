@@ -213,7 +213,8 @@ pub(crate) fn name_of(peers: &[Peer], fingerprint: &str) -> String {
 }
 
 impl Site {
-    pub(crate) async fn name(&self) -> Result<String> {
+    /// The name of this cluster.
+    pub async fn name(&self) -> Result<String> {
         Ok(cairn_admin::cluster::stat(&self.local.client).await?.name)
     }
 

@@ -43,8 +43,8 @@ pub struct Cli {
     /// Output format.
     #[arg(short = 'o', long, global = true, value_enum, default_value = "text")]
     pub output: Output,
-    /// Finds the volume of a volume, snapshot or `nbd serve` command in any member of the multi-cluster. Write it
-    /// before the command.
+    /// Finds the volume of a volume or snapshot command in any member of the multi-cluster; `nbd serve`,
+    /// `iscsi lun-add` and `nvme ns-add` move it here. Write it before the command.
     #[arg(short = 'M', long)]
     pub multi_cluster: bool,
     /// The command.

@@ -82,6 +82,24 @@ pub struct AppState {
 #[derive(Clone)]
 pub struct App(Arc<AppState>);
 
+impl App {
+    pub(crate) fn new(handle: Handle, cache: Cache, addr: SocketAddr, is_tls: bool) -> Self {
+        let core = Core {
+            store: handle.store(),
+            handle,
+            cache,
+            addr,
+            is_tls,
+            streams: Streams::default(),
+            logins: Throttle::default(),
+            stop: watch::Sender::new(false),
+        };
+        let (metrics, alerts) = (metrics::State::new(&core), alerts::State::new(&core));
+        let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
+        Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme }))
+    }
+}
+
 impl std::ops::Deref for App {
     type Target = AppState;
 
@@ -113,19 +131,7 @@ pub async fn serve(
         loaded = Cache::load(&handle) => loaded?,
         () = &mut stop => return Ok(()),
     };
-    let core = Core {
-        store: handle.store(),
-        handle,
-        cache,
-        addr: listener.local_addr()?,
-        is_tls: tls.is_some(),
-        streams: Streams::default(),
-        logins: Throttle::default(),
-        stop: watch::Sender::new(false),
-    };
-    let (metrics, alerts) = (metrics::State::new(&core), alerts::State::new(&core));
-    let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
-    let app = App(Arc::new(AppState { core, metrics, alerts, iscsi, nvme }));
+    let app = App::new(handle, cache, listener.local_addr()?, tls.is_some());
     let mut tasks = JoinSet::new();
     tasks.spawn(server::run(app.clone(), routes::router(&app), listener, tls));
     tasks.spawn(metrics::run(app.clone()));

@@ -8,9 +8,11 @@ pub mod cache;
 mod console;
 pub mod exports;
 pub mod http;
+mod member_api;
 mod routes;
 
 pub use app::{App, AppState, Core, ServeError, serve};
+pub use member_api::MemberApi;
 pub use routes::openapi;
 
 /// What a file of routes needs.

@@ -1,6 +1,7 @@
 //! Snapshot policies, and several clusters: peers, replication, disaster recovery, exports and moves.
 
 mod internal;
+mod members;
 mod moves;
 mod peers;
 mod policies;

@@ -24,6 +24,20 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// A user of another cluster, for whom that cluster vouches. It is at most an operator here.
+    pub fn of_member(name: String, role: Role) -> Self {
+        Self {
+            user: Some(name),
+            token: None,
+            role: role.min(Role::Operator),
+            scope: Scope::ALL,
+            expires_ns: None,
+            records: Vec::new(),
+            id: String::new(),
+            salt: None,
+        }
+    }
+
     /// The user, or `token:NAME` for a token that belongs to no user.
     pub fn name(&self) -> String {
         self.user.clone().unwrap_or_else(|| format!("token:{}", self.token.as_deref().unwrap_or_default()))

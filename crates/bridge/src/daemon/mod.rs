@@ -10,7 +10,7 @@ mod sender;
 mod server;
 mod switch;
 
-use crate::net::message::CommandOutput;
+use crate::net::message::{CommandOutput, RouteRequest, RouteResponse};
 use crate::peers::{self, Identity, Peer};
 use crate::site::Site;
 use cairn_admin::{Local, Result};
@@ -24,6 +24,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs the words of a member as a `cairn` command of this cluster, or refuses them.
 pub type Runner = Rc<dyn Fn(Vec<String>) -> LocalBoxFuture<'static, Result<CommandOutput>>>;
+
+/// Answers a request of the named member as the API of this cluster, or refuses it.
+pub type Router = Rc<dyn Fn(String, RouteRequest) -> LocalBoxFuture<'static, Result<RouteResponse>>>;
 
 /// What a bridge needs.
 pub struct Options {
@@ -39,6 +42,8 @@ pub struct Options {
     pub location: Option<String>,
     /// For the commands of members.
     pub runner: Runner,
+    /// For their requests to the API.
+    pub router: Router,
 }
 
 pub(crate) struct Bridge {
@@ -46,6 +51,7 @@ pub(crate) struct Bridge {
     attachments: crate::attach::Server,
     claims: claims::Claims,
     runner: Runner,
+    router: Router,
     /// Told when a peer may have been removed.
     peers_changed: watch::Sender<()>,
 }
@@ -81,6 +87,7 @@ async fn run(options: Options) -> Result<()> {
         attachments: crate::attach::Server::new(Site::new(&options.attachments)),
         claims: claims::Claims::default(),
         runner: options.runner,
+        router: options.router,
         peers_changed: watch::Sender::new(()),
     });
     tracing::info!("the bridge listens on {}", options.address);

@@ -133,6 +133,7 @@ impl Bridge {
                 self.site.store.commit(Batch::new().event(Severity::Info, "BRG-1003", text)).await?;
                 (self.runner)(words).await.map(Reply::Output)
             }
+            Request::Route(request) => (self.router)(who.to_owned(), request).await.map(Reply::Routed),
             Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),
             Request::Order(Order::Failover(order)) => self.failover(&order).await.map(Reply::Switched),
             Request::Order(Order::Failback(order)) => self.failback(&order).await.map(Reply::Switched),

@@ -2,6 +2,7 @@
 
 use crate::replication::{Schedule, Switched};
 use crate::site::unavailable;
+use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
 use cairn_types::GlobalId;
 use cairn_wire::mds::MdsError;
@@ -104,6 +105,32 @@ pub struct CommandOutput {
     pub stderr: String,
 }
 
+/// A request to the API of a member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RouteRequest {
+    /// Who asks, for the audit event.
+    pub user: String,
+    /// The role of that user in the cluster that asks.
+    pub role: Role,
+    /// The HTTP method.
+    pub method: String,
+    /// The path and the query.
+    pub target: String,
+    /// The `Content-Type` header.
+    pub content_type: Option<String>,
+    /// The body.
+    pub body: String,
+}
+
+/// The response to a [`RouteRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RouteResponse {
+    /// The HTTP status.
+    pub status: u16,
+    /// JSON: the result, or a problem. It may be empty.
+    pub body: String,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
@@ -169,6 +196,8 @@ pub(crate) enum Request {
     Command {
         words: Vec<String>,
     },
+    /// For members.
+    Route(RouteRequest),
     /// From the bridge's own cluster.
     Order(Order),
 }
@@ -204,6 +233,7 @@ pub(crate) enum Reply {
     Attached { size: u64 },
     Located(Option<Location>),
     Output(CommandOutput),
+    Routed(RouteResponse),
     Switched(Vec<Switched>),
 }
 

@@ -28,7 +28,7 @@ pub enum IscsiCommand {
 pub struct TargetName {
     /// Name or IQN of the target.
     #[arg(short, long)]
-    target: String,
+    pub(super) target: String,
 }
 
 /// The subcommands of `cairn iscsi`.

@@ -1,6 +1,7 @@
 //! Adds to the OpenAPI document what the middleware adds to every route.
 
 use super::auth::COOKIE;
+use super::members;
 use super::problem::Problem;
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
@@ -20,9 +21,11 @@ pub fn complete(routes: &utoipa::openapi::OpenApi) -> Value {
         "session": {"type": "apiKey", "in": "cookie", "name": COOKIE},
     });
     document["security"] = json!([{"token": []}, {"session": []}]);
-    let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
-    for (method, operation) in paths.filter_map(Value::as_object_mut).flatten() {
-        complete_operation(method, operation);
+    for (path, operations) in document["paths"].as_object_mut().into_iter().flatten() {
+        for (method, operation) in operations.as_object_mut().into_iter().flatten() {
+            complete_operation(method, operation);
+            members::add_parameters(method, path, operation);
+        }
     }
     document
 }

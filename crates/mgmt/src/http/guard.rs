@@ -1,6 +1,7 @@
 //! The middleware that every API request passes: authentication, limits, auditing and idempotency.
 
 use super::idempotency::{Claim, Idempotency};
+use super::members::FromMember;
 use super::problem::{ApiResult, Problem};
 use super::server::Peer;
 use super::{audit, auth, streams};
@@ -34,13 +35,17 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::invalid("a body is a JSON object"));
     }
+    let member = parts.extensions.get::<FromMember>().map(|it| it.caller(&parts.method, &route)).transpose()?;
     if route == "/session" && parts.method == Method::POST {
         auth::check_origin(&parts.headers)?;
         return Ok(handle(parts, body, next).await);
     }
     // Subscribed first, so that no revocation falls between the check and the start of a stream.
     let revocations = app.streams.revocations();
-    let (caller, secret) = auth::authenticate(&app, &parts.method, &parts.headers).await?;
+    let (caller, secret) = match member {
+        Some(caller) => (caller, String::new()),
+        None => auth::authenticate(&app, &parts.method, &parts.headers).await?,
+    };
     auth::authorize(&caller, &parts.method, &route)?;
     parts.extensions.insert(caller.clone());
     if parts.method.is_safe() || route == "/session" {
@@ -128,7 +133,7 @@ async fn handle(parts: Parts, body: Bytes, next: Next) -> Response {
     response.unwrap_or_else(|_| Problem::internal("the server failed; its log has the cause").into_response())
 }
 
-async fn read(body: Body) -> ApiResult<Bytes> {
+pub(super) async fn read(body: Body) -> ApiResult<Bytes> {
     let whole = async {
         let (mut pieces, mut bytes) = (body.into_data_stream(), Vec::new());
         while let Some(piece) = pieces.next().await {

@@ -6,6 +6,7 @@ pub(crate) mod document;
 pub mod extract;
 pub(crate) mod guard;
 pub(crate) mod idempotency;
+pub(crate) mod members;
 pub mod page;
 pub mod problem;
 pub mod server;

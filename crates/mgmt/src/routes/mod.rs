@@ -22,7 +22,7 @@ mod users;
 mod volume_list;
 mod volumes;
 
-use crate::http::{document, guard::guard};
+use crate::http::{document, guard::guard, members};
 use crate::prelude::*;
 use axum::Router;
 use axum::body::Bytes;
@@ -70,7 +70,8 @@ pub(crate) fn router(app: &App) -> Router {
     let (api, routes) = api().split_for_parts();
     let document = Bytes::from(document::complete(&routes).to_string());
     let document = move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], document.clone()));
-    api.merge(metrics::root_routes())
+    api.route_layer(from_fn_with_state(app.clone(), members::dispatch))
+        .merge(metrics::root_routes())
         .route_layer(from_fn_with_state(app.clone(), guard))
         .route(&format!("{BASE}/openapi.json"), axum::routing::get(document))
         .method_not_allowed_fallback(wrong_method)

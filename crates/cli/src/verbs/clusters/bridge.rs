@@ -7,9 +7,10 @@ use crate::verbs::snapshot::SnapshotVerb;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
 use cairn_admin::{Error, Local};
-use cairn_bridge::daemon::{Options, Runner};
-use cairn_bridge::{CommandOutput, PORT_DEFAULT};
+use cairn_bridge::daemon::{Options, Router, Runner};
+use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_mgmt::MemberApi;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Parser};
 use futures::future::LocalBoxFuture;
@@ -55,12 +56,13 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         let listener = tokio::net::TcpListener::bind(addr).await.with_context(|| format!("listen on {addr}"))?;
         let ip = if addr.ip().is_unspecified() { context.own_ip()? } else { addr.ip() };
         let address = args.advertise.clone().unwrap_or(SocketAddr::new(ip, listener.local_addr()?.port()).to_string());
+        let api = Rc::new(MemberApi::new(config.clone()));
         config.purpose = "bridge, for peers".to_owned();
         let second = LocalClient::connect(config).await?;
         let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
         let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned()));
-        let options =
-            Options { local: local(&client), attachments: local(&second), listener, address, location, runner };
+        let (local, attachments, router) = (local(&client), local(&second), router(&api));
+        let options = Options { local, attachments, listener, address, location, runner, router };
         let revoked = async {
             loop {
                 match client.revoked().or(second.revoked()) {
@@ -75,6 +77,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
             error = revoked => Err(error.into()),
             served = cairn_bridge::daemon::serve(options) => served.map_err(Into::into),
         };
+        api.stop().await;
         outcome.and(second.close().await.map_err(Into::into))
     })
 }
@@ -101,6 +104,14 @@ fn check(words: &[String]) -> Result<(), Error> {
         ));
     }
     Ok(())
+}
+
+fn router(api: &Rc<MemberApi>) -> Router {
+    let api = Rc::clone(api);
+    Rc::new(move |member: String, request: RouteRequest| -> LocalBoxFuture<'static, Result<RouteResponse, Error>> {
+        let api = Rc::clone(&api);
+        Box::pin(async move { api.answer(&member, request).await })
+    })
 }
 
 fn runner(cluster: String) -> Runner {

@@ -3,12 +3,15 @@
 use super::{print_json, print_notes, with_site};
 use crate::context::Context;
 use crate::exit::{DONE, FAILED, usage};
+use crate::verbs::iscsi::{Iscsi, IscsiCommand};
 use crate::verbs::nbd::NbdVerb;
+use crate::verbs::nvme::{Action, NvmeCommand};
 use crate::verbs::snapshot::SnapshotVerb;
 use crate::verbs::volume::VolumeVerb;
 use crate::{Verb, confirm, quote};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use cairn_bridge::{CommandOutput, members};
+use cairn_service::Handle;
 use serde_json::Value;
 
 fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<CommandOutput> {
@@ -55,9 +58,13 @@ fn own_words() -> Vec<String> {
 fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
     use {SnapshotVerb as S, VolumeVerb as V};
     Some(match verb {
-        Verb::Volume(V::Info { name, .. } | V::Set { name, .. } | V::Rename { name, .. } | V::Flatten { name, .. }) => {
-            (vec![name], false)
-        }
+        Verb::Volume(
+            V::Info { name, .. }
+            | V::Set { name, .. }
+            | V::Rename { name, .. }
+            | V::Flatten { name, .. }
+            | V::Seal { name, .. },
+        ) => (vec![name], false),
         Verb::Volume(V::Resize { name, shrink, yes, .. }) => (vec![name], *shrink && !yes),
         Verb::Volume(V::Delete { name, yes, .. } | V::Rollback { snapshot: name, yes }) => (vec![name], !yes),
         Verb::Volume(V::Clone { snapshot, .. }) => (vec![snapshot], false),
@@ -81,6 +88,19 @@ pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
         }
         Verb::Nbd(NbdVerb::Serve { volumes, .. }) => {
             return volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
+        }
+        // Nothing moves for a target that does not exist.
+        Verb::Iscsi(IscsiCommand::Iscsi(Iscsi::LunAdd { name, volume: Some(volume), size: None, .. })) => {
+            context.with_cluster(async |client, cluster| {
+                Ok(cairn_iscsi::config::target(&Handle::attach(client, cluster), &name.target, false).await?)
+            })?;
+            return bring_here(context, volume).map(|()| None);
+        }
+        Verb::Nvme(NvmeCommand::Nvme(Action::NsAdd { name, volume, .. })) => {
+            context.with_cluster(async |client, cluster| {
+                Ok(cairn_nvme::config::get(&Handle::attach(client, cluster), name).await?)
+            })?;
+            return bring_here(context, volume).map(|()| None);
         }
         _ => {}
     }
@@ -107,17 +127,10 @@ pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
     forward(context, cluster, words).map(Some)
 }
 
-/// Starts to move a volume here, or has a snapshot exported. Either can be attached when this returns.
 fn bring_here(context: &Context, name: &str) -> Result<()> {
-    let (here, found) = (context.name()?, with_site(context, async |site| members::locate(site, name).await)?);
-    if found.cluster == here {
-        return Ok(());
+    if let Some(from) = with_site(context, async |site| members::bring_here(site, name).await)? {
+        eprintln!("{name} comes from cluster {from}");
     }
-    let command = if name.contains('@') { ["export", "create"] } else { ["volume", "move"] };
-    let words = [command[0], command[1], &format!("--to={here}"), "--", name].map(str::to_owned).to_vec();
-    let output = run_in(context, &found.cluster, words)?;
-    ensure!(output.code == DONE, "bring {name} here from cluster {}: {}", found.cluster, output.stderr.trim());
-    eprintln!("{name} comes from cluster {}", found.cluster);
     Ok(())
 }
 
