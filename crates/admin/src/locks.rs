@@ -4,14 +4,18 @@
 //! client that holds it already keeps it.
 
 use crate::{Error, Result};
+use cairn_export::Cluster;
 use cairn_service::{Batch, Record, Store};
-use cairn_types::{GlobalId, VolumeId};
+use cairn_types::{ClientId, GlobalId, VolumeId};
+use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
+use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The tag that shows the global id of a volume that came from another cluster. Nothing is decided by it.
 pub const GLOBAL_ID_TAG: &str = "cairn.global-id";
 const LOCKS: &str = "volume-lock/";
+const FORWARDERS: &str = "volume-forwarder/";
 
 /// The value of a key that says everything by existing.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -49,6 +53,50 @@ pub fn leave(batch: Batch, volume: VolumeId) -> Batch {
 pub async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let keys = store.list::<Mark>(LOCKS).await?;
     Ok(keys.iter().filter_map(|lock| lock.key[LOCKS.len()..].parse().ok().map(VolumeId)).collect())
+}
+
+/// A page of the services' table, and whether it is the last. A cluster that is not upgraded has no keys.
+async fn entries(cluster: &Cluster, request: ServiceRequest) -> Result<(Vec<Entry>, bool), cairn_export::Error> {
+    match cluster.call(MdsRequest::Service(request)).await {
+        Ok(MdsReply::Service(ServiceReply::Entries { entries, end })) => Ok((entries, end)),
+        Ok(other) => Err(cairn_export::Error::Failed(format!("unexpected reply {other:?}"))),
+        Err(cairn_export::Error::NeedsUpgrade) => Ok((Vec::new(), true)),
+        Err(error) => Err(error),
+    }
+}
+
+/// True for a replica, a copy on another tier, and a stand-in for a volume of a peer.
+pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
+    Ok(!entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?.0.is_empty())
+}
+
+/// Refuses to resize a locked volume for a user. It takes the size of its original.
+pub async fn check_resizable(cluster: &Cluster, info: &VolumeInfo) -> Result<(), cairn_export::Error> {
+    if is_locked(cluster, info.volume).await? {
+        let why = format!("volume {} is a replica, a copy or a stand-in; resize its original", info.name);
+        return Err(MdsError::Refused(why).into());
+    }
+    Ok(())
+}
+
+/// The ephemeral key by which a front end says that it uses a stand-in. It holds no lease in this cluster.
+pub fn forwarder_key(volume: VolumeId, id: &str) -> String {
+    format!("{FORWARDERS}{}/{id}", volume.0)
+}
+
+/// The stand-ins that are in use, each with one of its clients.
+pub async fn forwarders(cluster: &Cluster) -> Result<BTreeMap<VolumeId, ClientId>> {
+    let (mut all, mut after) = (BTreeMap::new(), String::new());
+    loop {
+        let list = ServiceRequest::List { prefix: FORWARDERS.to_owned(), after, limit: LIST_MAX as u32 };
+        let (page, end) = entries(cluster, list).await?;
+        let volume = |key: &str| key[FORWARDERS.len()..].split('/').next()?.parse().ok().map(VolumeId);
+        all.extend(page.iter().filter_map(|entry| volume(&entry.key).zip(entry.owner)));
+        match page.last() {
+            Some(last) if !end => after = last.key.clone(),
+            _ => return Ok(all),
+        }
+    }
 }
 
 /// The prefix of the keys that make volumes answer to a global id. The id of the volume follows it.

@@ -328,6 +328,10 @@ pub async fn plan_delete(
     option: &str,
 ) -> Result<Vec<SnapshotInfo>> {
     check_not_of_s3(info)?;
+    if let Some(holder) = crate::locks::forwarders(cluster).await?.remove(&info.volume) {
+        let text = format!("volume {} stands in for one of a peer, and is in use by {holder}", info.name);
+        return Err(Error::InUse { holder, text });
+    }
     let snapshots = cluster.snapshots(Some(info.volume)).await?;
     if !snapshots.is_empty() && !with_snapshots {
         let (name, count) = (&info.name, snapshots.len());

@@ -6,7 +6,7 @@
 use super::remote::Remote;
 use crate::site::{Site, unavailable};
 use crate::tracked::{self, Role};
-use cairn_admin::locks::Mark;
+use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result};
 use cairn_client::{OpenError, SizeRule};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
@@ -74,6 +74,8 @@ struct Roaming {
     release_hooks: RefCell<Option<Vec<Hook>>>,
     /// Told of the end, and when the last operation in flight has ended.
     wake: Notify,
+    /// The key that shows it as a user of the stand-in, once it has forwarded.
+    forwarder_key: RefCell<Option<String>>,
 }
 
 pub(super) async fn open(site: Site, volume: VolumeId, read_only: bool) -> Result<Box<dyn Lease>> {
@@ -91,8 +93,10 @@ pub(super) async fn open(site: Site, volume: VolumeId, read_only: bool) -> Resul
         lost_hooks: RefCell::default(),
         release_hooks: RefCell::new(Some(Vec::new())),
         wake: Notify::new(),
+        forwarder_key: RefCell::default(),
     });
     roaming.open_within(OPEN_WAIT).await?;
+    roaming.note_forwarding().await;
     tokio::task::spawn_local(Rc::clone(&roaming).run(changes));
     Ok(Box::new(Handle(roaming)))
 }
@@ -142,6 +146,15 @@ impl Roaming {
         }
     }
 
+    /// Keeps the stand-in from being deleted by mistake. I/O does not depend on it.
+    async fn note_forwarding(&self) {
+        if matches!(*self.backing.borrow(), Some(Backing::Remote(_))) && self.forwarder_key.borrow().is_none() {
+            let key = locks::forwarder_key(self.volume, &cairn_admin::access::new_id());
+            self.forwarder_key.replace(Some(key.clone()));
+            let _ = self.site.store.commit(Batch::new().put_ephemeral(key, &Mark {})).await;
+        }
+    }
+
     /// Gives the stand-in the size of the volume, for listings and for targets that read it there.
     async fn follow_size(&self, size: u64) {
         if self.site.info(self.volume).await.is_ok_and(|info| info.size < size) {
@@ -160,6 +173,7 @@ impl Roaming {
                 tracing::warn!("{} could not follow its move: {error}", self.volume);
                 self.finish(BlockError::Fenced);
             }
+            self.note_forwarding().await;
         }
         if *self.end.borrow() == Some(BlockError::Closed) {
             let _ = self.close_backing().await;
@@ -167,6 +181,9 @@ impl Roaming {
         // A lost backing is dropped only when it has failed its operations.
         self.drained().await;
         self.backing.take();
+        if let Some(key) = self.forwarder_key.take() {
+            let _ = self.site.store.commit(Batch::new().delete(key)).await;
+        }
         self.release_hooks.take().into_iter().flatten().for_each(|hook| hook());
     }
 

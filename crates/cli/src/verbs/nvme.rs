@@ -185,6 +185,7 @@ async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, comman
             if size < info.size {
                 bail!("namespace {id} has {}, and `ns-grow` does not shrink it", format_size(info.size));
             }
+            cairn_admin::locks::check_resizable(cluster, &info).await?;
             cairn_admin::volumes::grow(cluster, info.volume, size).await?;
             config::get(handle, name).await?
         }

@@ -226,6 +226,7 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
         confirm_shrink(&info, size, shrink, yes)?;
     }
     context.with_cluster(async |client, cluster| {
+        cairn_admin::locks::check_resizable(cluster, &info).await?;
         if size < info.size {
             let opened = holder::open_or_wait(client, cluster, &info, false).await;
             let open = opened.with_context(|| format!("open volume {}", info.name))?;

@@ -221,6 +221,7 @@ async fn resize_volume(
 ) -> ApiResult<Json<Volume>> {
     volumes::check_size(size)?;
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
+        cairn_admin::locks::check_resizable(&local.cluster, &info).await?;
         if size >= info.size {
             volumes::grow(&local.cluster, info.volume, size).await?;
         } else if shrink == Some(true) {

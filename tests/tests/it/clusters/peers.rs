@@ -46,6 +46,14 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let mut disk = b.attach("shared");
     disk.write(&mut content, 4096..MIB + 4096);
     disk.assert_content(&content);
+    b.refused("volume resize shared 1G", "resize its original");
+    b.api().post("/volumes/shared/resize", serde_json::json!({"size": 1 << 30})).expect_problem(409, "refused");
+    b.refused("volume delete shared --yes", "is in use by");
+    let (info, id) = (b.done("volume info shared"), a.json("volume info shared")["global_id"].clone());
+    assert!(info.contains("through the peer") && info.contains("stand-in"), "{info}");
+    assert!(info.contains(&format!("global id       {}\n", id.as_str().expect("an id"))), "{info}");
+    assert!(b.done("volume list").lines().any(|line| line.starts_with("shared ") && !line.ends_with('-')));
+    assert!(b.done("volume info shared@first").contains("nobody"), "its server has stopped");
     assert_eq!(b.column("export list", "direction"), ["in", "in"]);
     a.done("export delete shared");
     poll("the export is withdrawn", HANGS, || disk.nbd.read_at(&mut [0; 4096], 0).err());

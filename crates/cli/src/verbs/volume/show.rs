@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
+use cairn_admin::locks;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::volumes::Volume;
 use cairn_export::Cluster;
@@ -66,7 +67,7 @@ pub(super) async fn one(
     let row = |key: &str, value: &dyn std::fmt::Display| println!("{key:<16}{}", escape(&value.to_string()));
     row("name", &info.name);
     row("id", &volume.0);
-    row("global id", &GlobalId { cluster: cluster_id, id: volume.0 });
+    row("global id", &locks::global_id(GlobalId { cluster: cluster_id, id: volume.0 }, &details.tags));
     row("size", &format!("{} ({} bytes)", format_size(info.size), info.size));
     match details.encoding {
         Some(encoding) => {
@@ -96,7 +97,12 @@ pub(super) async fn one(
     ] {
         value.into_iter().for_each(|value| row(key, &value));
     }
-    row("in use by", &info.holder.map_or("nobody".to_owned(), |(client, epoch)| format!("{client} ({epoch})")));
+    let mut user = info.holder.map(|(client, epoch)| format!("{client} ({epoch})"));
+    if locks::is_locked(cluster, volume).await? {
+        row("locked", &"it is a replica, a copy, or a stand-in for a volume of a peer");
+        user = user.or(locks::forwarders(cluster).await?.get(&volume).map(|it| format!("{it}, through the peer")));
+    }
+    row("in use by", &user.unwrap_or("nobody".to_owned()));
     if !snapshots.is_empty() {
         println!("\n{:<24} {:>10} {:>10}", "SNAPSHOT", "EXCLUSIVE", "SHARED");
     }
@@ -125,12 +131,14 @@ pub(super) async fn list(
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
+    let forwarders = locks::forwarders(cluster).await?;
     let mut lines =
         vec![format!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER")];
     for (info, details) in listed {
         let replicas = details.encoding.map_or(info.redundancy.to_string(), |encoding| encoding.to_string());
         let size = format_size(info.size);
-        let holder = info.holder.map_or("-".to_owned(), |(client, _)| client.to_string());
+        let holder = info.holder.map(|(client, _)| client).or(forwarders.get(&info.volume).copied());
+        let holder = holder.map_or("-".to_owned(), |client| client.to_string());
         lines.push(format!(
             "{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}",
             escape(&info.name),

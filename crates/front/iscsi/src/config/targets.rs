@@ -293,11 +293,13 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
 pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result<(), Error> {
     check_size(size)?;
     let volume = VolumeId(Configuration::load(&handle.store()).await?.target(name)?.lun(lun)?.volume);
-    let current = find_volume(handle, volume.0.to_string()).await?.size;
+    let info = find_volume(handle, volume.0.to_string()).await?;
+    let current = info.size;
     if size < current {
         return Err(refused(format!("LUN {lun} has {} and can only grow", format_size(current))));
     }
     let grow = async move |Local { cluster, .. }: Local| {
+        cairn_admin::locks::check_resizable(&cluster, &info).await?;
         cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await?;
         if cluster.chain(ChainOf::Volume(volume)).await?.marker.is_some() {
             cluster.record_head(volume).await;
