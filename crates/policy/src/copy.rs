@@ -2,12 +2,15 @@
 
 use crate::runner::{Hold, Run, hold_key};
 use cairn_admin::transfer::{Intake, read_changes};
-use cairn_admin::{Error, Result, locks, volumes};
+use cairn_admin::{Result, locks, volumes};
 use cairn_service::{Batch, Record};
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+const GUARD_POLL: Duration = Duration::from_millis(250);
 
 /// The volume that holds the copies of another one.
 #[derive(Serialize, Deserialize)]
@@ -21,22 +24,30 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
     let Some((tier, keep)) = run.policy.copy.as_ref().and_then(|copy| Some((copy.tier?, copy.keep))) else {
         return Ok(());
     };
-    // Two runs, in one client or in two, must not write to one head.
-    let (store, guard) = (&run.store, format!("policy/copying/{}", source.volume.0));
-    match store.commit(Batch::new().expect(&guard, 0).put_ephemeral(&guard, &locks::Mark {})).await {
-        Err(cairn_service::Error::Conflict { .. }) => {
-            return Err(Error::Refused("another run of the policy is copying it".to_owned()));
+    let copy = destination(run, source, tier).await?;
+    send_missing(run, source.volume, copy).await?;
+    run.delete(keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns)).await
+}
+
+/// Runs `work` when no other run copies the volume. Two runs, in one client or in two, must not write to one head, and
+/// one must not delete the snapshot that the other is copying.
+pub(crate) async fn exclusively(run: &Run<'_>, source: VolumeId, work: impl Future<Output = ()>) -> Result<()> {
+    if run.policy.copy.as_ref().is_none_or(|copy| copy.tier.is_none()) {
+        work.await;
+        return Ok(());
+    }
+    let (store, guard) = (&run.store, format!("policy/copying/{}", source.0));
+    while let Err(error) = store.commit(Batch::new().expect(&guard, 0).put_ephemeral(&guard, &locks::Mark {})).await {
+        if !matches!(error, cairn_service::Error::Conflict { .. }) {
+            return Err(error.into());
         }
-        entered => entered?,
-    };
-    let copied = async {
-        let copy = destination(run, source, tier).await?;
-        send_missing(run, source.volume, copy).await?;
-        run.delete(keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns)).await
-    };
-    let copied = copied.await;
+        while store.get::<locks::Mark>(&guard).await?.is_some() {
+            tokio::time::sleep(GUARD_POLL).await;
+        }
+    }
+    work.await;
     while store.commit(Batch::new().delete(&guard)).await.is_err_and(|error| error.is_unavailable()) {}
-    copied
+    Ok(())
 }
 
 async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<VolumeId> {

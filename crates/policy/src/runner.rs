@@ -6,8 +6,8 @@ use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
-use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::{MdsError, VolumeInfo};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -78,8 +78,11 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     let apply = async |group: &Vec<VolumeInfo>| {
         run.note(&group[0], run.cut(group, force).await);
         for volume in group {
-            run.note(volume, Box::pin(copy::to_tier(&run, volume)).await);
-            run.note(volume, run.prune(volume).await);
+            let work = Box::pin(async {
+                run.note(volume, copy::to_tier(&run, volume).await);
+                run.note(volume, run.prune(volume).await);
+            });
+            run.note(volume, copy::exclusively(&run, volume.volume, work).await);
         }
     };
     futures::stream::iter(groups.values()).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
@@ -117,7 +120,11 @@ impl Run<'_> {
         if is_due {
             let ids: Vec<VolumeId> = group.iter().map(|volume| volume.volume).collect();
             let name = format!("auto-{}-{}", self.policy.name, stamp(now));
-            let created = self.local.cluster.create_snapshots(&ids, &name).await?;
+            let created = match self.local.cluster.create_snapshots(&ids, &name).await {
+                // Another run has taken it in the same millisecond.
+                Err(cairn_export::Error::Mds(MdsError::Exists(_))) => Vec::new(),
+                created => created?,
+            };
             self.outcome.borrow_mut().created.extend(created.iter().map(full_name));
         }
         Ok(())

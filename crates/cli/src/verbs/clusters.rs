@@ -141,7 +141,7 @@ fn show<T, const N: usize>(
     Ok(())
 }
 
-fn print_notes(notes: impl IntoIterator<Item = String>) {
+pub(super) fn print_notes(notes: impl IntoIterator<Item = String>) {
     notes.into_iter().for_each(|note| eprintln!("note: {note}"));
 }
 

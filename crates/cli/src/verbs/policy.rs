@@ -1,12 +1,13 @@
 //! `cairn policy …`: snapshot schedules and retention.
 
-use super::clusters::{or_dash, print_json};
+use super::clusters::{or_dash, print_json, print_notes};
 use super::diagnose::print_table;
 use super::manage::access::with_store;
 use crate::context::Context;
 use crate::units::{format_seconds, format_time, seconds};
 use anyhow::{Result, bail};
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
+use cairn_wire::mds::CsState;
 use clap::{Args, Subcommand};
 
 /// Commands for snapshot policies. `cairn mgmt` runs them.
@@ -118,7 +119,27 @@ pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
             return if context.json() { print_json(&all) } else { print(context, &all) };
         }
     };
+    if !matches!(command, PolicyCommand::Info { .. }) {
+        print_notes(doubts(context, &one.policy)?);
+    }
     if context.json() { print_json(&one) } else { print(context, &[one]) }
+}
+
+/// What is probably a mistake. It is accepted, because templates and servers may be added later.
+fn doubts(context: &Context, policy: &Policy) -> Result<Vec<String>> {
+    let (templates, servers) = context.with_cluster(async |client, cluster| {
+        Ok((cluster.templates().await?, cairn_admin::cluster::topology(client).await?.1))
+    })?;
+    let missing = policy.templates.iter().filter(|name| templates.iter().all(|(other, _)| other != *name));
+    let mut notes: Vec<String> = missing.map(|name| format!("there is no template `{name}`")).collect();
+    if policy.tags.is_empty() && policy.templates.is_empty() && !policy.default {
+        notes.push("the policy applies to no volume; give --tag, --template or --default".to_owned());
+    }
+    let is_empty = |tier: &u8| servers.iter().all(|cs| cs.tier != *tier || cs.state == CsState::Dropped);
+    if let Some(tier) = policy.copy.as_ref().and_then(|copy| copy.tier).filter(is_empty) {
+        notes.push(format!("no chunk server is in tier {tier}, so the copies use other tiers or cannot be written"));
+    }
+    Ok(notes)
 }
 
 fn run_now(context: &Context, name: &str) -> Result<()> {

@@ -30,6 +30,12 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     assert!(a.snapshots("data")[0].starts_with("auto-gold-") && a.snapshots("demo")[0].starts_with("auto-rest-"));
     assert!(a.snapshots("other")[0].starts_with("auto-by-template-"));
 
+    let doubtful = a.run("policy create typo --keep daily=1 --template fats --copy-to-tier 3").stderr;
+    assert!(doubtful.contains("no template `fats`") && doubtful.contains("no chunk server is in tier 3"), "{doubtful}");
+    assert!(a.run("policy create idle --keep daily=1").stderr.contains("applies to no volume"));
+    // A run waits for another one that is copying.
+    std::thread::scope(|scope| [0; 3].map(|_| scope.spawn(|| a.done("policy run by-template"))).len());
+
     let mut disk = a.attach("root");
     for round in 0..3 {
         disk.write(&mut content, round * MIB..round * MIB + 8192);
