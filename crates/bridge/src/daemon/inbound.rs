@@ -104,7 +104,10 @@ impl Bridge {
     /// Creates or updates this side of a volume.
     pub(super) async fn prepare(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<VolumeState> {
         let id = match self.place(peer, volume, purpose).await? {
-            Place::Existing(tracked) if tracked.source().is_none() => return self.state(&tracked).await,
+            Place::Existing(tracked) if tracked.source().is_none() => {
+                self.recheck(&tracked, peer).await?;
+                return self.state(&tracked).await;
+            }
             Place::Existing(tracked) => tracked.id(),
             Place::New(name) => self.create(peer, volume, purpose, name).await?,
         };
@@ -130,6 +133,16 @@ impl Bridge {
             self.site.save_one(Batch::new(), &mut new).await?;
         }
         self.state(&new).await
+    }
+
+    /// The peer acts as the primary of a volume that is writable here. The error has the replication checked now.
+    async fn recheck(&self, tracked: &Tracked, peer: &Peer) -> Result<()> {
+        let key = crate::replication::outgoing_key(tracked.id(), &peer.fingerprint);
+        let out = self.site.store.get::<crate::replication::Outgoing>(&key).await?;
+        if out.is_some_and(|out| out.value.error.is_none()) {
+            self.update(&key, |out| out.error = Some(format!("cluster {} has taken over", peer.name))).await?;
+        }
+        Ok(())
     }
 
     /// Gives a volume the tags of its source, and with `place` its placement.

@@ -49,7 +49,7 @@ impl Bridge {
                 let export = Export::of(&tracked, &peer.fingerprint, false);
                 batch = batch.put(export.key(), &export);
             }
-            batch = self.unlock(batch, &mut tracked, &newest).await?;
+            batch = self.unlock(batch, &mut tracked, &newest, None).await?;
             tracked.taken_at = Some(volume.snapshot.clone());
             moved.extend(is_move.then_some(id));
             records.push(tracked);
@@ -79,7 +79,8 @@ impl Bridge {
                 batch = batch.delete(outgoing_key(tracked.id(), tracked.source().unwrap_or_default()));
                 tracked.role = Role::Primary;
             }
-            batch = self.unlock(batch, tracked, point).await?;
+            // The error makes the bridge ask the other side at once, and until it answers.
+            batch = self.unlock(batch, tracked, point, Some("the failover was forced".to_owned())).await?;
             tracked.forked_at = Some(point.label.id.to_string());
             report.push(Switched {
                 volume: tracked.name.clone(),
@@ -111,7 +112,13 @@ impl Bridge {
     }
 
     /// Makes the record that of a primary. A replica is from then on sent to its former source.
-    async fn unlock(&self, mut batch: Batch, tracked: &mut Tracked, point: &SnapshotInfo) -> Result<Batch> {
+    async fn unlock(
+        &self,
+        mut batch: Batch,
+        tracked: &mut Tracked,
+        point: &SnapshotInfo,
+        error: Option<String>,
+    ) -> Result<Batch> {
         if let Some(limits) = tracked.limits.take() {
             let (iops_limit, bandwidth_limit) = (Some(limits.iops), Some(limits.bandwidth));
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
@@ -122,7 +129,7 @@ impl Bridge {
                 let old = self.site.store.get::<Outgoing>(&outgoing_key(tracked.id(), &peer)).await?;
                 let out =
                     old.map_or_else(|| Outgoing::new(tracked, &peer, tracked.schedule, Origin::Volume), |it| it.value);
-                let out = Outgoing { newest: Some(Label::from(&point.label)), error: None, is_diverged: false, ..out };
+                let out = Outgoing { newest: Some(Label::from(&point.label)), error, is_diverged: false, ..out };
                 batch = batch.put(out.key(), &out);
             }
             _ => tracked.home = None,

@@ -51,6 +51,9 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     recovered.write(&mut root, 7 * MIB..7 * MIB + 8192);
 
     let _bridge = a.start_bridge();
+    // Neither side waits for the interval of an hour.
+    a.wait_for_state("root", B, "diverged");
+    b.wait_for_state("root", A, "diverged");
     a.refused("replication sync root", "writable in cluster quickstart2 too");
     assert_eq!(a.replication("root", B)["state"], "diverged");
     drop(disk);
