@@ -163,7 +163,11 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
                 return flatten(context, client, cluster, name, *no_wait).await;
             }
             (VolumeVerb::Seal { name, wait }, _) => {
-                let job = cluster.seal(cluster.volume(name).await?.volume, SealEffort::Full).await?;
+                let volume = cluster.volume(name).await?.volume;
+                let job = cluster.seal(volume, SealEffort::Full).await?;
+                if let Some(why) = cluster.seal_plan(volume).await?.obstacle {
+                    eprintln!("note: it cannot be sealed at present, so the job will fail unless that changes: {why}");
+                }
                 return job::report(context, client, cluster, &[job], *wait).await;
             }
             (VolumeVerb::Rename { name, new_name }, _) => {
@@ -172,9 +176,13 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
                 return show::one(context, shown, volume, None).await;
             }
             (VolumeVerb::Set { name, .. }, _) => {
-                let volume = cluster.volume(name).await?.volume;
-                volumes::set(cluster, volume, change).await?;
-                volume
+                let (info, encoding) = (cluster.volume(name).await?, change.settings.encoding);
+                volumes::set(cluster, info.volume, change).await?;
+                let survived = info.redundancy.replicas() - 1;
+                if let Some(new) = encoding.filter(|it| it.parity < survived) {
+                    eprintln!("warning: with encoding={new} it survives {} failure(s), not {survived}", new.parity);
+                }
+                info.volume
             }
             (VolumeVerb::Clone { snapshot, name, .. }, _) => {
                 volumes::clone(cluster, name.clone(), &cluster.snapshot(snapshot).await?, change).await?

@@ -52,3 +52,14 @@ fn limits_slow_a_volume_that_is_in_use() {
         assert!(taken > 0.95 * 2.0, "{setting}: 100 reads took {taken} s");
     }
 }
+
+#[test]
+fn a_weaker_scheme_and_a_seal_that_cannot_succeed_are_pointed_out() {
+    let cluster = Cluster::start(cairn_tests::process::HANGS);
+    let notes = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>()).stderr;
+    done(&cluster, "volume create coded 1M --replicas 3");
+    assert_eq!(notes("volume set coded encoding=2+2"), "");
+    assert!(notes("volume set coded encoding=3+1").contains("survives 1 failure(s), not 2"));
+    done(&cluster, "set-config mds.recovery.hold=1");
+    assert!(notes("volume seal coded").contains("cannot be sealed at present"));
+}
