@@ -55,7 +55,7 @@ fn limits_slow_a_volume_that_is_in_use() {
 
 #[test]
 fn a_weaker_scheme_and_a_seal_that_cannot_succeed_are_pointed_out() {
-    let cluster = Cluster::start(cairn_tests::process::HANGS);
+    let cluster = Cluster::start(HANGS);
     let notes = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>()).stderr;
     done(&cluster, "volume create coded 1M --replicas 3");
     assert_eq!(notes("volume set coded encoding=2+2"), "");
