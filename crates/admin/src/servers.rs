@@ -214,7 +214,12 @@ pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
     let (stat, mut waits_for) = (cluster::stat(client).await?, Vec::new());
     // Examining reads every chunk of the server, so it is done only while nothing is copied.
     if stat.chunks.replicating == 0 {
-        let removal = Removal::examine(client, cs).await?;
+        let removal = Removal::examine(client, cs).await;
+        // The drain may have ended meanwhile.
+        if removal.is_err() && find(client, cs).await?.state == CsState::Dropped {
+            return job("done", 0, Vec::new());
+        }
+        let removal = removal?;
         waits_for.extend(stat.brake.iter().map(|brake| format!("automatic repair is suspended: {brake}")));
         waits_for.extend(removal.waits_for().into_iter().chain(removal.against_drain));
     }
