@@ -1,6 +1,7 @@
 //! The S3 gateway. Buckets create volumes, so these tests do not use the shared cluster for them.
 
 mod access;
+mod encoding;
 mod failover;
 mod objects;
 mod tools;
@@ -13,13 +14,13 @@ use std::io::Read;
 
 /// A gateway, and who talks to it.
 #[derive(Clone)]
-pub struct S3 {
+pub(crate) struct S3 {
     host: String,
     signer: Option<Signer>,
     agent: ureq::Agent,
 }
 
-struct Reply {
+pub(crate) struct Reply {
     status: u16,
     headers: ureq::http::HeaderMap,
     body: Vec<u8>,
@@ -41,7 +42,7 @@ impl Reply {
     }
 
     #[track_caller]
-    fn ok(self) -> Self {
+    pub(crate) fn ok(self) -> Self {
         assert!((200..300).contains(&self.status), "{}: {}", self.status, self.text());
         self
     }
@@ -67,7 +68,7 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 
 impl S3 {
     /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
-    fn first(cluster: &mut Cluster) -> Self {
+    pub(crate) fn first(cluster: &mut Cluster) -> Self {
         let ann = Self::nobody().with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
         ann.start(cluster, "s3", &["--shards", "2"])
     }
@@ -153,7 +154,7 @@ impl S3 {
     }
 
     #[track_caller]
-    fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Reply {
+    pub(crate) fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Reply {
         self.send("PUT", target, &[], body)
     }
 
