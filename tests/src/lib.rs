@@ -11,5 +11,6 @@ pub mod fault_disk;
 pub mod hosts;
 pub mod nbd;
 pub mod process;
+pub mod search;
 pub mod stamped;
 pub mod tree;

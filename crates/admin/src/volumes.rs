@@ -2,12 +2,13 @@
 
 use crate::access::Scope;
 use crate::settings::{is_placement_only, with_settings};
-use crate::{Error, Local, Result, clients, snapshots};
+use crate::{Error, Local, Result, clients, keys, snapshots};
 use cairn_client::{LocalClient, OpenError};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
 use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
+use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
 use serde::Serialize;
@@ -33,6 +34,8 @@ pub struct Volume {
     pub encoding: Option<String>,
     /// Bytes of data in its sealed layers, before parity.
     pub sealed_bytes: u64,
+    /// The id of the key with which its data is encrypted.
+    pub encryption_key: Option<String>,
     /// The failure domain that no two replicas share.
     pub failure_domain: &'static str,
     /// Its tier, 0 to 3.
@@ -66,7 +69,7 @@ pub struct Holder {
 
 impl Volume {
     /// Joins what the metadata servers report about a volume.
-    pub fn new(cluster: ClusterId, info: &VolumeInfo, details: VolumeDetails) -> Self {
+    pub fn new(cluster: ClusterId, info: &VolumeInfo, mut details: VolumeDetails) -> Self {
         Self {
             id: info.volume.0,
             global_id: crate::locks::global_id(GlobalId { cluster, id: info.volume.0 }, &details.tags),
@@ -76,6 +79,7 @@ impl Volume {
             replicas: info.redundancy.to_string(),
             encoding: details.encoding.map(|encoding| encoding.to_string()),
             sealed_bytes: details.sealed_size,
+            encryption_key: details.tags.remove(KEY_TAG),
             failure_domain: info.failure_domain.name(),
             tier: info.tier,
             chunks: info.chunks,
@@ -101,6 +105,9 @@ with_settings! {
         pub size: Option<u64>,
         /// The snapshot to clone, as `VOLUME@NAME`.
         pub snapshot: Option<String>,
+        /// Encrypts an empty volume with the key of this name or id. A clone is encrypted as its snapshot is.
+        #[schema(example = json!(null))]
+        pub encryption_key: Option<String>,
         /// A template that supplies the settings not given here.
         pub template: Option<String>,
         /// Its tags.
@@ -194,6 +201,31 @@ pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: 
         name => MdsRequest::Catalog(CatalogRequest::Create { name, source: VolumeSource::Empty(size), change }),
     };
     created(cluster.call(request).await?)
+}
+
+/// As [`create`], for a copy of a volume that has this encryption.
+pub async fn create_copy(
+    cluster: &Cluster,
+    name: Option<String>,
+    (size, encryption): (u64, Option<Encryption>),
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    let Some(encryption) = encryption else { return create(cluster, name, size, change).await };
+    check_size(size)?;
+    check_not_reserved(name.as_deref())?;
+    let source = VolumeSource::Encrypted(size, encryption);
+    created(cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?)
+}
+
+/// As [`create`], for a volume that is encrypted with the key of this name or id. The key need not be loaded here.
+pub async fn create_encrypted(
+    local: &Local,
+    name: Option<String>,
+    (size, key): (u64, &str),
+    change: VolumeChange,
+) -> Result<VolumeId> {
+    let encryption = keys::new_encryption(keys::id_of(local, key).await?);
+    create_copy(&local.cluster, name, (size, Some(encryption)), change).await
 }
 
 /// Creates a volume with the content of a snapshot.

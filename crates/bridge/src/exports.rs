@@ -112,8 +112,10 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
         }
     };
     let (global_id, name, settings) = (export.global_id.clone(), export.name.clone(), Settings::default());
-    let volume =
-        Description { global_id, name, size, template: None, settings, tags: Default::default(), is_home: true };
+    // A move may later fill the volume that stands for this one.
+    let encryption = site.cluster.encryption(export.chain_of()).await?.filter(|_| export.layer.is_none());
+    let tags = Default::default();
+    let volume = Description { global_id, name, size, template: None, settings, tags, is_home: true, encryption };
     let purpose = Purpose::Export { read_only: export.read_only };
     site.connect(&peer).await?.call(&Request::Prepare { volume, purpose }).await?;
     site.store.commit(Batch::new().put(export.key(), &export)).await?;

@@ -180,6 +180,10 @@ impl Site {
         let info = self.info(tracked.id()).await?;
         let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
         details.tags.remove(GLOBAL_ID_TAG);
+        let encryption = match details.tags.remove(cairn_wire::mds::encryption::KEY_TAG) {
+            Some(_) => self.cluster.encryption(cairn_wire::mds::layers::ChainOf::Volume(info.volume)).await?,
+            None => None,
+        };
         let settings = Settings {
             redundancy: details.encoding.is_none().then_some(info.redundancy),
             failure_domain: Some(info.failure_domain),
@@ -191,6 +195,6 @@ impl Site {
         };
         let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
         let is_home = tracked.home.is_none();
-        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags, is_home })
+        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags, is_home, encryption })
     }
 }

@@ -110,6 +110,9 @@ pub enum Verb {
     /// Manages templates: named sets of volume settings.
     #[command(subcommand)]
     Template(verbs::template::TemplateVerb),
+    /// Manages the keys of encryption at rest.
+    #[command(subcommand)]
+    Key(verbs::key::KeyCommand),
     /// Manages snapshot policies: schedules and retention.
     #[command(subcommand)]
     Policy(verbs::policy::PolicyCommand),
@@ -223,6 +226,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Volume(verb) => verbs::volume::run(&context, verb)?,
         Verb::Snapshot(verb) => verbs::snapshot::run(&context, verb)?,
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
+        Verb::Key(command) => verbs::key::run(&context, command)?,
         Verb::Policy(command) => verbs::policy::run(&context, command)?,
         Verb::Clusters(command) => return verbs::clusters::run(&context, command),
         Verb::Job(verb) => verbs::job::run(&context, verb)?,

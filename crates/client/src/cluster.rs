@@ -280,6 +280,7 @@ impl ClusterFiles {
         let path = self.key_path();
         let text = self.read(&path)?;
         ClusterKey::from_hex(&text)
+            .map(|key| key.found_in(&self.dir))
             .ok_or(ClusterFileError::Content { path, what: "a cluster key (64 hexadecimal digits)" })
     }
 

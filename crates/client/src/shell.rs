@@ -17,6 +17,7 @@ use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Pus
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use tokio::sync::oneshot;
 
@@ -48,6 +49,7 @@ struct Inner {
     end_hooks: RefCell<Vec<EndHook>>,
     connecting: RefCell<Option<Connecting>>,
     keep: Option<Keep>,
+    cluster_dir: Option<PathBuf>,
     reporting: Option<Rc<Reporting>>,
     /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
     /// a drop may happen anywhere.
@@ -147,6 +149,7 @@ impl LocalClient {
             return Err(ConnectError::NoServers);
         }
         let core = ClientCore::new(config.core(), Rng::new(u64::from_le_bytes(random_bytes())));
+        let cluster_dir = config.key.dir().map(Path::to_owned);
         let identity = Identity {
             key: config.key,
             cluster_name: config.cluster_name.clone(),
@@ -173,6 +176,7 @@ impl LocalClient {
                 kept: RefCell::default(),
                 background: RefCell::default(),
             }),
+            cluster_dir,
             reporting: Reporting::start(),
             dropped: RefCell::default(),
         }));
@@ -334,6 +338,11 @@ impl LocalClient {
     /// The cluster's identity.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.0.reactor.cluster()
+    }
+
+    /// The directory of the cluster files in which this client's key was found.
+    pub fn cluster_dir(&self) -> Option<&Path> {
+        self.0.cluster_dir.as_deref()
     }
 
     /// The session's id, while one is open.

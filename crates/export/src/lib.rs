@@ -7,23 +7,31 @@
 //! # Ok(()) }
 //! ```
 
+pub mod keys;
+
 pub use cairn_layers::{Cluster, Error, Volume};
 
+use cairn_cipher::MasterKey;
 use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
-use cairn_layers::{Backend, Lease, LeaseDone};
+use cairn_layers::{Backend, CipherFuture, Lease, LeaseDone};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::encryption::{Encryption, KeyId};
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::rc::Rc;
 
 /// The cluster as `client` sees it. Call it once for each client, inside a `tokio::task::LocalSet`, and open all
 /// volumes of that client through the result.
 pub fn attach(client: &LocalClient) -> Cluster {
-    Cluster::new(Real(client.clone()))
+    Cluster::new(Real(client.clone(), RefCell::default()))
 }
 
-struct Real(LocalClient);
+/// The client, and the master keys that it has unwrapped.
+struct Real(LocalClient, RefCell<BTreeMap<KeyId, MasterKey>>);
 
 impl Backend for Real {
     fn call(&self, request: MdsRequest, done: CallDone) {
@@ -70,6 +78,16 @@ impl Backend for Real {
 
     fn measure(&self, volume: Option<VolumeId>, op: &BlockOp, done: BlockDone) -> BlockDone {
         self.0.measure(volume, op, done)
+    }
+
+    fn cipher(&self, Encryption { key, salt }: Encryption) -> CipherFuture<'_> {
+        Box::pin(async move {
+            if !self.1.borrow().contains_key(&key) {
+                let master = keys::master_key(&self.0, key).await?;
+                self.1.borrow_mut().insert(key, master);
+            }
+            Ok(Rc::new(self.1.borrow()[&key].cipher(&salt)))
+        })
     }
 }
 

@@ -1,11 +1,17 @@
 //! What this crate needs of the client and of its runtime.
 
+use crate::{Error, Xts};
 use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use futures::future::LocalBoxFuture;
+use std::rc::Rc;
+
+/// The outcome of [`Backend::cipher`].
+pub type CipherFuture<'a> = LocalBoxFuture<'a, Result<Rc<Xts>, Error>>;
 
 /// Called with the outcome of [`Backend::open`].
 pub type LeaseDone = Box<dyn FnOnce(Result<Box<dyn Lease>, OpenError>)>;
@@ -34,6 +40,10 @@ pub trait Backend {
     /// Counts a user's operation in the metrics until the returned callback is called. A snapshot has no `volume`.
     fn measure(&self, _volume: Option<VolumeId>, _op: &BlockOp, done: BlockDone) -> BlockDone {
         done
+    }
+    /// The cipher of an encrypted volume, from the keys of this host.
+    fn cipher(&self, _encryption: Encryption) -> CipherFuture<'_> {
+        Box::pin(async { Err(Error::Failed("this program cannot open encrypted volumes".to_owned())) })
     }
 }
 

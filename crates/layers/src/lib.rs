@@ -21,7 +21,8 @@ mod read;
 pub mod stream;
 mod volume;
 
-pub use backend::{Backend, Lease, LeaseDone};
+pub use backend::{Backend, CipherFuture, Lease, LeaseDone};
+pub use cairn_cipher::Xts;
 pub use cluster::Cluster;
 pub use error::Error;
 pub use volume::Volume;

@@ -8,7 +8,7 @@ use crate::{index, lock, random_u64};
 use cairn_export::Cluster;
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
 use cairn_types::VolumeId;
-use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange, VolumeSource};
+use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
@@ -167,7 +167,8 @@ pub(crate) async fn create_volume(
 ) -> Result<VolumeId, cairn_export::Error> {
     let tags = vec![("service".to_owned(), Some("s3".to_owned()))];
     let change = VolumeChange { template, tags, ..VolumeChange::default() };
-    let create = CatalogRequest::Create { name: Some(name), source: VolumeSource::Empty(size), change };
+    let source = cairn_export::keys::s3_source(cluster, size).await?;
+    let create = CatalogRequest::Create { name: Some(name), source, change };
     match cluster.call(MdsRequest::Catalog(create)).await? {
         MdsReply::Volume(info) => Ok(info.volume),
         other => Err(cairn_export::Error::Failed(format!("unexpected answer {other:?}"))),

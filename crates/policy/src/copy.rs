@@ -7,6 +7,7 @@ use cairn_service::{Batch, Record};
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
 
 /// The volume that holds the copies of another one.
@@ -60,10 +61,15 @@ async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<Vol
                 ..Settings::default()
             };
             let change = VolumeChange { settings, ..VolumeChange::default() };
+            let encryption = cluster.encryption(ChainOf::Volume(source.volume)).await?;
             // An interrupted run may have left one. Only an empty one is taken.
             let volume = match cluster.volume(&temporary).await {
-                Ok(left) if left.chunks == 0 => left.volume,
-                _ => volumes::create(cluster, Some(temporary), source.size, change).await?,
+                Ok(left)
+                    if left.chunks == 0 && cluster.encryption(ChainOf::Volume(left.volume)).await? == encryption =>
+                {
+                    left.volume
+                }
+                _ => volumes::create_copy(cluster, Some(temporary), (source.size, encryption), change).await?,
             };
             run.store.commit(locks::set(Batch::new(), volume, true).put(key, &TierCopy { volume: volume.0 })).await?;
             volume

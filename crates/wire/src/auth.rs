@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::Arc;
 
 /// Version of the handshake itself; a peer with another one is refused by name. What is spoken after it follows from
 /// the release levels of both sides. 2: the levels are told. 3: the initiator proves itself first.
@@ -25,8 +27,16 @@ pub const PASSWORD_MIN: usize = 8;
 pub const CLUSTER_NAME_MAX: usize = 63;
 
 /// The secret every node of a cluster shares. Never printed.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ClusterKey([u8; 32]);
+#[derive(Clone)]
+pub struct ClusterKey([u8; 32], Option<Arc<Path>>);
+
+impl PartialEq for ClusterKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl Eq for ClusterKey {}
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,7 +78,7 @@ impl ClusterKey {
         let salt = format!("cairn cluster key v1 {cluster_name}");
         let mut key = [0u8; 32];
         argon.hash_password_into(password.as_bytes(), salt.as_bytes(), &mut key).expect("lengths are in range");
-        Ok(Self(key))
+        Ok(Self(key, None))
     }
 
     /// The key as hexadecimal text, for the key file (mode 0600).
@@ -86,7 +96,18 @@ impl ClusterKey {
         for (i, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
         }
-        Some(Self(key))
+        Some(Self(key, None))
+    }
+
+    /// The same key, as found in a directory of cluster files. The host's other keys are looked for there.
+    #[must_use]
+    pub fn found_in(self, dir: &Path) -> Self {
+        Self(self.0, Some(dir.into()))
+    }
+
+    /// See [`ClusterKey::found_in`].
+    pub fn dir(&self) -> Option<&Path> {
+        self.1.as_deref()
     }
 
     fn mac(&self, role: &str, transcript: &Transcript) -> Hmac<Sha256> {

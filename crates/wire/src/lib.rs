@@ -14,6 +14,7 @@ pub mod cs;
 pub mod data;
 mod describe;
 pub mod frame;
+pub mod hex;
 pub mod layer_header;
 pub mod mds;
 pub mod process;

@@ -1,6 +1,7 @@
 //! The S3 gateway. Buckets create volumes, so these tests do not use the shared cluster for them.
 
 mod access;
+mod encryption;
 mod failover;
 mod objects;
 mod tools;
@@ -68,10 +69,14 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 impl S3 {
     /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
     fn first(cluster: &mut Cluster) -> Self {
+        Self::first_with(cluster, &[])
+    }
+
+    fn first_with(cluster: &mut Cluster, options: &[&str]) -> Self {
         let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANGS));
         let nobody = Self { host: String::new(), signer: None, agent: config.build().new_agent() };
         let ann = nobody.with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
-        ann.start(cluster, "s3", &["--shards", "2"])
+        ann.start(cluster, "s3", &[&["--shards", "2"], options].concat())
     }
 
     /// Starts another gateway, which the cluster knows as `label`.

@@ -29,6 +29,14 @@ export const useClients = () =>
 export const useTemplates = () =>
   useQuery(live(["templates"], ["templates"], () => everything((page) => api.GET("/templates", page))));
 
+export const useKeys = () =>
+  useQuery(
+    live(["keys"], ["volumes"], () => everything((page) => api.GET("/keys", page)), {
+      ...gauge,
+      enabled: useSeesCluster(),
+    }),
+  );
+
 export function useJobs(unfinished: boolean) {
   const read = () =>
     everything(({ params }) => api.GET("/jobs", { params: { query: { ...params.query, unfinished } } }));

@@ -22,6 +22,7 @@ import { S3Users } from "../pages/s3/S3Users";
 import { Peers } from "../pages/protection/Peers";
 import { Policies } from "../pages/protection/Policies";
 import { Replication } from "../pages/protection/Replication";
+import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
 import { Templates } from "../pages/volumes/Templates";
 import { VolumePage } from "../pages/volumes/VolumePage";
@@ -57,6 +58,7 @@ export const SECTIONS: Section[][] = [
   ],
   [
     { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens"], audience: "admins" },
+    { href: "/security", title: "Security", key: "y" },
     { href: "/settings", title: "Settings", key: "s" },
   ],
 ];
@@ -107,6 +109,7 @@ export function Routes() {
       <Route path="/audit">{() => <Events audit />}</Route>
       <Route path="/users" component={Users} />
       <Route path="/tokens" component={Tokens} />
+      <Route path="/security" component={Security} />
       <Route path="/settings" component={Settings} />
       <Route>
         <Page title="Not found">

@@ -57,7 +57,7 @@ impl std::str::FromStr for Role {
 }
 
 /// Names appear in audit events, so they are single ASCII words that cannot pass for another name.
-fn check_name(what: &str, name: &str) -> Result<()> {
+pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     if name.len() > NAME_SIZE_MAX
         || !name.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -143,7 +143,7 @@ impl Intake {
         if info.size < self.size {
             volumes::grow(cluster, self.volume, self.size).await?;
         }
-        let head = cluster.open(ChainOf::Volume(self.volume), false).await?;
+        let head = cluster.open_stored(ChainOf::Volume(self.volume), false).await?;
         if is_new && self.base.is_none() && info.chunks > 0 {
             head.run(BlockOp::WriteZeroes { offset: 0, len: head.size(), fua: false }).await?;
         }
@@ -231,7 +231,8 @@ impl Intake {
         // Only a stream can give a snapshot the id and the time of its source.
         let mut stream: Vec<u8> = Vec::new();
         let begin = Begin { snapshot: self.label.clone(), base: Some(content.label), size: self.size, data_size: 0 };
-        let mut writer = Writer::begin(&mut stream, &begin).await?;
+        let encryption = self.cluster.encryption(ChainOf::Volume(self.volume)).await?;
+        let mut writer = Writer::begin_with(&mut stream, &begin, encryption).await?;
         for piece in self.buffer.take().into_iter().flatten() {
             writer.record(&piece).await?;
         }

@@ -38,7 +38,7 @@ pub async fn read_changes(
     crate::snapshots::finish(cluster, snapshot).await?;
     let of = ChainOf::Layer(snapshot.layer);
     let mut diff = Diff::new(cluster, base.map(|base| ChainOf::Layer(base.layer)), of).await?;
-    let source = cluster.open(of, true).await?;
+    let source = cluster.open_stored(of, true).await?;
     while let Some(extents) = diff.next().await? {
         let parts = extents.into_iter().flat_map(|extent| split(extent, start, snapshot.size));
         let mut reads = futures::stream::iter(parts).map(|part| read(&source, part)).buffered(READS_IN_FLIGHT_MAX);

@@ -106,6 +106,10 @@ impl Backend for Front {
         self.inner().log(line);
     }
 
+    fn cipher(&self, encryption: cairn_wire::mds::encryption::Encryption) -> cairn_layers::CipherFuture<'_> {
+        self.inner().cipher(encryption)
+    }
+
     /// The operations of a volume are counted where it is opened below.
     fn measure(&self, volume: Option<VolumeId>, op: &BlockOp, done: BlockDone) -> BlockDone {
         if volume.is_some() { done } else { self.inner().measure(volume, op, done) }

@@ -9,12 +9,13 @@ use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::transfer::{Intake, Piece, progress_key};
-use cairn_admin::{Error, Result, volumes};
+use cairn_admin::{Error, Result, keys, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
 use cairn_types::{GlobalId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange, check_name};
+use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotLabel};
 
 /// Largest header and payload of a part of a snapshot.
@@ -37,6 +38,23 @@ impl Bridge {
         Ok(self.site.store.get::<Outgoing>(&outgoing_key(volume, &peer.fingerprint)).await?.is_some())
     }
 
+    /// A replica would be useless without its key, and a move serves the volume from here at once.
+    async fn check_key(&self, id: KeyId, purpose: Purpose) -> Result<()> {
+        if matches!(purpose, Purpose::Export { .. }) {
+            return Ok(());
+        }
+        let key = match keys::find(&self.site.local, &id.to_string()).await {
+            Err(error) if error.is_not_found() => {
+                return Err(Error::Refused(format!("it does not have key {id}; add it there with `cairn key import`")));
+            }
+            found => found?,
+        };
+        if purpose == Purpose::Move {
+            key.open(&self.site.local.client).await?;
+        }
+        Ok(())
+    }
+
     async fn place(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<Place> {
         let (site, name) = (&self.site, &volume.name);
         let found = site.find(&volume.global_id).await?;
@@ -45,6 +63,9 @@ impl Bridge {
             && !site.cluster.templates().await?.iter().any(|(name, _)| name == template)
         {
             return Err(Error::Refused(format!("it has no template `{template}`; create that there first")));
+        }
+        if let Some(encryption) = volume.encryption {
+            self.check_key(encryption.key, purpose).await?;
         }
         if let Some(tracked) = found {
             let is_allowed = match (&tracked.role, purpose) {
@@ -135,7 +156,8 @@ impl Bridge {
     /// Gives a volume the tags of its source, and with `place` its placement.
     async fn follow(&self, tracked: &Tracked, source: &Description, place: bool) -> Result<()> {
         let (cluster, mut tags) = (&self.site.cluster, source.tags.clone());
-        let old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
+        let mut old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
+        old.remove(KEY_TAG);
         tags.remove(GLOBAL_ID_TAG);
         tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));
         if tags == old && !place {
@@ -152,11 +174,16 @@ impl Bridge {
     async fn create(&self, peer: &Peer, volume: &Description, purpose: Purpose, name: String) -> Result<VolumeId> {
         let (site, temporary) = (&self.site, format!(".incoming-{}", volume.global_id));
         let id = match optional(site.cluster.volume(&temporary).await)? {
-            Some(left) if left.chunks == 0 => left.volume,
+            Some(left)
+                if left.chunks == 0
+                    && site.cluster.encryption(ChainOf::Volume(left.volume)).await? == volume.encryption =>
+            {
+                left.volume
+            }
             _ => {
                 let mut change = placement(volume, purpose);
                 change.tags.push((GLOBAL_ID_TAG.to_owned(), Some(volume.global_id.clone())));
-                volumes::create(&site.cluster, Some(temporary), volume.size, change).await?
+                volumes::create_copy(&site.cluster, Some(temporary), (volume.size, volume.encryption), change).await?
             }
         };
         let is_theirs = volume.is_home || parse_id(&volume.global_id)?.cluster != site.id();
@@ -297,7 +324,7 @@ impl Bridge {
         if let Some(oldest) = snapshots.first() {
             cluster.rollback(oldest).await?;
         }
-        let head = cluster.open(ChainOf::Volume(volume), false).await?;
+        let head = cluster.open_stored(ChainOf::Volume(volume), false).await?;
         head.run(BlockOp::Discard { offset: 0, len: head.size() }).await?;
         head.close().await?;
         for snapshot in snapshots.iter().rev() {

@@ -6,6 +6,7 @@ use cairn_admin::{Error, Result};
 use cairn_types::GlobalId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::SnapshotLabel;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -50,6 +51,9 @@ pub(crate) struct Description {
     pub tags: BTreeMap<String, String>,
     /// The volume belongs in the sender's cluster, wherever it was created.
     pub is_home: bool,
+    /// Snapshots of an encrypted volume travel as ciphertext.
+    #[serde(default)]
+    pub encryption: Option<Encryption>,
 }
 
 /// Why a cluster is told about a volume.

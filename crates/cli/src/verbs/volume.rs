@@ -30,6 +30,9 @@ pub enum VolumeVerb {
         /// Size, such as 10G or 1.5T. Units are binary.
         #[arg(value_parser = VolumeSize::parse)]
         size: Option<VolumeSize>,
+        /// Encrypts its data with this key; see `cairn key`. It cannot be changed afterwards.
+        #[arg(long, value_name = "KEY")]
+        encrypt: Option<String>,
         /// Its settings.
         #[command(flatten)]
         settings: NewVolumeArgs,
@@ -139,7 +142,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
     // What was typed wrong is reported before the cluster is asked.
     let (change, create) = match verb {
         VolumeVerb::Set { pairs, .. } => (settings::parse(pairs)?, None),
-        VolumeVerb::Create { name, size, settings } => (settings.change(), Some(name_and_size(name, *size)?)),
+        VolumeVerb::Create { name, size, settings, .. } => (settings.change(), Some(name_and_size(name, *size)?)),
         VolumeVerb::Clone { settings, .. } => (settings.change(), None),
         _ => Default::default(),
     };
@@ -178,6 +181,10 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
             }
             (VolumeVerb::Clone { snapshot, name, .. }, _) => {
                 volumes::clone(cluster, name.clone(), &cluster.snapshot(snapshot).await?, change).await?
+            }
+            (VolumeVerb::Create { encrypt: Some(key), .. }, Some((name, size))) => {
+                let local = cairn_admin::Local { client: client.clone(), cluster: cluster.clone() };
+                volumes::create_encrypted(&local, name, (size, key), change).await?
             }
             (_, Some((name, size))) => volumes::create(cluster, name, size, change).await?,
             _ => unreachable!("handled above"),

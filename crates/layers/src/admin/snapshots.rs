@@ -34,7 +34,7 @@ impl StandIns {
         let (sender, opened) = futures::channel::oneshot::channel();
         let theirs = cluster.clone();
         let (task, opening) = abortable(async move {
-            match theirs.open(ChainOf::Volume(volume), false).await {
+            match theirs.open_without_io(ChainOf::Volume(volume), false).await {
                 Ok(open) => drop(sender.send(open)),
                 Err(error) => theirs.backend().log(&format!("{volume} could not be opened for a snapshot: {error}")),
             }
@@ -164,7 +164,7 @@ impl Cluster {
         if self.chain(ChainOf::Volume(volume)).await?.layers[0].held {
             return Ok(());
         }
-        let open = self.open(ChainOf::Volume(volume), false).await?;
+        let open = self.open_without_io(ChainOf::Volume(volume), false).await?;
         open.refresh().await.and(open.close().await)
     }
 

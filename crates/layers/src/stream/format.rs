@@ -4,6 +4,7 @@ use crate::Error;
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, SnapshotLabel};
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,8 @@ const BEGIN: u32 = 1;
 const DATA: u32 = 2;
 const ZERO: u32 = 3;
 const END: u32 = 4;
+/// Replaces `BEGIN` in a stream whose data records hold ciphertext.
+const BEGIN_ENCRYPTED: u32 = 5;
 
 /// What a stream holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,10 +61,18 @@ pub struct Writer<W> {
 /// Every function fails with [`Error::Io`] when the output does.
 impl<W: AsyncWrite + Unpin> Writer<W> {
     /// Writes the start of a stream.
-    pub async fn begin(mut out: W, begin: &Begin) -> Result<Self, Error> {
+    pub async fn begin(out: W, begin: &Begin) -> Result<Self, Error> {
+        Self::begin_with(out, begin, None).await
+    }
+
+    /// As [`Writer::begin`], for a snapshot that may be encrypted.
+    pub async fn begin_with(mut out: W, begin: &Begin, encryption: Option<Encryption>) -> Result<Self, Error> {
         out.write_all(&[&MAGIC[..], &VERSION.to_le_bytes()].concat()).await?;
         let mut writer = Self { out, checksum: 0 };
-        writer.put(BEGIN, 0, 0, &cairn_wire::encode(begin)).await?;
+        match encryption {
+            None => writer.put(BEGIN, 0, 0, &cairn_wire::encode(begin)).await?,
+            Some(encryption) => writer.put(BEGIN_ENCRYPTED, 0, 0, &cairn_wire::encode(&(begin, encryption))).await?,
+        }
         Ok(writer)
     }
 
@@ -98,6 +109,7 @@ pub struct Reader<R> {
     position: u64,
     /// The part of the snapshot that later records may cover.
     rest: std::ops::Range<u64>,
+    encryption: Option<Encryption>,
 }
 
 /// Every function fails with [`Error::Stream`] for bytes that are not a whole, undamaged stream.
@@ -105,7 +117,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Reads the start of a stream.
     pub async fn begin(input: R) -> Result<(Self, Begin), Error> {
         let (mut reader, mut magic, mut version) =
-            (Self { input, checksum: 0, position: 0, rest: 0..0 }, [0; 8], [0; 4]);
+            (Self { input, checksum: 0, position: 0, rest: 0..0, encryption: None }, [0; 8], [0; 4]);
         if reader.input.read(&mut magic[..1]).await? == 0 {
             return Err(refused("it is empty"));
         }
@@ -119,13 +131,24 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Err(refused(format!("it has format version {version}, and this release reads version {VERSION}")));
         }
         let (kind, _, _, payload) = reader.take().await?;
-        let is_valid = |begin: &Begin| {
-            kind == BEGIN && (1..=LAYERED_SIZE_MAX).contains(&begin.size) && begin.size.is_multiple_of(BLOCK_SIZE_U64)
+        let is_valid =
+            |begin: &Begin| (1..=LAYERED_SIZE_MAX).contains(&begin.size) && begin.size.is_multiple_of(BLOCK_SIZE_U64);
+        let begin = match kind {
+            BEGIN => cairn_wire::decode("stream header", &payload).ok(),
+            BEGIN_ENCRYPTED => cairn_wire::decode("stream header", &payload).ok().map(|(begin, encryption)| {
+                reader.encryption = Some(encryption);
+                begin
+            }),
+            _ => None,
         };
-        let begin = cairn_wire::decode("stream header", &payload).ok().filter(is_valid);
-        let begin = begin.ok_or_else(|| refused("its header is malformed"))?;
+        let begin = begin.filter(is_valid).ok_or_else(|| refused("its header is malformed"))?;
         reader.rest = 0..begin.size;
         Ok((reader, begin))
+    }
+
+    /// The encryption of its data records.
+    pub fn encryption(&self) -> Option<Encryption> {
+        self.encryption
     }
 
     /// The next record; none once the end was read and nothing follows it.

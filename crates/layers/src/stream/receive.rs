@@ -45,13 +45,17 @@ impl Cluster {
         let (reader, begin) = Reader::begin(input).await?;
         let destination = self.destination(name, &begin, options).await?;
         let (base, size) = (destination.as_ref().map(|destination| destination.base), begin.size);
-        let request = LayerRequest::ReceiveBegin { base, size, marker: self.backend().random_marker() };
+        let marker = reader.encryption().map_or_else(|| self.backend().random_marker(), |it| it.marker());
+        let request = LayerRequest::ReceiveBegin { base, size, marker };
         let layer = self.layers(request).await?.pop().ok_or(Error::Stale)?;
         // It has no effect after the commit.
         let abort = CallOnDrop(self.clone(), Some(LayerRequest::ReceiveAbort { layer: layer.layer }));
         let received = async {
             let target = self.open_receiving(layer.layer).await?;
             let filled = async {
+                if target.encryption() != reader.encryption() {
+                    return Err(Error::Stream(format!("it is not encrypted in the same way as volume `{name}`")));
+                }
                 fill(&target, reader, &begin, progress).await?;
                 let marker = self.chain(ChainOf::Layer(layer.layer)).await?.marker.ok_or(Error::Stale)?;
                 let snapshot = Some(begin.snapshot.clone());

@@ -31,10 +31,10 @@ impl Cluster {
         while let Some(extents) = diff.next().await? {
             data_size += extents.iter().filter(|extent| extent.data).map(|extent| extent.len).sum::<u64>();
         }
-        let source = self.open(to, true).await?;
+        let source = self.open_stored(to, true).await?;
         let begin =
             Begin { snapshot: snapshot.label.clone(), base: base.map(|base| base.label.clone()), size, data_size };
-        let (mut writer, mut done) = (Writer::begin(out, &begin).await?, 0);
+        let (mut writer, mut done) = (Writer::begin_with(out, &begin, self.encryption(to).await?).await?, 0);
         let mut diff = Diff::new(self, from, to).await?;
         while let Some(extents) = diff.next().await? {
             let pieces = extents.into_iter().flat_map(|extent| pieces(extent, size));

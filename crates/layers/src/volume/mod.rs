@@ -4,6 +4,7 @@
 //! straight to the client; on a layered one it takes a range lock and runs as a task ([`ops`]). A second task follows
 //! the metadata and carries out cuts ([`upkeep`]).
 
+mod cipher;
 mod gate;
 mod limits;
 mod opening;
@@ -20,7 +21,7 @@ use cairn_wire::mds::LeaseMode;
 use cairn_wire::mds::layers::ChainOf;
 use futures::channel::mpsc;
 use futures::lock::Mutex;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 type LostHook = Box<dyn FnOnce()>;
@@ -32,6 +33,8 @@ pub(crate) struct Shared {
     /// The lease of the head; none for a snapshot.
     mode: Option<LeaseMode>,
     view: RefCell<Rc<View>>,
+    /// Set for an encrypted volume by the first open that does I/O; to none if that open copies ciphertext.
+    cipher: OnceCell<Option<Rc<crate::Xts>>>,
     /// Size in bytes of a layered volume.
     size: Cell<u64>,
     limiter: limits::Limiter,

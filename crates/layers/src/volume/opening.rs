@@ -34,12 +34,8 @@ impl OpenVolumes {
 }
 
 impl Cluster {
-    /// Opens a volume, or a snapshot, which is always read-only and needs no lease. A volume that another client holds
-    /// is waited for as [`cairn_client::ClientCore::open`] does.
-    ///
-    /// # Errors
-    /// [`Error::Open`] when the lease is not granted, [`Error::Mds`] when there is no such volume or snapshot.
-    pub async fn open(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
+    /// As [`Cluster::open`], for a holder that neither reads nor writes data, and so needs no key.
+    pub(crate) async fn open_without_io(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
         let ChainOf::Volume(volume) = of else { return Ok(Volume::new(self.start(of, None).await?, true)) };
         let slot = self.open_volumes().slot(volume);
         let mut open = slot.lock().await;
@@ -54,7 +50,7 @@ impl Cluster {
         Ok(Volume::new(shared, read_only))
     }
 
-    /// Opens a layer that is being received.
+    /// Opens a layer that is being received. It takes blocks as they are stored.
     pub(crate) async fn open_receiving(&self, layer: cairn_types::LayerId) -> Result<Volume, Error> {
         Ok(Volume::new(self.start(ChainOf::Layer(layer), Some(LeaseMode::Exclusive)).await?, false))
     }
@@ -66,6 +62,7 @@ impl Cluster {
             of,
             mode,
             view: RefCell::new(Rc::new(View { open: Vec::new(), frozen: FrozenStack::empty(), marker: None })),
+            cipher: Default::default(),
             size: Cell::new(0),
             limiter: Default::default(),
             gate: Default::default(),

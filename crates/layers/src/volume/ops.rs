@@ -121,7 +121,7 @@ impl Shared {
             BlockOp::Read { .. } => return Ok(BlockReply::Data(clip(self.read(view, cover(&bytes)).await?, &bytes))),
             BlockOp::Extents { .. } => return Box::pin(extents(view, bytes)).await,
             BlockOp::Write { data, fua, .. } if (offset | len).is_multiple_of(BLOCK_SIZE_U64) => {
-                write(view, offset / BLOCK_SIZE_U64, data.clone(), *fua).await?;
+                self.write(view, offset / BLOCK_SIZE_U64, data.clone(), *fua).await?;
             }
             BlockOp::Write { data, fua, .. } => Box::pin(self.write_unaligned(view, offset, data, *fua)).await?,
             BlockOp::CompareAndWrite { compare, data, fua, .. } => {
@@ -131,7 +131,7 @@ impl Shared {
                     return Err(BlockError::Miscompare { offset: at as u64 }.into());
                 }
                 within.copy_from_slice(data);
-                write(view, offset / BLOCK_SIZE_U64, held.freeze(), *fua).await?;
+                self.write(view, offset / BLOCK_SIZE_U64, held.freeze(), *fua).await?;
             }
             BlockOp::Discard { .. } => Box::pin(self.zero(view, bytes, false, true)).await?,
             BlockOp::WriteZeroes { fua, .. } => Box::pin(self.zero(view, bytes, *fua, false)).await?,
@@ -142,7 +142,8 @@ impl Shared {
     }
 
     async fn read(&self, view: &View, blocks: Blocks) -> Result<Vec<Buf>, Error> {
-        let data = view.read(blocks).await?;
+        let mut data = view.read(blocks.clone()).await?;
+        self.decrypt(blocks.start, &mut data);
         // The read may have gone past the head by what is cached of it. That is right only while the lease is ours,
         // and when the clock cannot tell, a read of the head has its servers confirm it.
         let is_in_doubt = |head: &&Rc<_>| {
@@ -156,6 +157,17 @@ impl Shared {
             }
         }
         Ok(data)
+    }
+
+    async fn write(&self, view: &View, first: u64, data: Buf, fua: bool) -> Result<(), Error> {
+        let data = self.encrypt(first, data);
+        let is_marker = |block: &[u8]| blocks::classify(block, view.marker.as_ref()) == Stored::Zeroed;
+        if data.chunks_exact(BLOCK_SIZE).any(is_marker) {
+            return Err(Error::Failed(
+                "the data contain this volume's own zero marker, which cannot be stored".to_owned(),
+            ));
+        }
+        view.open[0].write(first, data, fua).await
     }
 
     async fn write_unaligned(&self, view: &View, offset: u64, data: &[u8], fua: bool) -> Result<(), Error> {
@@ -173,7 +185,7 @@ impl Shared {
             whole[(block - blocks.start) as usize * BLOCK_SIZE..][..BLOCK_SIZE].copy_from_slice(&old[0]);
         }
         whole[(offset % BLOCK_SIZE_U64) as usize..][..data.len()].copy_from_slice(data);
-        write(view, blocks.start, whole.freeze(), fua).await
+        self.write(view, blocks.start, whole.freeze(), fua).await
     }
 
     async fn zero(&self, view: &View, bytes: Range<u64>, fua: bool, is_discard: bool) -> Result<(), Error> {
@@ -209,14 +221,6 @@ impl Shared {
             done(lost.or(error.map(Into::into)).map_or(Ok(BlockReply::Done), Err));
         }));
     }
-}
-
-async fn write(view: &View, first: u64, data: Buf, fua: bool) -> Result<(), Error> {
-    let is_marker = |block: &[u8]| blocks::classify(block, view.marker.as_ref()) == Stored::Zeroed;
-    if data.chunks_exact(BLOCK_SIZE).any(is_marker) {
-        return Err(Error::Failed("the data contain this volume's own zero marker, which cannot be stored".to_owned()));
-    }
-    view.open[0].write(first, data, fua).await
 }
 
 /// Cuts whole blocks down to the bytes that were asked for.

@@ -6,6 +6,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, Epoch, InodeId, VolumeId};
+use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, Push};
 
@@ -16,6 +17,14 @@ impl<K: Kv> Meta<K> {
         if inode.kind == InodeKind::Volume && self.extras(volume).encoding.is_some() {
             return Err(MdsError::Refused(format!(
                 "{volume} is erasure-coded, and this program cannot read layers: open it through cairn-export, or with \
+                 `cairn nbd serve`"
+            )));
+        }
+        if inode.kind == InodeKind::Volume
+            && self.head(volume).is_some_and(|(_, head)| Encryption::of_marker(&head.marker).is_some())
+        {
+            return Err(MdsError::Refused(format!(
+                "{volume} is encrypted, and this program cannot decrypt it: open it through cairn-export, or with \
                  `cairn nbd serve`"
             )));
         }

@@ -192,6 +192,15 @@ impl<K: Kv> Meta<K> {
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
     }
 
+    /// Gives a new volume a head without a parent. The head has a data volume of its own, so no merge makes the volume
+    /// plain, and the marker stays.
+    pub(crate) fn new_root(&mut self, volume: VolumeId, inode: &Inode, marker: cairn_wire::mds::layers::Marker) {
+        let (data, state, size) = (self.create_data(inode.policy), LayerState::Head, inode.size);
+        let head = Layer { data, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None };
+        self.set_layer(LayerId(data.0), Some(&head));
+        self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
+    }
+
     /// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
     pub(crate) fn layer_name(&self, layer: &Layer) -> String {
         let volume = match self.block_volume(layer.volume) {

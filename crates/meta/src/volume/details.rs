@@ -12,6 +12,8 @@ use cairn_wire::mds::catalog::{
     CatalogReply, CatalogRequest, Settings, TAG_SIZE_MAX, TAGS_MAX, TEMPLATES_MAX, VolumeChange, VolumeDetails,
     VolumeSource,
 };
+use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
+use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
 
 /// A page of details ends when it has about so many bytes; the caller asks for the rest.
@@ -90,7 +92,9 @@ impl<K: Kv> Meta<K> {
     }
 
     fn details(&self, volume: VolumeId) -> VolumeDetails {
-        let VolumeExtras { head, tags, limits, template, encoding, .. } = self.extras(volume);
+        let VolumeExtras { head, mut tags, limits, template, encoding, .. } = self.extras(volume);
+        let encryption = head.and_then(|head| Encryption::of_marker(&self.layer(head).ok()?.marker));
+        tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
         let (parent, layer) = self.nearest_snapshot(head).unzip();
         let parent_name = layer.map(|layer| self.layer_name(&layer));
         let layers = head.into_iter().flat_map(|_| self.layers_of(volume));
@@ -138,6 +142,10 @@ impl<K: Kv> Meta<K> {
         extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
         for (key, value) in &change.tags {
             check_word("the key of a tag", key)?;
+            if key == KEY_TAG {
+                let text = format!("the tag {KEY_TAG} is read-only; encryption is chosen when a volume is created");
+                return Err(MdsError::Invalid(text));
+            }
             match value {
                 Some(value) if value.len() > TAG_SIZE_MAX || value.contains(char::is_control) => {
                     let text = format!("the value of a tag has at most {TAG_SIZE_MAX} bytes and no control characters");
@@ -161,7 +169,12 @@ impl<K: Kv> Meta<K> {
         now_ns: u64,
     ) -> Answer {
         let (size, base, encoding) = match source {
-            VolumeSource::Empty(size) => (size, self.inode(InodeId::ROOT)?.policy, None),
+            VolumeSource::Encrypted(size, _) if size > LAYERED_SIZE_MAX => {
+                return Err(MdsError::Invalid("an encrypted volume has at most 1 PiB".into()));
+            }
+            VolumeSource::Empty(size) | VolumeSource::Encrypted(size, _) => {
+                (size, self.inode(InodeId::ROOT)?.policy, None)
+            }
             VolumeSource::Clone(id) => {
                 let snapshot = self.frozen_snapshot(id)?;
                 (snapshot.size, self.data_inode(snapshot.data).policy, self.extras(snapshot.volume).encoding)
@@ -180,8 +193,10 @@ impl<K: Kv> Meta<K> {
         let volume = VolumeId(self.fresh_id());
         let inode = self.insert_volume(volume, name, size, policy, now_ns);
         self.change_extras(volume, |old| *old = extras);
-        if let VolumeSource::Clone(parent) = source {
-            self.new_head(volume, parent);
+        match source {
+            VolumeSource::Empty(_) => {}
+            VolumeSource::Clone(parent) => self.new_head(volume, parent),
+            VolumeSource::Encrypted(_, encryption) => self.new_root(volume, &inode, encryption.marker()),
         }
         Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
     }

@@ -7,6 +7,7 @@ mod events;
 mod ha;
 pub(crate) mod iscsi;
 mod jobs;
+mod keys;
 pub(crate) mod metrics;
 pub(crate) mod nvme;
 mod peers;
@@ -43,6 +44,7 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        keys::routes(),
         policies::routes(),
         peers::routes(),
         replication::routes(),

@@ -126,9 +126,16 @@ async fn create_volume(
     scope.apply(&mut change)?;
     check_name(&scope, &new.name)?;
     let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
+    let key = new.encryption_key;
+    if key.is_some() && snapshot.is_some() {
+        return Err(Problem::invalid("a clone is encrypted as its snapshot is; leave out `encryption_key`"));
+    }
     let created = app.run(async move |local| {
         let volume = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
-            (Some(size), None) => volumes::create(&local.cluster, name, size, change).await?,
+            (Some(size), None) => match &key {
+                Some(key) => volumes::create_encrypted(&local, name, (size, key), change).await?,
+                None => volumes::create(&local.cluster, name, size, change).await?,
+            },
             (None, Some(Some((origin, snapshot)))) => {
                 let snapshot = snapshots::find(&local.cluster, &scope, origin, snapshot).await?;
                 volumes::clone(&local.cluster, name, &snapshot, change).await?

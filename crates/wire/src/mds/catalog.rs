@@ -111,6 +111,8 @@ pub enum VolumeSource {
     Empty(u64),
     /// A snapshot.
     Clone(LayerId),
+    /// Zeros, so many bytes, in a volume whose data is encrypted.
+    Encrypted(u64, super::encryption::Encryption),
 }
 
 /// Requests about the catalog. New variants go at the end.

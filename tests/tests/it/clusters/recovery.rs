@@ -133,3 +133,38 @@ fn three_clusters_protect_each_other_in_all_four_models() {
         last.assert_locked(&name);
     }
 }
+
+#[test]
+fn an_encrypted_volume_is_replicated_without_its_secret_and_moves_with_it() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let [secret, exported] = ["secret", "main.key"].map(|name| a.root.join(name).display().to_string());
+    std::fs::write(&secret, [7; 32]).expect("write the secret");
+    a.done(&format!("key create main --file {secret}"));
+    let [mut replicated, mut moved] = ["replicated", "moved"].map(|name| {
+        a.done(&format!("volume create {name} 2M --encrypt main"));
+        let mut content = vec![0; 2 * MIB];
+        a.attach(name).write(&mut content, 100..MIB);
+        content
+    });
+    let replicate = format!("replication create replicated --to {B} --every 1h");
+    a.refused(&replicate, "cairn key import");
+    std::fs::write(&exported, a.done("key export main")).expect("save the key");
+    b.done(&format!("key import {exported}"));
+    a.done(&replicate);
+    a.done("replication sync replicated");
+    a.attach("replicated").write(&mut replicated, MIB..MIB + 5000);
+    a.done("replication sync replicated");
+
+    a.done(&format!("export create moved --to {B}"));
+    b.attach("moved").write(&mut moved, 0..5000);
+    a.refused(&format!("volume move moved --to {B}"), "is not loaded");
+    b.done(&format!("key load main --file {secret}"));
+    a.done(&format!("volume move moved --to {B} --wait"));
+    b.assert_content("moved", &moved);
+    a.done("replication failover replicated");
+    b.assert_content("replicated", &replicated);
+    for name in ["replicated", "moved"] {
+        assert_eq!(b.json(&format!("volume info {name}"))["encryption_key"], a.json("key list")[0]["id"]);
+    }
+}

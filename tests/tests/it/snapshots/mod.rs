@@ -3,6 +3,7 @@
 mod catalog;
 mod commands;
 mod encoding;
+mod encryption;
 mod faults;
 mod streams;
 

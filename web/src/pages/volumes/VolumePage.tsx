@@ -121,6 +121,7 @@ function Details({ volume }: { volume: Volume }) {
             Encoding: volume.encoding && `${volume.encoding}, ${bytes(volume.sealed_bytes)} sealed`,
             Replicas: volume.replicas.replace(/:(\d+)/, ", at least $1 for writes"),
             Placement: `One ${volume.encoding ? "shard" : "replica"} per ${volume.failure_domain}, tier ${volume.tier}`,
+            Encryption: volume.encryption_key && `AES-256-XTS, key ${volume.encryption_key}`,
             "Chunk size": bytes(volume.chunk_size),
             Template: volume.template,
             Created: dateTime(volume.created_ns / 1e9),

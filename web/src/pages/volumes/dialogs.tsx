@@ -2,7 +2,7 @@
 
 import { navigate } from "wouter/use-browser-location";
 import { type Schemas, api, call } from "../../api/client";
-import { useTemplates, volumeUrl } from "../../api/queries";
+import { useKeys, useTemplates, volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
 import { bytes, exactSize, plural } from "../../lib/format";
 import { Button } from "../../ui/Button";
@@ -24,12 +24,13 @@ export function CreateVolume({ snapshot }: { snapshot?: string }) {
   const [name, sizeText, template, tagsText] = [useField(""), useField(""), useField(""), useField("")];
   const settings = useSettings();
   const templates = useTemplates().data ?? [];
+  const [key, keys] = [useField(""), useKeys().data ?? []];
   const size = parseVolumeSize(sizeText.value);
   const tags = parseTags(tagsText.value);
   const options = { template: template.value, ...settings.options, tag: Object.entries(tags).map(tagText) };
   const shownName = name.value || "NAME";
   const run = async () => {
-    const source = snapshot ? { snapshot } : { size };
+    const source = snapshot ? { snapshot } : { size, encryption_key: key.value || undefined };
     const body = { name: name.value, ...source, template: template.value || undefined, tags, ...settings.changes };
     const volume = await call(api.POST("/volumes", { body }));
     navigate(volumeUrl(volume.id));
@@ -43,7 +44,7 @@ export function CreateVolume({ snapshot }: { snapshot?: string }) {
       command={
         snapshot
           ? cairn("volume clone", [snapshot, shownName], options)
-          : cairn("volume create", [shownName, size ? exactSize(size) : "SIZE"], options)
+          : cairn("volume create", [shownName, size ? exactSize(size) : "SIZE"], { encrypt: key.value, ...options })
       }
       run={run}
     >
@@ -64,6 +65,9 @@ export function CreateVolume({ snapshot }: { snapshot?: string }) {
         <TextField label="Tags" placeholder="env=prod, team=db" {...tagsText} />
         {templates.length > 0 && (
           <SelectField label="Template" options={[["", "None"], ...templates.map(({ name }) => name)]} {...template} />
+        )}
+        {!snapshot && keys.length > 0 && (
+          <SelectField label="Encryption key" options={[["", "None"], ...keys.map(({ name }) => name)]} {...key} />
         )}
       </Fields>
       <details>

@@ -41,6 +41,9 @@ pub struct ServeArgs {
     /// Template for the volumes of the store, if this gateway creates it.
     #[arg(long, value_name = "NAME")]
     template: Option<String>,
+    /// Encrypts the store with this key, if it does not exist yet; see `cairn key`.
+    #[arg(long, value_name = "KEY")]
+    encrypt: Option<String>,
     /// Length of a day in lifecycle rules, in seconds, for tests.
     #[arg(long, hide = true, default_value_t = 86_400, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     lifecycle_day: u64,
@@ -97,6 +100,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         {
             return Err(MdsError::NotFound(format!("template `{name}`")).into());
         }
+        cairn_admin::keys::prepare_s3(&local, args.encrypt.as_deref()).await?;
         let template = args.template.clone();
         let node = Node::start(
             &local,

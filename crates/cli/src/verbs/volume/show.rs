@@ -46,7 +46,7 @@ pub(super) async fn one(
     count_space: Option<bool>,
 ) -> Result<()> {
     let info = cluster.volume(&volume.0.to_string()).await?;
-    let details = cluster.details(&[volume]).await?.remove(0);
+    let mut details = cluster.details(&[volume]).await?.remove(0);
     let (snapshots, space) = match count_space {
         Some(wait) => (cluster.snapshots(Some(volume)).await?, space(cluster, volume, wait).await),
         None => (Vec::new(), None),
@@ -77,12 +77,14 @@ pub(super) async fn one(
     row("failure domain", &info.failure_domain);
     row("tier", &info.tier);
     row("chunks", &format!("{} of {} each", info.chunks, format_size(info.chunk_size)));
+    let key = details.tags.remove(cairn_wire::mds::encryption::KEY_TAG);
     let tags: Vec<String> = details
         .tags
         .iter()
         .map(|(key, value)| if value.is_empty() { key.clone() } else { format!("{key}={value}") })
         .collect();
     for (key, value) in [
+        ("encryption", key.map(|id| format!("AES-256-XTS, key {id}"))),
         ("sealed", (details.sealed_size > 0).then(|| format_size(details.sealed_size).to_string())),
         ("parent", details.parent_name.clone()),
         ("template", details.template.clone()),

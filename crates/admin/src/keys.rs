@@ -1,0 +1,182 @@
+//! The master keys of encryption at rest. Format: `docs/formats/security.md`.
+
+use crate::access::check_name;
+use crate::{Error, Local, Result};
+use cairn_cipher::MasterKey;
+use cairn_env_real::{clock, random_bytes};
+use cairn_export::keys::{KEYS, KeyReference, S3_KEY};
+pub use cairn_export::keys::{SecretSource, WrappedKey, new_encryption};
+use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_wire::hex;
+use cairn_wire::mds::Severity;
+use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+const NAMES: &str = "encryption/names/";
+/// The record that exists once the S3 store does.
+const S3_LAYOUT: &str = "s3/layout";
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct KeyRecord(WrappedKey);
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct Reference(KeyReference);
+
+impl Record for KeyRecord {}
+impl Record for Reference {}
+
+/// A master key of encryption at rest.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct EncryptionKey {
+    /// Its id, which is the same in every cluster that has the key.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// When its secret was last changed.
+    pub rotated_ns: Option<u64>,
+    /// Number of volumes that are encrypted with it.
+    pub volumes: u64,
+    /// Whether the S3 store is encrypted with it.
+    pub s3: bool,
+}
+
+fn store(local: &Local) -> Store {
+    Handle::attach(&local.client, &local.cluster).store()
+}
+
+/// All keys by name. `count` gives the number of volumes that have a key id.
+pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<EncryptionKey>> {
+    let s3 = store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id);
+    let describe = |stored: Stored<KeyRecord>| {
+        let WrappedKey { id, name, created_ns, rotated_ns, .. } = stored.value.0;
+        EncryptionKey { volumes: count(&id) as u64, s3: s3.as_ref() == Some(&id), id, name, created_ns, rotated_ns }
+    };
+    let mut keys: Vec<_> = store.list(KEYS).await?.into_iter().map(describe).collect();
+    keys.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(keys)
+}
+
+/// As [`list`], for a caller that has no list of the volumes.
+pub async fn list_counted(local: &Local) -> Result<Vec<EncryptionKey>> {
+    let (_, details) = crate::volumes::list(&local.cluster).await?;
+    let count = |id: &str| details.iter().filter(|it| it.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
+    list(&store(local), count).await
+}
+
+async fn find_stored(store: &Store, name: &str) -> Result<Stored<KeyRecord>> {
+    let missing = || Error::NotFound(format!("there is no key `{name}`; see `cairn key list`"));
+    check_name("key", name)?;
+    let id = store.get::<Reference>(&format!("{NAMES}{name}")).await?.map_or(name.to_owned(), |it| it.value.0.id);
+    store.get(&format!("{KEYS}{id}")).await?.ok_or_else(missing)
+}
+
+/// The key with this name or id.
+pub async fn find(local: &Local, name: &str) -> Result<WrappedKey> {
+    Ok(find_stored(&store(local), name).await?.value.0)
+}
+
+/// The id of the key with this name or id.
+pub async fn id_of(local: &Local, name: &str) -> Result<KeyId> {
+    Ok(find(local, name).await?.parts()?.0)
+}
+
+async fn insert(store: &Store, key: &WrappedKey, how: &str) -> Result<()> {
+    let (by_id, by_name) = (format!("{KEYS}{}", key.id), format!("{NAMES}{}", key.name));
+    let batch = Batch::new().expect(&by_id, 0).expect(&by_name, 0);
+    let batch =
+        batch.put(&by_id, &KeyRecord(key.clone())).put(by_name, &Reference(KeyReference { id: key.id.clone() }));
+    match store.commit(batch.event(Severity::Info, "SEC-2001", format!("key {} was {how}", key.name))).await {
+        Err(cairn_service::Error::Conflict { key: taken, .. }) => Err(Error::Exists(match taken == by_id {
+            true => format!("this cluster already has the key with id {}", key.id),
+            false => format!("this cluster already has a key named {}", key.name),
+        })),
+        outcome => Ok(outcome.map(drop)?),
+    }
+}
+
+/// Generates a key, wraps it with the secret of `source`, and loads it on this host.
+pub async fn create(local: &Local, name: &str, source: &SecretSource) -> Result<WrappedKey> {
+    check_name("key", name)?;
+    let id = KeyId(random_bytes());
+    let wrapped = hex::encode(&MasterKey::new(random_bytes()).wrapped(&source.read().await?, &id.0, random_bytes()));
+    let key = WrappedKey {
+        id: id.to_string(),
+        name: name.to_owned(),
+        wrapped,
+        created_ns: clock::wall_ns(),
+        rotated_ns: None,
+    };
+    check_repeatable(&key, source).await?;
+    insert(&store(local), &key, "created").await?;
+    source.save(&local.client, name).map_err(|error| Error::Partial(Box::new(error.into())))?;
+    Ok(key)
+}
+
+/// A source that delivers another secret each time would make the key unusable.
+async fn check_repeatable(key: &WrappedKey, source: &SecretSource) -> Result<()> {
+    let refused = |_| Error::Refused(format!("{source} did not deliver the same secret twice; nothing was changed"));
+    key.open_with(source).await.map(drop).map_err(refused)
+}
+
+/// Checks that `source` unwraps a key, and makes it this host's source for that key.
+pub async fn load(local: &Local, name: &str, source: &SecretSource) -> Result<()> {
+    let key = find(local, name).await?;
+    key.open_with(source).await?;
+    Ok(source.save(&local.client, &key.name)?)
+}
+
+/// Wraps a key, which must be loaded on this host, with the secret of `source`. No data is rewritten.
+pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<()> {
+    let store = store(local);
+    let Stored { key: record, value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;
+    let master = old.open(&local.client).await?;
+    if old.open_with(source).await.is_ok() {
+        return Err(Error::Refused(format!(
+            "{source} delivers the current secret of key {}; give a new one",
+            old.name
+        )));
+    }
+    let wrapped = hex::encode(&master.wrapped(&source.read().await?, &old.parts()?.0.0, random_bytes()));
+    let key = WrappedKey { wrapped, rotated_ns: Some(clock::wall_ns()), ..old };
+    check_repeatable(&key, source).await?;
+    let event = format!("the secret of key {} was changed", key.name);
+    let batch = Batch::new().expect(&record, revision).put(record, &KeyRecord(key.clone()));
+    store.commit(batch.event(Severity::Info, "SEC-2002", event)).await?;
+    source.save(&local.client, &key.name).map_err(|error| Error::Partial(Box::new(error.into())))
+}
+
+/// Adds a key that was exported from this cluster or another one.
+pub async fn import(local: &Local, key: &WrappedKey) -> Result<()> {
+    check_name("key", &key.name)?;
+    key.parts()?;
+    insert(&store(local), key, "imported").await
+}
+
+/// Prepares the start of an S3 gateway. With `wanted`, a store that does not exist yet will be encrypted with that key,
+/// and an existing one must be. The key of an encrypted store must be loaded on this host.
+pub async fn prepare_s3(local: &Local, wanted: Option<&str>) -> Result<()> {
+    let store = store(local);
+    if let Some(name) = wanted {
+        let key = find(local, name).await?;
+        key.open(&local.client).await?;
+        let reference = Reference(KeyReference { id: key.id.clone() });
+        match store.commit(Batch::new().expect(S3_KEY, 0).expect(S3_LAYOUT, 0).put(S3_KEY, &reference)).await {
+            Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        return match store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id) {
+            Some(id) if id == key.id => Ok(()),
+            Some(id) => Err(Error::Refused(format!("the S3 store is encrypted with another key, {id}"))),
+            None => Err(Error::Refused("the S3 store exists and is not encrypted; that cannot be changed".to_owned())),
+        };
+    }
+    if let Some(reference) = store.get::<Reference>(S3_KEY).await? {
+        find(local, &reference.value.0.id).await?.open(&local.client).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! `cairn key`: the master keys of encryption at rest.
+
+use crate::context::Context;
+use crate::exit::usage;
+use crate::units::format_time;
+use anyhow::{Context as _, Result};
+use cairn_admin::Local;
+use cairn_admin::keys::{self, SecretSource, WrappedKey};
+use clap::{Args, Subcommand};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+/// Longest exported key that is read, in bytes.
+const EXPORT_SIZE_MAX: u64 = 64 << 10;
+
+/// Where the secret that wraps a key comes from.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub struct SecretArgs {
+    /// File that holds the secret: at least 32 random bytes.
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Shell command that prints the secret.
+    #[arg(long, value_name = "COMMAND")]
+    command: Option<String>,
+}
+
+impl SecretArgs {
+    fn source(&self) -> Result<SecretSource> {
+        Ok(match &self.file {
+            Some(file) => SecretSource::File(std::path::absolute(file).context("resolve --file")?),
+            None => SecretSource::Command(self.command.clone().unwrap_or_default()),
+        })
+    }
+}
+
+/// The subcommands of `cairn key`.
+#[derive(Subcommand, Debug)]
+pub enum KeyCommand {
+    /// Generates a key, wraps it with a secret, and loads it on this host.
+    Create {
+        /// Name of the key.
+        name: String,
+        /// The secret.
+        #[command(flatten)]
+        secret: SecretArgs,
+    },
+    /// Checks the secret of a key, and records where this host gets it.
+    Load {
+        /// Name of the key.
+        name: String,
+        /// The secret.
+        #[command(flatten)]
+        secret: SecretArgs,
+    },
+    /// Wraps a key with a new secret. The current one must be loaded on this host. No data is rewritten.
+    Rotate {
+        /// Name of the key.
+        name: String,
+        /// The new secret.
+        #[command(flatten)]
+        secret: SecretArgs,
+    },
+    /// Lists the keys.
+    List,
+    /// Prints a key in wrapped form, for a backup or for another cluster.
+    Export {
+        /// Name of the key.
+        name: String,
+    },
+    /// Adds a key that `cairn key export` printed.
+    Import {
+        /// File with the exported key.
+        file: PathBuf,
+        /// Gives the key another name in this cluster.
+        #[arg(long)]
+        name: Option<String>,
+    },
+}
+
+/// Runs the command.
+pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
+    context.with_local(async |local| {
+        match command {
+            KeyCommand::Create { name, secret } => {
+                let key = keys::create(local, name, &secret.source()?).await?;
+                if context.json() {
+                    println!("{}", serde_json::json!({"id": key.id, "name": key.name}));
+                }
+                eprintln!("created key {name}; run `cairn key load {name}` on the other hosts that will use it");
+                eprintln!("back up the secret and the output of `cairn key export {name}`: the data needs both");
+            }
+            KeyCommand::Load { name, secret } => {
+                keys::load(local, name, &secret.source()?).await?;
+                eprintln!("this host can now open the volumes of key {name}");
+            }
+            KeyCommand::Rotate { name, secret } => {
+                keys::rotate(local, name, &secret.source()?).await?;
+                eprintln!("key {name} has a new secret; load it on the other hosts, and export the key again");
+            }
+            KeyCommand::List => list(context, local).await?,
+            KeyCommand::Export { name } => {
+                println!("{}", serde_json::to_string_pretty(&keys::find(local, name).await?)?);
+            }
+            KeyCommand::Import { file, name } => {
+                let mut key = read_export(file)?;
+                key.name = name.clone().unwrap_or(key.name);
+                keys::import(local, &key).await?;
+                eprintln!("imported key {0}; run `cairn key load {0}` on the hosts that will use it", key.name);
+            }
+        }
+        Ok(())
+    })
+}
+
+fn read_export(path: &Path) -> Result<WrappedKey> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(EXPORT_SIZE_MAX).read_to_end(&mut bytes));
+    let text =
+        read.and_then(|_| cairn_types::text::decode(&bytes)).with_context(|| format!("read {}", path.display()))?;
+    serde_json::from_str(&text).map_err(|_| usage(format!("{} was not written by `cairn key export`", path.display())))
+}
+
+async fn list(context: &Context, local: &Local) -> Result<()> {
+    let keys = keys::list_counted(local).await?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&keys)?);
+        return Ok(());
+    }
+    println!("{:<20} {:<16} {:>7}  {:<3} {:<6} SECRET SET", "NAME", "ID", "VOLUMES", "S3", "LOADED");
+    let word = |is_true| if is_true { "yes" } else { "no" };
+    for key in keys {
+        let is_loaded = matches!(SecretSource::load(&local.client, &key.name), Ok(Some(_)));
+        let (s3, loaded, set) = (word(key.s3), word(is_loaded), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
+        println!("{:<20} {:<16} {:>7}  {s3:<3} {loaded:<6} {set}", key.name, key.id, key.volumes);
+    }
+    Ok(())
+}

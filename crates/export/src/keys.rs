@@ -1,0 +1,277 @@
+//! Master keys: their records in the cluster, and the secrets with which a host unwraps them. Format:
+//! `docs/formats/security.md`.
+//!
+//! Each host says in a file of its own where its secret comes from. The cluster never names a command to run.
+
+use crate::Error;
+use cairn_cipher::{MasterKey, WRAPPED_SIZE};
+use cairn_client::LocalClient;
+use cairn_wire::hex;
+use cairn_wire::mds::catalog::VolumeSource;
+use cairn_wire::mds::encryption::{Encryption, KeyId};
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+/// The prefix of the records of keys; the id follows it.
+pub const KEYS: &str = "encryption/keys/";
+/// The record that names the key of the S3 store.
+pub const S3_KEY: &str = "encryption/s3";
+/// Shortest and longest secret, in bytes.
+const SECRET_MIN: usize = 32;
+const SECRET_MAX: usize = 64 << 10;
+/// How long a file or a command may take to deliver the secret.
+const SECRET_DEADLINE: Duration = Duration::from_secs(30);
+
+fn refused(text: String) -> Error {
+    MdsError::Refused(text).into()
+}
+
+/// A master key as it is stored and exported.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrappedKey {
+    /// See [`KeyId`].
+    pub id: String,
+    /// Its name in this cluster.
+    pub name: String,
+    /// The key, encrypted under the secret, as hexadecimal digits.
+    pub wrapped: String,
+    /// When it was created, in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// When its secret was last changed.
+    pub rotated_ns: Option<u64>,
+}
+
+/// Names a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyReference {
+    /// See [`KeyId`].
+    pub id: String,
+}
+
+impl WrappedKey {
+    /// Its id and its wrapped bytes.
+    ///
+    /// # Errors
+    /// When the record is malformed.
+    pub fn parts(&self) -> Result<(KeyId, [u8; WRAPPED_SIZE]), Error> {
+        let id = KeyId::parse(&self.id).filter(|id| id.to_string() == self.id);
+        let parts = id.zip(hex::decode_array(&self.wrapped));
+        parts.ok_or_else(|| refused(format!("the record of key {} is damaged", self.name)))
+    }
+
+    /// Unwraps it with the secret that `source` delivers.
+    ///
+    /// # Errors
+    /// When there is no secret, or a wrong one.
+    pub async fn open_with(&self, source: &SecretSource) -> Result<MasterKey, Error> {
+        let (id, wrapped) = self.parts()?;
+        MasterKey::from_wrapped(&wrapped, &source.read().await?, &id.0).ok_or_else(|| {
+            let name = &self.name;
+            refused(format!(
+                "wrong secret for key {name}: {source} does not unwrap it; give the current one to `cairn key load \
+                 {name}`"
+            ))
+        })
+    }
+
+    /// Unwraps it with the secret that was loaded on this host.
+    ///
+    /// # Errors
+    /// When none was loaded, or as [`WrappedKey::open_with`].
+    pub async fn open(&self, client: &LocalClient) -> Result<MasterKey, Error> {
+        let name = &self.name;
+        let missing = || {
+            refused(format!(
+                "key {name} is not loaded on host {}; run `cairn key load {name}` there with --file or --command",
+                cairn_client::cluster::host_name()
+            ))
+        };
+        self.open_with(&SecretSource::load(client, name)?.ok_or_else(missing)?).await
+    }
+}
+
+/// Where a host gets the secret of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretSource {
+    /// The content of a file.
+    File(PathBuf),
+    /// The standard output of a shell command.
+    Command(String),
+}
+
+impl std::fmt::Display for SecretSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "the file {}", path.display()),
+            // A command line may hold a credential.
+            Self::Command(_) => f.write_str("the command"),
+        }
+    }
+}
+
+async fn read_bounded(input: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(SECRET_MAX as u64 + 1).read_to_end(&mut bytes).await?;
+    if bytes.len() > SECRET_MAX {
+        return Err(io::Error::other(format!("it is longer than {SECRET_MAX} bytes")));
+    }
+    Ok(bytes)
+}
+
+impl SecretSource {
+    fn path(client: &LocalClient, name: &str) -> Result<PathBuf, Error> {
+        let dir = client.cluster_dir().filter(|_| !name.contains('/'));
+        let dir =
+            dir.ok_or_else(|| refused(format!("this program has no cluster files in which to find key {name}")))?;
+        Ok(dir.join("keys").join(format!("{name}.json")))
+    }
+
+    /// What [`SecretSource::save`] has stored for a key on this host.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn load(client: &LocalClient, name: &str) -> Result<Option<Self>, Error> {
+        let path = Self::path(client, name)?;
+        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|error| refused(format!("read {}: {error}", path.display()))),
+        }
+    }
+
+    /// Stores where this host gets the secret of a key. The secret itself is not stored.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn save(&self, client: &LocalClient, name: &str) -> Result<(), Error> {
+        let path = Self::path(client, name)?;
+        let write = || {
+            let dir = path.parent().expect("it is in the directory of keys");
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            cairn_env_real::sync_parent(dir)?;
+            cairn_env_real::replace_file(&path, &serde_json::to_vec(self)?, 0o600)
+        };
+        write().map_err(|error| refused(format!("write {}: {error}", path.display())))
+    }
+
+    /// The secret, without line endings at its end.
+    ///
+    /// # Errors
+    /// When the file or the command fails, takes too long, or delivers too little or too much.
+    pub async fn read(&self) -> Result<Vec<u8>, Error> {
+        let late = |_| Err(io::Error::other(format!("no answer within {} s", SECRET_DEADLINE.as_secs())));
+        let read = tokio::time::timeout(SECRET_DEADLINE, self.fetch()).await.unwrap_or_else(late);
+        let mut secret = read.map_err(|error| refused(format!("read the secret from {self}: {error}")))?;
+        let size = secret.len();
+        while secret.pop_if(|byte| matches!(*byte, b'\n' | b'\r')).is_some() {}
+        // Random bytes may end in a line ending, so the size before it is removed counts.
+        if size < SECRET_MIN || secret.len() < SECRET_MIN / 2 {
+            return Err(refused(format!(
+                "the secret from {self} has {} bytes; use at least {SECRET_MIN} random ones",
+                secret.len()
+            )));
+        }
+        Ok(secret)
+    }
+
+    async fn fetch(&self) -> io::Result<Vec<u8>> {
+        let line = match self {
+            Self::File(path) => return read_bounded(tokio::fs::File::open(path).await?).await,
+            Self::Command(line) => line,
+        };
+        let mut command = tokio::process::Command::new("/bin/sh");
+        command.arg("-c").arg(line).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped());
+        let mut child = command.kill_on_drop(true).spawn()?;
+        let secret = read_bounded(child.stdout.take().expect("it is piped")).await?;
+        match child.wait().await? {
+            status if status.success() => Ok(secret),
+            status => Err(io::Error::other(format!("it ended with {status}"))),
+        }
+    }
+}
+
+/// Reads a record of the services' table, which `cairn-service` does for the crates above this one.
+fn parse_record<T: DeserializeOwned>(key: &str, reply: MdsReply) -> Result<Option<T>, Error> {
+    #[derive(Deserialize)]
+    struct Envelope<T> {
+        version: u32,
+        data: T,
+    }
+    let unreadable = || Error::Failed(format!("the record `{key}` cannot be read by this release"));
+    let MdsReply::Service(ServiceReply::Entries { entries, .. }) = reply else { return Err(unreadable()) };
+    let Some(entry) = entries.first() else { return Ok(None) };
+    let envelope = serde_json::from_slice::<Envelope<T>>(&entry.value).ok().filter(|it| it.version == 1);
+    Ok(Some(envelope.ok_or_else(unreadable)?.data))
+}
+
+fn get(key: &str) -> MdsRequest {
+    MdsRequest::Service(ServiceRequest::Get { key: key.to_owned() })
+}
+
+/// The master key with this id, unwrapped with this host's secret.
+pub(crate) async fn master_key(client: &LocalClient, id: KeyId) -> Result<MasterKey, Error> {
+    let key = format!("{KEYS}{id}");
+    let record: Option<WrappedKey> = parse_record(&key, client.call(get(&key)).await?)?;
+    let missing = || {
+        refused(format!(
+            "the data is encrypted with key {id}, which this cluster does not have; add it with `cairn key import`"
+        ))
+    };
+    record.ok_or_else(missing)?.open(client).await
+}
+
+/// The encryption of a new family of volumes.
+pub fn new_encryption(key: KeyId) -> Encryption {
+    Encryption { key, salt: cairn_env_real::random_bytes() }
+}
+
+/// The content of a new volume of the S3 store: zeros, encrypted if the store is.
+///
+/// # Errors
+/// [`Error::Mds`].
+pub async fn s3_source(cluster: &crate::Cluster, size: u64) -> Result<VolumeSource, Error> {
+    let Some(KeyReference { id }) = parse_record(S3_KEY, cluster.call(get(S3_KEY)).await?)? else {
+        return Ok(VolumeSource::Empty(size));
+    };
+    let key = KeyId::parse(&id).ok_or_else(|| Error::Failed(format!("the record `{S3_KEY}` is damaged")))?;
+    Ok(VolumeSource::Encrypted(size, new_encryption(key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(source: SecretSource) -> Result<Vec<u8>, String> {
+        cairn_env_real::block_on_local(source.read()).unwrap().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_secret_is_bounded_and_a_failed_command_delivers_none() {
+        let command = |line: &str| read(SecretSource::Command(line.to_owned()));
+        assert_eq!(command("printf '%040d\\r\\n' 0"), Ok(vec![b'0'; 40]));
+        assert!(command("echo short").unwrap_err().contains("has 5 bytes; use at least 32"));
+        assert!(command("printf '%040d' 0; exit 3").unwrap_err().contains("exit status: 3"));
+        assert!(read(SecretSource::File("/dev/zero".into())).unwrap_err().contains("longer than"));
+    }
+
+    /// The record and the ciphertext were computed independently, from the format page.
+    #[test]
+    fn a_stored_key_still_yields_the_same_ciphertext() {
+        let stored = r#"{"id":"0102030405060708","name":"main","created_ns":1,"rotated_ns":null,
+            "wrapped":"030303030303030303030303673eb8778431549bc2fe810768f8c4f6fc046eba25ff02ce149568e0b2091269f2c97e6f5e3d73c0930b73c1e7f91a6f"}"#;
+        let key: WrappedKey = serde_json::from_str(stored).unwrap();
+        let source: SecretSource = serde_json::from_str(r#"{"command":"printf '%032d' 0"}"#).unwrap();
+        let master = cairn_env_real::block_on_local(key.open_with(&source)).unwrap().unwrap();
+        let mut block = [0; 4096];
+        master.cipher(&[2; 16]).encrypt(5, &[1; 4096], &mut block);
+        assert_eq!(hex::encode(&block[4080..]), "d6393f1f6608bd463d7a1b950457c4bd");
+    }
+}

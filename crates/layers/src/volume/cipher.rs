@@ -1,0 +1,92 @@
+//! Encryption of a volume's blocks on their way to and from its layers. Design: `docs/design/security.md`.
+//!
+//! Layers hold ciphertext, so jobs and streams copy blocks without the key.
+
+use super::{Shared, Volume};
+use crate::{Cluster, Error};
+use cairn_cipher::Xts;
+use cairn_env::{Buf, BufMut};
+use cairn_types::BLOCK_SIZE;
+use cairn_wire::mds::encryption::Encryption;
+use cairn_wire::mds::layers::ChainOf;
+use std::rc::Rc;
+
+const _: () = assert!(cairn_cipher::UNIT_SIZE == BLOCK_SIZE);
+
+impl Cluster {
+    /// Opens a volume, or a snapshot, which is always read-only and needs no lease. A volume that another client holds
+    /// is waited for as [`cairn_client::ClientCore::open`] does.
+    ///
+    /// # Errors
+    /// [`Error::Open`] when the lease is not granted, [`Error::Mds`] when there is no such volume or snapshot, or when
+    /// it is encrypted and this host does not have its key.
+    pub async fn open(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
+        let volume = self.open_without_io(of, read_only).await?;
+        let Some(encryption) = volume.encryption() else { return Ok(volume) };
+        match self.backend().cipher(encryption).await {
+            Ok(cipher) => volume.with_cipher(Some(cipher)),
+            Err(error) => {
+                // Nothing was written through it.
+                let _ = volume.close().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// As [`Cluster::open`], for copying: an encrypted volume is read and written as ciphertext, in whole blocks.
+    ///
+    /// # Errors
+    /// As [`Cluster::open`], except that no key is needed.
+    pub async fn open_stored(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
+        let volume = self.open_without_io(of, read_only).await?;
+        if volume.encryption().is_some() { volume.with_cipher(None) } else { Ok(volume) }
+    }
+
+    /// The encryption of a volume or snapshot.
+    ///
+    /// # Errors
+    /// [`Error::Mds`].
+    pub async fn encryption(&self, of: ChainOf) -> Result<Option<Encryption>, Error> {
+        if !self.has_layers().await? {
+            return Ok(None);
+        }
+        Ok(self.chain(of).await?.marker.and_then(|marker| Encryption::of_marker(&marker)))
+    }
+}
+
+impl Volume {
+    /// Its encryption.
+    pub fn encryption(&self) -> Option<Encryption> {
+        Encryption::of_marker(self.0.shared.view.borrow().marker.as_ref()?)
+    }
+
+    /// The opens of a volume in one client share their state, so all see either plaintext or ciphertext.
+    fn with_cipher(self, cipher: Option<Rc<Xts>>) -> Result<Self, Error> {
+        let decrypts = cipher.is_some();
+        if self.0.shared.cipher.get_or_init(|| cipher).is_some() != decrypts {
+            return Err(Error::Failed("the encrypted volume is being copied and used at once; try again".to_owned()));
+        }
+        Ok(self)
+    }
+}
+
+impl Shared {
+    /// Turns whole blocks, from block `first` on, into what is stored.
+    pub(super) fn encrypt(&self, first: u64, data: Buf) -> Buf {
+        let Some(Some(cipher)) = self.cipher.get() else { return data };
+        let mut stored = BufMut::recycled(data.len());
+        cipher.encrypt(first, &data, &mut stored);
+        stored.freeze()
+    }
+
+    /// The inverse of [`Shared::encrypt`], for consecutive pieces of whole blocks.
+    pub(super) fn decrypt(&self, mut first: u64, pieces: &mut [Buf]) {
+        let Some(Some(cipher)) = self.cipher.get() else { return };
+        for piece in pieces {
+            let mut plain = BufMut::recycled(piece.len());
+            cipher.decrypt(first, piece, &mut plain);
+            first += (piece.len() / BLOCK_SIZE) as u64;
+            *piece = plain.freeze();
+        }
+    }
+}
