@@ -1,4 +1,4 @@
-//! Looks for plaintext in stores and streams.
+//! Looks for plaintext in stores, streams and packets.
 
 use std::fs::File;
 use std::io::Read;
@@ -31,4 +31,34 @@ pub fn file_contains(path: &Path, text: &[u8]) -> bool {
 /// For each text, whether any store of a quickstart directory holds it.
 pub fn stores_contain<const N: usize>(dir: &Path, texts: [&[u8]; N]) -> [bool; N] {
     texts.map(|text| (1..=4).any(|number| file_contains(&dir.join(format!("cs{number}/store")), text)))
+}
+
+/// A packet capture of the network namespace that the calling thread is in. Use it only in one that the test has made.
+pub struct Capture(File);
+
+impl Capture {
+    /// Starts it. It needs root.
+    #[expect(unsafe_code, reason = "packet(7)")]
+    pub fn start() -> Self {
+        use std::os::fd::FromRawFd;
+        let (kind, all) = (libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC, (libc::ETH_P_ALL as u16).to_be());
+        let size: libc::c_int = 256 << 20;
+        // SAFETY: plain system calls; `size` outlives them, and the new descriptor has no other owner.
+        unsafe {
+            let socket = libc::socket(libc::AF_PACKET, kind, all.into());
+            assert!(socket >= 0, "open a packet socket: {}", std::io::Error::last_os_error());
+            let set = libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, (&raw const size).cast(), 4);
+            assert_eq!(set, 0, "enlarge its buffer: {}", std::io::Error::last_os_error());
+            Self(File::from_raw_fd(socket))
+        }
+    }
+
+    /// The bytes of all packets since the last call.
+    pub fn take(&self) -> Vec<u8> {
+        let (mut all, mut packet) = (Vec::new(), vec![0; 1 << 20]);
+        while let Ok(count) = (&self.0).read(&mut packet) {
+            all.extend_from_slice(&packet[..count]);
+        }
+        all
+    }
 }

@@ -13,6 +13,7 @@ pub mod events;
 pub mod jobs;
 pub mod keys;
 pub mod locks;
+pub mod nodes;
 pub mod placement;
 pub mod servers;
 pub mod settings;

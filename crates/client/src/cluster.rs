@@ -5,6 +5,8 @@
 //! /etc/cairn/clusters/NAME/bs.list           one ADDRESS:PORT of a metadata server a line; # begins a comment
 //! /etc/cairn/clusters/NAME/mds.list          the same, as the cluster told it last; written by clients
 //! /etc/cairn/clusters/NAME/auth_digest.key   the cluster key, 64 hexadecimal digits, readable by its owner only
+//! /etc/cairn/clusters/NAME/node.key          the private key of this host; see `cairn_env_real::trust`
+//! /etc/cairn/clusters/NAME/nodes.json        the keys of all hosts, as the cluster told them last
 //! /etc/cairn/clusters/NAME/bs.list.before-recovery   both lists from before the metadata were recovered
 //! /etc/cairn/host_id                         identity of this host, 32 hexadecimal digits
 //! ```
@@ -132,6 +134,11 @@ impl ClusterFiles {
     /// Name of the cluster.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Their directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Path of the list of metadata servers.

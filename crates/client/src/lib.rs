@@ -21,6 +21,7 @@ mod handle;
 mod io;
 mod log_reports;
 mod reporting;
+pub mod roster;
 mod servers;
 mod session;
 mod shell;

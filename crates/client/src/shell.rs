@@ -9,16 +9,19 @@ use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRul
 use crate::core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 use crate::frozen::{FrozenDone, FrozenRead};
 use crate::reporting::Reporting;
+use crate::roster::{self, Follower};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
+use cairn_env_real::trust::Trust;
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
 use cairn_stdx::Rng;
-use cairn_types::{ClientId, ClusterId, Duration, Epoch, NodeId, VolumeId};
+use cairn_types::{ClientId, ClusterId, Duration, Epoch, Level, NodeId, VolumeId};
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SessionKind};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// How often it is looked whether it is of any use to go on trying to connect.
@@ -50,6 +53,8 @@ struct Inner {
     connecting: RefCell<Option<Connecting>>,
     keep: Option<Keep>,
     cluster_dir: Option<PathBuf>,
+    /// It only follows the roster for a server.
+    serves_roster: bool,
     reporting: Option<Rc<Reporting>>,
     /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
     /// a drop may happen anywhere.
@@ -145,6 +150,50 @@ impl LocalClient {
     /// [`ConnectError`]; a wrong password or another cluster is told at once, that too few metadata servers answer
     /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`].
     pub async fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
+        let (node, may_write) = (roster::node_of(&config), config.kind == SessionKind::Client);
+        let client = Self::start(config, false).await?;
+        if client.cluster_dir().is_some() && cairn_env_real::release_level() >= Level::SERVICES {
+            let mut follower = Follower::new(&client.trust(), node, may_write);
+            follower.register_once(&client).await;
+            client.keep_following(follower);
+        }
+        Ok(client)
+    }
+
+    /// A client without log lines, metrics or a follower of its own.
+    pub(crate) async fn connect_for_roster(config: ClientConfig) -> Result<Self, ConnectError> {
+        Self::start(config, true).await
+    }
+
+    pub(crate) fn serves_roster(&self) -> bool {
+        self.0.serves_roster
+    }
+
+    fn keep_following(&self, mut follower: Follower) {
+        let (weak, reactor) = (Rc::downgrade(&self.0), self.0.reactor.clone());
+        let follow = async move {
+            while let Some(client) = weak.upgrade().map(Self) {
+                // What fails is tried again at the next look.
+                let _ = follower.look(&client).await;
+                drop(client);
+                follower.pause().await;
+            }
+        };
+        tokio::task::spawn_local(async move {
+            tokio::select! {
+                biased;
+                _ = reactor.stopped() => {}
+                () = follow => {}
+            }
+        });
+    }
+
+    /// Whom this client lets in, and its host's key.
+    pub fn trust(&self) -> Arc<Trust> {
+        self.0.reactor.trust()
+    }
+
+    async fn start(config: ClientConfig, serves_roster: bool) -> Result<Self, ConnectError> {
         if config.mds.is_empty() {
             return Err(ConnectError::NoServers);
         }
@@ -156,8 +205,11 @@ impl LocalClient {
             cluster: config.cluster,
             node: NodeId::Client(ClientId(0)),
         };
-        let reactor =
-            ReactorConfig { identity, listen: Vec::new(), disks: Vec::new(), options: ReactorOptions::default() };
+        let mut options = ReactorOptions::default();
+        if serves_roster {
+            options.log = Box::new(|_| ());
+        }
+        let reactor = ReactorConfig { identity, listen: Vec::new(), disks: Vec::new(), options };
         let (done, connected) = oneshot::channel();
         let connecting = Connecting {
             kind: config.kind,
@@ -177,7 +229,8 @@ impl LocalClient {
                 background: RefCell::default(),
             }),
             cluster_dir,
-            reporting: Reporting::start(),
+            serves_roster,
+            reporting: Reporting::start().filter(|_| !serves_roster),
             dropped: RefCell::default(),
         }));
         let weak = Rc::downgrade(&client.0);

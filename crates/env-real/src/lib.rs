@@ -29,6 +29,8 @@ mod ring;
 mod socket;
 mod sys;
 mod timer;
+mod tls;
+pub mod trust;
 
 pub use awake::keep_cores_awake;
 /// The path of [`coroutine`] in release 0.1.0.

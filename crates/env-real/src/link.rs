@@ -6,13 +6,17 @@
 //! a link after its `Down`, and nothing at all after a `Close`. Until the turn that carries a `Close` out, [`Closing`]
 //! keeps from the process what still comes.
 
+mod admission;
+
 use crate::clock;
 use crate::cutter::Cutter;
 use crate::reactor::{Identity, Inner, State};
 use crate::socket::{self, Listener, ReadHalf, Socket, WriteHalf};
 use crate::sys;
+use crate::tls::Session;
+use crate::trust::Admission;
 use cairn_env::{Buf, Output};
-use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder};
+use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +45,8 @@ const COPIED_MAX: usize = 2 << 10;
 struct Link {
     /// None while connecting.
     socket: Option<Rc<WriteHalf>>,
+    /// Why the peer was let in; none while connecting.
+    admission: Option<Admission>,
     output: Output,
     is_dirty: bool,
     reader: Option<AbortHandle>,
@@ -81,7 +87,11 @@ fn flush(socket: &WriteHalf, output: &mut Output) -> Flush {
             Err(error) => return Flush::Failed(format!("send: {error}").into()),
         }
     }
-    Flush::Done
+    match socket.try_flush() {
+        Ok(()) => Flush::Done,
+        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Flush::Full,
+        Err(error) => Flush::Failed(format!("send: {error}").into()),
+    }
 }
 
 impl Links {
@@ -119,7 +129,7 @@ impl Links {
     }
 
     fn insert(&mut self, link: LinkId, socket: Option<Rc<WriteHalf>>, reader: Option<AbortHandle>) {
-        let entry = Link { socket, output: Output::default(), is_dirty: false, reader, writer: None };
+        let entry = Link { socket, admission: None, output: Output::default(), is_dirty: false, reader, writer: None };
         let before = self.table.insert(link, entry);
         assert!(before.is_none(), "{link:?} was used twice");
     }
@@ -163,6 +173,9 @@ struct Shaker {
     read: ReadHalf,
     write: WriteHalf,
     cutter: Cutter,
+    /// Present after a TLS handshake.
+    session: Option<Session>,
+    admission: Admission,
     /// The peer has sent something.
     heard: bool,
     /// It has closed the link without a word.
@@ -172,7 +185,8 @@ struct Shaker {
 impl Shaker {
     fn new(socket: Socket) -> Result<Self, LinkError> {
         let (read, write) = socket.prepare().map_err(|error| format!("prepare the socket: {error}"))?;
-        Ok(Self { read, write, cutter: Cutter::default(), heard: false, knocked: false })
+        let (cutter, admission) = (Cutter::default(), Admission::Plain);
+        Ok(Self { read, write, cutter, session: None, admission, heard: false, knocked: false })
     }
 
     async fn send(&mut self, prefix: &[u8]) -> Result<(), LinkError> {
@@ -215,12 +229,24 @@ impl Shaker {
     async fn initiate<P: Process + 'static>(&mut self, inner: &Rc<Inner<P>>) -> Result<Peer, LinkError> {
         let Identity { key, cluster_name, cluster, node } = inner.state().identity.clone();
         let us = Peer { node, level: crate::release_level() };
+        let (trust, password) = (&inner.trust, inner.trust.password());
+        if self.session.as_ref().is_some_and(|session| trust.roster().is_expelled(&session.peer)) {
+            return Err(admission::expelled());
+        }
+        let key = self.session.as_ref().map_or(key, |session| admission::session_key(password.as_ref(), session));
         let initiator = Initiator::new(key, &cluster_name, cluster, us, sys::random_bytes());
         self.send(&initiator.hello()).await?;
         let challenge = self.receive().await?;
         let (proof, proven) = initiator.challenged(&challenge)?;
         self.send(&proof).await?;
-        let (peer, theirs) = proven.judged(&self.receive().await?)?;
+        let verdict = self.receive().await?;
+        let (peer, theirs) = match &self.session {
+            None => proven.judged(&verdict)?,
+            Some(session) => {
+                self.admission = admission::admit_responder(trust, (session, password), &proven, &verdict).await?;
+                proven.responder()
+            }
+        };
         // Another link may have taught us a cluster meanwhile; two of one name must not mix.
         let ours = *inner.state().identity.cluster.get_or_insert(theirs);
         if ours != theirs {
@@ -232,6 +258,7 @@ impl Shaker {
     /// The side that listens.
     async fn respond<P: Process + 'static>(&mut self, inner: &Rc<Inner<P>>) -> Result<Peer, LinkError> {
         let hello = self.receive().await?;
+        self.require_tls(&inner.trust).await?;
         let Identity { key, cluster_name, cluster, node } = inner.state().identity.clone();
         let Some(cluster) = cluster else {
             let error = AuthError::Malformed("this node has not joined its cluster yet".to_owned());
@@ -240,7 +267,7 @@ impl Shaker {
         };
         let us = Peer { node, level: crate::release_level() };
         let (challenge, responder) = Responder::answer(&key, &cluster_name, cluster, us, sys::random_bytes(), &hello);
-        let responder = match responder {
+        let mut responder = match responder {
             Ok(responder) => responder,
             Err(error) => {
                 self.refuse(&challenge).await;
@@ -249,12 +276,25 @@ impl Shaker {
         };
         self.send(&challenge).await?;
         let proof = self.receive().await?;
-        let (verdict, judged) = responder.judge(&proof);
+        let (verdict, judged) = match &self.session {
+            None => {
+                let (verdict, judged) = responder.judge(&proof);
+                (verdict, judged.map_err(LinkError::from))
+            }
+            Some(session) => match admission::admit_initiator(&inner.trust, session, &mut responder, &proof).await {
+                Ok(admission) => {
+                    self.admission = admission;
+                    let (verdict, peer) = responder.accept();
+                    (verdict, Ok(peer))
+                }
+                Err(error) => (cairn_wire::encode(&Verdict { proof: Err(AuthError::Password) }), Err(error)),
+            },
+        };
         match judged {
             Ok(peer) => self.send(&verdict).await.map(|()| peer),
             Err(error) => {
                 self.refuse(&verdict).await;
-                Err(error.into())
+                Err(error)
             }
         }
     }
@@ -299,13 +339,17 @@ impl<P: Process + 'static> Inner<P> {
     }
 
     async fn accept_link(self: &Rc<Self>, socket: Socket, counted: Handshaking<P>) -> Result<(), LinkError> {
-        let mut shaker = Shaker::new(socket)?;
         let limit = self.state().options.handshake_deadline;
-        let peer = match within(limit, "the handshake", shaker.respond(self)).await {
-            // Somebody only looked whether this port is open, as `make-cs` does: not worth a line.
-            Err(_) if shaker.knocked => return Ok(()),
-            answered => answered?,
+        let handshake = async {
+            let mut shaker = Shaker::accepted(socket, &self.trust).await?;
+            match shaker.respond(self).await {
+                // Somebody only looked whether this port is open, as `make-cs` does: not worth a line.
+                Err(_) if shaker.knocked => Ok(None),
+                answered => Ok(Some((answered?, shaker))),
+            }
         };
+        let Some((peer, shaker)) = within(limit, "the handshake", Box::pin(handshake)).await? else { return Ok(()) };
+        self.check_admission(&shaker)?;
         drop(counted);
         let link = {
             let state = &mut *self.state();
@@ -326,15 +370,22 @@ impl<P: Process + 'static> Inner<P> {
         let inner = Rc::clone(self);
         let (connect_limit, shake_limit) = (state.options.connect_deadline, state.options.handshake_deadline);
         let task = tokio::task::spawn_local(async move {
-            let work = async {
+            let attempt = async |with_tls: bool| {
                 let connecting =
                     async { Ok(socket::connect(addr).await.map_err(|error| format!("connect: {error}"))?) };
                 let socket = within(connect_limit, "connecting", connecting).await?;
-                let mut shaker = Shaker::new(socket)?;
-                let peer = within(shake_limit, "the handshake", shaker.initiate(&inner)).await?;
-                Ok((peer, shaker))
+                let handshake = async {
+                    let mut shaker = Shaker::connected(socket, &inner.trust, with_tls).await?;
+                    let peer = shaker.initiate(&inner).await?;
+                    inner.check_admission(&shaker).map(|()| (peer, shaker))
+                };
+                within(shake_limit, "the handshake", Box::pin(handshake)).await
             };
-            match work.await {
+            let mut outcome = attempt(inner.trust.roster().tls).await;
+            if outcome.as_ref().is_err_and(|error| *error == LinkError::Auth(admission::tls_required())) {
+                outcome = attempt(true).await;
+            }
+            match outcome {
                 Ok((peer, shaker)) => inner.link_up(link, peer, shaker),
                 Err(reason) => inner.link_down(link, reason),
             }
@@ -342,9 +393,18 @@ impl<P: Process + 'static> Inner<P> {
         state.links.insert(link, None, Some(task.abort_handle()));
     }
 
+    /// The roster may have changed during the handshake.
+    fn check_admission(&self, shaker: &Shaker) -> Result<(), LinkError> {
+        match &shaker.admission {
+            admission if self.trust.still_admits(admission) => Ok(()),
+            Admission::Plain => Err(admission::tls_required().into()),
+            _ => Err(AuthError::Password.into()),
+        }
+    }
+
     /// Steps `Up` and starts reading, unless the process has closed the link meanwhile.
     fn link_up(self: &Rc<Self>, link: LinkId, peer: Peer, shaker: Shaker) {
-        let Shaker { read, write, mut cutter, .. } = shaker;
+        let Shaker { read, write, mut cutter, admission, .. } = shaker;
         cutter.set_authenticated();
         let state = &mut *self.state();
         let Some(entry) = state.links.table.get_mut(&link) else { return };
@@ -358,6 +418,7 @@ impl<P: Process + 'static> Inner<P> {
             inner.link_down(link, reason);
         });
         entry.socket = Some(Rc::new(write));
+        entry.admission = Some(admission);
         entry.reader = Some(reader.abort_handle());
         state.step(clock::now(), Event::Net(NetEvent::Up { link, peer: peer.node, level: peer.level }));
         self.schedule_turn();

@@ -15,6 +15,7 @@ use crate::ring::Ring;
 use crate::socket::Listener;
 use crate::sys;
 use crate::timer::Timer;
+use crate::trust::Trust;
 use cairn_env::DiskDone;
 use cairn_stdx::repeats::Repeats;
 use cairn_types::{ClusterId, Duration, Instant, NodeId};
@@ -26,6 +27,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
@@ -155,6 +157,7 @@ pub(crate) struct Inner<P: Process> {
     /// Numbers them in the order they began, whatever they came over.
     pub(crate) next_handshake: Cell<u64>,
     tasks: RefCell<Vec<AbortHandle>>,
+    pub(crate) trust: Arc<Trust>,
 }
 
 /// Everything behind the one borrow that a step needs.
@@ -224,6 +227,7 @@ impl<P: Process + 'static> Reactor<P> {
         let timer = Timer::new()?;
         sys::ask_for_short_slices(SLICE);
         let inner = Rc::new(Inner {
+            trust: Trust::of(&config.identity.key)?,
             ring_ready: OnceCell::new(),
             state: RefCell::new(State {
                 process,
@@ -267,6 +271,7 @@ impl<P: Process + 'static> Reactor<P> {
             }
             reactor.0.spawn(Rc::clone(&reactor.0).accept_links(Listener::Tcp(listener)));
         }
+        reactor.0.spawn(Rc::clone(&reactor.0).enforce_roster());
         reactor.0.spawn(Rc::clone(&reactor.0).run_turns());
         reactor.0.spawn(Rc::clone(&reactor.0).run_timer(timer));
         reactor.0.state().step(clock::now(), Event::Start);
@@ -336,6 +341,11 @@ impl<P: Process + 'static> Reactor<P> {
     /// The cluster this node belongs to, as set or learnt.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.0.state.borrow().identity.cluster
+    }
+
+    /// Whom it lets in.
+    pub fn trust(&self) -> Arc<Trust> {
+        Arc::clone(&self.0.trust)
     }
 
     /// Counters since the start.

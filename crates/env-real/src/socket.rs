@@ -11,6 +11,7 @@
 //! only while it is full: otherwise each message would wake its sender for nothing.
 
 use crate::sys;
+use crate::tls::{TlsRead, TlsWrite};
 use std::ffi::OsString;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
@@ -19,6 +20,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net as std_unix;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWriteExt, Interest, ReadBuf};
@@ -26,6 +28,9 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, tcp};
 
 /// Room for the largest request: with the 200 KiB that are usual a megabyte takes five or more rounds of waking.
 const UNIX_SEND_BUFFER: usize = 1 << 20;
+
+/// `CAIRN_LINKS=tcp` makes a process connect as if its peers were on other hosts, for benchmarks and tests.
+static ONLY_TCP: LazyLock<bool> = LazyLock::new(|| std::env::var_os("CAIRN_LINKS").is_some_and(|it| it == "tcp"));
 
 /// A connected socket.
 pub enum Socket {
@@ -39,6 +44,8 @@ pub enum Socket {
 pub enum ReadHalf {
     /// To anywhere.
     Tcp(tcp::OwnedReadHalf),
+    /// To anywhere, encrypted.
+    Tls(TlsRead),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
 }
@@ -47,6 +54,8 @@ pub enum ReadHalf {
 pub enum WriteHalf {
     /// To anywhere.
     Tcp(tcp::OwnedWriteHalf),
+    /// To anywhere, encrypted.
+    Tls(TlsWrite),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
 }
@@ -66,7 +75,8 @@ fn name_beside(addr: SocketAddr) -> OsString {
 
 /// Connects to a process that listens on `addr`.
 pub async fn connect(addr: SocketAddr) -> io::Result<Socket> {
-    if let Ok(stream) = UnixStream::connect(name_beside(addr)).await
+    if !*ONLY_TCP
+        && let Ok(stream) = UnixStream::connect(name_beside(addr)).await
         && stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == sys::user_id())
     {
         return Ok(Socket::Unix(stream));
@@ -125,6 +135,7 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let stream = match self.get_mut() {
             Self::Tcp(half) => return Pin::new(half).poll_read(cx, buffer),
+            Self::Tls(half) => return half.poll_read(cx, buffer),
             Self::Unix(stream) => stream,
         };
         loop {
@@ -149,18 +160,25 @@ impl AsyncRead for ReadHalf {
 }
 
 impl WriteHalf {
-    /// Sends what the socket takes at once.
+    /// Sends what the socket takes at once. With TLS, the end of it waits for [`WriteHalf::try_flush`].
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Tcp(half) => half.try_write_vectored(slices),
+            Self::Tls(half) => half.try_write_vectored(slices),
             Self::Unix(stream) => (&mut stream.get_ref()).write_vectored(slices),
         }
+    }
+
+    /// Sends all that was taken, or fails with [`io::ErrorKind::WouldBlock`].
+    pub fn try_flush(&self) -> io::Result<()> {
+        if let Self::Tls(half) = self { half.try_flush() } else { Ok(()) }
     }
 
     /// Waits until the socket takes something again.
     pub async fn writable(&self) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.writable().await,
+            Self::Tls(half) => half.socket.writable().await,
             Self::Unix(stream) => {
                 let watched = stream.get_ref().try_clone()?;
                 sys::watch(watched, Interest::WRITABLE)?.writable().await.map(drop)
@@ -173,21 +191,26 @@ impl WriteHalf {
         if let Self::Tcp(half) = self {
             return half.write_all(bytes).await;
         }
-        while !bytes.is_empty() {
-            match self.try_write_vectored(&[IoSlice::new(bytes)]) {
-                Ok(count) => bytes = &bytes[count..],
+        loop {
+            let sent = match bytes {
+                [] => self.try_flush().map(|()| None),
+                _ => self.try_write_vectored(&[IoSlice::new(bytes)]).map(Some),
+            };
+            match sent {
+                Ok(None) => return Ok(()),
+                Ok(Some(count)) => bytes = &bytes[count..],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.writable().await?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
     }
 
     /// Says that nothing more will be sent.
     pub async fn shutdown(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.shutdown().await,
+            Self::Tls(half) => half.socket.shutdown().await,
             Self::Unix(stream) => stream.get_ref().shutdown(Shutdown::Write),
         }
     }

@@ -99,6 +99,17 @@ impl ClusterKey {
         Some(Self(key, None))
     }
 
+    /// A key of these bytes.
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes, None)
+    }
+
+    /// A key for one TLS session, so that a proof cannot be relayed into another.
+    #[must_use]
+    pub fn bound_to(&self, binding: &[u8]) -> Self {
+        Self::from_bytes(self.prove("session", &Transcript { hello: binding.to_vec(), challenge: Vec::new() }))
+    }
+
     /// The same key, as found in a directory of cluster files. The host's other keys are looked for there.
     #[must_use]
     pub fn found_in(self, dir: &Path) -> Self {
@@ -319,10 +330,22 @@ impl Proven {
     /// # Errors
     /// [`AuthError`] when the responder refuses us or does not hold the key.
     pub fn judged(self, bytes: &[u8]) -> Result<(Peer, ClusterId), AuthError> {
+        if self.is_proven_by(bytes)? { Ok(self.responder()) } else { Err(AuthError::Password) }
+    }
+
+    /// Whether the verdict shows that the responder holds the key.
+    ///
+    /// # Errors
+    /// [`AuthError`] when the responder refuses us.
+    pub fn is_proven_by(&self, bytes: &[u8]) -> Result<bool, AuthError> {
         let verdict: Verdict =
             crate::decode("verdict", bytes).map_err(|error| AuthError::Malformed(error.to_string()))?;
-        self.key.verify("responder", &self.transcript, &verdict.proof?)?;
-        Ok((self.peer, self.cluster))
+        Ok(self.key.verify("responder", &self.transcript, &verdict.proof?).is_ok())
+    }
+
+    /// Who the responder says it is, and its cluster, for a caller that has authenticated it by other means.
+    pub fn responder(&self) -> (Peer, ClusterId) {
+        (self.peer, self.cluster)
     }
 }
 
@@ -362,6 +385,22 @@ impl Responder {
         let challenge = crate::encode(&Challenge::Accept { node, level, cluster, nonce });
         let peer = Peer { node: hello.node, level: hello.level };
         (challenge, Ok(Self { key: key.clone(), transcript: Transcript::new(bytes, us, cluster, &nonce), peer }))
+    }
+
+    /// Replaces the key with which the proofs are checked and made.
+    pub fn set_key(&mut self, key: ClusterKey) {
+        self.key = key;
+    }
+
+    /// Whether the third frame shows that the initiator holds the key.
+    pub fn is_proven_by(&self, bytes: &[u8]) -> bool {
+        let proof = crate::decode::<Proof>("proof", bytes);
+        proof.is_ok_and(|it| self.key.verify("initiator", &self.transcript, &it.proof).is_ok())
+    }
+
+    /// As [`Responder::judge`], for an initiator that the caller has authenticated.
+    pub fn accept(self) -> (Vec<u8>, Peer) {
+        (crate::encode(&Verdict { proof: Ok(self.key.prove("responder", &self.transcript)) }), self.peer)
     }
 
     /// Judges the initiator's proof: the fourth frame's prefix, and who the initiator is.

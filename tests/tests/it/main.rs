@@ -39,6 +39,7 @@ mod resize;
 mod revoked;
 mod s3;
 mod scrub;
+mod security;
 mod services;
 mod simulator;
 mod snapshots;

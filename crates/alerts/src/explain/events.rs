@@ -15,6 +15,7 @@ type Entry = (&'static str, Severity, &'static str, &'static str, &'static [Comm
 const NOW: &str = "See whether this applies now, and what helps";
 const CLUSTER: Command = ("cairn explain", "See what needs attention now");
 const CONFIG: Command = ("cairn get-config", "Show all parameters");
+const NODES: Command = ("cairn node list", "List the hosts that have joined");
 const REPLICATIONS: Command = ("cairn replication list", "List the replications");
 const SERVICES: Command = ("cairn list-services", "List the servers");
 const SNAPSHOTS: Command = ("cairn snapshot list", "List the snapshots");
@@ -183,6 +184,15 @@ static EVENTS: &[Entry] = &[
         "What only they had is in a snapshot whose name begins with `diverged-`.", &[REPLICATIONS, SNAPSHOTS]),
     ("BRG-3001", Ok, "The move of a volume to another cluster has ended, or was cancelled.",
         "The volume is writable in one cluster.", &[("cairn volume moves", "List the moves")]),
+    ("SEC-1001", Ok, "A host has registered its key, with the cluster password or an invitation.",
+        "It has full access to the cluster. If you do not know it, expel it.", &[NODES]),
+    ("SEC-1002", Warning, "A host was expelled.",
+        "Its connections are refused. The password is disabled, and open invitations are cancelled.",
+        &[("cairn node password", "Set a new password"), NODES]),
+    ("SEC-1003", Ok, "The cluster password was changed.",
+        "Hosts that have joined are not affected. Programs that have only the old password are disconnected.", &[NODES]),
+    ("SEC-1004", Ok, "TLS between nodes was switched on or off.",
+        "While it is off, data crosses the network unencrypted.", &[NODES]),
     ("SEC-2001", Ok, "A key of encryption at rest was created or imported.",
         "Volumes can be encrypted with it. Back up the key and its secret.", &[("cairn key list", "List the keys")]),
     ("SEC-2002", Ok, "A key of encryption at rest was wrapped with a new secret.",

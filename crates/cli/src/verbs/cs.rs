@@ -520,6 +520,9 @@ fn serve(repository: &Path) -> Result<()> {
     config.durable_always = options.durable_always;
     config.host_name = cairn_client::cluster::host_name();
     config.machine = machine();
+    let told = config.dir.join("mds.list");
+    let known = move || std::fs::read_to_string(&told).unwrap_or_default().lines().flat_map(str::parse).collect();
+    super::nodes::follow(&config.cluster_name, config.key.clone(), known)?;
     cairn_cs::run(&config)?;
     Ok(())
 }

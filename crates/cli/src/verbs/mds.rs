@@ -102,6 +102,9 @@ pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
     fresh.keep();
     context.keep_bootstrap()?;
     context.add_to_bs_list(&[addr])?;
+    if !args.init && key.dir().is_none() {
+        super::nodes::register(context, &key)?;
+    }
     eprintln!("created metadata server {} of cluster {name} in {}", id.0, dir.display());
     eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
     Ok(())
@@ -220,6 +223,7 @@ pub fn make_first(context: &Context, key: &ClusterKey, addr: SocketAddr, dir: &P
     };
     repository::create(dir, &identity, &Initial::Bootstrap { voters: vec![Member { id, instance }] })?;
     context.files()?.write_key(key)?;
+    super::nodes::begin_cluster(&context.files()?, identity.cluster)?;
     Ok(id)
 }
 
@@ -331,6 +335,7 @@ pub fn run(verb: &MdsVerb) -> Result<()> {
     let key = key_of(&cairn_client::cluster::ClusterFiles::new(&identity.cluster_name)?)?;
     let name = identity.cluster_name.clone();
     let id = identity.id;
+    super::nodes::follow(&name, key.clone(), move || identity.servers().iter().map(|it| it.addr).collect())?;
     let on_ready = Box::new(move |addr| eprintln!("metadata server {id} of cluster {name} listens on {addr}"));
     // What the cluster shows as its place must mean the same everywhere.
     let dir = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;

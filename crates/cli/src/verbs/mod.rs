@@ -24,6 +24,7 @@ pub mod mds;
 pub mod monitor;
 pub mod mount;
 pub mod nbd;
+pub mod nodes;
 pub mod nvme;
 pub mod placement;
 pub mod policy;

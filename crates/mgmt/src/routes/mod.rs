@@ -9,6 +9,7 @@ pub(crate) mod iscsi;
 mod jobs;
 mod keys;
 pub(crate) mod metrics;
+mod nodes;
 pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
@@ -45,6 +46,7 @@ fn api() -> OpenApiRouter<App> {
         snapshots::routes(),
         templates::routes(),
         keys::routes(),
+        nodes::routes(),
         policies::routes(),
         peers::routes(),
         replication::routes(),

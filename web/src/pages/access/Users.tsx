@@ -73,7 +73,7 @@ export function Users() {
 }
 
 /** A new password, typed twice. */
-function useNewPassword(label: string) {
+export function useNewPassword(label: string) {
   const [first, second] = [useField(""), useField("")];
   const isShort = [...first.value].length < PASSWORD_LENGTH_MIN;
   const secret = { type: "password", autoComplete: "new-password" } as const;

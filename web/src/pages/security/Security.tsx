@@ -2,10 +2,12 @@
 
 import { Page } from "../../ui/layout";
 import { Keys } from "./Keys";
+import { Nodes } from "./Nodes";
 
 export function Security() {
   return (
     <Page title="Security">
+      <Nodes />
       <Keys />
     </Page>
   );

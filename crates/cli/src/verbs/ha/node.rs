@@ -4,6 +4,7 @@ use super::{LOOK_PERIOD, show};
 use crate::context::Context;
 use crate::quote::escape;
 use crate::units::{self, format_seconds};
+use crate::verbs::nodes;
 use anyhow::{Result, bail};
 use cairn_ha::maintenance;
 use cairn_service::Handle;
@@ -12,6 +13,17 @@ use clap::Subcommand;
 /// The subcommands of `cairn node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
+    /// Commands that decide who may connect.
+    #[command(flatten)]
+    Trust(nodes::TrustCommand),
+    /// Commands for maintenance.
+    #[command(flatten)]
+    Maintenance(MaintenanceCommand),
+}
+
+/// The subcommands of `cairn node` for maintenance.
+#[derive(Subcommand, Debug)]
+pub enum MaintenanceCommand {
     /// Says whether a host can be stopped safely, moves its resources away, and holds rebuilds back.
     Drain {
         /// Name of an HA node, or host name of a chunk server.
@@ -34,10 +46,17 @@ pub enum NodeCommand {
 }
 
 pub fn run(context: &Context, command: &NodeCommand) -> Result<()> {
+    match command {
+        NodeCommand::Trust(command) => nodes::run(context, command),
+        NodeCommand::Maintenance(command) => maintain(context, command),
+    }
+}
+
+fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<()> {
     context.with_local(async |local| {
         let (node, seconds, dry_run, force) = match command {
-            NodeCommand::Resume { node } => return Ok(maintenance::resume(local, node).await?),
-            NodeCommand::Drain { node, seconds, dry_run, force } => (node, *seconds, *dry_run, *force),
+            MaintenanceCommand::Resume { node } => return Ok(maintenance::resume(local, node).await?),
+            MaintenanceCommand::Drain { node, seconds, dry_run, force } => (node, *seconds, *dry_run, *force),
         };
         let (plan, name) = (maintenance::plan_drain(local, node).await?, escape(node));
         if context.json() {

@@ -1,0 +1,211 @@
+//! The hosts of a cluster by their keys: TLS, the cluster password and expulsion. Design: `docs/design/security.md`.
+
+use crate::{Error, Local, Result, cluster};
+use cairn_client::roster;
+use cairn_env_real::clock;
+use cairn_env_real::trust::{Fingerprint, Password, Roster, key_at};
+use cairn_wire::auth::ClusterKey;
+use cairn_wire::mds::services::NewEvent;
+use cairn_wire::mds::{CsState, Severity};
+use futures::StreamExt;
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// How long a server may take to show its key, and how many are asked at a time.
+const PROBE_DEADLINE: Duration = Duration::from_secs(3);
+const PROBES_MAX: usize = 32;
+/// Fewest digits of a key that select a host.
+const KEY_PREFIX_MIN: usize = 8;
+
+/// How the connections between the hosts of a cluster are protected.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct LinkSecurity {
+    /// Whether connections without TLS are refused.
+    pub tls: bool,
+    /// The state of the cluster password: `initial`, `changed`, or `disabled` after a host was expelled.
+    pub password: &'static str,
+    /// Number of invitations that can still be used.
+    pub invitations: u64,
+    /// The hosts that have joined, by name.
+    pub nodes: Vec<ClusterNode>,
+}
+
+/// A host that has joined the cluster.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct ClusterNode {
+    /// The SHA-256 fingerprint of its public key.
+    pub key: String,
+    /// Its host name when it joined.
+    pub name: String,
+    /// Its host id when it joined.
+    pub host_id: String,
+    /// When it joined, in nanoseconds since 1970.
+    pub joined_ns: u64,
+    /// When it was expelled.
+    pub expelled_ns: Option<u64>,
+    /// Whether it is the host that answers this request.
+    pub local: bool,
+}
+
+fn describe(local: &Local, roster: Roster) -> LinkSecurity {
+    let (trust, now) = (local.client.trust(), clock::wall_ns());
+    let nodes = roster.nodes.into_iter().map(|(key, node)| ClusterNode {
+        local: trust.host_key() == Some(key.as_str()),
+        key,
+        name: node.name,
+        host_id: node.host,
+        joined_ns: node.joined_ns,
+        expelled_ns: node.expelled_ns,
+    });
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
+    let password = match roster.password {
+        Password::Initial => "initial",
+        Password::Changed(_) => "changed",
+        Password::Disabled => "disabled",
+    };
+    let invitations = roster.invitations.values().filter(|it| now < it.expires_ns).count() as u64;
+    LinkSecurity { tls: roster.tls, password, invitations, nodes }
+}
+
+/// The current state.
+pub async fn status(local: &Local) -> Result<LinkSecurity> {
+    Ok(describe(local, roster::read(&local.client).await?))
+}
+
+/// The roster, for an operation that changes it.
+pub(crate) async fn current(local: &Local) -> Result<Roster> {
+    if !local.cluster.has_layers().await? {
+        return Err(cairn_export::Error::NeedsUpgrade.into());
+    }
+    Ok(roster::read(&local.client).await?)
+}
+
+pub(crate) fn event(severity: Severity, code: &str, text: impl Into<String>) -> Option<NewEvent> {
+    Some(NewEvent { severity, code: code.to_owned(), text: text.into() })
+}
+
+/// Requires TLS, or stops requiring it. Each process follows within seconds, and reconnects its plain links.
+pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
+    current(local).await?;
+    let change = |roster: &mut Roster| {
+        if roster.tls == is_on {
+            return Ok(None);
+        }
+        if roster.password != Password::Initial {
+            let text = "TLS cannot be switched off after the password was changed or a host was expelled";
+            return Err(Error::Refused(text.to_owned()));
+        }
+        (roster.tls, roster.generation) = (is_on, roster.generation + 1);
+        let (severity, word) = if is_on { (Severity::Info, "on") } else { (Severity::Warning, "off") };
+        Ok(event(severity, "SEC-1004", format!("TLS between nodes was switched {word}")))
+    };
+    Ok(describe(local, roster::update(&local.client, change).await?))
+}
+
+/// The keys of the servers at these addresses, for those that answer.
+pub(crate) async fn keys_of<T>(servers: Vec<(T, SocketAddr)>) -> Vec<(T, Fingerprint)> {
+    let ask =
+        async |(server, addr)| Some((server, tokio::time::timeout(PROBE_DEADLINE, key_at(addr)).await.ok()?.ok()?));
+    futures::stream::iter(servers).map(ask).buffered(PROBES_MAX).filter_map(async |found| found).collect().await
+}
+
+/// Refuses to end the password while anything that runs still depends on it. Returns the keys of the running servers.
+async fn check_password_may_end(local: &Local, force: bool) -> Result<Vec<(String, Fingerprint)>> {
+    let roster = current(local).await?;
+    require_tls(&roster)?;
+    if !local.client.trust().host_key().is_some_and(|key| roster.is_member(key)) {
+        let text = "this process has no registered host key and would be locked out; run it as root, after `auth-node`";
+        return Err(Error::Refused(text.to_owned()));
+    }
+    let (mds, cs) = cluster::topology(&local.client).await?;
+    let cs = cs.iter().filter(|it| it.state != CsState::Dropped).map(|it| (it.cs.to_string(), it.addr));
+    let servers = keys_of(mds.iter().map(|it| (it.mds.to_string(), it.addr)).chain(cs).collect()).await;
+    match servers.iter().find(|(_, key)| !force && !roster.nodes.contains_key(key)) {
+        Some((server, _)) => Err(Error::Refused(format!(
+            "the host of {server} has not registered its key and would be locked out; run `cairn stat` there as root, \
+             restart {server}, and try again"
+        ))),
+        None => Ok(servers),
+    }
+}
+
+fn require_tls(roster: &Roster) -> Result<()> {
+    let refusal = || Error::Refused("this needs TLS between nodes; run `cairn node tls on` first".to_owned());
+    roster.tls.then_some(()).ok_or_else(refusal)
+}
+
+/// Sets the password with which new hosts get in. Hosts that have joined are not affected.
+pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurity> {
+    let name = cluster::stat(&local.client).await?.name;
+    let key = tokio::task::spawn_blocking(move || ClusterKey::derive(&name, &password)).await;
+    let key = key.map_err(|_| cairn_service::Error::Stopped)?.map_err(|error| Error::Invalid(error.to_string()))?;
+    check_password_may_end(local, false).await?;
+    let roster = current(local).await?;
+    if roster.password == Password::Disabled && key == *local.client.trust().cluster_key() {
+        return Err(Error::Refused("the expelled host knows that password; choose a new one".to_owned()));
+    }
+    // A host that was just expelled must be disconnected before the roster holds the new key.
+    let expelled_ns = roster.nodes.values().filter_map(|node| node.expelled_ns).max().unwrap_or(0);
+    let since = Duration::from_nanos(clock::wall_ns().saturating_sub(expelled_ns));
+    tokio::time::sleep((roster::PERIOD * 3 / 2).saturating_sub(since)).await;
+    let change = |roster: &mut Roster| {
+        require_tls(roster)?;
+        (roster.password, roster.generation) = (Password::Changed(key.to_hex()), roster.generation + 1);
+        Ok::<_, Error>(event(Severity::Info, "SEC-1003", "the cluster password was changed"))
+    };
+    Ok(describe(local, roster::update(&local.client, change).await?))
+}
+
+/// The host with this name, host id or start of its key. An expelled one is found only by its key.
+pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
+    let is_meant = |node: &ClusterNode| {
+        (name.len() >= KEY_PREFIX_MIN && node.key.starts_with(name))
+            || (node.expelled_ns.is_none() && (node.name == name || node.host_id == name))
+    };
+    let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_meant).collect();
+    match found.len() {
+        0 => Err(Error::NotFound(format!("no host `{name}` has joined; see `cairn node list`"))),
+        1 => Ok(found.remove(0)),
+        count => Err(Error::Invalid(format!("`{name}` names {count} hosts; give a key from `cairn node list`"))),
+    }
+}
+
+/// Locks a host out. It also disables the password and cancels the invitations, since the host may know them.
+/// Without `force`, a host that runs a server of the cluster is refused.
+pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<LinkSecurity> {
+    if node.expelled_ns.is_some() {
+        return status(local).await;
+    }
+    if node.local {
+        return Err(Error::Refused("a host cannot expel itself; do it from another one".to_owned()));
+    }
+    let servers = check_password_may_end(local, force).await?;
+    let own: Vec<&str> = servers.iter().filter(|(_, key)| *key == node.key).map(|(name, _)| name.as_str()).collect();
+    if !own.is_empty() && !force {
+        return Err(Error::Refused(format!(
+            "host {} runs {}; remove its servers first with `cairn rm-cs` and `cairn rm-mds`, or cut them off with \
+             --force",
+            node.name,
+            own.join(", ")
+        )));
+    }
+    let mds = |(name, _): &&(String, Fingerprint)| name.starts_with("MDS");
+    let left = servers.iter().filter(mds).filter(|(_, key)| *key != node.key).count();
+    let all = cluster::topology(&local.client).await?.0.iter().filter(|it| it.voter).count();
+    if left < servers.iter().filter(mds).count() && 2 * left <= all {
+        let text = format!("without host {}, the metadata servers would lose their majority", node.name);
+        return Err(Error::Refused(text));
+    }
+    let change = |roster: &mut Roster| {
+        require_tls(roster)?;
+        roster.nodes.entry(node.key.clone()).and_modify(|it| it.expelled_ns = Some(clock::wall_ns()));
+        (roster.password, roster.generation) = (Password::Disabled, roster.generation + 1);
+        roster.invitations.clear();
+        let text = format!("host {} with key {:.16} was expelled, and the password is disabled", node.name, node.key);
+        Ok::<_, Error>(event(Severity::Warning, "SEC-1002", text))
+    };
+    Ok(describe(local, roster::update(&local.client, change).await?))
+}

@@ -1,0 +1,154 @@
+//! `cairn node list`, `tls`, `password` and `expel`, and the key of this host.
+
+use crate::confirm;
+use crate::context::{Context, block_on_config};
+use crate::password::Password;
+use crate::quote::escape;
+use crate::units::format_time;
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::nodes::{self, LinkSecurity};
+use cairn_client::cluster::{self, ClusterFiles};
+use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
+use cairn_env_real::trust::{Roster, files};
+use cairn_types::{HostId, Level};
+use cairn_wire::auth::ClusterKey;
+use cairn_wire::mds::SessionKind;
+use clap::{Subcommand, ValueEnum};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// The two positions of a switch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    /// Refuses connections without TLS.
+    On,
+    /// Makes new connections without TLS.
+    Off,
+}
+
+/// The subcommands of `cairn node` that decide who may connect.
+#[derive(Subcommand, Debug)]
+pub enum TrustCommand {
+    /// Lists the hosts that have joined, and shows whether TLS is on.
+    List,
+    /// Switches TLS between nodes on or off while the cluster serves.
+    Tls {
+        /// The new setting.
+        setting: Switch,
+    },
+    /// Changes the cluster password. Hosts that have joined are not affected.
+    Password {
+        /// Reads the new password from the first line of a file instead of prompting.
+        #[arg(long)]
+        password_file: Option<PathBuf>,
+    },
+    /// Locks a host out. The cluster password is disabled, because that host knows its key.
+    Expel {
+        /// Name, host id or key of the host, as `cairn node list` shows them.
+        node: String,
+        /// Expels it even if it runs servers of the cluster.
+        #[arg(short, long)]
+        force: bool,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+}
+
+/// Runs the command.
+pub fn run(context: &Context, command: &TrustCommand) -> Result<()> {
+    let (state, note) = match command {
+        TrustCommand::List => (context.with_local(async |local| Ok(nodes::status(local).await?))?, None),
+        TrustCommand::Tls { setting } => {
+            let is_on = *setting == Switch::On;
+            let note = match is_on {
+                true => "TLS is on; every process reconnects with it within a few seconds",
+                false => "TLS is off for new connections; existing ones keep it",
+            };
+            (context.with_local(async |local| Ok(nodes::set_tls(local, is_on).await?))?, Some(note))
+        }
+        TrustCommand::Password { password_file } => {
+            let password = Password::ask_with("New cluster password: ", password_file.as_deref(), true)?;
+            let state = context.with_local(async |local| Ok(nodes::set_password(local, password.text().into()).await?));
+            (state?, Some("the password was changed; hosts that have joined need not know it"))
+        }
+        TrustCommand::Expel { node, force, yes } => {
+            let note = "the host is locked out, and the password is disabled; set a new one with `cairn node password`";
+            (expel(context, node, *force, *yes)?, Some(note))
+        }
+    };
+    note.iter().for_each(|note| eprintln!("{note}"));
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&state)?);
+    } else if note.is_none() {
+        show(&state);
+    }
+    Ok(())
+}
+
+fn expel(context: &Context, name: &str, force: bool, yes: bool) -> Result<LinkSecurity> {
+    let node = context.with_local(async |local| Ok(nodes::find(local, name).await?))?;
+    if !yes {
+        let what = format!("host {} (key {:.16})", node.name, node.key);
+        match confirm::ask(&format!("Expel {what} and disable the cluster password?"))? {
+            Some(true) => {}
+            Some(false) => bail!("nothing was changed"),
+            None => bail!("expelling {what} ends its I/O and disables the cluster password; confirm with --yes"),
+        }
+    }
+    context.with_local(async |local| Ok(nodes::expel(local, &node, force).await?))
+}
+
+fn show(state: &LinkSecurity) {
+    let tls = if state.tls { "on" } else { "off" };
+    println!("TLS: {tls}; password: {}; open invitations: {}\n", state.password, state.invitations);
+    println!("{:<24} {:<16}  {:<32}  STATE", "NAME", "KEY", "HOST ID");
+    for node in &state.nodes {
+        let (word, time) = node.expelled_ns.map_or(("joined", node.joined_ns), |time| ("expelled", time));
+        let (name, host, time) = (escape(&node.name), escape(&node.host_id), format_time(time));
+        let this = if node.local { " (this host)" } else { "" };
+        println!("{name:<24} {:.16}  {host:<32}  {word} {time}{this}", escape(&node.key));
+    }
+}
+
+/// Makes TLS the rule of a cluster that this host has just created.
+pub(super) fn begin_cluster(cluster_files: &ClusterFiles, cluster: String) -> Result<()> {
+    let tls = cairn_env_real::release_level() >= Level::SERVICES;
+    let roster = Roster { cluster, generation: tls.into(), tls, ..Roster::default() };
+    files::write_roster(cluster_files.dir(), &roster).context("save the TLS setting")
+}
+
+/// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.
+pub(super) fn register(context: &Context, key: &ClusterKey) -> Result<()> {
+    let config = context.client_config_with_key(key.clone(), SessionKind::Admin, "register")?;
+    let current = block_on_config(config, async |client| Ok(roster::read(&client).await?))?;
+    let dir = context.files()?.dir().to_owned();
+    files::write_key(&dir, &files::usable_key(&dir, &current))
+        .and_then(|()| files::write_roster(&dir, &current))
+        .with_context(|| format!("write the key of this host to {}", dir.display()))?;
+    context.block_on(async |_| Ok(()))
+}
+
+/// Keeps a server's view of the cluster's hosts current. `known` gives metadata servers beyond the cluster files.
+pub(super) fn follow(name: &str, key: ClusterKey, known: impl Fn() -> Vec<SocketAddr> + Send + 'static) -> Result<()> {
+    let (cluster_files, host) = (ClusterFiles::new(name)?, cluster::host_id().unwrap_or(HostId([0; 16])));
+    let config = move || {
+        let mut mds = [known(), cluster_files.all_servers().unwrap_or_default()].concat();
+        mds.sort();
+        mds.dedup();
+        ClientConfig {
+            cluster_name: cluster_files.name().to_owned(),
+            key: key.clone(),
+            cluster: None,
+            mds,
+            host,
+            host_name: cluster::host_name(),
+            purpose: "register this host".to_owned(),
+            kind: SessionKind::Admin,
+            on_no_space: OnNoSpace::Fail,
+            patience: PATIENCE_MAX,
+            keep_servers: None,
+        }
+    };
+    roster::follow_for_server(config).context("start a thread")
+}

@@ -1,0 +1,210 @@
+//! The roster in the cluster: reading and changing it, and keeping this host's copy current. Design:
+//! `docs/design/security.md`.
+
+use crate::{ClientConfig, LocalClient};
+use cairn_env_real::trust::{Node, Roster, Trust, files};
+use cairn_env_real::{clock, log};
+use cairn_types::{Duration, Level};
+use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, Severity};
+use std::sync::Arc;
+
+const ROSTER: &str = "security/roster";
+/// Rewritten with each change of the roster, so that followers poll only a few bytes.
+const REVISION: &str = "security/revision";
+/// How often a follower looks for a change.
+pub const PERIOD: Duration = Duration::from_secs(2);
+/// How often it asks a cluster that has no roster yet for its level.
+const LEVEL_PERIOD: Duration = Duration::from_secs(5);
+/// The shortest time between two looks, however many strangers connect.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// How long the first connection of a host waits for its key to be registered.
+const REGISTER_DEADLINE: Duration = Duration::from_secs(3);
+/// Most keys in the roster, which must fit one transaction.
+pub const NODES_MAX: usize = 3000;
+/// How often a change starts over after a conflict.
+const ATTEMPTS_MAX: usize = 64;
+
+fn unexpected(reply: &MdsReply) -> MdsError {
+    MdsError::Refused(format!("unexpected answer {reply:?}; do all nodes run the same release?"))
+}
+
+async fn get(client: &LocalClient, key: &str) -> Result<Option<Entry>, MdsError> {
+    match client.call(MdsRequest::Service(ServiceRequest::Get { key: key.to_owned() })).await? {
+        MdsReply::Service(ServiceReply::Entries { mut entries, .. }) => Ok(entries.pop()),
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn has_roster(client: &LocalClient) -> Result<bool, MdsError> {
+    match client.call(MdsRequest::Levels).await? {
+        MdsReply::Levels { cluster, .. } => Ok(cluster >= Level::SERVICES),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn empty(client: &LocalClient) -> Roster {
+    Roster { cluster: client.cluster().unwrap_or_default().to_string(), ..Roster::default() }
+}
+
+/// The stored roster and its revision, which is zero while there is none.
+async fn read_stored(client: &LocalClient) -> Result<(Roster, u64), MdsError> {
+    let Some(entry) = get(client, ROSTER).await? else { return Ok((empty(client), 0)) };
+    let unreadable = |error| MdsError::Refused(format!("the record `{ROSTER}` cannot be read: {error}"));
+    Ok((Roster::decode(&entry.value).map_err(unreadable)?, entry.revision))
+}
+
+/// The current roster. That of a cluster below level 3 is empty.
+///
+/// # Errors
+/// Those of the metadata servers.
+pub async fn read(client: &LocalClient) -> Result<Roster, MdsError> {
+    let stored = if has_roster(client).await? { read_stored(client).await?.0 } else { empty(client) };
+    Ok(stored.merged_with(&client.trust().roster()))
+}
+
+/// Makes a roster count in this process, and in those that start on this host later.
+async fn learn(client: &LocalClient, roster: &Roster) {
+    let trust = client.trust();
+    if trust.learn(roster)
+        && let Some(dir) = trust.dir().filter(|_| trust.host_key().is_some())
+    {
+        let (dir, roster) = (dir.to_owned(), trust.roster());
+        let written = tokio::task::spawn_blocking(move || files::write_roster(&dir, &roster)).await;
+        // A client may have read-only cluster files.
+        if let (Ok(Err(error)), true) = (written, client.serves_roster()) {
+            log::write_line(&format!("could not save the keys of the cluster's hosts: {error}"));
+        }
+    }
+}
+
+/// Changes the roster of a cluster at level 3, and returns the result. `change` returns an event for the log. After a
+/// conflict it is called again with the newer roster.
+///
+/// # Errors
+/// Those of `change` and of the metadata servers.
+pub async fn update<E: From<MdsError>>(
+    client: &LocalClient,
+    mut change: impl FnMut(&mut Roster) -> Result<Option<NewEvent>, E>,
+) -> Result<Roster, E> {
+    for _ in 0..ATTEMPTS_MAX {
+        let (stored, revision) = read_stored(client).await?;
+        let mut roster = stored.clone().merged_with(&client.trust().roster());
+        let events = change(&mut roster)?.into_iter().collect();
+        if roster != stored {
+            let put = |key: &str, value| Write::Put { key: key.to_owned(), value, ephemeral: false };
+            let writes = vec![put(ROSTER, roster.encode()), put(REVISION, br#"{"version":1,"data":{}}"#.to_vec())];
+            let transaction = Transaction { conditions: vec![(ROSTER.to_owned(), revision)], writes, events };
+            match client.call(MdsRequest::Service(ServiceRequest::Commit(transaction))).await? {
+                MdsReply::Service(ServiceReply::Committed { .. }) => {}
+                MdsReply::Service(ServiceReply::Conflict { .. }) => continue,
+                other => return Err(unexpected(&other).into()),
+            }
+        }
+        learn(client, &roster).await;
+        return Ok(roster);
+    }
+    Err(MdsError::Refused("the list of hosts is changing too fast; try again".to_owned()).into())
+}
+
+/// Adds a host to a roster, unless its key is listed or the roster is full.
+pub fn register(roster: &mut Roster, key: &str, node: &Node) -> Option<NewEvent> {
+    if roster.nodes.contains_key(key) || roster.nodes.len() >= NODES_MAX {
+        return None;
+    }
+    roster.nodes.insert(key.to_owned(), Node { joined_ns: clock::wall_ns(), ..node.clone() });
+    let text = format!("host {} has joined with key {key:.16}", node.name);
+    Some(NewEvent { severity: Severity::Info, code: "SEC-1001".to_owned(), text })
+}
+
+/// How the roster describes the host of a client.
+pub fn node_of(config: &ClientConfig) -> Node {
+    let name = config.host_name.chars().take(64).collect();
+    Node { name, host: config.host.to_string(), joined_ns: 0, expelled_ns: None }
+}
+
+/// Keeps the roster of one process current.
+pub(crate) struct Follower {
+    trust: Arc<Trust>,
+    node: Node,
+    /// Whether it registers this host, and stores what only this host's copy knows.
+    pub may_write: bool,
+    has_roster: bool,
+    /// The revision with which nothing is left to do.
+    revision: Option<u64>,
+    _registration: tokio::sync::watch::Receiver<()>,
+}
+
+impl Follower {
+    pub fn new(trust: &Arc<Trust>, node: Node, may_write: bool) -> Self {
+        let _registration = trust.register_follower();
+        Self { trust: Arc::clone(trust), node, may_write, has_roster: false, revision: None, _registration }
+    }
+
+    /// Registers a host that has never been, before its first command can end.
+    pub async fn register_once(&mut self, client: &LocalClient) {
+        if self.may_write && self.trust.host_key().is_some_and(|key| !self.trust.roster().nodes.contains_key(key)) {
+            let _ = tokio::time::timeout(REGISTER_DEADLINE, self.look(client)).await;
+        }
+    }
+
+    pub async fn look(&mut self, client: &LocalClient) -> Result<(), MdsError> {
+        Arc::clone(&self.trust).run_refresh(self.synchronize(client)).await
+    }
+
+    async fn synchronize(&mut self, client: &LocalClient) -> Result<(), MdsError> {
+        self.has_roster = self.has_roster || has_roster(client).await?;
+        if !self.has_roster || self.revision == Some(get(client, REVISION).await?.map_or(0, |it| it.revision)) {
+            return Ok(());
+        }
+        let (stored, revision) = read_stored(client).await?;
+        learn(client, &stored).await;
+        let add_host = |roster: &mut Roster| self.trust.host_key().and_then(|key| register(roster, key, &self.node));
+        let mut wanted = Roster::clone(&self.trust.roster());
+        add_host(&mut wanted);
+        if wanted == stored {
+            self.revision = Some(revision);
+        } else if self.may_write {
+            update(client, |roster| Ok::<_, MdsError>(add_host(roster))).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the next look is due.
+    pub async fn pause(&self) {
+        tokio::time::sleep(PAUSE_MIN).await;
+        let period = if self.has_roster { PERIOD } else { LEVEL_PERIOD };
+        let _ = tokio::time::timeout(period, self.trust.refresh_wanted()).await;
+    }
+}
+
+/// Follows the roster for a server, on a thread that lasts as long as the process. `config` is asked for each new
+/// connection, and should be of the kind `Admin`, which opens a session only to write.
+///
+/// # Errors
+/// When no thread can be started.
+pub fn follow_for_server(config: impl Fn() -> ClientConfig + Send + 'static) -> std::io::Result<()> {
+    let follow = move || {
+        cairn_env_real::block_on_local(async {
+            // The first command of a new host usually registers it, which spares the server a session.
+            let mut may_write = false;
+            while cairn_env_real::release_level() >= Level::SERVICES {
+                let config = config();
+                let node = node_of(&config);
+                let Ok(client) = LocalClient::connect_for_roster(config).await else {
+                    tokio::time::sleep(PERIOD).await;
+                    continue;
+                };
+                let mut follower = Follower::new(&client.trust(), node, may_write);
+                while follower.look(&client).await.is_ok() && client.session().is_none() {
+                    follower.pause().await;
+                    (may_write, follower.may_write) = (true, true);
+                }
+                let has_written = client.session().is_some();
+                let _ = client.close().await;
+                tokio::time::sleep(if has_written { PAUSE_MIN } else { PERIOD }).await;
+            }
+        })
+    };
+    std::thread::Builder::new().name("roster".to_owned()).spawn(follow).map(drop)
+}

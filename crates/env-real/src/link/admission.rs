@@ -1,0 +1,138 @@
+//! Whether a link uses TLS, and whom it lets in. Design: `docs/design/security.md`.
+//!
+//! Inside TLS the four frames of the handshake stay as they are, and their proofs are bound to the session. A peer gets
+//! in if its key is in the roster, or if it proves the current password.
+
+use super::{Inner, Shaker};
+use crate::socket::Socket;
+use crate::tls::{self, OPENING_SIZE, Session};
+use crate::trust::{Admission, Trust};
+use cairn_wire::auth::{AuthError, Challenge, ClusterKey, Proven, Responder};
+use cairn_wire::{LinkError, Process};
+use std::rc::Rc;
+use tokio::io::AsyncReadExt;
+
+/// The answer to a peer that comes without TLS. Release 0.1.0 can decode it, and later ones try again with TLS.
+pub(super) fn tls_required() -> AuthError {
+    AuthError::Malformed("this cluster requires TLS, which needs release 0.2.0 or later".to_owned())
+}
+
+/// The key of the proofs within a session. Without a password it is one that nobody has.
+pub(super) fn session_key(password: Option<&ClusterKey>, session: &Session) -> ClusterKey {
+    password.map_or_else(|| ClusterKey::from_bytes(crate::random_bytes()), |key| key.bound_to(&session.binding))
+}
+
+pub(super) fn expelled() -> LinkError {
+    "its host was expelled from the cluster".into()
+}
+
+impl Shaker {
+    async fn secured(self, trust: &Trust, opening: Option<[u8; OPENING_SIZE]>) -> Result<Self, LinkError> {
+        let secured = tls::secure(trust.node_key(), (self.read, self.write), opening).await;
+        let (session, read, write) = secured.map_err(|error| format!("TLS handshake: {error}"))?;
+        // A peer that leaves now has only asked for the key.
+        Ok(Self { read, write, session: Some(session), heard: false, ..self })
+    }
+
+    /// Prepares the socket of the side that connected.
+    pub(super) async fn connected(socket: Socket, trust: &Trust, with_tls: bool) -> Result<Self, LinkError> {
+        let shaker = Self::new(socket)?;
+        if with_tls { shaker.secured(trust, None).await } else { Ok(shaker) }
+    }
+
+    /// Prepares an accepted socket. TLS and plain links share the port, and their first bytes tell them apart.
+    pub(super) async fn accepted(socket: Socket, trust: &Trust) -> Result<Self, LinkError> {
+        let (mut shaker, mut opening, mut held) = (Self::new(socket)?, [0; OPENING_SIZE], 0);
+        while held < OPENING_SIZE {
+            match shaker.read.read(&mut opening[held..]).await.map_err(|error| format!("receive: {error}"))? {
+                0 => break,
+                count => held += count,
+            }
+        }
+        if tls::is_client_hello(&opening) {
+            return shaker.secured(trust, Some(opening)).await;
+        }
+        shaker.heard = held > 0;
+        shaker.cutter.keep(&opening[..held]);
+        Ok(shaker)
+    }
+
+    /// Refuses a plain link if the cluster requires TLS.
+    pub(super) async fn require_tls(&mut self, trust: &Trust) -> Result<(), LinkError> {
+        if self.session.is_some() || !trust.roster().tls {
+            return Ok(());
+        }
+        self.refuse(&cairn_wire::encode(&Challenge::Refuse(tls_required()))).await;
+        // Every new host asks this way first, so it is not logged.
+        self.knocked = true;
+        Err(tls_required().into())
+    }
+}
+
+/// Decides on an initiator that has sent its `proof`. It leaves `responder` with the key of the current password.
+pub(super) async fn admit_initiator(
+    trust: &Trust,
+    session: &Session,
+    responder: &mut Responder,
+    proof: &[u8],
+) -> Result<Admission, LinkError> {
+    let mut decide = || {
+        let (roster, password, key) = (trust.roster(), trust.password(), &session.peer);
+        responder.set_key(session_key(password.as_ref(), session));
+        if roster.is_expelled(key) {
+            Some(Err(expelled()))
+        } else if roster.is_member(key) {
+            Some(Ok(Admission::Member(key.clone())))
+        } else if roster.invitations.get(key).is_some_and(|it| crate::clock::wall_ns() < it.expires_ns) {
+            Some(Ok(Admission::Invited(roster.generation)))
+        } else {
+            password.filter(|_| responder.is_proven_by(proof)).map(|it| Ok(Admission::Password(key.clone(), it)))
+        }
+    };
+    if let Some(decision) = decide() {
+        return decision;
+    }
+    // It may have joined, or the password may have changed, a moment ago.
+    trust.refresh().await;
+    decide().unwrap_or(Err(AuthError::Password.into()))
+}
+
+/// Decides on a responder that has sent its `verdict`. `password` is the one that this side has used.
+pub(super) async fn admit_responder(
+    trust: &Trust,
+    (session, password): (&Session, Option<ClusterKey>),
+    proven: &Proven,
+    verdict: &[u8],
+) -> Result<Admission, LinkError> {
+    let key = &session.peer;
+    let is_proven = proven.is_proven_by(verdict)?;
+    if let Some(password) = password.filter(|_| is_proven && !trust.roster().is_member(key)) {
+        return Ok(Admission::Password(key.clone(), password));
+    }
+    if !trust.roster().is_member(key) {
+        trust.refresh().await;
+    }
+    if trust.roster().is_member(key) { Ok(Admission::Member(key.clone())) } else { Err(AuthError::Password.into()) }
+}
+
+impl<P: Process + 'static> Inner<P> {
+    /// Closes the links that a change of the roster no longer admits.
+    pub(crate) async fn enforce_roster(self: Rc<Self>) {
+        let mut changes = self.trust.changes();
+        loop {
+            let mut ended = Vec::new();
+            for (link, entry) in &self.state().links.table {
+                match &entry.admission {
+                    Some(admission) if self.trust.still_admits(admission) => {}
+                    Some(Admission::Plain) => ended.push((*link, "the cluster has switched to TLS")),
+                    Some(_) => ended.push((*link, "the peer was expelled, or its password was changed")),
+                    None => {}
+                }
+            }
+            ended.into_iter().for_each(|(link, reason)| self.link_down(link, reason.into()));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! TLS 1.3 between nodes, in which both sides prove a raw Ed25519 key (RFC 7250). Who is let in is decided afterwards.
+//!
+//! On a Unix socket only the handshake is TLS. Its application protocol says so, so that a handshake that was meant
+//! for TCP cannot be relayed to a socket that then carries plaintext.
+
+mod config;
+mod stream;
+
+pub use config::NodeKey;
+pub(crate) use stream::{TlsRead, TlsWrite};
+
+use crate::socket::{self, ReadHalf, WriteHalf};
+use crate::trust::Fingerprint;
+use rustls::Connection;
+use std::io;
+use std::net::SocketAddr;
+use tokio::io::AsyncReadExt;
+
+const RECORD_HEADER_SIZE: usize = 5;
+/// Bytes that tell a ClientHello from a frame.
+pub(crate) const OPENING_SIZE: usize = 6;
+
+/// True for the start of a ClientHello. A frame has the second byte of its magic number where this has the 1.
+pub(crate) fn is_client_hello(opening: &[u8; OPENING_SIZE]) -> bool {
+    matches!(opening, [0x16, 0x03, _, _, _, 0x01])
+}
+
+/// What a finished handshake has established.
+pub(crate) struct Session {
+    /// The key that the peer has proven.
+    pub peer: Fingerprint,
+    /// A secret that only the two ends of this session share (RFC 8446, section 7.5).
+    pub binding: [u8; 32],
+}
+
+/// Runs the handshake on a fresh socket. A responder passes the `opening` that it has read.
+pub(crate) async fn secure(
+    key: &NodeKey,
+    (mut read, mut write): (ReadHalf, WriteHalf),
+    opening: Option<[u8; OPENING_SIZE]>,
+) -> io::Result<(Session, ReadHalf, WriteHalf)> {
+    let protocol: &[u8] = if matches!(read, ReadHalf::Unix(_)) { b"cairn-local" } else { b"cairn" };
+    let connection = if opening.is_some() { key.server(protocol) } else { key.client(protocol) };
+    let mut connection = connection.map_err(io::Error::other)?;
+    exchange(&mut connection, &mut read, &mut write, opening.map_or(Vec::new(), Vec::from)).await?;
+    let proven = connection.peer_certificates().and_then(<[_]>::first);
+    let proven = proven.filter(|_| connection.alpn_protocol() == Some(protocol));
+    let peer = config::fingerprint(proven.ok_or_else(|| io::Error::other("the peer is not a node of a cluster"))?);
+    let binding = connection.export_keying_material([0; 32], b"EXPORTER-cairn-link", None).map_err(io::Error::other)?;
+    let (read, write) = match (read, write) {
+        (ReadHalf::Tcp(read), WriteHalf::Tcp(write)) => {
+            let (read, write) = stream::split(connection, read, write);
+            (ReadHalf::Tls(read), WriteHalf::Tls(write))
+        }
+        local => local,
+    };
+    Ok((Session { peer, binding }, read, write))
+}
+
+/// Reads whole records and nothing more, because what follows the handshake may not be TLS.
+async fn exchange(
+    connection: &mut Connection,
+    read: &mut ReadHalf,
+    write: &mut WriteHalf,
+    mut record: Vec<u8>,
+) -> io::Result<()> {
+    loop {
+        let mut flight = Vec::new();
+        while connection.wants_write() {
+            connection.write_tls(&mut flight)?;
+        }
+        write.write_all(&flight).await?;
+        if !connection.is_handshaking() {
+            return Ok(());
+        }
+        fill(read, &mut record, RECORD_HEADER_SIZE).await?;
+        let size = RECORD_HEADER_SIZE + usize::from(u16::from_be_bytes([record[3], record[4]]));
+        if size > stream::RECORD_MAX {
+            return Err(io::Error::other("the peer does not speak TLS"));
+        }
+        fill(read, &mut record, size).await?;
+        let mut rest = &record[..];
+        while !rest.is_empty() && connection.read_tls(&mut rest)? > 0 {}
+        connection.process_new_packets().map_err(io::Error::other)?;
+        record.clear();
+    }
+}
+
+async fn fill(read: &mut ReadHalf, record: &mut Vec<u8>, size: usize) -> io::Result<()> {
+    let held = record.len();
+    if held < size {
+        record.resize(size, 0);
+        read.read_exact(&mut record[held..]).await?;
+    }
+    Ok(())
+}
+
+/// The fingerprint of the key that the server at `addr` proves. The caller sets the deadline.
+///
+/// # Errors
+/// When no server answers there with TLS.
+pub async fn key_at(addr: SocketAddr) -> io::Result<Fingerprint> {
+    let halves = socket::connect(addr).await?.prepare()?;
+    Ok(secure(&NodeKey::generate(), halves, None).await?.0.peer)
+}

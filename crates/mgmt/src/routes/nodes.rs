@@ -1,0 +1,67 @@
+//! The hosts of the cluster by their keys, TLS between them, and the cluster password.
+
+use crate::prelude::*;
+use cairn_admin::nodes::{self, LinkSecurity};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(get_link_security))
+        .routes(routes!(set_link_tls))
+        .routes(routes!(set_cluster_password))
+        .routes(routes!(expel_node))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TlsSetting {
+    /// Whether connections without TLS are refused.
+    enabled: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ClusterPassword {
+    #[schema(min_length = 8)]
+    password: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Expulsion {
+    /// Expels the host even if it runs servers of the cluster.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Shows whether TLS is required between nodes, and the hosts that have joined.
+#[utoipa::path(get, path = "/security", tag = "security", responses((status = 200, body = LinkSecurity)))]
+async fn get_link_security(_: Viewer, app: App) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async |local| nodes::status(&local).await).await?))
+}
+
+/// Switches TLS between nodes on or off while the cluster serves.
+#[utoipa::path(put, path = "/security/tls", tag = "security", request_body = TlsSetting,
+    responses((status = 200, body = LinkSecurity)))]
+async fn set_link_tls(_: Admin, app: App, Json(setting): Json<TlsSetting>) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async move |local| nodes::set_tls(&local, setting.enabled).await).await?))
+}
+
+/// Changes the cluster password. Hosts that have joined are not affected.
+#[utoipa::path(put, path = "/security/password", tag = "security", request_body = ClusterPassword,
+    responses((status = 200, body = LinkSecurity)))]
+async fn set_cluster_password(_: Admin, app: App, Json(new): Json<ClusterPassword>) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async move |local| nodes::set_password(&local, new.password).await).await?))
+}
+
+/// Locks a host out, disables the cluster password, and cancels all invitations.
+#[utoipa::path(post, path = "/security/nodes/{node}/expel", tag = "security", request_body = Expulsion,
+    params(("node" = String, Path, description = "The name, host id or key of the host")),
+    responses((status = 200, body = LinkSecurity)))]
+async fn expel_node(
+    _: Admin,
+    app: App,
+    Path(node): Path<String>,
+    Json(Expulsion { force }): Json<Expulsion>,
+) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async move |local| nodes::expel(&local, &nodes::find(&local, &node).await?, force).await).await?))
+}

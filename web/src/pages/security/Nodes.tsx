@@ -1,0 +1,150 @@
+// The hosts that have joined, TLS between them, and the cluster password.
+
+import { type Schemas, api, call, useLive } from "../../api/client";
+import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { count } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Facts, Status, When } from "../../ui/display";
+import { Checkbox, useField } from "../../ui/fields";
+import { Empty, Loaded, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { useNewPassword } from "../access/Users";
+
+type Node = Schemas["ClusterNode"];
+type State = Schemas["LinkSecurity"];
+
+const PASSWORD_STATES: Record<string, string> = {
+  initial: "As set when the cluster was created",
+  changed: "Changed",
+  disabled: "Disabled, because a host was expelled",
+};
+
+const shortKey = ({ key }: Node) => key.slice(0, 16);
+
+const COLUMNS: Columns<Node> = [
+  { title: "Host", cell: ({ name }) => name },
+  { title: "Key", width: 170, cell: (node) => <code>{shortKey(node)}</code> },
+  {
+    title: "State",
+    width: 120,
+    cell: (node) => (node.expelled_ns ? <Status tone="critical">Expelled</Status> : <Status tone="ok">Joined</Status>),
+  },
+  { title: "Since", width: 120, cell: (node) => <When seconds={(node.expelled_ns ?? node.joined_ns) / 1e9} /> },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 90,
+    cell: (node) =>
+      !node.expelled_ns &&
+      !node.local && (
+        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} />}>
+          Expel
+        </Action>
+      ),
+  },
+];
+
+export function Nodes() {
+  const query = useLive(["security"], ["events"], () => call(api.GET("/security")), {
+    refetchInterval: GAUGE_PERIOD_MS,
+  });
+  return (
+    <Loaded query={query}>
+      {(state) => (
+        <Panel title="Connections between hosts" aside={<Actions state={state} />}>
+          <div className="body">
+            <Facts>
+              {{
+                TLS: state.tls ? <Status tone="ok">On</Status> : <Status tone="warning">Off</Status>,
+                "Cluster password": PASSWORD_STATES[state.password],
+                "Open invitations": count(state.invitations),
+              }}
+            </Facts>
+          </div>
+          <Table
+            label="Hosts that have joined"
+            columns={COLUMNS}
+            rows={state.nodes}
+            rowKey={({ key }) => key}
+            empty={<Empty title="No host has registered its key" />}
+          />
+        </Panel>
+      )}
+    </Loaded>
+  );
+}
+
+function Actions({ state: { tls, password } }: { state: State }) {
+  return (
+    <>
+      {password === "initial" && (
+        <Action needs="admin" dialog={<SwitchTls enabled={!tls} />}>
+          Switch TLS {tls ? "off" : "on"}
+        </Action>
+      )}
+      {tls && (
+        <Action needs="admin" dialog={<ChangePassword />}>
+          Change the password
+        </Action>
+      )}
+    </>
+  );
+}
+
+function SwitchTls({ enabled }: { enabled: boolean }) {
+  const word = enabled ? "on" : "off";
+  return (
+    <ActionDialog
+      title={`Switch TLS ${word}`}
+      submit={`Switch ${word}`}
+      loses={!enabled && "New connections between hosts carry data unencrypted."}
+      command={cairn("node tls", [word])}
+      run={async () => {
+        await call(api.PUT("/security/tls", { body: { enabled } }));
+        return `TLS is ${word}.`;
+      }}
+    >
+      <p>The cluster keeps serving.</p>
+    </ActionDialog>
+  );
+}
+
+function ChangePassword() {
+  const password = useNewPassword("New cluster password");
+  return (
+    <ActionDialog
+      title="Change the cluster password"
+      submit="Change"
+      blocked={password.problem}
+      command={cairn("node password", [])}
+      run={async () => {
+        await call(api.PUT("/security/password", { body: { password: password.value } }));
+        return "Changed the cluster password.";
+      }}
+    >
+      <p>Hosts that have joined are not affected. TLS cannot be switched off afterwards.</p>
+      {password.fields}
+    </ActionDialog>
+  );
+}
+
+function Expel({ node }: { node: Node }) {
+  const force = useField(false);
+  return (
+    <ActionDialog
+      title={`Expel ${node.name}`}
+      submit="Expel"
+      loses="All I/O of this host ends. The cluster password is disabled, and open invitations are cancelled."
+      confirmWord={node.name}
+      command={cairn("node expel", [shortKey(node)], { force: force.value })}
+      run={async () => {
+        const params = { path: { node: node.key } };
+        await call(api.POST("/security/nodes/{node}/expel", { params, body: { force: force.value } }));
+        return `Expelled ${node.name}.`;
+      }}
+    >
+      <Checkbox label="Expel it even if it runs servers" {...force} />
+    </ActionDialog>
+  );
+}
