@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod config;
 mod error;
 pub mod events;
+pub mod invitations;
 pub mod jobs;
 pub mod keys;
 pub mod locks;

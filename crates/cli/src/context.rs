@@ -55,6 +55,11 @@ impl Context {
         Ok(Self { bootstrap: addrs, ..self.clone() })
     }
 
+    /// The same, for a cluster whose servers may be starting at this moment.
+    pub fn patient(&self) -> Self {
+        Self { patience: PATIENCE_MAX, ..self.clone() }
+    }
+
     /// The same, for the cluster `name` unless the user named one.
     pub fn or_cluster(&self, name: &str) -> Self {
         let mut context = self.clone();

@@ -24,6 +24,7 @@ mod ha;
 mod integrations;
 mod io_uring;
 mod iscsi;
+mod joining;
 mod memory;
 mod metrics;
 mod mount_helper;

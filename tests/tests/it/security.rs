@@ -137,6 +137,9 @@ fn the_api_shows_the_hosts_and_applies_the_guards_of_the_command_line() {
     let expel = format!("/security/nodes/{}/expel", own["key"].as_str().expect("a key"));
     assert!(api.post(&expel, json!({})).expect_problem(409, "refused").contains("cannot expel itself"));
     api.put("/security/password", json!({"password": "short"})).expect_problem(400, "invalid");
+    api.with_role("operator").post("/security/invitations", json!({})).expect_problem(403, "forbidden");
+    let invited = api.post("/security/invitations", json!({"expires_in_seconds": 60})).expect(201);
+    assert!(invited["token"].as_str().is_some_and(|token| token.starts_with("cairn-join-1-")), "{invited}");
     api.with_role("operator").put("/security/tls", json!({"enabled": true})).expect_problem(403, "forbidden");
     assert_eq!(api.put("/security/tls", json!({"enabled": true})).expect(200)["tls"], true);
 }

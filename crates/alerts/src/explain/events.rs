@@ -193,6 +193,8 @@ static EVENTS: &[Entry] = &[
         "Hosts that have joined are not affected. Programs that have only the old password are disconnected.", &[NODES]),
     ("SEC-1004", Ok, "TLS between nodes was switched on or off.",
         "While it is off, data crosses the network unencrypted.", &[NODES]),
+    ("SEC-1005", Ok, "Tokens were created with which hosts can join.",
+        "Each admits one host until it expires.", &[NODES]),
     ("SEC-2001", Ok, "A key of encryption at rest was created or imported.",
         "Volumes can be encrypted with it. Back up the key and its secret.", &[("cairn key list", "List the keys")]),
     ("SEC-2002", Ok, "A key of encryption at rest was wrapped with a new secret.",

@@ -16,6 +16,7 @@ pub mod ha;
 mod holder;
 pub mod iscsi;
 pub mod job;
+pub mod join;
 pub mod key;
 pub mod kv;
 pub mod manage;

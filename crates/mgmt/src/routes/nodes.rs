@@ -1,6 +1,7 @@
 //! The hosts of the cluster by their keys, TLS between them, and the cluster password.
 
 use crate::prelude::*;
+use cairn_admin::invitations::{self, JoinToken};
 use cairn_admin::nodes::{self, LinkSecurity};
 
 pub fn routes() -> OpenApiRouter<App> {
@@ -9,6 +10,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(set_link_tls))
         .routes(routes!(set_cluster_password))
         .routes(routes!(expel_node))
+        .routes(routes!(invite_node))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -64,4 +66,20 @@ async fn expel_node(
     Json(Expulsion { force }): Json<Expulsion>,
 ) -> ApiResult<Json<LinkSecurity>> {
     Ok(Json(app.run(async move |local| nodes::expel(&local, &nodes::find(&local, &node).await?, force).await).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewJoinToken {
+    /// How long the token is valid: an hour by default, and at most 7 days.
+    expires_in_seconds: Option<u64>,
+}
+
+/// Creates a one-time token for `cairn node join`.
+#[utoipa::path(post, path = "/security/invitations", tag = "security", request_body = NewJoinToken,
+    responses((status = 201, body = JoinToken)))]
+async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiResult<(StatusCode, Json<JoinToken>)> {
+    let seconds = new.expires_in_seconds.unwrap_or(3600);
+    let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds).await).await?;
+    Ok((StatusCode::CREATED, Json(tokens.remove(0))))
 }

@@ -1,12 +1,19 @@
 // How the cluster's data is protected.
 
+import { Action } from "../../ui/dialogs";
 import { Page } from "../../ui/layout";
+import { Invite } from "./Invite";
 import { Keys } from "./Keys";
 import { Nodes } from "./Nodes";
 
 export function Security() {
+  const invite = (
+    <Action needs="admin" primary dialog={<Invite />}>
+      Invite a host
+    </Action>
+  );
   return (
-    <Page title="Security">
+    <Page title="Security" actions={invite}>
       <Nodes />
       <Keys />
     </Page>

@@ -4,7 +4,7 @@ use super::{LOOK_PERIOD, show};
 use crate::context::Context;
 use crate::quote::escape;
 use crate::units::{self, format_seconds};
-use crate::verbs::nodes;
+use crate::verbs::{join, nodes};
 use anyhow::{Result, bail};
 use cairn_ha::maintenance;
 use cairn_service::Handle;
@@ -13,6 +13,9 @@ use clap::Subcommand;
 /// The subcommands of `cairn node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
+    /// Commands that add hosts.
+    #[command(flatten)]
+    Join(join::JoinCommand),
     /// Commands that decide who may connect.
     #[command(flatten)]
     Trust(nodes::TrustCommand),
@@ -47,6 +50,7 @@ pub enum MaintenanceCommand {
 
 pub fn run(context: &Context, command: &NodeCommand) -> Result<()> {
     match command {
+        NodeCommand::Join(command) => join::run(context, command),
         NodeCommand::Trust(command) => nodes::run(context, command),
         NodeCommand::Maintenance(command) => maintain(context, command),
     }

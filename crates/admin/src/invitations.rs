@@ -1,0 +1,151 @@
+//! One-time tokens with which a host joins without the password. Format: `docs/formats/security.md`.
+//!
+//! An invitation is a temporary host key. The new host connects with it, and replaces it with its own in one commit.
+
+use crate::nodes::{current, event, keys_of};
+use crate::{Error, Local, Result, cluster};
+use base64_simd::URL_SAFE_NO_PAD;
+use cairn_client::{LocalClient, roster};
+use cairn_env_real::clock;
+use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
+use cairn_types::ClusterId;
+use cairn_wire::auth::{ClusterKey, is_cluster_name};
+use cairn_wire::hex;
+use cairn_wire::mds::Severity;
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use utoipa::ToSchema;
+
+const PREFIX: &str = "cairn-join-1-";
+/// Most invitations that are open at a time.
+pub const OPEN_MAX: usize = 256;
+/// Longest lifetime of an invitation, in seconds.
+const LIFETIME_MAX: u64 = 7 * 86_400;
+
+/// What a token holds.
+pub struct Token {
+    /// The name of the cluster.
+    pub cluster_name: String,
+    /// Its id.
+    pub cluster: ClusterId,
+    /// Metadata servers, with the fingerprints of their hosts.
+    pub servers: Vec<(SocketAddr, [u8; 32])>,
+    key: NodeKey,
+}
+
+/// An invitation for one host.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct JoinToken {
+    /// The argument of `cairn node join`. The cluster does not store it.
+    pub token: String,
+    /// When it expires, in nanoseconds since 1970.
+    pub expires_ns: u64,
+}
+
+impl Token {
+    fn encode(&self) -> String {
+        let fields = (&self.cluster_name, self.cluster, &self.servers, self.key.seed());
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&fields)))
+    }
+
+    /// Reads what [`invite`] has returned.
+    pub fn parse(text: &str) -> Result<Self> {
+        let read = || {
+            let bytes = URL_SAFE_NO_PAD.decode_to_vec(text.trim().strip_prefix(PREFIX)?).ok()?;
+            let (cluster_name, cluster, servers, seed) = cairn_wire::decode("token", &bytes).ok()?;
+            Some(Self { cluster_name, cluster, servers, key: NodeKey::from_seed(seed) })
+        };
+        let token = read().filter(|token| is_cluster_name(&token.cluster_name) && !token.servers.is_empty());
+        token
+            .ok_or_else(|| Error::Invalid("this is not a whole token of `cairn node invite`; copy it again".to_owned()))
+    }
+
+    /// A trust that proves the invitation, and accepts only the metadata servers that the token names.
+    pub fn trust(&self) -> Arc<Trust> {
+        let server = Node { name: String::new(), host: String::new(), joined_ns: 0, expelled_ns: None };
+        let nodes = self.servers.iter().map(|(_, key)| (hex::encode(key), server.clone())).collect();
+        // It names no cluster, so that nothing of it is merged into the real roster.
+        Trust::temporary(self.key.clone(), Roster { tls: true, nodes, ..Roster::default() })
+    }
+
+    /// Encrypts or decrypts a cluster key, as hexadecimal digits, with a pad that is used for nothing else.
+    fn mask(&self, key: &str) -> Option<String> {
+        let pad = ClusterKey::from_bytes(*self.key.seed()).bound_to(b"invitation").to_hex();
+        let (key, pad) = (hex::decode_array::<32>(key)?, hex::decode_array::<32>(&pad)?);
+        Some(hex::encode(&std::array::from_fn::<u8, 32, _>(|index| key[index] ^ pad[index])))
+    }
+
+    /// Uses the invitation up and registers `host_key` instead, through a client that has [`Token::trust`]. Returns the
+    /// cluster key and the roster, which the host must store.
+    pub async fn redeem(&self, client: &LocalClient, host_key: &str, node: &Node) -> Result<(ClusterKey, Roster)> {
+        let mut key = None;
+        let change = |roster: &mut Roster| {
+            let open = roster.invitations.remove(self.key.fingerprint());
+            key = Some(open.and_then(|it| ClusterKey::from_hex(&self.mask(&it.sealed_key)?)).ok_or_else(spent)?);
+            let joined = roster::register(roster, host_key, node);
+            let full = || Error::Refused(format!("a cluster lists at most {} host keys", roster::NODES_MAX));
+            if roster.is_member(host_key) { Ok(joined) } else { Err(full()) }
+        };
+        let roster = roster::update(client, change).await?;
+        Ok((key.ok_or_else(spent)?, roster))
+    }
+}
+
+/// The refusal of a token that is no longer valid.
+pub fn spent() -> Error {
+    Error::Forbidden("the token was used, has expired or was cancelled; get a new one with `cairn node invite`".into())
+}
+
+/// Creates `count` tokens, each of which lets one host join within `seconds`.
+pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<JoinToken>> {
+    if !(1..=LIFETIME_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
+        return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));
+    }
+    let (known, stat) = (current(local).await?, cluster::stat(&local.client).await?);
+    let servers = keys_of(stat.mds.iter().map(|it| (it.addr, it.addr)).collect()).await.into_iter();
+    let servers = servers.filter(|(_, key)| known.is_member(key));
+    let servers: Vec<_> = servers.filter_map(|(addr, key)| Some((addr, hex::decode_array(&key)?))).collect();
+    if servers.is_empty() {
+        return Err(Error::Refused("no metadata server has registered its key yet; try again in a moment".to_owned()));
+    }
+    let (cluster_key, now) = (local.client.trust().cluster_key().to_hex(), clock::wall_ns());
+    let expires_ns = now + seconds * 1_000_000_000;
+    let new = |_| Token {
+        cluster_name: stat.name.clone(),
+        cluster: stat.cluster,
+        servers: servers.clone(),
+        key: NodeKey::generate(),
+    };
+    let tokens: Vec<Token> = (0..count).map(new).collect();
+    let change = |roster: &mut Roster| {
+        roster.invitations.retain(|_, it| now < it.expires_ns);
+        if roster.invitations.len() + count > OPEN_MAX {
+            return Err(Error::Refused(format!("at most {OPEN_MAX} invitations are open at a time")));
+        }
+        for token in &tokens {
+            let sealed_key = token.mask(&cluster_key).expect("a key has 64 digits");
+            roster.invitations.insert(token.key.fingerprint().to_owned(), Invitation { expires_ns, sealed_key });
+        }
+        Ok(event(Severity::Info, "SEC-1005", format!("{count} host(s) were invited to join")))
+    };
+    roster::update(&local.client, change).await?;
+    Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns }).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_read_back_and_a_truncated_one_is_refused() {
+        let servers = vec![(SocketAddr::from(([10, 0, 0, 1], 2510)), [3; 32])];
+        let key = NodeKey::from_seed([9; 32]);
+        let token = Token { cluster_name: "stor1".to_owned(), cluster: ClusterId([7; 16]), servers, key };
+        let text = token.encode();
+        let read = Token::parse(&format!(" {text}\r\n")).unwrap();
+        assert_eq!((&read.servers, read.key.fingerprint()), (&token.servers, token.key.fingerprint()));
+        assert!((0..text.len()).all(|len| Token::parse(&text[..len]).is_err()));
+        assert!(Token::parse(&Token { cluster_name: "../x".to_owned(), ..read }.encode()).is_err());
+    }
+}

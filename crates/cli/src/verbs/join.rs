@@ -1,0 +1,143 @@
+//! `cairn node init`, `invite` and `join`: a host becomes part of a cluster with one command.
+
+mod host;
+mod units;
+
+use crate::context::{Context, block_on_config, topology};
+use crate::exit::{self, usage};
+use crate::units::{format_time, seconds};
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::invitations::{self, Token};
+use cairn_client::{ClientConfig, roster};
+use cairn_env_real::trust::{Trust, files};
+use cairn_wire::mds::SessionKind;
+use clap::Subcommand;
+use host::{Host, HostArgs};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// A joining host gets a metadata server until the cluster has this many.
+const MDS_WANTED: usize = 3;
+
+/// The subcommands of `cairn node` that add hosts.
+#[derive(Subcommand, Debug)]
+pub enum JoinCommand {
+    /// Creates the cluster that -c names, with this host's servers, and enables their units.
+    Init {
+        /// Address at which the other hosts reach this one, `IP[:PORT]`. The port is that of the metadata server.
+        #[arg(short = 'a', value_name = "ADDR")]
+        addr: String,
+        /// Reads the new cluster password from the first line of a file instead of prompting.
+        #[arg(long)]
+        password_file: Option<PathBuf>,
+        /// The servers of this host.
+        #[command(flatten)]
+        host: HostArgs,
+    },
+    /// Prints a one-time token with which another host joins.
+    Invite {
+        /// Prints this many tokens, one for each host.
+        #[arg(long, default_value_t = 1)]
+        count: usize,
+        /// How long a token is valid, at most 7 days.
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = seconds)]
+        expires_in: u64,
+    },
+    /// Authenticates this host with a token, creates its servers, and enables their units.
+    ///
+    /// If a step fails, the same command continues from there.
+    Join {
+        /// The output of `cairn node invite`, or `-` to read it from standard input.
+        token: String,
+        /// Address at which the other hosts reach this one, `IP[:PORT]`. Default: the one that leads to the cluster.
+        #[arg(short = 'a', value_name = "ADDR")]
+        addr: Option<String>,
+        /// Creates a metadata server. Default: only while the cluster has fewer than three.
+        #[arg(long)]
+        mds: bool,
+        /// Creates no metadata server.
+        #[arg(long, conflicts_with = "mds")]
+        no_mds: bool,
+        /// The servers of this host.
+        #[command(flatten)]
+        host: HostArgs,
+    },
+}
+
+/// Runs the command.
+pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
+    match command {
+        JoinCommand::Init { addr, password_file, host } => {
+            if !context.is_named() {
+                return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
+            }
+            Host::check(context, host, Some(addr))?.create_cluster(password_file.as_deref())
+        }
+        JoinCommand::Invite { count, expires_in } => invite(context, *count, *expires_in),
+        JoinCommand::Join { token, addr, mds, no_mds, host } => {
+            let token = match token.as_str() {
+                "-" => Token::parse(&crate::password::first_line(std::io::stdin().lock())?.unwrap_or_default())?,
+                text => Token::parse(text)?,
+            };
+            let context = &context.or_cluster(&token.cluster_name);
+            if context.name()? != token.cluster_name {
+                return Err(usage(format!("the token is for cluster {}, not {}", token.cluster_name, context.name()?)));
+            }
+            // A mistake in the options must not use the token up.
+            let host = Host::check(context, host, addr.as_ref())?;
+            authenticate(context, &token)?;
+            let count = context.block_on(async |client| topology(&client).await)?.0.len();
+            host.join(*mds || (!no_mds && count < MDS_WANTED))
+        }
+    }
+}
+
+fn invite(context: &Context, count: usize, seconds: u64) -> Result<()> {
+    let tokens = context.with_local(async |local| Ok(invitations::invite(local, count, seconds).await?))?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&tokens)?);
+        return Ok(());
+    }
+    tokens.iter().for_each(|it| println!("{}", it.token));
+    let until = format_time(tokens[0].expires_ns);
+    eprintln!("a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN --disk DEV");
+    Ok(())
+}
+
+/// Gives this host its cluster files, unless it is a member already.
+fn authenticate(context: &Context, token: &Token) -> Result<()> {
+    let (name, cluster_files) = (&token.cluster_name, context.files()?);
+    let (dir, addrs) = (cluster_files.dir(), token.servers.iter().map(|(addr, _)| *addr).collect::<Vec<SocketAddr>>());
+    let context = &context.with_bootstrap(&addrs.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    if cluster_files.key_path().exists() {
+        let known = Trust::of(&context.key()?)?.roster().cluster.clone();
+        match context.block_on(async |client| Ok(client.cluster())) {
+            Ok(cluster) if cluster == Some(token.cluster) => return context.keep_bootstrap(),
+            Err(_) if known == token.cluster.to_string() => {}
+            _ => bail!(
+                "this host has the key of another cluster called {name}; if that is gone, remove {}",
+                dir.display()
+            ),
+        }
+    }
+    let trust = token.trust();
+    let config = context.client_config_with_key(trust.cluster_key().clone(), SessionKind::Client, "node join")?;
+    let config = ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config };
+    let node = roster::node_of(&config);
+    std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    let joined = block_on_config(config, async |client| {
+        let host_key = files::usable_key(dir, &roster::read(&client).await?);
+        files::write_key(dir, &host_key).context("save the key of this host")?;
+        let (cluster_key, roster) = token.redeem(&client, host_key.fingerprint(), &node).await?;
+        context.keep_bootstrap()?;
+        files::write_roster(dir, &roster).context("save the keys of the other hosts")?;
+        Ok(cluster_files.write_key(&cluster_key)?)
+    });
+    let is_spent = |error: &anyhow::Error| {
+        exit::code_of(error) == exit::REFUSED || matches!(error.downcast_ref(), Some(cairn_admin::Error::Forbidden(_)))
+    };
+    if joined.as_ref().is_err_and(is_spent) {
+        return Err(exit::Ended { reason: invitations::spent().to_string(), code: exit::REFUSED }.into());
+    }
+    joined.inspect(|()| eprintln!("this host has joined cluster {name}"))
+}
