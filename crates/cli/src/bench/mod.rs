@@ -16,6 +16,7 @@ mod overhead;
 mod recovery;
 pub mod report;
 mod s3;
+mod security;
 mod snapshots;
 mod suite;
 mod targets;
@@ -37,7 +38,7 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, recovery, snapshots, management, overhead, targets, bridge or s3";
+const SUITES: &str = "core, recovery, snapshots, management, overhead, targets, bridge, security or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -75,8 +76,8 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `management`, `overhead`, `targets`, `bridge` or `s3` (always in a temporary one). `s3` needs `minio` on the
-    /// PATH.
+    /// `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary one). `s3` needs
+    /// `minio` on the PATH.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -143,6 +144,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "s3" => s3::run(cluster, args),
+            "security" => security::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
             "management" => management::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
