@@ -107,8 +107,9 @@ pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
 
 /// The keys of the servers at these addresses, for those that answer.
 pub(crate) async fn keys_of<T>(servers: Vec<(T, SocketAddr)>) -> Vec<(T, Fingerprint)> {
-    let ask =
-        async |(server, addr)| Some((server, tokio::time::timeout(PROBE_DEADLINE, key_at(addr)).await.ok()?.ok()?));
+    let ask = async |(server, addr): (T, SocketAddr)| {
+        Some((server, tokio::time::timeout(PROBE_DEADLINE, key_at(addr)).await.ok()?.ok()?))
+    };
     futures::stream::iter(servers).map(ask).buffered(PROBES_MAX).filter_map(async |found| found).collect().await
 }
 

@@ -6,7 +6,7 @@ use cairn_env_real::trust::{Node, Roster, Trust, files};
 use cairn_env_real::{clock, log};
 use cairn_types::{Duration, Level};
 use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
-use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, Severity};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind, Severity};
 use std::sync::Arc;
 
 const ROSTER: &str = "security/roster";
@@ -47,8 +47,12 @@ fn empty(client: &LocalClient) -> Roster {
     Roster { cluster: client.cluster().unwrap_or_default().to_string(), ..Roster::default() }
 }
 
-/// The stored roster and its revision, which is zero while there is none.
-async fn read_stored(client: &LocalClient) -> Result<(Roster, u64), MdsError> {
+/// The stored roster of a cluster at level 3, and its revision, which is zero while there is none. Any metadata server
+/// answers this, not only the leader.
+///
+/// # Errors
+/// Those of the metadata servers.
+pub async fn read_stored(client: &LocalClient) -> Result<(Roster, u64), MdsError> {
     let Some(entry) = get(client, ROSTER).await? else { return Ok((empty(client), 0)) };
     let unreadable = |error| MdsError::Refused(format!("the record `{ROSTER}` cannot be read: {error}"));
     Ok((Roster::decode(&entry.value).map_err(unreadable)?, entry.revision))
@@ -123,6 +127,22 @@ pub fn node_of(config: &ClientConfig) -> Node {
     Node { name, host: config.host.to_string(), joined_ns: 0, expelled_ns: None }
 }
 
+/// Reads the roster from any metadata server that this host knows, and returns whether it has changed. A host that was
+/// away needs that when both the leader and the password are new to it.
+pub(crate) async fn catch_up(config: &ClientConfig, trust: &Trust) -> bool {
+    let known = trust.roster();
+    if known.nodes.is_empty() {
+        return false;
+    }
+    let config = ClientConfig { kind: SessionKind::Admin, keep_servers: None, ..config.clone() };
+    let Ok(client) = LocalClient::connect_for_roster(config).await else { return false };
+    if let Ok((stored, _)) = read_stored(&client).await {
+        learn(&client, &stored).await;
+    }
+    let _ = client.close().await;
+    trust.roster() != known
+}
+
 /// Keeps the roster of one process current.
 pub(crate) struct Follower {
     trust: Arc<Trust>,
@@ -138,7 +158,9 @@ pub(crate) struct Follower {
 impl Follower {
     pub fn new(trust: &Arc<Trust>, node: Node, may_write: bool) -> Self {
         let _registration = trust.register_follower();
-        Self { trust: Arc::clone(trust), node, may_write, has_roster: false, revision: None, _registration }
+        // Only the leader tells the level, and it may be on a host that this one has yet to learn of.
+        let has_roster = !trust.roster().nodes.is_empty();
+        Self { trust: Arc::clone(trust), node, may_write, has_roster, revision: None, _registration }
     }
 
     /// Registers a host that has never been, before its first command can end.

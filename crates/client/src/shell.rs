@@ -15,6 +15,7 @@ use cairn_env_real::trust::Trust;
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
 use cairn_stdx::Rng;
 use cairn_types::{ClientId, ClusterId, Duration, Epoch, Level, NodeId, VolumeId};
+use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SessionKind};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -151,9 +152,16 @@ impl LocalClient {
     /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`].
     pub async fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let (node, may_write) = (roster::node_of(&config), config.kind == SessionKind::Client);
-        let client = Self::start(config, false).await?;
+        let trust = Trust::of(&config.key)?;
+        let mut started = Self::start(config.clone(), false).await;
+        if matches!(&started, Err(ConnectError::Unreachable { refused: Some(AuthError::Password), .. }))
+            && Box::pin(roster::catch_up(&config, &trust)).await
+        {
+            started = Self::start(config, false).await;
+        }
+        let client = started?;
         if client.cluster_dir().is_some() && cairn_env_real::release_level() >= Level::SERVICES {
-            let mut follower = Follower::new(&client.trust(), node, may_write);
+            let mut follower = Follower::new(&trust, node, may_write);
             follower.register_once(&client).await;
             client.keep_following(follower);
         }

@@ -28,7 +28,7 @@ const COLUMNS: Columns<Node> = [
   {
     title: "State",
     width: 120,
-    cell: (node) => (node.expelled_ns ? <Status tone="critical">Expelled</Status> : <Status tone="ok">Joined</Status>),
+    cell: (node) => (node.expelled_ns ? <Status tone="bad">Expelled</Status> : <Status tone="ok">Joined</Status>),
   },
   { title: "Since", width: 120, cell: (node) => <When seconds={(node.expelled_ns ?? node.joined_ns) / 1e9} /> },
   {
@@ -56,7 +56,7 @@ export function Nodes() {
           <div className="body">
             <Facts>
               {{
-                TLS: state.tls ? <Status tone="ok">On</Status> : <Status tone="warning">Off</Status>,
+                TLS: state.tls ? <Status tone="ok">On</Status> : <Status tone="warn">Off</Status>,
                 "Cluster password": PASSWORD_STATES[state.password],
                 "Open invitations": count(state.invitations),
               }}
