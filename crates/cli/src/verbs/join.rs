@@ -9,7 +9,7 @@ use crate::units::{format_time, seconds};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::invitations::{self, Token};
 use cairn_client::{ClientConfig, roster};
-use cairn_env_real::trust::{Trust, files};
+use cairn_env_real::trust::{Roster, Trust, files};
 use cairn_wire::mds::SessionKind;
 use clap::Subcommand;
 use host::{Host, HostArgs};
@@ -121,12 +121,15 @@ fn authenticate(context: &Context, token: &Token) -> Result<()> {
         }
     }
     let trust = token.trust();
-    let config = context.client_config_with_key(trust.cluster_key().clone(), SessionKind::Client, "node join")?;
+    let config = context.client_config_with_key(trust.cluster_key().clone(), SessionKind::Admin, "node join")?;
     let config = ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config };
     let node = roster::node_of(&config);
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let joined = block_on_config(config, async |client| {
-        let host_key = files::usable_key(dir, &roster::read(&client).await?);
+        // The leader may have joined after the token was created.
+        let (current, _) = roster::read_stored(&client).await?;
+        trust.learn(&Roster { tls: true, ..current.clone() });
+        let host_key = files::usable_key(dir, &current);
         files::write_key(dir, &host_key).context("save the key of this host")?;
         let (cluster_key, roster) = token.redeem(&client, host_key.fingerprint(), &node).await?;
         context.keep_bootstrap()?;
