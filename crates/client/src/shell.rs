@@ -154,7 +154,9 @@ impl LocalClient {
         let (node, may_write) = (roster::node_of(&config), config.kind == SessionKind::Client);
         let trust = Trust::of(&config.key)?;
         let mut started = Self::start(config.clone(), false).await;
-        if matches!(&started, Err(ConnectError::Unreachable { refused: Some(AuthError::Password), .. }))
+        // While other servers answer, the refusal of the leader shows only in the list of reasons.
+        let refusal = AuthError::Password.to_string();
+        if matches!(&started, Err(ConnectError::Unreachable { reason, .. }) if reason.contains(&refusal))
             && Box::pin(roster::catch_up(&config, &trust)).await
         {
             started = Self::start(config, false).await;
