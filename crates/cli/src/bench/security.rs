@@ -43,7 +43,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
         let secured = connect_with_tls(context).await?;
         let volumes = open_volumes(local, &cairn_export::attach(&secured), span, args).await?;
         tokio::task::spawn_blocking(suite::wait_until_settled).await?;
-        let mut lines = Vec::new();
+        let mut lines: Vec<Line> = Vec::new();
         for (name, shape, target) in [
             ("4K random reads", Shape::random(Direction::Read, 32), 80.0),
             ("4K random writes", Shape::random(Direction::Write, 32), 80.0),
