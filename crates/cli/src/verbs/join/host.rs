@@ -62,7 +62,7 @@ impl Drop for Temporary {
 }
 
 fn words(words: &[&dyn AsRef<std::ffi::OsStr>]) -> Vec<OsString> {
-    words.iter().map(|word| word.as_ref().to_owned()).collect()
+    words.iter().map(OsString::from).collect()
 }
 
 impl<'a> Host<'a> {
