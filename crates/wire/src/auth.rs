@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::Arc;
 
 /// Version of the handshake itself; a peer with another one is refused by name. What is spoken after it follows from
 /// the release levels of both sides. 2: the levels are told. 3: the initiator proves itself first.
@@ -25,8 +27,16 @@ pub const PASSWORD_MIN: usize = 8;
 pub const CLUSTER_NAME_MAX: usize = 63;
 
 /// The secret every node of a cluster shares. Never printed.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ClusterKey([u8; 32]);
+#[derive(Clone)]
+pub struct ClusterKey([u8; 32], Option<Arc<Path>>);
+
+impl PartialEq for ClusterKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl Eq for ClusterKey {}
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,7 +78,7 @@ impl ClusterKey {
         let salt = format!("cairn cluster key v1 {cluster_name}");
         let mut key = [0u8; 32];
         argon.hash_password_into(password.as_bytes(), salt.as_bytes(), &mut key).expect("lengths are in range");
-        Ok(Self(key))
+        Ok(Self(key, None))
     }
 
     /// The key as hexadecimal text, for the key file (mode 0600).
@@ -86,7 +96,29 @@ impl ClusterKey {
         for (i, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
         }
-        Some(Self(key))
+        Some(Self(key, None))
+    }
+
+    /// A key of these bytes.
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes, None)
+    }
+
+    /// A key for one TLS session, so that a proof cannot be relayed into another.
+    #[must_use]
+    pub fn bound_to(&self, binding: &[u8]) -> Self {
+        Self::from_bytes(self.prove("session", &Transcript { hello: binding.to_vec(), challenge: Vec::new() }))
+    }
+
+    /// The same key, as found in a directory of cluster files. The host's other keys are looked for there.
+    #[must_use]
+    pub fn found_in(self, dir: &Path) -> Self {
+        Self(self.0, Some(dir.into()))
+    }
+
+    /// See [`ClusterKey::found_in`].
+    pub fn dir(&self) -> Option<&Path> {
+        self.1.as_deref()
     }
 
     fn mac(&self, role: &str, transcript: &Transcript) -> Hmac<Sha256> {
@@ -298,10 +330,22 @@ impl Proven {
     /// # Errors
     /// [`AuthError`] when the responder refuses us or does not hold the key.
     pub fn judged(self, bytes: &[u8]) -> Result<(Peer, ClusterId), AuthError> {
+        if self.is_proven_by(bytes)? { Ok(self.responder()) } else { Err(AuthError::Password) }
+    }
+
+    /// Whether the verdict shows that the responder holds the key.
+    ///
+    /// # Errors
+    /// [`AuthError`] when the responder refuses us.
+    pub fn is_proven_by(&self, bytes: &[u8]) -> Result<bool, AuthError> {
         let verdict: Verdict =
             crate::decode("verdict", bytes).map_err(|error| AuthError::Malformed(error.to_string()))?;
-        self.key.verify("responder", &self.transcript, &verdict.proof?)?;
-        Ok((self.peer, self.cluster))
+        Ok(self.key.verify("responder", &self.transcript, &verdict.proof?).is_ok())
+    }
+
+    /// Who the responder says it is, and its cluster, for a caller that has authenticated it by other means.
+    pub fn responder(&self) -> (Peer, ClusterId) {
+        (self.peer, self.cluster)
     }
 }
 
@@ -341,6 +385,22 @@ impl Responder {
         let challenge = crate::encode(&Challenge::Accept { node, level, cluster, nonce });
         let peer = Peer { node: hello.node, level: hello.level };
         (challenge, Ok(Self { key: key.clone(), transcript: Transcript::new(bytes, us, cluster, &nonce), peer }))
+    }
+
+    /// Replaces the key with which the proofs are checked and made.
+    pub fn set_key(&mut self, key: ClusterKey) {
+        self.key = key;
+    }
+
+    /// Whether the third frame shows that the initiator holds the key.
+    pub fn is_proven_by(&self, bytes: &[u8]) -> bool {
+        let proof = crate::decode::<Proof>("proof", bytes);
+        proof.is_ok_and(|it| self.key.verify("initiator", &self.transcript, &it.proof).is_ok())
+    }
+
+    /// As [`Responder::judge`], for an initiator that the caller has authenticated.
+    pub fn accept(self) -> (Vec<u8>, Peer) {
+        (crate::encode(&Verdict { proof: Ok(self.key.prove("responder", &self.transcript)) }), self.peer)
     }
 
     /// Judges the initiator's proof: the fourth frame's prefix, and who the initiator is.

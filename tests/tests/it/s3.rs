@@ -2,6 +2,7 @@
 
 mod access;
 mod encoding;
+mod encryption;
 mod failover;
 mod objects;
 mod tools;
@@ -69,8 +70,12 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 impl S3 {
     /// Creates the user `ann`, and starts a gateway with two shards that the cluster knows as `s3`.
     pub(crate) fn first(cluster: &mut Cluster) -> Self {
+        Self::first_with(cluster, &[])
+    }
+
+    fn first_with(cluster: &mut Cluster, options: &[&str]) -> Self {
         let ann = Self::nobody().with_key(&cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
-        ann.start(cluster, "s3", &["--shards", "2"])
+        ann.start(cluster, "s3", &[&["--shards", "2"], options].concat())
     }
 
     /// A client of a gateway that something else runs. `user` is the output of `s3 user create`.

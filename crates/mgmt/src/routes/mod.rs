@@ -7,7 +7,9 @@ mod events;
 mod ha;
 pub(crate) mod iscsi;
 mod jobs;
+mod keys;
 pub(crate) mod metrics;
+mod nodes;
 pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
@@ -43,6 +45,8 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        keys::routes(),
+        nodes::routes(),
         policies::routes(),
         peers::routes(),
         replication::routes(),
