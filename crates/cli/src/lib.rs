@@ -70,6 +70,8 @@ pub enum Verb {
     AuthNode(verbs::auth::AuthNodeArgs),
     /// Creates a chunk server in a directory.
     MakeCs(verbs::cs::MakeCsArgs),
+    /// Adds, moves, resizes or removes the journal of a chunk server on this host, also while it runs.
+    ConfigureCs(verbs::journal::ConfigureCsArgs),
     /// Drains a chunk server and removes it.
     RmCs(verbs::cs::RmCsArgs),
     /// Replaces the disk of a chunk server. The server keeps its id and its location.
@@ -205,6 +207,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Mds(verb) => verbs::mds::run(verb)?,
         Verb::AuthNode(args) => verbs::auth::run(&context, args)?,
         Verb::MakeCs(args) => verbs::cs::make(&context, args)?,
+        Verb::ConfigureCs(args) => verbs::journal::configure(args)?,
         Verb::RmCs(args) => return verbs::cs::remove(&context, args),
         Verb::ReplaceCs(args) => verbs::cs::replace(&context, args)?,
         Verb::Cs(verb) => verbs::cs::run(&context, verb)?,

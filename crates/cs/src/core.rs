@@ -195,6 +195,9 @@ pub struct CsCore {
     /// It is out of use only because it did not answer in time.
     stall: Option<Stall>,
     fatal_told: bool,
+    /// A layer below has failed and has set the flags. Failed requests then say nothing about the disk.
+    failed_below: bool,
+    disk_answers: u64,
     stop_ready: bool,
     links: Links,
     early: BTreeMap<LinkId, VecDeque<Frame>>,
@@ -242,6 +245,8 @@ impl CsCore {
             failed: None,
             stall: None,
             fatal_told: false,
+            failed_below: false,
+            disk_answers: 0,
             stop_ready: false,
             links: Links::default(),
             early: BTreeMap::new(),

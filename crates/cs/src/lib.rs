@@ -8,15 +8,18 @@
 
 mod blocks;
 pub mod core;
+pub mod journal;
 mod lineage;
 mod links;
 mod marks;
 pub mod repository;
 pub mod scan;
+mod server;
 pub mod shell;
 mod signature;
 pub mod tag;
 
 pub use self::core::{CsConfig, CsCore, StartReport};
 pub use repository::{CsIdentity, FREE_SHARE_PERCENT, MakeCs, Repository, RepositoryError, make_cs, read_identity};
+pub use server::CsServer;
 pub use shell::{CsRunConfig, CsRunError, RunningCs, run, start};

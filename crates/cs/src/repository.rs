@@ -8,6 +8,8 @@
 //! DIR/options.json  how it is to run, for whoever runs it
 //! DIR/store     the chunk store: a preallocated file, or a link to a raw block device
 //! DIR/lock      locked while a process uses the directory
+//! DIR/journal   a link to the journal, if `cs.conf` names one
+//! DIR/pause     locked while `configure-cs` wants the server to close its store
 //! ```
 
 use crate::signature;
@@ -22,8 +24,10 @@ use std::path::{Path, PathBuf};
 
 /// The `format` line of `cs.conf`; a later layout gets another number.
 const FORMAT: u32 = 1;
+/// The format of a server with a journal. A release that knows no journals must not open its store.
+const FORMAT_WITH_JOURNAL: u32 = 2;
 /// Versions that are read. The lower bound never moves.
-const FORMATS_READ: RangeInclusive<u32> = 1..=FORMAT;
+const FORMATS_READ: RangeInclusive<u32> = 1..=FORMAT_WITH_JOURNAL;
 /// Share of the free space a store takes unless told otherwise.
 pub const FREE_SHARE_PERCENT: u64 = 90;
 /// Name of the file with the addresses of the metadata servers, and how many are read.
@@ -58,6 +62,8 @@ pub struct CsIdentity {
     pub host_is_given: bool,
     /// Tier, 0 to 3.
     pub tier: u8,
+    /// Id of its journal.
+    pub journal: Option<[u8; 16]>,
 }
 
 /// What `make-cs` is told.
@@ -192,7 +198,7 @@ pub enum RepositoryError {
     Disk(#[from] cairn_env_real::OpenDiskError),
 }
 
-fn system(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RepositoryError {
+pub(crate) fn system(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RepositoryError + use<> {
     let path = path.to_owned();
     move |source| RepositoryError::System { action, path, source }
 }
@@ -202,12 +208,15 @@ impl CsIdentity {
         let hex: String = self.store.iter().map(|byte| format!("{byte:02x}")).collect();
         let mut text = String::from("# Identity of a Cairn chunk server. Written by cairn; do not edit.\n");
         let mut line = |key: &str, value: &str| text.push_str(&format!("{key} = {value}\n"));
-        line("format", &FORMAT.to_string());
+        line("format", &self.journal.map_or(FORMAT, |_| FORMAT_WITH_JOURNAL).to_string());
         line("cluster", &self.cluster.to_string());
         line("cluster_name", &self.cluster_name);
         line("store", &hex);
         line(if self.host_is_given { "host" } else { "machine" }, &self.host.to_string());
         line("tier", &self.tier.to_string());
+        if let Some(journal) = self.journal {
+            line("journal", &HostId(journal).to_string());
+        }
         if let Some(cs) = self.cs {
             line("cs", &cs.0.to_string());
         }
@@ -217,7 +226,7 @@ impl CsIdentity {
     fn from_text(path: &Path, text: &str) -> Result<Self, RepositoryError> {
         let wrong = |line: usize, what: String| RepositoryError::Conf { path: path.to_owned(), line, what };
         let (mut format, mut cluster, mut name, mut store, mut host) = (None, None, None, None, None);
-        let (mut tier, mut cs) = (None, None);
+        let (mut tier, mut cs, mut journal) = (None, None, None);
         for (at, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
@@ -227,12 +236,15 @@ impl CsIdentity {
             let (key, value) = (key.trim(), value.trim());
             let bad = |what: &dyn std::fmt::Display| wrong(at + 1, format!("{key}: {what}"));
             match key {
-                "format" if value.parse().is_ok_and(|found| FORMATS_READ.contains(&found)) => format = Some(()),
+                "format" if value.parse().is_ok_and(|found| FORMATS_READ.contains(&found)) => {
+                    format = value.parse::<u32>().ok();
+                }
                 "format" => return Err(bad(&format_args!("format {value} was written by a newer version"))),
                 "cluster" => cluster = Some(value.parse::<ClusterId>().map_err(|error| bad(&error))?),
                 "cluster_name" => name = Some(value.to_owned()),
                 // A store uuid is written like every other id of 16 bytes.
                 "store" => store = Some(value.parse::<HostId>().map_err(|error| bad(&error))?.0),
+                "journal" => journal = Some(value.parse::<HostId>().map_err(|error| bad(&error))?.0),
                 "host" | "machine" => {
                     host = Some((value.parse::<HostId>().map_err(|error| bad(&error))?, key == "host"));
                 }
@@ -245,7 +257,9 @@ impl CsIdentity {
             }
         }
         let missing = |key: &str| wrong(0, format!("the line `{key} = ...` is missing"));
-        format.ok_or_else(|| missing("format"))?;
+        if format.ok_or_else(|| missing("format"))? == FORMAT_WITH_JOURNAL && journal.is_none() {
+            return Err(missing("journal"));
+        }
         let (host, host_is_given) = host.ok_or_else(|| missing("machine"))?;
         Ok(Self {
             cluster: cluster.ok_or_else(|| missing("cluster"))?,
@@ -255,6 +269,7 @@ impl CsIdentity {
             host,
             host_is_given,
             tier: tier.ok_or_else(|| missing("tier"))?,
+            journal,
         })
     }
 }
@@ -364,6 +379,14 @@ impl Repository {
         let text: String = servers.iter().map(|addr| format!("{addr}\n")).collect();
         let path = self.dir.join(MDS_LIST);
         cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(system("write", &path))
+    }
+
+    /// Records which journal the store needs, durably.
+    pub(crate) fn set_journal(&mut self, journal: Option<[u8; 16]>) -> Result<(), RepositoryError> {
+        let identity = CsIdentity { journal, ..self.identity.clone() };
+        write_identity(&self.dir, &identity)?;
+        self.identity = identity;
+        Ok(())
     }
 
     /// Writes down the id the cluster gave, durably.
@@ -477,6 +500,7 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
         host: make.host,
         host_is_given: make.host_is_given,
         tier: make.tier,
+        journal: None,
     };
     // Without `cs.conf` a store here is what an interrupted attempt left.
     match std::fs::remove_file(&store) {
@@ -535,7 +559,7 @@ fn make_store_file(make: &MakeCs, store: &Path, progress: impl FnMut(u64)) -> Re
     Ok(free)
 }
 
-fn write_format(file: &File, ops: Vec<cairn_env::DiskOp>) -> io::Result<()> {
+pub(crate) fn write_format(file: &File, ops: Vec<cairn_env::DiskOp>) -> io::Result<()> {
     for op in ops {
         match op {
             cairn_env::DiskOp::Write { offset, bufs } => {

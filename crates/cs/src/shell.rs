@@ -1,11 +1,14 @@
 //! The daemon: opens the directory, listens, and drives a [`CsCore`] with the real reactor.
 
 use crate::core::{CsConfig, CsCore};
+use crate::journal::{self, JournalFileError};
 use crate::repository::{Repository, RepositoryError};
+use crate::server::CsServer;
 use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     Disk, DiskOptions, Identity, InBackground, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
 };
+use cairn_journal::Journal;
 use cairn_metrics::{Counter, Source, gauge};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreOptions};
@@ -15,7 +18,7 @@ use cairn_wire::mds::Location;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -24,6 +27,11 @@ const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the store file of a locked directory may stay locked, and how often to look.
 const RING_PATIENCE: Duration = Duration::from_secs(10);
 const RING_POLL: Duration = Duration::from_millis(5);
+/// How often to look whether `configure-cs` asks for a pause, and whether it has ended.
+const PAUSE_POLL: Duration = Duration::from_millis(500);
+const RESUME_POLL: Duration = Duration::from_millis(20);
+/// How long the server goes on serving while it empties its journal before a pause.
+const DRAIN_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Chunks the scrub verifies a minute, until the metadata servers say otherwise.
 const SCRUB_CHUNKS_PER_MINUTE: u32 = 2;
@@ -77,6 +85,9 @@ pub enum CsRunError {
     /// The store file or device.
     #[error(transparent)]
     Disk(#[from] OpenDiskError),
+    /// The journal.
+    #[error(transparent)]
+    Journal(#[from] JournalFileError),
     /// No metadata server is known.
     #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} auth-node` first")]
     NoMds(String),
@@ -100,7 +111,7 @@ pub enum CsRunError {
 /// A chunk server running on this thread.
 pub struct RunningCs {
     /// Drives it.
-    pub reactor: Reactor<CsCore>,
+    pub reactor: Reactor<CsServer>,
     /// Where it listens, as told to the cluster.
     pub addr: SocketAddr,
 }
@@ -119,7 +130,15 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     if config.mds.is_empty() && mds_known.is_empty() {
         return Err(CsRunError::NoMds(config.cluster_name.clone()));
     }
-    let disk = open_store(&repository).await?;
+    let disk = open_disk(&repository.store_path()).await?;
+    let log = match identity.journal {
+        Some(_) => {
+            let opened = open_disk(&config.dir.join(journal::LINK)).await;
+            Some(opened.map_err(|error| JournalFileError::lost(&config.dir, journal::cause(&error)))?)
+        }
+        None => None,
+    };
+    let journal = identity.journal.zip(log.as_ref()).map(|(id, log)| journal::config(id, log.size(), disk.size()));
     let wanted = config.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
     let listener = TcpListener::bind(wanted).map_err(|source| CsRunError::Listen { addr: wanted, source })?;
     let some_mds = *config.mds.first().or(mds_known.first()).expect("looked at above");
@@ -144,7 +163,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
         scrub_chunks_per_minute: SCRUB_CHUNKS_PER_MINUTE,
     };
     let seed = u64::from_le_bytes(cairn_env_real::random_bytes());
-    let core = CsCore::new(core, store, Rng::new(seed));
+    let core = CsServer::new(CsCore::new(core, store, Rng::new(seed)), journal);
     let reactor_config = ReactorConfig {
         identity: Identity {
             key: config.key.clone(),
@@ -153,7 +172,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
             node: NodeId::Cs(identity.cs.unwrap_or(CsId(0))),
         },
         listen: vec![listener],
-        disks: vec![disk],
+        disks: [disk].into_iter().chain(log).collect(),
         options: ReactorOptions::default(),
     };
     let reactor = Reactor::start(reactor_config, core).map_err(CsRunError::Reactor)?;
@@ -162,7 +181,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     Ok(RunningCs { reactor, addr })
 }
 
-fn report_metrics(reactor: &Reactor<CsCore>, is_direct: bool) {
+fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool) {
     let reporter = Reporter::start();
     reactor.report_each_second(move |reactor| {
         let (cs, (read, written)) = reactor.peek(|core| (core.id(), core.repair_bytes()));
@@ -173,7 +192,10 @@ fn report_metrics(reactor: &Reactor<CsCore>, is_direct: bool) {
         });
         if let (Some(cs), Some(mut report)) = (cs, report) {
             report.gauges.insert(gauge::DIRECT_IO.to_owned(), is_direct.into());
-            reactor.with(|core, now, out| core.send_metrics(now, Source::Cs(cs).to_string(), report.encode(), out));
+            let journal_bytes = reactor.peek(|server| server.journal().map(Journal::used_bytes));
+            report.gauges.extend(journal_bytes.map(|bytes| (gauge::JOURNAL_BYTES.to_owned(), bytes)));
+            let (source, body) = (Source::Cs(cs).to_string(), report.encode());
+            reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.send_metrics(now, source, body, out)));
         }
     });
 }
@@ -195,16 +217,16 @@ fn follow_machine(repository: &mut Repository, machine: HostId) {
 
 /// Opens the store file or device. The directory is locked already, so a lock on the file is the kernel's, which is
 /// still taking apart the disk ring of the process before. A device may be somebody else's.
-async fn open_store(repository: &Repository) -> Result<Disk, CsRunError> {
+async fn open_disk(path: &Path) -> Result<Disk, OpenDiskError> {
     let began = cairn_env_real::clock::monotonic();
     loop {
-        match Disk::open_file(repository.store_path(), DiskOptions::default()) {
+        match Disk::open_file(path, DiskOptions::default()) {
             Err(OpenDiskError::InUse { .. } | OpenDiskError::DeviceInUse { .. })
                 if cairn_env_real::clock::monotonic().saturating_since(began) < RING_PATIENCE =>
             {
                 tokio::time::sleep(RING_POLL).await;
             }
-            other => return Ok(other?),
+            other => return other,
         }
     }
 }
@@ -215,7 +237,7 @@ type Keep = Box<dyn FnOnce(&mut Repository) -> Result<(), RepositoryError> + Sen
 /// Keeps what the cluster tells for the next start, and the directory locked for as long as the reactor lives. Each is
 /// told once, whether the directory could keep it or not: a full disk is no reason to write at every turn, and what is
 /// not kept is told again after the next start.
-fn keep_what_is_told(reactor: &Reactor<CsCore>, repository: Repository) {
+fn keep_what_is_told(reactor: &Reactor<CsServer>, repository: Repository) {
     let mut servers = reactor.peek(|core| core.mds_servers().to_vec());
     // What cannot be read is written anew.
     let mut disks = repository.disks().unwrap_or_default();
@@ -240,7 +262,7 @@ fn keep_what_is_told(reactor: &Reactor<CsCore>, repository: Repository) {
             let servers = servers.clone();
             keep("the addresses of the metadata servers", Box::new(move |kept| kept.set_mds_list(&servers)));
         }
-        let told = |core: &CsCore| core.replaced_disks().filter(|told| *told != disks).map(<[_]>::to_vec);
+        let told = |core: &CsServer| core.replaced_disks().filter(|told| *told != disks).map(<[_]>::to_vec);
         if let Some(told) = reactor.peek(told) {
             disks.clone_from(&told);
             keep("the numbers of replaced disks", Box::new(move |kept| kept.set_disks(&told)));
@@ -272,14 +294,50 @@ impl RunningCs {
     pub async fn stop(&self) {
         let stopped = Rc::new(tokio::sync::Notify::new());
         let signal = Rc::new(RefCell::new(Some(Rc::clone(&stopped))));
-        self.reactor.with(|core, now, out| core.prepare_stop(now, out));
+        self.reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.prepare_stop(now, out)));
         self.reactor.after_turn(move |reactor| {
             if signal.borrow().is_some() && reactor.peek(|core| core.is_ready_to_stop()) {
                 signal.borrow_mut().take().expect("looked at above").notify_one();
             }
         });
         let _ = tokio::time::timeout(STOP_PATIENCE, stopped.notified()).await;
+        self.drain_journal(STOP_PATIENCE).await;
         self.reactor.stop();
+    }
+
+    /// Copies what the journal holds now to the main disk, for at most `patience`.
+    async fn drain_journal(&self, patience: Duration) {
+        self.reactor.with(|server, _, _| server.write_back());
+        let began = cairn_env_real::clock::monotonic();
+        let goal = self.reactor.peek(|server| server.journal().map_or(0, Journal::written_position));
+        while self.reactor.peek(|server| server.journal().is_some_and(|journal| journal.holds_data_before(goal)))
+            && cairn_env_real::clock::monotonic().saturating_since(began) < patience
+        {
+            tokio::time::sleep(RING_POLL).await;
+        }
+    }
+
+    /// Ends when `configure-cs` asks for a pause and little is left for it to copy.
+    async fn asked_to_pause(&self, dir: &Path) {
+        wait_for_pause(dir, true, PAUSE_POLL).await;
+        self.drain_journal(DRAIN_PATIENCE).await;
+    }
+
+    /// The error for a reactor that has stopped by itself.
+    fn failure(&self, dir: &Path, reason: String) -> CsRunError {
+        let unopened = |server: &CsServer| server.journal()?.failure().filter(|_| !server.is_store_open()).cloned();
+        self.reactor.peek(unopened).map_or(CsRunError::Fatal(reason), |error| JournalFileError::of(dir, error).into())
+    }
+}
+
+async fn wait_for_pause(dir: &Path, wanted: bool, period: Duration) {
+    loop {
+        tokio::time::sleep(period).await;
+        // On another thread, because the directory may be on a disk that hangs.
+        let dir = dir.to_owned();
+        if tokio::task::spawn_blocking(move || journal::is_paused(&dir)).await.is_ok_and(|found| found == wanted) {
+            return;
+        }
     }
 }
 
@@ -289,25 +347,38 @@ impl RunningCs {
 /// [`CsRunError`] saying what is wrong and what to do.
 pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
     let ran = cairn_env_real::block_on_local(async {
-        let running = start(config).await?;
-        cairn_env_real::log::write_line(&format!(
-            "chunk server in {} listens on {}",
-            config.dir.display(),
-            running.addr
-        ));
+        let mut running = start(config).await?;
         let mut terminate =
             tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).map_err(CsRunError::Reactor)?;
-        tokio::select! {
-            biased;
-            stopped = running.reactor.stopped() => match stopped {
-                Stopped::Fatal(reason) => return Err(CsRunError::Fatal(reason)),
-                Stopped::Asked => return Ok(()),
-            },
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
+        let mut asked_to_stop = std::pin::pin!(async {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = tokio::signal::ctrl_c() => {}
+            }
+        });
+        loop {
+            let (dir, log) = (config.dir.display(), cairn_env_real::log::write_line);
+            log(&format!("chunk server in {dir} listens on {}", running.addr));
+            let pauses = tokio::select! {
+                biased;
+                stopped = running.reactor.stopped() => match stopped {
+                    Stopped::Fatal(reason) => return Err(running.failure(&config.dir, reason)),
+                    Stopped::Asked => return Ok(()),
+                },
+                () = &mut asked_to_stop => false,
+                () = running.asked_to_pause(&config.dir) => true,
+            };
+            running.stop().await;
+            if !pauses {
+                return Ok(());
+            }
+            drop(running);
+            log("the store is closed while `cairn configure-cs` changes the journal");
+            tokio::select! {
+                () = &mut asked_to_stop => return Ok(()),
+                () = wait_for_pause(&config.dir, false, RESUME_POLL) => running = start(config).await?,
+            }
         }
-        running.stop().await;
-        Ok(())
     });
     ran.map_err(CsRunError::Reactor)?
 }

@@ -24,6 +24,8 @@ pub mod gauge {
     pub const RUN: &str = "run";
     /// 1 when a chunk server uses direct I/O.
     pub const DIRECT_IO: &str = "direct_io";
+    /// Bytes in a chunk server's journal that are not on its main disk yet; absent without a journal.
+    pub const JOURNAL_BYTES: &str = "journal_bytes";
     /// Milliseconds since this metadata server was elected; absent on a follower.
     pub const LEADER_MS: &str = "leader_ms";
 }

@@ -105,6 +105,7 @@ impl Collector {
             uptime_ms,
             memory_bytes: value(gauge::MEMORY_BYTES),
             direct_io: value(gauge::DIRECT_IO) != 0,
+            journal_bytes: gauges.get(gauge::JOURNAL_BYTES).copied(),
             leader_ms: gauges.get(gauge::LEADER_MS).copied(),
         };
         let volumes = volumes.into_iter().map(|(id, figures)| Volume {

@@ -39,6 +39,8 @@ pub struct Process {
     pub memory_bytes: u64,
     /// A chunk server bypasses the page cache.
     pub direct_io: bool,
+    /// Bytes in a chunk server's journal that are not on its main disk yet, if it has a journal.
+    pub journal_bytes: Option<u64>,
     /// Time since a metadata server was elected, if it leads.
     pub leader_ms: Option<u64>,
 }

@@ -46,8 +46,8 @@ IOLAT(ms)    Average and longest request. RD_LAT and WR_LAT are averages in ms.
 IOWAIT       Share of the time in which the disk had a request in progress.
 %CTIME       The same for the log of a metadata server.
 RMW          Writes of part of a 4 KiB block, which need a read first.
-Flag C       Checksums are on.
-Flag D       The disk is used with direct I/O.";
+Flag C, D    Checksums are on. The disk is used with direct I/O.
+Flag J, c    It has a journal. The journal is clean.";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum View {
@@ -109,7 +109,7 @@ impl Section {
     }
 
     fn help() -> Self {
-        let flags = CsFlags::ALL.map(|(_, letter, what)| format!("Flag {letter}       Fault: {what}."));
+        let flags = CsFlags::KNOWN.map(|(_, letter, what)| format!("Flag {letter}       Fault: {what}."));
         let rows = HELP.lines().map(str::to_owned).chain(flags).map(Line::from).collect();
         Self { heading: "HELP".to_owned(), rows, key: '?' }
     }

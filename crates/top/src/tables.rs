@@ -137,10 +137,15 @@ pub fn metadata_servers(Status { stat, figures, .. }: &Status) -> Table {
     )
 }
 
-/// `C`, since checksums are always on; `D` for direct I/O; and the faults.
+/// `C`, since checksums are always on; `D` for direct I/O; `J` for a journal, `c` if it is clean; and the faults.
 fn flags(cs: &CsInfo, item: &Item) -> String {
     let is_direct = item.process.as_ref().is_some_and(|process| process.direct_io);
-    format!("C{}{}", if is_direct { "D" } else { "" }, cs.stats.flags)
+    let journal = match item.process.as_ref().and_then(|process| process.journal_bytes) {
+        Some(0) => "Jc",
+        Some(_) => "J",
+        None => "",
+    };
+    format!("C{}{journal}{}", if is_direct { "D" } else { "" }, cs.stats.flags)
 }
 
 /// All columns of the chunk servers. Those that need attention come first.

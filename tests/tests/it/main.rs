@@ -24,6 +24,7 @@ mod ha;
 mod integrations;
 mod io_uring;
 mod iscsi;
+mod journal;
 mod memory;
 mod metrics;
 mod mount_helper;

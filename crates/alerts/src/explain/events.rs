@@ -104,6 +104,8 @@ static EVENTS: &[Entry] = &[
           ("cairn cs run -r DIRECTORY", "Start the server from that directory")]),
     ("MDS-4005", Warning, "A disk read failed or timed out.",
         "The read was served from another replica.", &[("cairn explain disk-errors", NOW)]),
+    ("MON-4007", Critical, "A chunk server cannot start because its journal is missing or damaged (flag S).",
+        "Its replicas are rebuilt elsewhere once it is offline.", &[("cairn explain disk-errors", NOW)]),
     ("MON-4006", Warning, "A chunk server cannot start, because its directory is missing.",
         "It stays down until its disk is attached and mounted.", &[("cairn explain disk-errors", NOW)]),
     ("MDS-4010", Warning, "A chunk server changed its state.",

@@ -120,7 +120,7 @@ pub(super) fn flapping(view: &View) -> Vec<Condition> {
 
 pub(super) fn disk_errors(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
-        let flags = || CsFlags::ALL.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
+        let flags = || CsFlags::KNOWN.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
         let causes: Vec<String> = flags().map(|(_, letter, what)| format!("{what} (flag {letter})")).collect();
         let severity = if cs.stats.flags == CsFlags::DAMAGED { Warning } else { Critical };
         let cause = format!("On {} on {}, {}.", cs.cs, cs.location.host_name, causes.join(", and "));
@@ -151,6 +151,12 @@ fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {
         CsFlags::TIMEOUT => {
             finding.effect += "Requests waited for 30 seconds, which points to the cable, controller or hypervisor. ";
             replace(kernel_log(finding), cs, "If the disk keeps stalling")
+        }
+        CsFlags::JOURNAL => {
+            finding.effect += "The server serves nothing, because its store is incomplete without the journal. ";
+            let link = shell_quote(format!("{}/journal", cs.repository));
+            let finding = finding.run(format!("ls -lL {link}"), format!("On {host}, see whether the SSD is mounted"));
+            replace(kernel_log(finding), cs, "If the SSD is lost")
         }
         _ => {
             finding.effect += "The server cannot start until its disk is attached and mounted. ";

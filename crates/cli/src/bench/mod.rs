@@ -10,6 +10,7 @@ pub mod baseline;
 mod bridge;
 pub mod cpu;
 mod growth;
+mod journal;
 pub mod load;
 mod management;
 mod overhead;
@@ -37,7 +38,7 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, recovery, snapshots, management, overhead, targets, bridge or s3";
+const SUITES: &str = "core, recovery, snapshots, management, overhead, targets, bridge, journal or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -76,7 +77,7 @@ pub struct BenchArgs {
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
     /// `management`, `overhead`, `targets`, `bridge` or `s3` (always in a temporary one). `s3` needs `minio` on the
-    /// PATH.
+    /// PATH. `journal` needs no cluster, and works in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -147,6 +148,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "management" => management::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
+            "journal" => journal::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
         };

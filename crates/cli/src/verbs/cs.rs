@@ -7,8 +7,9 @@ use crate::quote;
 use crate::verbs::{cluster, preflight, removal, waits};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
+use cairn_cs::journal::JournalFileError;
 use cairn_cs::repository::OPTIONS_FILE;
-use cairn_cs::{CsIdentity, CsRunConfig, MakeCs};
+use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
@@ -47,6 +48,8 @@ pub struct StoreArgs {
     /// Makes every write durable before it is acknowledged, for clients that never flush.
     #[arg(long)]
     durable_always: bool,
+    #[command(flatten)]
+    journal: super::journal::JournalArgs,
 }
 
 impl StoreArgs {
@@ -239,6 +242,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
         let (free, dir) = (cairn_types::format_size(free), args.repository.display());
         eprintln!("the store will use {takes} of the {free} free in {dir}; choose another size with --size SIZE");
     }
+    let journal = args.journal.create(&args.repository)?;
     let make = MakeCs {
         dir: args.repository.clone(),
         cluster,
@@ -253,7 +257,12 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
         fill: args.fill,
         options: String::new(),
     };
-    make_with_options(&make, &CsOptions { listen: addr, durable_always: args.durable_always, place: role.place })
+    make_with_options(&make, &CsOptions { listen: addr, durable_always: args.durable_always, place: role.place })?;
+    if let Some(journal) = journal {
+        let attach = || anyhow::Ok(journal.attach(&mut cairn_cs::Repository::open(&args.repository, name)?)?);
+        attach().context("the server was created without its journal; add it with `cairn configure-cs`")?;
+    }
+    Ok(())
 }
 
 /// Runs `replace-cs`: a new, empty store for a server, under its id.
@@ -459,7 +468,11 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
         CsVerb::Run { repository } => {
             let served = serve(repository);
             if served.is_err() && !repository.join("cs.conf").exists() {
-                tell_missing(repository);
+                tell_missing(&path_of_missing(repository));
+            }
+            let cause = served.as_ref().err().and_then(|error| error.downcast_ref());
+            if let Some(CsRunError::Journal(JournalFileError::Lost { .. })) = cause {
+                tell_missing(&path_of_missing(repository).join(cairn_cs::journal::LINK));
             }
             served
         }
@@ -482,8 +495,7 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
 
 /// Tells the clusters this machine knows that the directory of a chunk server is not there: one of them may miss it. It
 /// can do without: the server is silent, too.
-fn tell_missing(repository: &Path) {
-    let path = path_of_missing(repository);
+fn tell_missing(path: &Path) {
     let root = cairn_client::cluster::config_dir();
     for name in cairn_client::cluster::known_clusters(&root) {
         let context = Context::of(&name, &root);
@@ -576,6 +588,7 @@ mod tests {
             fill: false,
             host_id: None,
             durable_always: false,
+            journal: Default::default(),
         };
         let refused = store.check_device().unwrap_err().to_string();
         assert!(refused.ends_with(

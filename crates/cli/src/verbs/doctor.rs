@@ -4,7 +4,8 @@ use crate::context::Context;
 use crate::exit;
 use anyhow::{Context as _, Result};
 use cairn_cs::RepositoryError;
-use cairn_env::{Buf, BufMut, DiskError, DiskErrorKind};
+use cairn_cs::journal::OfflineStore;
+use cairn_env::{Buf, BufMut, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use clap::Subcommand;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -33,7 +34,13 @@ pub fn run(_context: &Context, verb: &DoctorVerb) -> Result<i32> {
     let path = if dir.is_dir() { dir.join("store") } else { dir.clone() };
     let file = std::fs::File::open(&path).with_context(|| format!("open {}", path.display()))?;
     let size = file_size(&file).with_context(|| format!("find the size of {}", path.display()))?;
+    // A damaged `cs.conf` must not prevent the check.
+    let identity = cairn_cs::read_identity(dir).ok().filter(|identity| identity.journal.is_some());
+    let mut journaled = identity.map(|identity| OfflineStore::open(dir, &identity)).transpose()?;
     let mut read = |offset: u64, len: u32| -> Result<Buf, DiskError> {
+        if let Some(store) = &mut journaled {
+            return store.run(DiskRequest { io: IoId(0), op: DiskOp::Read { offset, len } }).result;
+        }
         let mut buf = BufMut::zeroed(len as usize);
         file.read_exact_at(&mut buf, offset).map_err(|_| DiskError {
             operation: "read",

@@ -16,6 +16,7 @@ pub mod ha;
 mod holder;
 pub mod iscsi;
 pub mod job;
+pub mod journal;
 pub mod kv;
 pub mod manage;
 pub mod manual;

@@ -113,7 +113,7 @@ fn print_members(stat: &ClusterStat) {
         );
         println!("{}", line.trim_end());
     }
-    for (flag, letter, what) in CsFlags::ALL {
+    for (flag, letter, what) in CsFlags::KNOWN {
         if stat.cs.iter().any(|cs| cs.state != CsState::Dropped && cs.stats.flags.has(flag)) {
             println!("{letter}: {what}");
         }

@@ -32,9 +32,27 @@ impl Stall {
 }
 
 impl CsCore {
+    /// True once the store has opened.
+    pub(crate) fn is_store_open(&self) -> bool {
+        self.opened.is_some()
+    }
+
+    /// How many disk requests have completed.
+    pub(crate) fn disk_answers(&self) -> u64 {
+        self.disk_answers
+    }
+
+    /// Takes the server out of use because the journal below its store has stopped.
+    pub(crate) fn fail(&mut self, now: Now, flags: CsFlags, what: String, out: &mut Effects) {
+        self.counters.flags = self.counters.flags.with(flags);
+        self.failed_below = true;
+        self.note_failed(now, what, out);
+    }
+
     pub(super) fn on_disk(&mut self, now: Now, done: DiskDone, out: &mut Effects) {
+        self.disk_answers += 1;
         let error = done.result.as_ref().err().map(|error| error.kind);
-        if let Some(kind) = error {
+        if let Some(kind) = error.filter(|_| !self.failed_below) {
             self.note_fault(kind);
         }
         if let Some(Stall::Asking(probe)) = self.stall

@@ -239,6 +239,12 @@ impl<K: Kv> Meta<K> {
 
     /// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
     pub(crate) fn cs_missing(&mut self, host: HostId, repository: &str) -> Answer {
+        // From level 3 on, the path may also be that of the journal in a server's directory.
+        let is_server = self.servers.values().any(|it| it.location.host == host && it.repository == repository);
+        let (repository, flag) = match repository.strip_suffix("/journal") {
+            Some(dir) if !is_server && self.level() >= cairn_types::Level::SERVICES => (dir, CsFlags::JOURNAL),
+            _ => (repository, CsFlags::MISSING),
+        };
         let is_it = |server: &crate::storage::record::Server| {
             server.location.host == host && server.repository == repository && !server.dropped
         };
@@ -246,12 +252,17 @@ impl<K: Kv> Meta<K> {
         let found = self.servers.iter().find(|(_, server)| is_it(server) && away(server.state())).map(|(cs, _)| *cs);
         let Some(cs) = found else { return Ok(MdsReply::Done) };
         let flags = &mut self.servers.get_mut(&cs).expect("found above").stats.flags;
-        if flags.has(CsFlags::MISSING) {
+        if flags.has(flag) {
             return Ok(MdsReply::Done);
         }
-        *flags = flags.with(CsFlags::MISSING);
+        *flags = flags.with(flag);
         self.changed();
-        self.digest(&cairn_wire::encode(&(cs, CsFlags::MISSING)));
+        self.digest(&cairn_wire::encode(&(cs, flag)));
+        if flag == CsFlags::JOURNAL {
+            let text = format!("{cs} cannot start: the journal of {repository} is missing or damaged (flag S)");
+            self.event(Severity::Error, "MON-4007", text);
+            return Ok(MdsReply::Done);
+        }
         let text = format!("{cs} cannot start: {repository} is missing (flag R); is the disk attached and mounted?");
         self.event(Severity::Warning, "MON-4006", text);
         Ok(MdsReply::Done)

@@ -213,7 +213,7 @@ impl Page<'_> {
         }
         let family = out.gauge("disk_flag", &with(LABELS, "flag"), "1 for each fault flag that is set: H, h, T or R.");
         for (cs, labels) in &infos {
-            let set = CsFlags::ALL.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
+            let set = CsFlags::KNOWN.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
             set.for_each(|(_, letter, _)| family.set(with(labels, letter), 1.0));
         }
         let family = out.gauge("disk_reporting", LABELS, "1 when the chunk server has reported in the last 3 seconds.");

@@ -295,13 +295,18 @@ impl CsFlags {
     pub const TIMEOUT: Self = Self(4);
     /// `R`: the directory was not there when the server was to start.
     pub const MISSING: Self = Self(8);
-    /// All, with their letters and what they mean.
+    /// `S`: its journal is missing, damaged or on a failed device.
+    pub const JOURNAL: Self = Self(16);
+    /// The flags of the main disk, with their letters and what they mean.
     pub const ALL: [(Self, char, &str); 4] = [
         (Self::BROKEN, 'H', "the disk reported an error"),
         (Self::DAMAGED, 'h', "a block failed its checksum"),
         (Self::TIMEOUT, 'T', "the disk did not respond in time"),
         (Self::MISSING, 'R', "the server directory was missing at startup"),
     ];
+    /// [`CsFlags::ALL`] and the flag of the journal.
+    pub const KNOWN: [(Self, char, &str); 5] =
+        [Self::ALL[0], Self::ALL[1], Self::ALL[2], Self::ALL[3], (Self::JOURNAL, 'S', "the journal is lost")];
 
     /// True when all of `other` are set.
     pub fn has(self, other: Self) -> bool {
@@ -324,7 +329,7 @@ impl CsFlags {
 /// The letters; nothing for a disk without fault.
 impl std::fmt::Display for CsFlags {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let set = Self::ALL.iter().filter(|(flag, ..)| self.has(*flag));
+        let set = Self::KNOWN.iter().filter(|(flag, ..)| self.has(*flag));
         f.pad(&set.map(|(_, letter, _)| *letter).collect::<String>())
     }
 }

@@ -15,7 +15,13 @@ import { State } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
 
-const FLAGS: Record<string, string> = { H: "I/O error", h: "Checksum error", T: "Timeout", R: "Directory missing" };
+const FLAGS: Record<string, string> = {
+  H: "I/O error",
+  h: "Checksum error",
+  T: "Timeout",
+  R: "Directory missing",
+  S: "Journal lost",
+};
 const VIEWS = { disks: "Disks", hosts: "Hosts only", problems: "Problems" };
 
 export function Hosts() {

@@ -5,7 +5,6 @@
 
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::Repository;
-use cairn_env_real::OfflineDisk;
 use cairn_meta::recover::{FoundHeader, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
@@ -123,8 +122,7 @@ pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<
         other => other.into(),
     })?;
     let (identity, disks) = (repository.identity().clone(), repository.disks()?);
-    let mut disk =
-        OfflineDisk::open(&repository.store_path()).with_context(|| format!("open the store in {}", dir.display()))?;
+    let mut disk = cairn_cs::journal::OfflineStore::open(dir, &identity)?;
     let options = StoreOptions {
         cluster: Some(identity.cluster),
         store_uuid: Some(identity.store),

@@ -1,0 +1,263 @@
+//! The journal of a chunk server as files: creating, attaching and removing it, and reading a store through it.
+//!
+//! `DIR/journal` is a link to a file on the fast device. The line `journal` of `cs.conf` is the commit point: while it
+//! is there, the store must not be opened without the journal of that id.
+
+use crate::repository::{self, CsIdentity, Repository, RepositoryError, system};
+use cairn_env::{Buf, BufMut, DISK_ALIGNMENT, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest};
+use cairn_env_real::{Disk, DiskOptions, OfflineDisk};
+use cairn_journal::format::JournalId;
+use cairn_journal::{Blocking, Config, Device, JournalError};
+use cairn_types::format_size;
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// Name of the link to the journal in the directory of a chunk server.
+pub const LINK: &str = "journal";
+/// The smallest journal, in bytes.
+pub const SIZE_MIN: u64 = 16 << 20;
+/// A running server closes its store while another process has this file locked.
+const PAUSE_FILE: &str = "pause";
+const BLOCK: usize = DISK_ALIGNMENT as usize;
+
+/// Why a journal cannot be created, changed or read.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalFileError {
+    /// The directory of the server, or a file operation.
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    /// The size is out of range.
+    #[error("a journal needs at least {}, not {}", format_size(SIZE_MIN), format_size(*.0))]
+    TooSmall(u64),
+    /// The journal's file system lacks space.
+    #[error("{} has only {} free", .dir.display(), format_size(*.free))]
+    NoSpace {
+        /// The journal's directory.
+        dir: PathBuf,
+        /// Its free bytes.
+        free: u64,
+    },
+    /// The journal is missing or damaged.
+    #[error(
+        "the journal {} is lost (flag S): {reason}. The store is incomplete without it. If its device is only \
+         unmounted, mount it and start the server again; otherwise replace the server with `cairn replace-cs`",
+        .link.display()
+    )]
+    Lost {
+        /// The link to it.
+        link: PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The main disk failed.
+    #[error(transparent)]
+    Main(JournalError),
+}
+
+impl JournalFileError {
+    pub(crate) fn lost(dir: &Path, reason: impl ToString) -> Self {
+        Self::Lost { link: dir.join(LINK), reason: reason.to_string() }
+    }
+
+    pub(crate) fn of(dir: &Path, error: JournalError) -> Self {
+        if matches!(error, JournalError::Main(_)) { Self::Main(error) } else { Self::lost(dir, error) }
+    }
+}
+
+/// An empty journal that no server uses yet. Its file is deleted unless it is attached.
+#[derive(Debug)]
+pub struct NewJournal {
+    path: PathBuf,
+    id: JournalId,
+    is_attached: bool,
+}
+
+impl NewJournal {
+    /// Creates a journal of `size` bytes in `dir`, which several servers may share.
+    ///
+    /// # Errors
+    /// [`JournalFileError`].
+    pub fn create(dir: &Path, size: u64) -> Result<Self, JournalFileError> {
+        if size < SIZE_MIN {
+            return Err(JournalFileError::TooSmall(size));
+        }
+        std::fs::create_dir_all(dir).map_err(system("create", dir))?;
+        let dir = std::fs::canonicalize(dir).map_err(system("resolve", dir))?;
+        let free = cairn_env_real::free_bytes(&dir).map_err(system("measure", &dir))?;
+        if size > free {
+            return Err(JournalFileError::NoSpace { dir, free });
+        }
+        // The name does not reveal the id.
+        let path = dir.join(format!("{:016x}.journal", u64::from_le_bytes(cairn_env_real::random_bytes())));
+        let size = size / DISK_ALIGNMENT * DISK_ALIGNMENT;
+        let options = DiskOptions { create_size: Some(size), fill_ahead: 0, ..DiskOptions::default() };
+        Disk::open_file(&path, options).map_err(RepositoryError::from)?;
+        let new = Self { path, id: cairn_env_real::random_bytes(), is_attached: false };
+        let file = OpenOptions::new().write(true).open(&new.path).map_err(system("open", &new.path))?;
+        let ops = cairn_journal::format::create(new.id, size);
+        repository::write_format(&file, ops).map_err(system("format", &new.path))?;
+        Ok(new)
+    }
+
+    /// Its file.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Makes it the journal of a server, after that server's present journal was drained and removed.
+    ///
+    /// # Errors
+    /// [`JournalFileError`]. The server then has its old journal or none, and no data is lost.
+    pub fn attach(mut self, repository: &mut Repository) -> Result<(), JournalFileError> {
+        remove(repository)?;
+        let link = repository.dir().join(LINK);
+        std::os::unix::fs::symlink(&self.path, &link).map_err(system("link", &link))?;
+        cairn_env_real::sync_parent(&link).map_err(system("sync the directory of", &link))?;
+        // A write of `cs.conf` that reports an error may still have taken effect.
+        self.is_attached = true;
+        Ok(repository.set_journal(Some(self.id))?)
+    }
+}
+
+impl Drop for NewJournal {
+    fn drop(&mut self) {
+        if !self.is_attached {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// The file of a server's journal, if it has one.
+pub fn path(dir: &Path) -> Option<PathBuf> {
+    std::fs::read_link(dir.join(LINK)).ok()
+}
+
+pub(crate) fn config(id: JournalId, log_size: u64, main_size: u64) -> Config {
+    Config { id, log_size, main_size, session: u64::from_le_bytes(cairn_env_real::random_bytes()), writes_back: true }
+}
+
+/// Copies the server's journal, if it has one, to the main disk and deletes it.
+///
+/// # Errors
+/// [`JournalFileError`]. The server keeps a journal that could not be copied.
+pub fn remove(repository: &mut Repository) -> Result<(), JournalFileError> {
+    let (dir, link) = (repository.dir().to_owned(), repository.dir().join(LINK));
+    if let Some(id) = repository.identity().journal {
+        let store = repository.store_path();
+        // The locks are free only when the kernel has finished the writes of the last process.
+        let locking = DiskOptions { fill_ahead: 0, ..DiskOptions::default() };
+        let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
+        let log = open(&link).map_err(|error| JournalFileError::lost(&dir, error))?;
+        let log_lock = Disk::open_file(&link, locking.clone()).map_err(RepositoryError::from)?;
+        let main_lock = Disk::open_file(&store, locking).map_err(RepositoryError::from)?;
+        let main = open(&store).map_err(system("open", &store))?;
+        let devices = |device, request| run_on(if device == Device::Main { &main } else { &log }, request);
+        Blocking::open(config(id, log_lock.size(), main_lock.size()), devices)
+            .and_then(|mut journal| journal.drain())
+            .map_err(|error| JournalFileError::of(&dir, error))?;
+        repository.set_journal(None)?;
+        // Only a file that was verified as this server's is deleted.
+        if let Some(file) = path(&dir) {
+            std::fs::remove_file(&file).map_err(system("remove", &file))?;
+        }
+    }
+    match std::fs::remove_file(&link) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(system("remove", &link)(error).into()),
+        _ => Ok(()),
+    }
+}
+
+fn run_on(file: &File, DiskRequest { io, op }: DiskRequest) -> DiskDone {
+    let (operation, offset, len, result) = match op {
+        DiskOp::Read { offset, len } => {
+            let mut buf = BufMut::recycled(len as usize);
+            ("read", offset, len.into(), file.read_exact_at(&mut buf, offset).map(|()| buf.freeze()))
+        }
+        DiskOp::Write { offset, bufs } => {
+            let bytes = bufs.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat();
+            ("write", offset, bytes.len() as u64, file.write_all_at(&bytes, offset).map(|()| Buf::default()))
+        }
+        DiskOp::Flush => ("flush", 0, 0, file.sync_data().map(|()| Buf::default())),
+    };
+    DiskDone { io, result: result.map_err(|_| DiskError { operation, offset, len, kind: DiskErrorKind::Io }) }
+}
+
+/// The store of a stopped server as that server would see it. Writes stay in memory, so no file changes.
+pub struct OfflineStore {
+    size: u64,
+    read: Box<dyn FnMut(DiskRequest) -> DiskDone>,
+    written: BTreeMap<u64, Buf>,
+}
+
+impl OfflineStore {
+    /// Opens the store in `dir`, through its journal if it has one.
+    ///
+    /// # Errors
+    /// [`JournalFileError`].
+    pub fn open(dir: &Path, identity: &CsIdentity) -> Result<Self, JournalFileError> {
+        let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
+        let (size, written) = (main.size(), BTreeMap::new());
+        let Some(id) = identity.journal else {
+            return Ok(Self { size, read: Box::new(move |request| main.run(request)), written });
+        };
+        let mut log = OfflineDisk::open(&dir.join(LINK)).map_err(|error| JournalFileError::lost(dir, error))?;
+        let config = Config { writes_back: false, ..config(id, log.size(), size) };
+        let devices = move |device, request| if device == Device::Main { main.run(request) } else { log.run(request) };
+        let mut journal = Blocking::open(config, devices).map_err(|error| JournalFileError::of(dir, error))?;
+        Ok(Self { size, read: Box::new(move |request| journal.run(request)), written })
+    }
+
+    /// Its size in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Carries out a request.
+    pub fn run(&mut self, request: DiskRequest) -> DiskDone {
+        let (io, mut result) = (request.io, Ok(Buf::default()));
+        match request.op {
+            DiskOp::Read { offset, len } => {
+                result = (self.read)(request).result.map(|stored| {
+                    let mut bytes = BufMut::copy_from(&stored);
+                    for (at, block) in self.written.range(offset..offset + u64::from(len)) {
+                        bytes[(at - offset) as usize..][..BLOCK].copy_from_slice(block);
+                    }
+                    bytes.freeze()
+                });
+            }
+            DiskOp::Write { offset, bufs } => {
+                let blocks = bufs.iter().flat_map(|buf| (0..buf.len()).step_by(BLOCK).map(|at| buf.slice(at, BLOCK)));
+                self.written.extend((offset..).step_by(BLOCK).zip(blocks));
+            }
+            DiskOp::Flush => {}
+        }
+        DiskDone { io, result }
+    }
+}
+
+/// Asks the server in `dir` to close its store until the returned file is closed or this process ends.
+///
+/// # Errors
+/// When the file cannot be locked. If another process asks the same, this one waits for it.
+pub fn pause(dir: &Path) -> Result<File, RepositoryError> {
+    let path = dir.join(PAUSE_FILE);
+    let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(&path);
+    let file = opened.map_err(system("open", &path))?;
+    file.lock().map_err(system("lock", &path))?;
+    Ok(file)
+}
+
+/// True while a process holds [`pause`].
+pub(crate) fn is_paused(dir: &Path) -> bool {
+    let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+    File::open(dir.join(PAUSE_FILE)).is_ok_and(is_locked)
+}
+
+/// The cause of a failed opening, without the path that the message already has.
+pub(crate) fn cause(error: &cairn_env_real::OpenDiskError) -> String {
+    let source = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    source.map_or_else(|| error.to_string(), io::Error::to_string)
+}

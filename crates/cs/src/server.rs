@@ -1,0 +1,131 @@
+//! A chunk server with an optional journal: routes the disk requests of its [`CsCore`] through the journal.
+
+use crate::CsCore;
+use cairn_env::DiskErrorKind;
+use cairn_journal::{Config, Device, Journal, JournalError, Output};
+use cairn_types::{Duration, Instant};
+use cairn_wire::mds::CsFlags;
+use cairn_wire::{DiskIndex, Effects, Event, Now, Process};
+
+/// Data that stays in the journal for this long is copied to the main disk even if it is little.
+const WRITE_BACK_AFTER: Duration = Duration::from_secs(1);
+/// After a timeout the process ends this much later, when the cluster has heard of it. A restart reopens the devices.
+const EXIT_AFTER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The process of a chunk server. Disk 0 is the main disk, and disk 1 the journal.
+pub struct CsServer {
+    core: CsCore,
+    journal: Option<Journal>,
+    journal_out: Output,
+    write_back_at: Option<Instant>,
+    exit_at: Option<Instant>,
+    has_failed: bool,
+}
+
+impl std::ops::Deref for CsServer {
+    type Target = CsCore;
+
+    fn deref(&self) -> &CsCore {
+        &self.core
+    }
+}
+
+impl CsServer {
+    /// A server whose store lies behind this journal, or directly on disk 0.
+    pub fn new(core: CsCore, journal: Option<Config>) -> Self {
+        let mut journal_out = Output::default();
+        let journal = journal.map(|config| Journal::open(config, &mut journal_out));
+        Self { core, journal, journal_out, write_back_at: None, exit_at: None, has_failed: false }
+    }
+
+    /// Its journal.
+    pub fn journal(&self) -> Option<&Journal> {
+        self.journal.as_ref()
+    }
+
+    /// Starts copying the whole journal to the main disk, at the next turn.
+    pub fn write_back(&mut self) {
+        if let Some(journal) = &mut self.journal {
+            journal.write_back(&mut self.journal_out);
+        }
+    }
+
+    /// Calls the core, and carries on with the disk requests that it makes.
+    pub fn with_core(&mut self, now: Now, out: &mut Effects, call: impl FnOnce(&mut CsCore, &mut Effects)) {
+        let mut routed = out.disk.len();
+        call(&mut self.core, out);
+        let Some(journal) = &mut self.journal else { return };
+        loop {
+            out.disk.drain(routed..).for_each(|(_, request)| journal.submit(request, &mut self.journal_out));
+            let index = |device| DiskIndex(u8::from(device == Device::Log));
+            out.disk.extend(self.journal_out.disk.drain(..).map(|(device, request)| (index(device), request)));
+            routed = out.disk.len();
+            if let Some(error) = journal.failure().filter(|_| !self.has_failed) {
+                self.has_failed = true;
+                if !self.core.is_store_open() {
+                    out.fatal = Some(error.to_string());
+                    return;
+                }
+                let (flags, is_timeout) = classify(error);
+                self.exit_at = is_timeout.then(|| now.mono + EXIT_AFTER_TIMEOUT);
+                self.core.fail(now, flags, format!("{error} (flag {flags})"), out);
+            } else if self.journal_out.done.is_empty() || out.fatal.is_some() {
+                return;
+            }
+            for done in self.journal_out.done.drain(..) {
+                self.core.step(now, Event::Disk(DiskIndex(0), done), out);
+            }
+        }
+    }
+
+    fn keep_time(&mut self, now: Instant, out: &mut Effects) {
+        let Some(journal) = &mut self.journal else { return };
+        if self.write_back_at.take_if(|at| *at <= now).is_some() {
+            journal.write_back(&mut self.journal_out);
+        }
+        if journal.used_bytes() > 0 && !self.has_failed {
+            out.wake_at(*self.write_back_at.get_or_insert(now + WRITE_BACK_AFTER));
+        }
+        match (self.exit_at, journal.failure()) {
+            (Some(at), Some(error)) if at <= now => {
+                out.fatal = Some(format!("{error}; this server is exiting so that it can be restarted"));
+            }
+            (Some(at), _) => out.wake_at(at),
+            (None, _) => {}
+        }
+    }
+}
+
+/// The flags for a stopped journal, and whether a device only stalled.
+fn classify(error: &JournalError) -> (CsFlags, bool) {
+    match error {
+        JournalError::Main(error) if error.kind == DiskErrorKind::Timeout => (CsFlags::TIMEOUT, true),
+        JournalError::Main(_) => (CsFlags::BROKEN, false),
+        JournalError::Log(error) => (CsFlags::JOURNAL, error.kind == DiskErrorKind::Timeout),
+        _ => (CsFlags::JOURNAL, false),
+    }
+}
+
+impl Process for CsServer {
+    fn step(&mut self, now: Now, event: Event, out: &mut Effects) {
+        match (event, &mut self.journal) {
+            (event, None) => self.core.step(now, event, out),
+            (Event::Disk(_, done), Some(journal)) => {
+                journal.disk_done(done, &mut self.journal_out);
+                self.with_core(now, out, |_, _| {});
+            }
+            (Event::Turn, Some(_)) => {
+                // The journal answers some requests at once, and the core batches what follows in another turn.
+                loop {
+                    self.keep_time(now.mono, out);
+                    let answered = self.core.disk_answers();
+                    self.with_core(now, out, |core, out| core.step(now, Event::Turn, out));
+                    if self.core.disk_answers() == answered {
+                        break;
+                    }
+                }
+            }
+            (event, Some(_)) => self.with_core(now, out, |core, out| core.step(now, event, out)),
+        }
+    }
+}

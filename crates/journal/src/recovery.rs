@@ -1,0 +1,123 @@
+//! Opens a journal: follows the chain of records, and tells a torn end from damage. One request is in flight at a time.
+
+use crate::format::{BLOCK, BLOCK_U64, Cursor, Found, HEADER_COPIES, Header, Location, Record, Ring, SIZE_MIN};
+use crate::{Config, JournalError};
+use cairn_env::{Buf, DiskOp};
+use cairn_stdx::planted;
+use std::collections::BTreeMap;
+
+/// Blocks in one read. A record must fit.
+const READ_BLOCKS_MAX: u64 = 1024;
+/// Blocks behind the end of the chain that are searched for proof that the chain was longer.
+const SEARCH_BLOCKS_MAX: u64 = 8192;
+
+/// The state of an opened journal.
+pub(crate) struct Recovered {
+    pub header: Header,
+    /// The copy of the header that is older or damaged.
+    pub older_copy: u64,
+    pub head: Cursor,
+    pub index: BTreeMap<u64, Location>,
+}
+
+pub(crate) enum Step {
+    /// Run this on the log, and pass the result to [`Recovery::feed`].
+    Run(Recovery, DiskOp),
+    Done(Recovered),
+}
+
+pub(crate) enum Recovery {
+    Headers,
+    Chain(Recovered),
+    /// With the position that is being read.
+    Search(Recovered, u64),
+    Erase(Recovered),
+    Flush(Recovered),
+}
+
+impl Recovery {
+    pub fn start(config: &Config) -> Result<Step, JournalError> {
+        if config.log_size < SIZE_MIN {
+            return Err(JournalError::Size);
+        }
+        Ok(Step::Run(Self::Headers, DiskOp::Read { offset: 0, len: (HEADER_COPIES * BLOCK_U64) as u32 }))
+    }
+
+    pub fn feed(self, config: &Config, bytes: &[u8]) -> Result<Step, JournalError> {
+        let ring = Ring::of(config.log_size);
+        match self {
+            Self::Headers => Ok(read_chain(ring, newest_header(config, bytes)?)),
+            Self::Chain(mut state) => {
+                if follow(config, &mut state, bytes)? {
+                    return Ok(read_chain(ring, state));
+                }
+                if state.header.durable > state.head.position {
+                    return Err(ring.damaged(state.head.position));
+                }
+                let from = state.head.position;
+                Ok(search(ring, state, from))
+            }
+            Self::Search(state, from) => {
+                let mut records = bytes.chunks_exact(BLOCK).filter_map(|block| Record::decode(block, &config.id));
+                if records.any(|it| it.durable > state.head.position) && !planted!("journal_damage_is_a_torn_end") {
+                    return Err(ring.damaged(state.head.position));
+                }
+                Ok(search(ring, state, from + (bytes.len() / BLOCK) as u64))
+            }
+            // After a kill, what was read may still be in the device's cache only.
+            Self::Erase(state) if planted!("journal_opens_without_flush") => Ok(Step::Done(state)),
+            Self::Erase(state) => Ok(Step::Run(Self::Flush(state), DiskOp::Flush)),
+            Self::Flush(state) => Ok(Step::Done(state)),
+        }
+    }
+}
+
+fn newest_header(config: &Config, bytes: &[u8]) -> Result<Recovered, JournalError> {
+    let copies = [Header::decode(&bytes[..BLOCK])?, Header::decode(&bytes[BLOCK..])?];
+    let intact = (0..).zip(copies).filter_map(|(copy, header): (u64, _)| Some((copy, header?)));
+    let (copy, header) = intact.max_by_key(|(_, header)| header.generation).ok_or(JournalError::NoHeader)?;
+    if header.id != config.id {
+        return Err(JournalError::Foreign);
+    }
+    if header.block_count != config.log_size / BLOCK_U64 {
+        return Err(JournalError::Size);
+    }
+    Ok(Recovered { header, older_copy: 1 - copy, head: header.tail, index: BTreeMap::new() })
+}
+
+fn read_chain(ring: Ring, state: Recovered) -> Step {
+    let read = ring.read(state.head.position, READ_BLOCKS_MAX);
+    Step::Run(Recovery::Chain(state), read)
+}
+
+/// Indexes the records in `bytes`. Returns true if the chain may go on behind them.
+fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, JournalError> {
+    let (ring, start) = (Ring::of(config.log_size), state.head.position);
+    loop {
+        let rest = &bytes[(state.head.position - start) as usize * BLOCK..];
+        let (record, next) = match Record::find(rest, state.head, &config.id) {
+            Found::Record(record, next) => (record, next),
+            Found::Incomplete if state.head.position > start => return Ok(true),
+            // No record crosses the end of the ring.
+            Found::Incomplete => return Err(ring.damaged(start)),
+            Found::Nothing => return Ok(false),
+        };
+        let is_inside = record.target.saturating_add(record.checksums.len() as u64) <= config.main_size / BLOCK_U64;
+        if !is_inside || next.position - state.header.tail.position >= ring.block_count {
+            return Err(ring.damaged(state.head.position));
+        }
+        state.index.extend(record.blocks());
+        state.head = next;
+    }
+}
+
+/// Reads the next part of the free space behind the chain, or ends the search.
+fn search(ring: Ring, state: Recovered, from: u64) -> Step {
+    let end = (state.head.position + SEARCH_BLOCKS_MAX).min(state.header.tail.position + ring.block_count);
+    if from < end {
+        return Step::Run(Recovery::Search(state, from), ring.read(from, READ_BLOCKS_MAX.min(end - from)));
+    }
+    // A torn record lies here. If later writes happened to supply its missing data, it would come back.
+    let erase = DiskOp::Write { offset: ring.offset(state.head.position), bufs: vec![Buf::zeroed(BLOCK)] };
+    Step::Run(Recovery::Erase(state), erase)
+}
