@@ -2,8 +2,9 @@
 
 pub use crate::address::address;
 use crate::exit::usage;
+use crate::verbs::discover;
 use crate::{Cli, Output};
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::cluster::{self, ClusterFileError, ClusterFiles, MDS_PORT_DEFAULT};
 use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace, PATIENCE_MAX};
 use cairn_types::{Duration, HostId};
@@ -107,14 +108,22 @@ impl Context {
         key_of(&self.files()?)
     }
 
-    /// Addresses of the metadata servers: given with `--mds-addr`, else from bs.list and from what the cluster told.
+    /// Addresses of the metadata servers: given with `--mds-addr`, else from bs.list and from what the cluster told,
+    /// else by discovery.
     pub fn mds(&self) -> Result<Vec<SocketAddr>> {
         if !self.mds_addr.is_empty() {
             return crate::address::list(&self.mds_addr, MDS_PORT_DEFAULT);
         }
         let files = self.files()?;
         if self.bootstrap.is_empty() || files.bs_list_path().exists() {
-            let known = files.all_servers().map_err(|error| with_advice(&files, error))?;
+            let known = match files.all_servers() {
+                Err(error @ ClusterFileError::Unknown { .. }) => match discover::servers(&self.root, &files)? {
+                    Ok(found) => found,
+                    Err(None) => return Err(with_advice(&files, error)),
+                    Err(Some(why)) => bail!("{}, or set up discovery ({why})", with_advice(&files, error)),
+                },
+                listed => listed.map_err(|error| with_advice(&files, error))?,
+            };
             return Ok(self.bootstrap.iter().copied().chain(known).collect());
         }
         Ok(self.bootstrap.clone())
@@ -124,7 +133,7 @@ impl Context {
     pub fn mds_if_known(&self) -> Result<Vec<SocketAddr>> {
         let listed = self.files()?.all_servers();
         if self.mds_addr.is_empty() && matches!(listed, Err(ClusterFileError::Unknown { .. })) {
-            return Ok(Vec::new());
+            return Ok(discover::servers(&self.root, &self.files()?)?.unwrap_or_default());
         }
         self.mds()
     }

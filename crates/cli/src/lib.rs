@@ -66,6 +66,8 @@ pub enum Verb {
     /// Runs a metadata server.
     #[command(subcommand)]
     Mds(verbs::mds::MdsVerb),
+    /// Lists the clusters that DNS or zeroconf announces on this network.
+    Discover,
     /// Checks the password with the cluster and stores the cluster key on this host.
     AuthNode(verbs::auth::AuthNodeArgs),
     /// Creates a chunk server in a directory.
@@ -205,6 +207,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::ConfigureMds(args) => verbs::mds::configure(args)?,
         Verb::RmMds(args) => verbs::mds::remove(&context, args)?,
         Verb::Mds(verb) => verbs::mds::run(verb)?,
+        Verb::Discover => verbs::discover::run(&context)?,
         Verb::AuthNode(args) => verbs::auth::run(&context, args)?,
         Verb::MakeCs(args) => verbs::cs::make(&context, args)?,
         Verb::ConfigureCs(args) => verbs::journal::configure(args)?,

@@ -46,6 +46,9 @@ impl Node {
             .env("CAIRN_CONFIG_DIR", &self.etc)
             .env("CAIRN_CLUSTER", self.cluster)
             .current_dir(&self.root);
+        if self.host.is_some() {
+            command.env_remove("CAIRN_DISCOVERY");
+        }
         if let Some(level) = self.level {
             command.env("CAIRN_RELEASE_LEVEL", level.to_string());
         }

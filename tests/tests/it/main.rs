@@ -12,6 +12,7 @@ mod compat;
 mod console;
 mod crash;
 mod disaster;
+mod discovery;
 mod ending;
 mod events;
 mod firewall;

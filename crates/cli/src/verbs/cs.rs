@@ -525,7 +525,8 @@ fn serve(repository: &Path) -> Result<()> {
     let options = CsOptions::read(repository)?;
     // What the cluster shows as its place must mean the same everywhere.
     let repository = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;
-    let mut config = CsRunConfig::new(repository, name, key_of(&files)?, files.all_servers().unwrap_or_default());
+    let (key, context) = (key_of(&files)?, Context::of(&name, &cairn_client::cluster::config_dir()));
+    let mut config = CsRunConfig::new(repository, name, key, context.mds().unwrap_or_default());
     let Place { rack, row, room, site } = options.place;
     config.place = [rack, row, room, site];
     config.listen = Some(options.listen);

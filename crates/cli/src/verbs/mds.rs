@@ -334,6 +334,7 @@ pub fn run(verb: &MdsVerb) -> Result<()> {
     let on_ready = Box::new(move |addr| eprintln!("metadata server {id} of cluster {name} listens on {addr}"));
     // What the cluster shows as its place must mean the same everywhere.
     let dir = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;
+    let _announcement = super::discover::announce(&identity.cluster_name, identity.addr);
     run_daemon(RunConfig { dir, key, on_ready })?;
     Ok(())
 }

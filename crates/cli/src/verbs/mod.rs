@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod clusters;
 pub mod cs;
 pub mod diagnose;
+pub mod discover;
 pub mod doctor;
 mod events;
 #[cfg(test)]

@@ -1,0 +1,85 @@
+//! `cairn discover`, and discovery for the commands and servers that have no `bs.list`.
+
+use crate::context::Context;
+use anyhow::{Result, bail};
+use cairn_client::cluster::{self, ClusterFiles};
+use cairn_discovery::{Announcement, Method, Settings};
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+
+const ZEROCONF_WARNING: &str = "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
+
+/// Runs `discover`.
+pub fn run(context: &Context) -> Result<()> {
+    let root = cluster::config_dir();
+    let settings = Settings::load(&root)?;
+    if settings.methods.is_empty() {
+        bail!("discovery is off; enable it in {}, and unset CAIRN_DISCOVERY", root.join("discovery.conf").display());
+    }
+    let (mut names, mut methods) = (BTreeSet::new(), Vec::new());
+    for method in &settings.methods {
+        let label = match method {
+            Method::Dns => "DNS TXT records",
+            Method::ZoneTransfer => "DNS zone transfer",
+            Method::Zeroconf => {
+                eprintln!("{ZEROCONF_WARNING}");
+                "zeroconf"
+            }
+        };
+        let found = cairn_discovery::cluster_names(&settings, *method);
+        let error = found.as_ref().err().map(ToString::to_string);
+        let verdict = error.as_ref().map_or("OK".to_owned(), |error| format!("FAIL ({error})"));
+        eprintln!("{} Discovering using {label}: {verdict}", timestamp(cairn_env_real::clock::wall_ns()));
+        let found = found.unwrap_or_default();
+        methods.push(json!({"method": method.name(), "clusters": found, "error": error}));
+        names.extend(found);
+    }
+    match context.json() {
+        true => println!("{:#}", json!({"clusters": names, "methods": methods})),
+        false => names.iter().for_each(|name| println!("{name}")),
+    }
+    if names.is_empty() {
+        bail!("no cluster was found");
+    }
+    Ok(())
+}
+
+/// `dd-mm-yy hh:mm:ss.mmm` in UTC.
+fn timestamp(wall_ns: u64) -> String {
+    let text = super::cluster::utc(wall_ns);
+    format!("{}-{}-{} {}.{:03}", &text[8..10], &text[5..7], &text[2..4], &text[11..], wall_ns / 1_000_000 % 1000)
+}
+
+/// The metadata servers of a cluster without a `bs.list`: the announced ones, and those that the cluster named last.
+/// The inner error says why there are none; it is `None` when discovery is off.
+pub(crate) fn servers(root: &Path, files: &ClusterFiles) -> Result<Result<Vec<SocketAddr>, Option<String>>> {
+    let settings = Settings::load(root)?;
+    if settings.methods.is_empty() {
+        return Ok(Err(None));
+    }
+    let path = files.bs_list_path().with_file_name("mds.list");
+    let kept = cluster::parse_servers(&path, &std::fs::read_to_string(&path).unwrap_or_default()).unwrap_or_default();
+    Ok(match cairn_discovery::metadata_servers(&settings, files.name()) {
+        Ok(found) => Ok(found.iter().chain(kept.iter().filter(|addr| !found.contains(addr))).copied().collect()),
+        Err(_) if !kept.is_empty() => Ok(kept),
+        Err(error) => Err(Some(error.to_string())),
+    })
+}
+
+/// Announces a metadata server if zeroconf is on. The server runs even if that fails.
+pub(super) fn announce(cluster: &str, addr: SocketAddr) -> Option<Announcement> {
+    let instance = u64::from_le_bytes(cairn_env_real::random_bytes());
+    let start = || anyhow::Ok(Announcement::start(&Settings::load(&cluster::config_dir())?, cluster, instance, addr)?);
+    let started = start().inspect_err(|error| eprintln!("warning: this server is not announced: {error:#}"));
+    started.ok().flatten().inspect(|_| eprintln!("{ZEROCONF_WARNING}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_timestamp_has_the_day_first() {
+        assert_eq!(super::timestamp(1_709_210_096_007_000_000), "29-02-24 12:34:56.007");
+    }
+}
