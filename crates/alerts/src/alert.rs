@@ -56,9 +56,20 @@ pub enum Subject {
     HaGroup(String),
     /// An HA node.
     HaNode(String),
+    /// A physical drive, as `HOST.NAME`.
+    Drive(String),
+}
+
+fn is_in_drive_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "._-".contains(c)
 }
 
 impl Subject {
+    /// The subject of a drive. Its name can be typed and used in a URL.
+    pub(crate) fn drive(drive: &cairn_hardware::health::Drive) -> Self {
+        Self::Drive(format!("{}.{}", drive.host, drive.name).replace(|c| !is_in_drive_name(c), "-"))
+    }
+
     /// Parses `cluster`, `CS#1025`, `cs:1025`, `1025`, `MDS#2`, `2`, `job:7` or `channel:ops`, in either case.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
@@ -79,6 +90,7 @@ impl Subject {
             "channel" if crate::channel::check_name(id).is_ok() => Some(Self::Channel(id.to_owned())),
             "resource" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaGroup(id.to_owned())),
             "node" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaNode(id.to_owned())),
+            "drive" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Drive(id.to_owned())),
             _ => None,
         }
     }
@@ -90,7 +102,7 @@ impl Subject {
             Self::ChunkServer(cs) => format!("{rule}:{}", cs.0),
             Self::MetadataServer(mds) => format!("{rule}:{}", mds.0),
             Self::Job(id) => format!("{rule}:{id}"),
-            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) => format!("{rule}:{name}"),
+            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) | Self::Drive(name) => format!("{rule}:{name}"),
         }
     }
 }
@@ -105,6 +117,7 @@ impl fmt::Display for Subject {
             Self::Channel(name) => write!(f, "channel {name}"),
             Self::HaGroup(name) => write!(f, "resource {name}"),
             Self::HaNode(name) => write!(f, "node {name}"),
+            Self::Drive(name) => write!(f, "drive {name}"),
         }
     }
 }

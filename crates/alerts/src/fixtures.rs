@@ -53,6 +53,7 @@ pub fn view() -> View {
         shortfalls: Vec::new(),
         failing_channels: Vec::new(),
         ha: Default::default(),
+        drives: Vec::new(),
         protection: Default::default(),
         figures: None,
     }

@@ -6,6 +6,7 @@ use crate::timeline::SECOND_NS;
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
+use cairn_hardware::health::{self, Drive};
 use cairn_service::{Change, Changes, Handle, Local};
 use cairn_types::InodeId;
 use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
@@ -21,6 +22,7 @@ const CODES: [&str; 7] = ["MDS-4010", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1
 /// After a change of volumes, their placements are read again, but at most this often for each page of volumes.
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const VOLUMES_NAMED_MAX: usize = 3;
+const DRIVES_PERIOD: Duration = Duration::from_secs(300);
 
 /// The volumes that share a placement.
 struct Group {
@@ -37,6 +39,8 @@ pub struct Observer {
     has_current_jobs: bool,
     has_current_groups: bool,
     protection: Option<crate::Protection>,
+    /// With the time at which they are read again, because old reports expire.
+    drives: Option<(Vec<Drive>, Instant)>,
     groups: Vec<Group>,
     next_scan: Option<Instant>,
     /// Checks the placement of the first page of volumes only.
@@ -55,6 +59,7 @@ impl Observer {
         self.has_current_jobs &= !any(|change| matches!(change, Change::Job(_)));
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
         self.protection.take_if(|_| crate::Protection::is_touched(changes));
+        self.drives.take_if(|_| changes.touches(health::PREFIX));
         any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
     }
 
@@ -75,7 +80,13 @@ impl Observer {
             Some(known) => known.clone(),
             None => self.protection.insert(or_empty(crate::Protection::read(&handle.store()).await)?).clone(),
         };
-        Ok(self.view.insert(View { failing_channels: failing_channels.collect(), ha, protection, figures, ..view }))
+        self.drives.take_if(|(_, until)| Instant::now() >= *until);
+        let drives = match &self.drives {
+            Some((known, _)) => known.clone(),
+            None => self.drives.insert((health::list(&handle.store()).await?, Instant::now() + DRIVES_PERIOD)).0.clone(),
+        };
+        let failing_channels = failing_channels.collect();
+        Ok(self.view.insert(View { failing_channels, ha, protection, drives, figures, ..view }))
     }
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
@@ -114,6 +125,7 @@ impl Observer {
             leader_level,
             failing_channels: Vec::new(),
             ha: Default::default(),
+            drives: Vec::new(),
             protection: Default::default(),
             figures: None,
         })

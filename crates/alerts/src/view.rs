@@ -27,6 +27,8 @@ pub struct View {
     pub failing_channels: Vec<FailingChannel>,
     /// High availability.
     pub ha: cairn_ha::status::Status,
+    /// Physical drives.
+    pub drives: Vec<cairn_hardware::health::Drive>,
     /// Policies, peers and replications.
     pub protection: crate::Protection,
     /// Performance figures. Only a management instance has them.

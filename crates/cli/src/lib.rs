@@ -81,6 +81,9 @@ pub enum Verb {
     /// Runs a chunk server, sets its location, or lists its replicas for a recovery.
     #[command(subcommand)]
     Cs(verbs::cs::CsVerb),
+    /// Commands for physical drives.
+    #[command(flatten)]
+    Drives(verbs::drives::DrivesCommand),
     /// Mounts the cluster's file system.
     Mount(verbs::mount::MountArgs),
     /// Lists the servers of the cluster, or with -M or -C those on this host.
@@ -214,6 +217,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::RmCs(args) => return verbs::cs::remove(&context, args),
         Verb::ReplaceCs(args) => verbs::cs::replace(&context, args)?,
         Verb::Cs(verb) => verbs::cs::run(&context, verb)?,
+        Verb::Drives(command) => verbs::drives::run(&context, command)?,
         Verb::Mount(args) => verbs::mount::run(&context, args)?,
         Verb::ListServices(args) => verbs::cluster::list_services(&context, args)?,
         Verb::Stat => verbs::cluster::stat(&context)?,

@@ -3,6 +3,7 @@
 //! [`run`] fetches a [`Status`] each second and draws it. [`tables`] and [`summary`] turn a status into text.
 
 mod app;
+pub mod drives;
 pub mod format;
 pub mod ha;
 mod screen;

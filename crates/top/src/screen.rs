@@ -1,7 +1,7 @@
 //! Lays the summary, the tables and the events out on a terminal of any size.
 
 use crate::tables::{self, Table};
-use crate::{Status, summary};
+use crate::{Status, drives, summary};
 use cairn_admin::cluster::health_word;
 use cairn_types::text::escape;
 use cairn_wire::mds::{CsFlags, Severity};
@@ -38,7 +38,7 @@ const KEYS: &str = "m:MDS c:CS d:disks u:clients l:volumes e:events i:columns v:
 const HELP: &str = "\
 a            All tables. Rates are per second, averaged over 20 seconds.
 m c d u l e  Only metadata servers, chunk servers, disks, clients, volumes or
-             events. r: only HA resources. Arrows, PgUp, PgDn, Home, End scroll.
+             events. r: HA resources. s: SMART. Arrows, PgUp and PgDn scroll.
 i            The next set of columns for chunk servers and clients.
 v            More summary lines.
 
@@ -59,6 +59,7 @@ enum View {
     Clients,
     Volumes,
     Resources,
+    Drives,
     Events,
     Help,
 }
@@ -167,6 +168,7 @@ impl Screen {
                 'u' => show(View::Clients),
                 'l' => show(View::Volumes),
                 'r' => show(View::Resources),
+                's' => show(View::Drives),
                 'e' => show(View::Events),
                 'h' | '?' => show(View::Help),
                 'v' => self.verbose = !self.verbose,
@@ -197,6 +199,7 @@ impl Screen {
             View::Clients => (tables::clients(status), pick(&CLIENT_COLUMNS, &[CLIENT_WIDE]), 'u'),
             View::Volumes => (tables::volumes(status), VOLUME_COLUMNS, 'l'),
             View::Resources => (crate::ha::resources(&status.ha.groups), crate::ha::RESOURCES, 'r'),
+            View::Drives => (drives::table(&status.drives), pick(&[drives::COLUMNS], &[drives::WIDE]), 's'),
             View::Events => return Section::events(status),
             View::Help => return Section::help(),
         };

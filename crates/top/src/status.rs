@@ -1,5 +1,6 @@
 //! What the screen shows, and how it is fetched.
 
+use cairn_hardware::health::{self, Drive};
 use cairn_service::{Error, Handle, Local};
 use cairn_telemetry::{Allocatable, Collector, Snapshot};
 use cairn_types::VolumeId;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 const EVENTS_MAX: usize = 100;
 /// Volumes that are shown: the busiest.
 const VOLUMES_MAX: usize = 100;
-/// The names of volumes are asked for again after so many updates.
+/// The names of volumes, and the drives, are asked for again after so many updates.
 const NAMES_UPDATES: u32 = 10;
 
 /// The cluster at one moment.
@@ -26,6 +27,8 @@ pub struct Status {
     pub events: Vec<ClusterEvent>,
     /// High availability.
     pub ha: cairn_ha::status::Status,
+    /// Physical drives.
+    pub drives: Vec<Drive>,
 }
 
 fn unexpected() -> Error {
@@ -40,6 +43,7 @@ pub(crate) struct Source {
     /// Name and size.
     volumes: BTreeMap<String, (String, u64)>,
     updates: u32,
+    drives: Vec<Drive>,
 }
 
 async fn events(handle: &Handle, after: u64, limit: usize) -> Result<Vec<ClusterEvent>, Error> {
@@ -60,7 +64,11 @@ impl Source {
         self.name_volumes(handle, &mut figures).await?;
         self.read_events(handle).await?;
         let ha = cairn_ha::status::Status::read_if_used(&handle.store()).await?;
-        Ok(Status { stat: *stat, figures, allocatable, events: self.events.clone(), ha })
+        if self.updates == 1 {
+            self.drives = health::list(&handle.store()).await?;
+        }
+        let (events, drives) = (self.events.clone(), self.drives.clone());
+        Ok(Status { stat: *stat, figures, allocatable, events, ha, drives })
     }
 
     async fn name_volumes(&mut self, handle: &Handle, figures: &mut Snapshot) -> Result<(), Error> {

@@ -130,10 +130,19 @@ fn chunks(stat: &ClusterStat) -> String {
     format!("Chunks: [{verdict}] {} total{}", c.total, states.concat())
 }
 
+/// The first drive with a SMART warning, and how many more there are.
+pub fn smart_warning(drives: &[cairn_hardware::health::Drive]) -> Option<String> {
+    let mut failing = drives.iter().filter(|drive| drive.has_warning());
+    let first = failing.next()?;
+    let more = Some(failing.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
+    Some(format!("SMART warning: {} on {}{}", first.name, first.host, more.unwrap_or_default()))
+}
+
 /// The lines of the screen below its title.
 pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     let Status { stat, figures, allocatable, .. } = status;
     let mut lines: Vec<String> = stat.brake.iter().map(|why| format!("[ERR] Repair is suspended: {why}")).collect();
+    lines.extend(smart_warning(&status.drives).map(|line| format!("[WARN] {line} (s)")));
     let (used, capacity) = (figures.cluster.used_bytes.unwrap_or(0), figures.cluster.capacity_bytes.unwrap_or(0));
     let raw = format!("free {} of {}", format_size(capacity.saturating_sub(used)), format_size(capacity));
     let replication = allocatable.map(|Allocatable { redundancy, .. }| {

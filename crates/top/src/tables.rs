@@ -52,7 +52,8 @@ impl Table {
             let pad = |(at, cell): (usize, &&str)| {
                 let padding = " ".repeat(widths[at] - width(cell));
                 let is_text = ["STATUS", "FLAGS", "HOST", "PURPOSE", "PATH", "VOLUME"].contains(&self.titles[at])
-                    || crate::ha::TEXT_COLUMNS.contains(&self.titles[at]);
+                    || crate::ha::TEXT_COLUMNS.contains(&self.titles[at])
+                    || crate::drives::TEXT_COLUMNS.contains(&self.titles[at]);
                 if is_text { format!("{cell}{padding}") } else { format!("{padding}{cell}") }
             };
             cells.iter().enumerate().map(pad).collect::<Vec<_>>().join(&" ".repeat(gap)).trim_end().to_owned()

@@ -69,7 +69,7 @@ fn status(disks: u32) -> Status {
     };
     let (redundancy, stripes) = ("3:2".parse().unwrap(), Default::default());
     let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes });
-    Status { stat, figures, allocatable, events: (1..=60).map(event).collect(), ha: Default::default() }
+    Status { stat, figures, allocatable, events: (1..=60).map(event).collect(), ha: Default::default(), drives: Vec::new() }
 }
 
 fn draw(screen: &mut Screen, status: &Status, (width, height): (u16, u16)) -> String {
@@ -158,5 +158,24 @@ fn ha_resources_get_a_section_once_there_are_any() {
     for keys in ["", "r"] {
         let screen = after(keys, &status, (80, 24));
         assert!(has_row(&screen, "web web failed node1 script web"), "{screen}");
+    }
+}
+
+#[test]
+fn a_smart_warning_is_in_the_summary_and_the_drives_have_a_table() {
+    let drive = cairn_hardware::health::Drive {
+        host: "node1".into(),
+        name: "sda".into(),
+        health: "warning",
+        temperature: Some(31),
+        ..Default::default()
+    };
+    let (status, mut screen) = (Status { drives: vec![drive], ..status(4) }, Screen::default());
+    screen.press(KeyCode::Char('s'));
+    let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+    terminal.draw(|frame| screen.draw(frame, Some(&status), None)).unwrap();
+    let text = terminal.backend().to_string();
+    for part in ["[WARN] SMART warning: sda on node1", "DISK  SMART  TEMP  CAPACITY", "sda   Warn    31C"] {
+        assert!(text.contains(part), "{part}:\n{text}");
     }
 }

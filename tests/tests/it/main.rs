@@ -13,6 +13,7 @@ mod console;
 mod crash;
 mod disaster;
 mod discovery;
+mod drives;
 mod ending;
 mod events;
 mod firewall;

@@ -37,6 +37,10 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
         Subject::HaNode(node) => {
             (format!("The HA node {node} is {}.", view.ha.nodes.iter().find(|it| it.name == *node)?.state), None)
         }
+        Subject::Drive(_) => {
+            let drive = view.drives.iter().find(|drive| Subject::drive(drive) == *subject)?;
+            (format!("The drive {} on {} has the health {}.{verdict}", drive.name, drive.host, drive.health), None)
+        }
         Subject::Channel(_) => return None,
     };
     found.extend(extra.map(|finding| finding.for_cluster(&stat.name)));

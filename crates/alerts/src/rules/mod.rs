@@ -1,6 +1,7 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
 mod data;
+mod drives;
 mod ha;
 mod performance;
 mod protection;
@@ -198,6 +199,8 @@ pub static RULES: &[Rule] = &[
         "A metadata server is low on disk space. Critical if no majority has free space."),
     rule("disk-errors", &[Warning, Critical], 5, Check::State(servers::disk_errors),
         "A chunk server has a disk flag. Critical for any flag but a checksum error."),
+    rule("drive-failing", &[Warning], 5, Check::State(drives::failing),
+        "A drive reports bad sectors, media errors or its own failure through SMART."),
     rule("cluster-full", &[Warning, Critical], MINUTE, Check::State(data::cluster_full),
         "The cluster is 80% full. Critical at 95%."),
     rule("chunk-server-full", &[Warning, Critical], MINUTE, Check::State(data::server_full),

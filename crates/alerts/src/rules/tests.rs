@@ -20,6 +20,11 @@ fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
 
+fn drive(view: &mut View, health: &'static str) {
+    let (host, name) = ("node1".into(), "bus/0".into());
+    view.drives.push(cairn_hardware::health::Drive { host, name, health, ..Default::default() });
+}
+
 fn figures(view: &mut View) -> &mut Figures {
     let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
     view.figures.insert(Figures { disks, ..Figures::default() })
@@ -57,6 +62,8 @@ const CASES: &[Case] = &[
     (|v| v.stat.cs[0].stats.flags = CsFlags::TIMEOUT, "disk-errors:1025 CRITICAL"),
     (|v| event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping"), "chunk-server-flapping:1026 WARNING"),
     (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
+    (|v| drive(v, "warning"), "drive-failing:node1.bus-0 WARNING"),
+    (|v| drive(v, "unknown"), ""),
     (|v| v.stat.cs.clear(), "no-chunk-servers WARNING"),
     (|v| v.stat.mds_silent = vec![MdsId(2)], "metadata-server-down:2 CRITICAL"),
     (|v| { v.stat.mds[1].voter = false; ill(v, &[2], false, MdsLag::Stopped) }, "metadata-server-down:2 WARNING"),

@@ -10,6 +10,7 @@ pub mod cs;
 pub mod diagnose;
 pub mod discover;
 pub mod doctor;
+pub mod drives;
 mod events;
 #[cfg(test)]
 mod fixtures;

@@ -28,7 +28,11 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
         (Collector::default().snapshot(&stat), None, false)
     });
     stat.volumes = stat.volumes.saturating_sub(has_history.into());
-    Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default() }
+    let drives = match allocatable {
+        Some(_) => cairn_hardware::health::list(&Handle::attach(client, cluster).store()).await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default(), drives }
 }
 
 /// Runs `stat`.
@@ -59,12 +63,13 @@ fn print_figures(status: &Status) {
     }
 }
 
-fn print_summary(Status { stat, figures, allocatable, .. }: &Status, details: &Details) {
+fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, details: &Details) {
     println!("Cluster {} ({}): {}", stat.name, stat.cluster, health_word(stat));
     if let Some(reason) = &stat.brake {
         println!("Automatic repair is suspended: {}", escape(reason));
     }
     details.alerts(stat).iter().for_each(|line| println!("{}", escape(line)));
+    summary::smart_warning(drives).iter().for_each(|line| println!("{}; see `cairn drives`", escape(line)));
     let free = stat.capacity.saturating_sub(stat.used);
     let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));

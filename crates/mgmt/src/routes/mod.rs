@@ -3,6 +3,7 @@
 pub(crate) mod alerts;
 mod cluster;
 mod config;
+mod drives;
 mod events;
 mod ha;
 pub(crate) mod iscsi;
@@ -39,6 +40,7 @@ fn api() -> OpenApiRouter<App> {
         session::routes(),
         cluster::routes(),
         servers::routes(),
+        drives::routes(),
         volume_list::routes(),
         volumes::routes(),
         snapshots::routes(),

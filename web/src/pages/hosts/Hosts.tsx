@@ -13,6 +13,7 @@ import { Search } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { State } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
+import { Drives } from "./Drives";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
 
 const FLAGS: Record<string, string> = {
@@ -57,6 +58,7 @@ export function Hosts() {
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
       <MetadataServers />
+      <Drives />
     </Page>
   );
 }

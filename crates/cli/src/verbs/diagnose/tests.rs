@@ -22,7 +22,7 @@ fn troubled() -> View {
         (server.repository, server.stats.used, server.stats.capacity, server.stats.chunks) =
             (DIRECTORY.into(), 9, 10, 1);
     }
-    (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0xf));
+    (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0x1f));
     (stat.cs[1].state, stat.cs[1].draining, stat.cs[2].state) = (CsState::Inactive, true, CsState::Draining);
     (stat.chunks.offline, stat.chunks.blocked, stat.chunks.degraded, stat.damaged) = (1, 1, 1, 1);
     (stat.used, stat.capacity, stat.health, stat.stuck) = (9, 10, ClusterHealth::Unknown, Some("why".into()));
@@ -51,6 +51,7 @@ fn troubled() -> View {
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
         ha: cairn_ha::status::example("fenced", "failed"),
+        drives: vec![cairn_hardware::health::Drive { health: "warning", ..Default::default() }],
         protection: cairn_alerts::Protection {
             replications: ["late", "diverged"]
                 .map(|state| cairn_bridge::replication::Replication {

@@ -1,0 +1,165 @@
+//! Commands for physical drives: `prepare-drive`, `hwflush-check`, `send-diskinfo` and `drives`.
+
+use crate::context::Context;
+use crate::exit::usage;
+use anyhow::{Context as _, Result, bail};
+use cairn_client::cluster::host_name;
+use cairn_hardware::flush_check::{self, PORT_DEFAULT, Writer};
+use cairn_hardware::prepare::Candidate;
+use cairn_hardware::{health, smart};
+use cairn_service::Handle;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const MOUNT_PARENT: &str = "/srv";
+const MOUNT_OPTIONS: &str = "defaults,nofail,lazytime,noatime";
+
+/// Commands for physical drives.
+#[derive(Subcommand, Debug)]
+pub enum DrivesCommand {
+    /// Erases an unused drive, and creates one partition with ext4 on it.
+    PrepareDrive(PrepareArgs),
+    /// Tests whether a drive keeps flushed data through a power cut.
+    HwflushCheck(FlushArgs),
+    /// Reads the health of this host's drives with smartctl, and stores it in the cluster.
+    SendDiskinfo,
+    /// Shows the health of the drives of all hosts.
+    Drives,
+}
+
+/// Options of `prepare-drive`.
+#[derive(Args, Debug)]
+pub struct PrepareArgs {
+    /// The whole drive, such as /dev/sdb. Everything on it is lost.
+    device: PathBuf,
+    /// Prepares an SSD for journals, and discards its blocks.
+    #[arg(long)]
+    ssd: bool,
+    /// Accepted for compatibility. No boot loader is ever installed.
+    #[arg(long)]
+    noboot: bool,
+    /// Does not ask for confirmation.
+    #[arg(short = 'y', long)]
+    yes: bool,
+}
+
+/// Options of `hwflush-check`.
+#[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("role").required(true).args(["listen", "server"]))]
+pub struct FlushArgs {
+    /// Runs the server, on a machine that keeps its power. Default address: 0.0.0.0:2520.
+    #[arg(short = 'l', value_name = "ADDR", num_args = 0..=1, default_missing_value = "0.0.0.0")]
+    listen: Option<String>,
+    /// Runs the client, with the server at `HOST[:PORT]`.
+    #[arg(short = 's', value_name = "HOST", requires = "dir")]
+    server: Option<String>,
+    /// Directory on the drive to test; created if missing.
+    #[arg(short = 'd', value_name = "DIR", conflicts_with = "listen")]
+    dir: Option<PathBuf>,
+    /// Number of threads, each with its own file and counter.
+    #[arg(short = 't', default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=200))]
+    threads: u32,
+    /// Stops writing after this time. By default the client writes until the power is cut.
+    #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds, conflicts_with = "listen")]
+    time: Option<u64>,
+}
+
+/// Runs one of the commands.
+pub fn run(context: &Context, command: &DrivesCommand) -> Result<()> {
+    match command {
+        DrivesCommand::PrepareDrive(args) => prepare(context, args),
+        DrivesCommand::HwflushCheck(FlushArgs { server: Some(server), dir: Some(dir), threads, time, .. }) => {
+            check_flushes(context, server, dir, *threads, time.map(Duration::from_secs))
+        }
+        DrivesCommand::HwflushCheck(FlushArgs { listen, .. }) => {
+            let addr = crate::address::listen(listen.as_deref().unwrap_or_default(), PORT_DEFAULT)?;
+            let listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
+            eprintln!("listening on {}; the counters are kept in memory", listener.local_addr()?);
+            Ok(flush_check::serve(&listener)?)
+        }
+        DrivesCommand::SendDiskinfo => send(context),
+        DrivesCommand::Drives => list(context),
+    }
+}
+
+fn prepare(context: &Context, args: &PrepareArgs) -> Result<()> {
+    let (candidate, device) = (Candidate::examine(&args.device)?, args.device.display());
+    eprintln!("{device} has {} and is not in use. It holds:", cairn_types::format_size(candidate.size()));
+    candidate.contents.iter().for_each(|line| eprintln!("  {line}"));
+    if !args.yes {
+        match crate::confirm::ask(&format!("ALL data on {device} will be destroyed. Continue?"))? {
+            Some(true) => {}
+            Some(false) => bail!("nothing was changed"),
+            None => return Err(usage(format!("this destroys all data on {device}; confirm with -y"))),
+        }
+    }
+    let prepared = candidate.prepare(args.ssd, |step| eprintln!("{step}"))?;
+    let (cluster, kind) = (context.name().unwrap_or("cairn"), if args.ssd { "ssd" } else { "cs" });
+    let mut places = (0..).map(|number: u32| format!("{MOUNT_PARENT}/{cluster}-{kind}{number}"));
+    let place = places.find(|place| !Path::new(place).exists()).context("find a mount point")?;
+    let fstab = format!("UUID={} {place} ext4 {MOUNT_OPTIONS} 0 0", prepared.uuid);
+    eprintln!("Done. Add this line to /etc/fstab, then run `mkdir {place} && mount {place}`:");
+    match context.json() {
+        true => println!("{:#}", json!({"partition": prepared.partition, "uuid": prepared.uuid, "fstab": fstab})),
+        false => println!("{fstab}"),
+    }
+    Ok(())
+}
+
+fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time: Option<Duration>) -> Result<()> {
+    let (server, host) = (crate::address::address(server, PORT_DEFAULT)?, host_name());
+    let create = || std::fs::create_dir_all(dir).and_then(|()| std::fs::canonicalize(dir));
+    let dir = create().with_context(|| format!("create {}", dir.display()))?;
+    cairn_env_real::sync_parent(&dir)?;
+    let describe = || format!("test {} with the server at {server}", dir.display());
+    let writers = (0..threads).map(|index| Writer::open(server, &host, &dir, index));
+    let writers = writers.collect::<Result<Vec<_>, _>>().with_context(describe)?;
+    if context.json() {
+        let counters = writers.iter().map(|it| json!({"disk": it.on_disk, "server": it.on_server}));
+        println!("{:#}", counters.collect::<serde_json::Value>());
+    } else {
+        (0..).zip(&writers).for_each(|(id, it): (u32, _)| println!("id{id}:{} -> {}", it.on_disk, it.on_server));
+    }
+    match writers.iter().filter(|writer| writer.has_lost_data()).count() {
+        0 if writers.iter().all(|it| it.on_server == 0) => eprintln!("the server has no counters yet: nothing is proven"),
+        0 => eprintln!("no flushed data was lost"),
+        count => bail!(
+            "{count} of {threads} files have lost flushed data: do not use this drive, if the right one is mounted. \
+             Restart the server before another test"
+        ),
+    }
+    eprintln!("writing; cut the power of this machine after 15 seconds, then run the same command again");
+    let outcomes: Vec<_> = std::thread::scope(|scope| {
+        let running: Vec<_> = writers.into_iter().map(|writer| scope.spawn(move || writer.run(time))).collect();
+        running.into_iter().map(|thread| thread.join().expect("a writer does not panic")).collect()
+    });
+    outcomes.into_iter().collect::<Result<(), _>>().with_context(describe)
+}
+
+fn send(context: &Context) -> Result<()> {
+    // The cluster comes first: a mistyped name must not wake every drive.
+    context.key()?;
+    let (host, readings) = (context.host()?, smart::read_all()?);
+    let count = readings.len();
+    context.with_cluster(async |client, cluster| {
+        Ok(health::report(&Handle::attach(client, cluster).store(), host, host_name(), readings).await?)
+    })?;
+    eprintln!("reported the health of {count} drive(s)");
+    Ok(())
+}
+
+fn list(context: &Context) -> Result<()> {
+    let drives =
+        context.with_cluster(async |client, cluster| Ok(health::list(&Handle::attach(client, cluster).store()).await?))?;
+    if context.json() {
+        println!("{:#}", json!(drives));
+    } else if drives.is_empty() {
+        eprintln!("no host has reported its drives; enable cairn-send-diskinfo@{}.timer on each", context.name()?);
+    } else {
+        println!("{}", cairn_top::drives::table(&drives).lines(2).join("\n"));
+    }
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! Reads SMART and NVMe health from `smartctl --json`.
+
+use crate::ToolError;
+use crate::tool::Tool;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+const SMARTCTL: Tool = Tool { program: "smartctl", package: "smartmontools", seconds_max: 60 };
+const DRIVES_MAX: usize = 512;
+const TEXT_CHARS_MAX: usize = 200;
+/// The ATA attributes that raise a warning when they are not zero.
+const COUNTERS: [(u64, &str); 4] = [
+    (5, "reallocated sectors"),
+    (196, "reallocation events"),
+    (197, "pending sectors"),
+    (198, "uncorrectable sectors"),
+];
+/// ATA attributes whose normalized value is the percentage of an SSD's life that is left, the most reliable first.
+const LIFE_LEFT: [&str; 4] = ["Percent_Lifetime_Remain", "SSD_Life_Left", "Media_Wearout_Indicator", "Wear_Leveling_Count"];
+
+/// What a drive says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reading {
+    /// Its name on its host, such as `sda`.
+    pub name: String,
+    /// Its model.
+    pub model: String,
+    /// Its serial number.
+    pub serial: String,
+    /// Its size in bytes.
+    pub capacity: Option<u64>,
+    /// Its temperature in degrees Celsius.
+    pub temperature: Option<i64>,
+    /// Percentage of an SSD's rated endurance that is used.
+    pub wear_percent: Option<u64>,
+    /// The signs of failure.
+    pub warnings: Vec<String>,
+    /// Why its health cannot be read.
+    pub error: Option<String>,
+}
+
+/// Reads all drives of this host.
+///
+/// # Errors
+/// If the drives cannot be listed. A drive that cannot be read has its own [`Reading::error`].
+pub fn read_all() -> Result<Vec<Reading>, ToolError> {
+    let listed = SMARTCTL.run(&[&"--json", &"--scan"], "")?;
+    let listed: Value = serde_json::from_str(&listed).map_err(|_| SMARTCTL.failed("version 7.0 or later is needed"))?;
+    let read = |device: &Value| {
+        let (path, kind) = (device["name"].as_str()?, device["type"].as_str().unwrap_or("auto"));
+        // A scan calls every SATA disk `scsi`, which would hide its attributes. Only a controller's slot must be named.
+        let kind = if kind.contains(',') { kind } else { "auto" };
+        let slot = if kind == "auto" { String::new() } else { format!(" [{kind}]") };
+        let name = format!("{}{slot}", path.trim_start_matches("/dev/"));
+        // The exit code is a mask of findings, so it says nothing about the output.
+        let args: [&dyn AsRef<std::ffi::OsStr>; 7] = [&"--json", &"--info", &"--health", &"--attributes", &"-d", &kind, &path];
+        Some(match SMARTCTL.output(&args, "") {
+            Ok(output) => parse(name, &output.stdout),
+            Err(error) => Reading { name, error: Some(error.to_string()), ..Reading::default() },
+        })
+    };
+    Ok(items(&listed["devices"]).take(DRIVES_MAX).filter_map(read).collect())
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().map(|text| text.chars().take(TEXT_CHARS_MAX).collect())
+}
+
+/// Some drives keep other figures in the upper bytes of a raw value. The string has only the count, first.
+fn count(attribute: &Value) -> Option<u64> {
+    let raw = &attribute["raw"];
+    raw["string"].as_str().and_then(|text| text.split(' ').next()?.parse().ok()).or(raw["value"].as_u64())
+}
+
+/// Interprets the output of `smartctl --json` for one drive.
+pub fn parse(name: String, output: &[u8]) -> Reading {
+    let json: Value = serde_json::from_slice(output).unwrap_or_default();
+    let (nvme, passed) = (&json["nvme_smart_health_information_log"], json["smart_status"]["passed"].as_bool());
+    let attributes = || items(&json["ata_smart_attributes"]["table"]);
+    let ata = COUNTERS.map(|(id, what)| (what, attributes().find(|it| it["id"] == id).and_then(count)));
+    let others = [("media errors", &nvme["media_errors"]), ("grown defects", &json["scsi_grown_defect_list"])];
+    let counters = ata.into_iter().chain(others.map(|(what, value)| (what, value.as_u64())));
+    let mut warnings: Vec<String> =
+        counters.filter_map(|(what, count)| Some(format!("{what}: {}", count.filter(|count| *count > 0)?))).collect();
+    warnings.extend(nvme["critical_warning"].as_u64().filter(|bits| *bits != 0).map(|it| format!("critical warning {it:#04x}")));
+    warnings.extend((passed == Some(false)).then(|| "the drive predicts its failure".to_owned()));
+    let life_left = LIFE_LEFT.iter().find_map(|name| attributes().find(|it| it["name"] == *name)?["value"].as_u64());
+    let wear = [&nvme["percentage_used"], &json["scsi_percentage_used_endurance_indicator"]];
+    let is_readable = passed.is_some() || attributes().next().is_some() || nvme.is_object();
+    let message = items(&json["smartctl"]["messages"]).find_map(|message| text(&message["string"]));
+    Reading {
+        name,
+        model: text(&json["model_name"]).or(text(&json["scsi_model_name"])).unwrap_or_default(),
+        serial: text(&json["serial_number"]).unwrap_or_default(),
+        capacity: json["user_capacity"]["bytes"].as_u64().or(json["nvme_total_capacity"].as_u64()),
+        temperature: json["temperature"]["current"].as_i64().filter(|_| is_readable),
+        wear_percent: wear.iter().find_map(|it| it.as_u64()).or(life_left.map(|left| 100u64.saturating_sub(left))),
+        warnings,
+        error: (!is_readable).then(|| message.unwrap_or_else(|| "SMART is switched off or not supported".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn read(json: Value) -> Reading {
+        parse("sda".into(), json.to_string().as_bytes())
+    }
+
+    #[test]
+    fn each_of_the_four_counters_raises_a_warning_and_no_other_attribute_does() {
+        let with = |id: u64, value: u64, string: &str| {
+            let table = json!([{"id": id, "raw": {"value": value, "string": string}}]);
+            read(json!({"smart_status": {"passed": true}, "ata_smart_attributes": {"table": table}})).warnings
+        };
+        for (id, what) in COUNTERS {
+            assert_eq!(with(id, 8, "8"), [format!("{what}: 8")]);
+            assert!(with(id, 2000 << 32, "0 (2000 0)").is_empty());
+        }
+        assert!(with(1, 123_456, "123456").is_empty());
+    }
+
+    #[test]
+    fn nvme_and_scsi_drives_report_their_errors_and_wear() {
+        let log = json!({"critical_warning": 4, "media_errors": 2, "percentage_used": 103});
+        let nvme = read(json!({"smart_status": {"passed": false}, "nvme_smart_health_information_log": log}));
+        assert_eq!(nvme.warnings, ["media errors: 2", "critical warning 0x04", "the drive predicts its failure"]);
+        assert_eq!((nvme.wear_percent, nvme.error), (Some(103), None));
+        let scsi = read(json!({"smart_status": {"passed": true}, "scsi_grown_defect_list": 1}));
+        assert_eq!(scsi.warnings, ["grown defects: 1"]);
+        let table = json!([{"id": 233, "name": "Media_Wearout_Indicator", "value": 15}]);
+        assert_eq!(read(json!({"ata_smart_attributes": {"table": table}})).wear_percent, Some(85));
+    }
+
+    #[test]
+    fn a_drive_that_cannot_be_read_is_not_called_healthy() {
+        let refused = read(json!({"smartctl": {"messages": [{"string": "Permission denied"}]}}));
+        assert_eq!(refused.error.as_deref(), Some("Permission denied"));
+        for output in [&b""[..], b"[1]", b"\xff", br#"{"ata_smart_attributes": 3}"#] {
+            assert!(parse("sda".into(), output).error.is_some());
+        }
+    }
+}
