@@ -7,9 +7,9 @@ use crate::Result;
 use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
-use cairn_types::{FailureDomain, InodeId, Redundancy};
+use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::{CsInfo, CsState, MdsRequest, VolumeInfo};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The attributes that decide where replicas go.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +20,16 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// The number of replicas.
+    pub fn replicas(self) -> u8 {
+        self.redundancy.replicas()
+    }
+
+    /// The level on which replicas are kept apart.
+    pub fn domain(self) -> FailureDomain {
+        self.domain
+    }
+
     /// The placement of a block volume.
     pub fn of_volume(info: &VolumeInfo) -> Self {
         Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
@@ -53,6 +63,36 @@ impl Layout {
             strict_domain: value::<u64>(&config, "mds.alloc.strict_failure_domain")? != 0,
             strict_tier: value::<u64>(&config, "mds.alloc.strict_tier")? != 0,
         })
+    }
+
+    /// Bytes in use and bytes free in each failure domain that `placement` may use.
+    fn space_by_domain(&self, placement: Placement) -> Vec<(u64, u64)> {
+        let mut domains: BTreeMap<Vec<String>, (u64, u64)> = BTreeMap::new();
+        let stays = |cs: &&CsInfo| cs.state != CsState::Dropped && !cs.draining;
+        for cs in self.servers.iter().filter(stays).filter(|cs| !self.strict_tier || cs.tier == placement.tier) {
+            let (used, free) = domains.entry(domain_of(cs, placement.domain)).or_default();
+            *used += cs.stats.used;
+            *free += cs.stats.capacity.saturating_sub(cs.stats.used);
+        }
+        domains.into_values().collect()
+    }
+
+    /// Says so if `placement` is met, but every failure domain is needed for that.
+    pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
+        let (count, domain) = (self.space_by_domain(placement).len(), placement.domain);
+        (count > 1 && count == usize::from(placement.replicas())).then(|| {
+            format!("The cluster has {count} {domain}s for {count} replicas, so a lost {domain} cannot be rebuilt elsewhere")
+        })
+    }
+
+    /// Says so if the data of some failure domain would not fit in the free space of the others.
+    pub fn lacks_rebuild_space(&self, placement: Placement) -> Option<String> {
+        let domains = self.space_by_domain(placement);
+        let all_free: u64 = domains.iter().map(|(_, free)| free).sum();
+        let needs = domains.iter().map(|(used, free)| (*used, all_free - free)).filter(|(used, free)| used > free);
+        let (used, free) = needs.max().filter(|_| domains.len() > usize::from(placement.replicas()))?;
+        let (used, free, domain) = (format_size(used), format_size(free), placement.domain);
+        Some(format!("One {domain} holds {used}, and the others have only {free} free to rebuild it. Add space"))
     }
 
     /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
@@ -164,5 +204,20 @@ mod tests {
         (leaving.servers[0].state, leaving.servers[1].draining) = (CsState::Dropped, true);
         leaving.servers[2].state = CsState::Inactive;
         assert!(check(&leaving, "3", "host", 0).contains("the cluster has 2"));
+    }
+
+    #[test]
+    fn a_rebuild_needs_a_spare_domain_and_free_space_in_the_others() {
+        let placement = Placement { redundancy: "2".parse().unwrap(), domain: FailureDomain::Host, tier: 0 };
+        let lacks = |used: &[u64]| {
+            let server = |(number, used): (u8, &u64)| {
+                let mut server = cs(number.into(), HostId([number; 16]));
+                (server.stats.capacity, server.stats.used) = (100, *used);
+                server
+            };
+            let layout = Layout { servers: (0..).zip(used).map(server).collect(), strict_domain: true, strict_tier: false };
+            (layout.lacks_spare_domain(placement).is_some(), layout.lacks_rebuild_space(placement).is_some())
+        };
+        assert_eq!([lacks(&[9, 9]), lacks(&[60, 70, 70]), lacks(&[61, 70, 70])], [(true, false), (false, false), (false, true)]);
     }
 }

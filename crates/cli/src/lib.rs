@@ -90,6 +90,10 @@ pub enum Verb {
     ListServices(verbs::cluster::ListServicesArgs),
     /// Shows health, space and servers.
     Stat,
+    /// Checks the disks, the network, the clocks and the layout of the cluster, or disks for new chunk servers.
+    Preflight(verbs::inspect::PreflightArgs),
+    /// Collects the state of the cluster and the logs of its hosts in an archive, without keys or user data.
+    MakeReport(verbs::inspect::ReportArgs),
     /// Shows the release level of the cluster and of each node; --finalize completes an upgrade.
     Upgrade(verbs::upgrade::UpgradeArgs),
     /// Shows the attributes of a file or directory on a mount.
@@ -221,6 +225,8 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Mount(args) => verbs::mount::run(&context, args)?,
         Verb::ListServices(args) => verbs::cluster::list_services(&context, args)?,
         Verb::Stat => verbs::cluster::stat(&context)?,
+        Verb::Preflight(args) => return verbs::inspect::preflight(&context, args),
+        Verb::MakeReport(args) => verbs::inspect::make_report(&context, args)?,
         Verb::Upgrade(args) => verbs::upgrade::run(&context, args)?,
         Verb::GetAttr(args) => verbs::attr::get(&context, args)?,
         Verb::SetAttr(args) => verbs::attr::set(&context, args)?,

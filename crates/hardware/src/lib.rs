@@ -1,11 +1,15 @@
-//! The hardware under a cluster. Guide: `docs/guide/disks.md`. Stored records: `docs/formats/hardware.md`.
+//! The hardware under a cluster. Guides: `docs/guide/{disks,preflight}.md`. Records: `docs/formats/hardware.md`.
 //!
 //! Only [`prepare`] and [`flush_check`] write to a device. Nothing here prints or asks.
 
+pub mod devices;
+pub mod facts;
 pub mod flush_check;
 pub mod health;
+pub mod preflight;
 pub mod prepare;
 pub mod smart;
+pub mod survey;
 mod tool;
 
 pub use tool::ToolError;

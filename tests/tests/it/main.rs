@@ -23,6 +23,7 @@ mod full;
 mod full_mds;
 mod guards;
 mod ha;
+mod inspect;
 mod integrations;
 mod io_uring;
 mod iscsi;

@@ -221,11 +221,13 @@ pub fn agent(context: &Context) -> Result<()> {
             }
         };
         let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
+        let surveys = cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
         // Its jobs go back to the queue when the session closes.
         tokio::select! {
             biased;
             stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
+            () = surveys => Ok(()),
             () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
             () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),
         }

@@ -16,6 +16,7 @@ mod events;
 mod fixtures;
 pub mod ha;
 mod holder;
+pub mod inspect;
 pub mod iscsi;
 pub mod job;
 pub mod journal;

@@ -1,0 +1,163 @@
+//! Asks the agents for the [`Facts`] of their hosts, through ephemeral records of the services' table.
+
+use crate::facts::Facts;
+use cairn_service::{Batch, Change, Error, Handle, Record, Stored};
+use cairn_types::{ClientId, HostId};
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
+use cairn_wire::mds::{ClusterStat, MdsReply, MdsRequest, SessionInfo};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const REQUESTS: &str = "survey/request/";
+const REPLIES: &str = "survey/reply/";
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Request {
+    with_files: bool,
+}
+
+impl Record for Request {}
+impl Record for Facts {}
+
+/// The outcome of a survey.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// This host, and then those whose agent answered. Each machine appears once.
+    pub hosts: Vec<Facts>,
+    /// The number of agents that answered.
+    pub answers: usize,
+    /// The hosts that have a chunk server or an agent, and did not answer.
+    pub missing: Vec<String>,
+}
+
+fn random_name() -> String {
+    format!("{:016x}", u64::from_le_bytes(cairn_env_real::random_bytes()))
+}
+
+async fn collect(host: HostId, stat: ClusterStat, with_files: bool) -> Result<Facts, Error> {
+    tokio::task::spawn_blocking(move || Facts::collect(host, &stat, with_files)).await.map_err(|_| Error::Stopped)
+}
+
+/// Examines this host, and waits up to `patience` for the agents. A cluster that is not finalized has no answers.
+///
+/// # Errors
+/// Those of the cluster.
+pub async fn ask(
+    handle: &Handle,
+    host: HostId,
+    stat: &ClusterStat,
+    with_files: bool,
+    patience: Duration,
+) -> Result<Survey, Error> {
+    let agents: Vec<&SessionInfo> = stat.clients.iter().filter(|client| client.purpose == AGENT_PURPOSE).collect();
+    let mut replies = BTreeMap::new();
+    match tokio::time::timeout(patience, gather(handle, &agents, with_files, &mut replies)).await {
+        Ok(Err(Error::Cluster(cairn_export::Error::NeedsUpgrade))) | Err(_) => {}
+        Ok(outcome) => outcome?,
+    }
+    let own = collect(host, stat.clone(), with_files).await?;
+    let mut survey = Survey { hosts: vec![own], answers: replies.len(), missing: Vec::new() };
+    for facts in replies.into_values() {
+        if !survey.hosts.iter().any(|it| (&it.boot_id, &it.host_id) == (&facts.boot_id, &facts.host_id)) {
+            survey.hosts.push(facts);
+        }
+    }
+    let is_covered = |owner: String| survey.hosts.iter().flat_map(|it| &it.storage).any(|it| it.owner == owner);
+    let servers = stat.cs.iter().filter(|cs| cs.state.serves() && !is_covered(cs.cs.to_string()));
+    let silent = agents.iter().map(|it| &it.host_name).filter(|name| survey.hosts.iter().all(|it| it.name != **name));
+    let missing: std::collections::BTreeSet<_> = servers.map(|cs| &cs.location.host_name).chain(silent).cloned().collect();
+    survey.missing = missing.into_iter().collect();
+    Ok(survey)
+}
+
+/// The request disappears with this client's session, and the agents then delete their replies.
+async fn gather(
+    handle: &Handle,
+    agents: &[&SessionInfo],
+    with_files: bool,
+    replies: &mut BTreeMap<Option<ClientId>, Facts>,
+) -> Result<(), Error> {
+    let (store, mut changes, name) = (handle.store(), handle.subscribe().await?, random_name());
+    let (prefix, asked_ns) = (format!("{REPLIES}{name}/"), cairn_env_real::clock::wall_ns());
+    store.commit(Batch::new().put_ephemeral(format!("{REQUESTS}{name}"), &Request { with_files })).await?;
+    while agents.iter().any(|agent| !replies.contains_key(&Some(agent.client))) {
+        let (changes, mut found) = (changes.next().await?, Vec::new());
+        if changes.missed {
+            found = store.list::<Facts>(&prefix).await?;
+        }
+        for (_, change) in &changes.changes {
+            if let Change::Key(key) = change
+                && key.starts_with(&prefix)
+            {
+                found.extend(store.get::<Facts>(key).await?);
+            }
+        }
+        for Stored { value, owner, .. } in found {
+            let clock_offset_ms = clock_offset_ms(&value, asked_ns, cairn_env_real::clock::wall_ns());
+            replies.entry(owner).or_insert(Facts { clock_offset_ms, ..value });
+        }
+    }
+    Ok(())
+}
+
+/// A host began after it was asked and ended before its answer arrived. Whatever contradicts that is clock offset.
+fn clock_offset_ms(facts: &Facts, asked_ns: u64, answered_ns: u64) -> i64 {
+    let millis = |ns: u64| (ns / 1_000_000) as i64;
+    millis(facts.ended_ns.saturating_sub(answered_ns)) - millis(asked_ns.saturating_sub(facts.began_ns))
+}
+
+/// Answers surveys for as long as it is polled, also through outages and before the cluster is finalized.
+pub async fn answer(handle: Handle, host: HostId) {
+    // The key of the reply to each request that was seen.
+    let mut answered = BTreeMap::new();
+    loop {
+        if let Err(error) = follow(&handle, host, &mut answered).await {
+            tracing::debug!("could not answer surveys: {error}");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn follow(handle: &Handle, host: HostId, answered: &mut BTreeMap<String, String>) -> Result<(), Error> {
+    let (store, mut changes) = (handle.store(), handle.subscribe().await?);
+    loop {
+        let requests = store.list::<Request>(REQUESTS).await?;
+        for (request, reply) in answered.clone() {
+            if requests.iter().all(|it| it.key != request) {
+                store.commit(Batch::new().delete(reply)).await?;
+                answered.remove(&request);
+            }
+        }
+        for Stored { key, value, .. } in requests {
+            if !answered.contains_key(&key)
+                && let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await?
+            {
+                let facts = collect(host, *stat, value.with_files).await?;
+                let reply = format!("{REPLIES}{}/{}", &key[REQUESTS.len()..], random_name());
+                answered.insert(key, reply.clone());
+                store.commit(Batch::new().put_ephemeral(reply, &facts)).await?;
+            }
+        }
+        changes.key_changed(REQUESTS).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_reply_is_read_and_only_an_impossible_time_counts_as_an_offset() {
+        let stored = r#"{"name":"node1","host_id":"01","boot_id":"b","version":"0.2.0","began_ns":5000000000,
+            "ended_ns":6000000000,"clock_offset_ms":0,"storage":[{"owner":"CS#1025","role":"journal","devices":[
+            {"name":"sda","is_system":true}]}],"links":[{"name":"eth0","mtu":9000}],"round_trips":[],"files":{}}"#;
+        let facts: Facts = serde_json::from_str(stored).unwrap();
+        assert!(facts.storage[0].devices[0].is_system);
+        assert!(serde_json::from_str::<Request>(r#"{"with_files":true}"#).unwrap().with_files);
+        let offset = |asked: u64, answered: u64| clock_offset_ms(&facts, asked * 1_000_000_000, answered * 1_000_000_000);
+        assert_eq!([offset(0, 30), offset(1, 4), offset(8, 10)], [0, 2000, -3000]);
+    }
+}
