@@ -11,6 +11,7 @@ pub mod config;
 mod error;
 pub mod events;
 pub mod jobs;
+pub mod license;
 pub mod locks;
 pub mod placement;
 pub mod servers;

@@ -119,6 +119,7 @@ impl Observer {
             shortfalls: self.shortfalls(client).await?,
             timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
+            quota: cairn_admin::license::quota(&config),
             stat,
             jobs,
             level,

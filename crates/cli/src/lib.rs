@@ -89,7 +89,14 @@ pub enum Verb {
     /// Lists the servers of the cluster, or with -M or -C those on this host.
     ListServices(verbs::cluster::ListServicesArgs),
     /// Shows health, space and servers.
-    Stat,
+    Stat {
+        /// Prints only the cluster's id, in the form of a hardware id.
+        #[arg(long)]
+        license_hwid: bool,
+    },
+    /// The license commands.
+    #[command(flatten)]
+    License(verbs::license::LicenseCommand),
     /// Checks the disks, the network, the clocks and the layout of the cluster, or disks for new chunk servers.
     Preflight(verbs::inspect::PreflightArgs),
     /// Collects the state of the cluster and the logs of its hosts in an archive, without keys or user data.
@@ -224,7 +231,9 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Drives(command) => verbs::drives::run(&context, command)?,
         Verb::Mount(args) => verbs::mount::run(&context, args)?,
         Verb::ListServices(args) => verbs::cluster::list_services(&context, args)?,
-        Verb::Stat => verbs::cluster::stat(&context)?,
+        Verb::Stat { license_hwid: false } => verbs::cluster::stat(&context)?,
+        Verb::Stat { license_hwid: true } => verbs::license::hwid(&context)?,
+        Verb::License(command) => verbs::license::run(&context, command)?,
         Verb::Preflight(args) => return verbs::inspect::preflight(&context, args),
         Verb::MakeReport(args) => verbs::inspect::make_report(&context, args)?,
         Verb::Upgrade(args) => verbs::upgrade::run(&context, args)?,

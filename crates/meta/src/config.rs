@@ -4,7 +4,7 @@ use crate::command::Answer;
 use crate::state::{Meta, short};
 use crate::storage::kv::Kv;
 use cairn_stdx::planted;
-use cairn_types::ClientId;
+use cairn_types::{ClientId, Level};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 use std::collections::BTreeMap;
 
@@ -25,6 +25,21 @@ pub struct Parameter {
 
 /// All parameters, ascending by key.
 pub const PARAMETERS: &[Parameter] = &[
+    Parameter {
+        key: crate::quota::QUOTA,
+        default: 0,
+        min: 0,
+        // The largest whole number that every reader of JSON keeps exact.
+        max: (1 << 53) - 1,
+        doc: "Bytes in use on all chunk servers at which users get no new chunks; repair goes on; 0: no quota.",
+    },
+    Parameter {
+        key: "gen.do_punch_hole",
+        default: 1,
+        min: 0,
+        max: 1,
+        doc: "Accepted for compatibility and without effect: discarded blocks are always freed.",
+    },
     Parameter {
         key: "mds.alloc.fill_margin",
         default: 5,
@@ -115,10 +130,15 @@ pub const PARAMETERS: &[Parameter] = &[
     },
 ];
 
+/// The parameters of a cluster at `level`. Those that begin with `gen.` came with level 3.
+fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
+    PARAMETERS.iter().filter(move |parameter| level >= Level::SERVICES || !parameter.key.starts_with("gen."))
+}
+
 /// All parameters with their values.
-pub(crate) fn list(set: &BTreeMap<String, u64>) -> Vec<(String, String)> {
+pub(crate) fn list(level: Level, set: &BTreeMap<String, u64>) -> Vec<(String, String)> {
     let value = |parameter: &Parameter| set.get(parameter.key).copied().unwrap_or(parameter.default);
-    PARAMETERS.iter().map(|parameter| (parameter.key.to_owned(), value(parameter).to_string())).collect()
+    known(level).map(|parameter| (parameter.key.to_owned(), value(parameter).to_string())).collect()
 }
 
 /// Number of single-letter changes between two words (Levenshtein).
@@ -137,11 +157,10 @@ fn distance(a: &str, b: &str) -> usize {
     row[b.len()]
 }
 
-fn unknown(key: &str) -> MdsError {
+fn unknown(level: Level, key: &str) -> MdsError {
     let short = short(key);
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
-    let near: Vec<&str> = PARAMETERS
-        .iter()
+    let near: Vec<&str> = known(level)
         .map(|parameter| parameter.key)
         .filter(|known| distance(&last(&short), &last(known)) <= 3 || (short.len() > 2 && known.contains(&short)))
         .collect();
@@ -154,8 +173,8 @@ fn unknown(key: &str) -> MdsError {
 }
 
 /// The key and number of a pair that may be set.
-fn check(key: &str, value: &str) -> Result<(&'static str, u64), MdsError> {
-    let parameter = PARAMETERS.iter().find(|parameter| parameter.key == key).ok_or_else(|| unknown(key))?;
+fn check(level: Level, key: &str, value: &str) -> Result<(&'static str, u64), MdsError> {
+    let parameter = known(level).find(|parameter| parameter.key == key).ok_or_else(|| unknown(level, key))?;
     let number = value.parse().ok().filter(|number| (parameter.min..=parameter.max).contains(number));
     number.map(|number| (parameter.key, number)).ok_or_else(|| {
         let Parameter { min, max, doc, .. } = parameter;
@@ -189,7 +208,7 @@ impl<K: Kv> Meta<K> {
     /// Sets all of the parameters, or none when one is wrong.
     pub(crate) fn config_set(&mut self, client: ClientId, pairs: &[(String, String)]) -> Answer {
         let checked: Vec<(&'static str, u64)> =
-            pairs.iter().map(|(key, value)| check(key, value)).collect::<Result<_, _>>()?;
+            pairs.iter().map(|(key, value)| check(self.level(), key, value)).collect::<Result<_, _>>()?;
         let who = self.requester(client);
         let keys: Vec<&str> = checked.iter().map(|(key, _)| *key).collect();
         let text = format!("the configuration was updated by request of {who}: {}", keys.join(", "));

@@ -392,7 +392,7 @@ impl<K: Kv> Meta<K> {
             }
             Stat => Ok(self.stat()),
             Events { after, limit } => Ok(self.events(*after, *limit)),
-            ConfigList => Ok(MdsReply::Pairs(config::list(&self.globals.config))),
+            ConfigList => Ok(MdsReply::Pairs(config::list(self.level(), &self.globals.config))),
             KvGet { key } => Ok(self.user_get(key)),
             KvList { prefix, after, limit } => Ok(self.user_list(prefix, after, *limit)),
             other => Err(MdsError::Invalid(format!("not a query: {other:?}"))),

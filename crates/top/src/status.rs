@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const EVENTS_MAX: usize = 100;
 /// Volumes that are shown: the busiest.
 const VOLUMES_MAX: usize = 100;
-/// The names of volumes, and the drives, are asked for again after so many updates.
+/// The names of volumes, the drives and the quota are asked for again after so many updates.
 const NAMES_UPDATES: u32 = 10;
 
 /// The cluster at one moment.
@@ -29,6 +29,8 @@ pub struct Status {
     pub ha: cairn_ha::status::Status,
     /// Physical drives.
     pub drives: Vec<Drive>,
+    /// The capacity quota.
+    pub quota: Option<u64>,
 }
 
 fn unexpected() -> Error {
@@ -43,6 +45,7 @@ pub(crate) struct Source {
     /// Name and size.
     volumes: BTreeMap<String, (String, u64)>,
     updates: u32,
+    quota: Option<u64>,
     drives: Vec<Drive>,
 }
 
@@ -66,9 +69,11 @@ impl Source {
         let ha = cairn_ha::status::Status::read_if_used(&handle.store()).await?;
         if self.updates == 1 {
             self.drives = health::list(&handle.store()).await?;
+            let MdsReply::Pairs(config) = handle.call(MdsRequest::ConfigList).await? else { return Err(unexpected()) };
+            self.quota = cairn_admin::license::quota(&config);
         }
         let (events, drives) = (self.events.clone(), self.drives.clone());
-        Ok(Status { stat: *stat, figures, allocatable, events, ha, drives })
+        Ok(Status { stat: *stat, figures, allocatable, events, ha, drives, quota: self.quota })
     }
 
     async fn name_volumes(&mut self, handle: &Handle, figures: &mut Snapshot) -> Result<(), Error> {

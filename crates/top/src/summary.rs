@@ -154,6 +154,7 @@ pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     }));
     lines.push(metadata_servers(stat, figures) + &replication.unwrap_or_default());
     lines.extend([chunk_servers(stat), io(figures)]);
+    lines.extend(status.quota.map(|quota| cairn_admin::license::License::new(stat, Some(quota)).summary()));
     let chunks = chunks(stat);
     if verbose || !chunks.contains("[OK]") {
         lines.push(chunks);

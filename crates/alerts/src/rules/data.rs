@@ -140,6 +140,18 @@ pub(super) fn allocation(view: &View) -> Vec<Condition> {
     Condition::of_cluster("Writes that need space are waiting or failing", add_space(bring_back(view, finding)))
 }
 
+pub(super) fn quota(view: &View) -> Vec<Condition> {
+    let used = view.stat.used;
+    let Some(quota) = view.quota.filter(|quota| used >= quota - quota / 10) else { return Vec::new() };
+    let (severity, state) = if used >= quota { (Critical, "used up") } else { (Warning, "nearly used up") };
+    let (used, quota) = (cairn_types::format_size(used), cairn_types::format_size(quota));
+    let cause = format!("The chunk servers hold {used}, and the capacity quota is {quota}.");
+    let finding = Finding::new(severity, cause, "At the quota, writes that need a new chunk wait or fail. Repair goes on.")
+        .run("cairn volume list", "Look for volumes to delete")
+        .run("cairn set-config gen.capacity_quota=SIZE", "Or raise the quota; 0 removes it");
+    Condition::of_cluster(format!("The capacity quota is {state}"), finding)
+}
+
 pub(super) fn placement(view: &View) -> Vec<Condition> {
     let sentence = |it: &Shortfall| {
         let mut names: Vec<String> = it.root.then(|| "the root directory".to_owned()).into_iter().collect();

@@ -205,6 +205,8 @@ pub static RULES: &[Rule] = &[
         "The cluster is 80% full. Critical at 95%."),
     rule("chunk-server-full", &[Warning, Critical], MINUTE, Check::State(data::server_full),
         "A chunk server is 80% full. Critical at 95%."),
+    rule("quota-reached", &[Warning, Critical], MINUTE, Check::State(data::quota),
+        "90% of the capacity quota is used. Critical at 100%."),
     rule("space-forecast", &[Warning], 60 * MINUTE, Check::Figures(performance::forecast),
         "At its current growth, the cluster will be full within 14 days."),
     rule("repair-stuck", &[Warning], MINUTE, Check::State(data::stuck),

@@ -27,6 +27,8 @@ pub struct Details {
     shortfalls: Vec<String>,
     /// Set when jobs wait and no agent runs.
     missing_agent: Option<String>,
+    /// The capacity quota.
+    pub quota: Option<u64>,
 }
 
 impl Details {
@@ -48,6 +50,7 @@ impl Details {
         };
         Ok(Self {
             timeline,
+            quota: cairn_admin::license::quota(&config),
             shortfalls: if has_chunk_servers(stat) { shortfalls(client).await? } else { Vec::new() },
             missing_agent: super::job::missing_agent(&cairn_export::attach(client), stat).await?,
         })

@@ -21,6 +21,7 @@ pub mod iscsi;
 pub mod job;
 pub mod journal;
 pub mod kv;
+pub mod license;
 pub mod manage;
 pub mod manual;
 pub mod mds;

@@ -32,7 +32,7 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
         Some(_) => cairn_hardware::health::list(&Handle::attach(client, cluster).store()).await.unwrap_or_default(),
         None => Vec::new(),
     };
-    Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default(), drives }
+    Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default(), drives, quota: None }
 }
 
 /// Runs `stat`.
@@ -77,6 +77,7 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
     if let Some(line) = full_line(stat) {
         println!("{line}");
     }
+    println!("{}", cairn_admin::license::License::new(stat, details.quota).summary());
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
     println!("{}", chunks_line(stat));
     allocatable.iter().filter_map(|it| summary::stripes(&it.stripes)).for_each(|line| println!("{line}"));

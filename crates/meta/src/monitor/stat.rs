@@ -118,6 +118,8 @@ impl<K: Kv> Meta<K> {
         let copies = u64::from(policy.replicas);
         let free = placement::allocatable(&free, copies);
         let capacity = placement::allocatable(&capacity, copies).max(free);
+        let limit = |(quota, left): (u64, u64)| (capacity.min(quota / copies), free.min(left / copies));
+        let (capacity, free) = self.quota().map_or((capacity, free), limit);
         MdsReply::StatFs { capacity, free, inodes: self.globals.inodes }
     }
 }

@@ -369,6 +369,11 @@ impl<K: Kv> Meta<K> {
                 entries.push(self.map_entry(volume, index, &chunk));
                 continue;
             }
+            // A header is needed to take or delete a snapshot.
+            if let Some(refusal) = self.quota_refusal(client).filter(|_| Some(index) != header) {
+                self.report_no_space(inode.policy.minimum.into(), volume, client, &refusal);
+                return Err(MdsError::NoSpace(refusal));
+            }
             let chunk = self.place_chunk(ChunkId(next_chunk), client, volume, &inode)?;
             next_chunk += 1;
             new_chunks.push((index, chunk));

@@ -7,6 +7,7 @@ mod leases;
 mod mds_health;
 mod misc;
 mod namespace;
+mod quota;
 mod rebalance;
 mod recover;
 mod relocate;

@@ -90,7 +90,7 @@ fn check(words: &[String]) -> Result<(), Error> {
         Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
         verb => matches!(
             verb,
-            Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat | Verb::GetConfig
+            Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat { .. } | Verb::GetConfig
         ),
     };
     if !is_allowed || cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster {

@@ -1,0 +1,26 @@
+//! The optional capacity quota. It refuses only new chunks of users: repair, rebalancing and jobs go on.
+
+use crate::state::Meta;
+use crate::storage::kv::Kv;
+use cairn_types::{ClientId, format_size};
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
+
+/// The parameter that holds the quota, in bytes on all chunk servers. Zero means none.
+pub const QUOTA: &str = "gen.capacity_quota";
+
+impl<K: Kv> Meta<K> {
+    /// The quota and the bytes that are left of it.
+    pub(crate) fn quota(&self) -> Option<(u64, u64)> {
+        let quota = Some(self.config(QUOTA)).filter(|quota| *quota > 0)?;
+        let in_use = self.servers.values().filter(|server| !server.dropped);
+        Some((quota, in_use.fold(quota, |left, server| left.saturating_sub(server.stats.used))))
+    }
+
+    /// Why `client` gets no new chunk. Agents always do, because their jobs repair shards and free space.
+    pub(crate) fn quota_refusal(&self, client: ClientId) -> Option<String> {
+        let (quota, left) = self.quota()?;
+        let is_agent = self.sessions.get(&client).is_some_and(|session| session.purpose == AGENT_PURPOSE);
+        (left == 0 && !is_agent)
+            .then(|| format!("the capacity quota of {} is used up; delete data, or raise {QUOTA}", format_size(quota)))
+    }
+}
