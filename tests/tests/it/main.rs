@@ -22,6 +22,7 @@ mod fsx;
 mod full;
 mod full_mds;
 mod guards;
+mod guide;
 mod ha;
 mod inspect;
 mod integrations;
