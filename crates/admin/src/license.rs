@@ -45,7 +45,7 @@ impl License {
             key_number: env!("CARGO_PKG_LICENSE"),
             capacity: quota,
             used: stat.used,
-            replicas: cairn_types::REPLICAS_MAX,
+            replicas: cairn_types::redundancy::REPLICAS_MAX,
             features: ["autorecovery", "autorebalance", "snapshots"],
         }
     }

@@ -15,6 +15,7 @@ mod data;
 mod frames;
 mod image_redb;
 mod iscsi;
+mod journal_disk;
 mod listings;
 mod mds_core;
 mod meta_command;
@@ -51,6 +52,7 @@ pub static TARGETS: &[Target] = &[
     s3_policy::TARGET,
     s3_call::TARGET,
     store_disk::TARGET,
+    journal_disk::TARGET,
     cs_tag::TARGET,
     raft_log::TARGET,
     image_redb::TARGET,
