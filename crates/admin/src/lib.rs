@@ -13,6 +13,7 @@ pub mod events;
 pub mod invitations;
 pub mod jobs;
 pub mod keys;
+pub mod license;
 pub mod locks;
 pub mod nodes;
 pub mod placement;

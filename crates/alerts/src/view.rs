@@ -21,12 +21,16 @@ pub struct View {
     pub leader_level: Level,
     /// True while `mds.recovery.hold` is set.
     pub recovery_hold: bool,
+    /// The capacity quota.
+    pub quota: Option<u64>,
     /// Placements that cannot be met.
     pub shortfalls: Vec<Shortfall>,
     /// Channels whose last delivery failed.
     pub failing_channels: Vec<FailingChannel>,
     /// High availability.
     pub ha: cairn_ha::status::Status,
+    /// Physical drives.
+    pub drives: Vec<cairn_hardware::health::Drive>,
     /// Policies, peers and replications.
     pub protection: crate::Protection,
     /// What has no running gateway.

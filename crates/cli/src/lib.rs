@@ -66,10 +66,14 @@ pub enum Verb {
     /// Runs a metadata server.
     #[command(subcommand)]
     Mds(verbs::mds::MdsVerb),
+    /// Lists the clusters that DNS or zeroconf announces on this network.
+    Discover,
     /// Checks the password with the cluster and stores the cluster key on this host.
     AuthNode(verbs::auth::AuthNodeArgs),
     /// Creates a chunk server in a directory.
     MakeCs(verbs::cs::MakeCsArgs),
+    /// Adds, moves, resizes or removes the journal of a chunk server on this host, also while it runs.
+    ConfigureCs(verbs::journal::ConfigureCsArgs),
     /// Drains a chunk server and removes it.
     RmCs(verbs::cs::RmCsArgs),
     /// Replaces the disk of a chunk server. The server keeps its id and its location.
@@ -77,12 +81,26 @@ pub enum Verb {
     /// Runs a chunk server, sets its location, or lists its replicas for a recovery.
     #[command(subcommand)]
     Cs(verbs::cs::CsVerb),
+    /// Commands for physical drives.
+    #[command(flatten)]
+    Drives(verbs::drives::DrivesCommand),
     /// Mounts the cluster's file system.
     Mount(verbs::mount::MountArgs),
     /// Lists the servers of the cluster, or with -M or -C those on this host.
     ListServices(verbs::cluster::ListServicesArgs),
     /// Shows health, space and servers.
-    Stat,
+    Stat {
+        /// Prints only the cluster's id, in the form of a hardware id.
+        #[arg(long)]
+        license_hwid: bool,
+    },
+    /// The license commands.
+    #[command(flatten)]
+    License(verbs::license::LicenseCommand),
+    /// Checks the disks, the network, the clocks and the layout of the cluster, or disks for new chunk servers.
+    Preflight(verbs::inspect::PreflightArgs),
+    /// Collects the state of the cluster and the logs of its hosts in an archive, without keys or user data.
+    MakeReport(verbs::inspect::ReportArgs),
     /// Shows the release level of the cluster and of each node; --finalize completes an upgrade.
     Upgrade(verbs::upgrade::UpgradeArgs),
     /// Shows the attributes of a file or directory on a mount.
@@ -206,14 +224,21 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::ConfigureMds(args) => verbs::mds::configure(args)?,
         Verb::RmMds(args) => verbs::mds::remove(&context, args)?,
         Verb::Mds(verb) => verbs::mds::run(verb)?,
+        Verb::Discover => verbs::discover::run(&context)?,
         Verb::AuthNode(args) => verbs::auth::run(&context, args)?,
         Verb::MakeCs(args) => verbs::cs::make(&context, args)?,
+        Verb::ConfigureCs(args) => verbs::journal::configure(args)?,
         Verb::RmCs(args) => return verbs::cs::remove(&context, args),
         Verb::ReplaceCs(args) => verbs::cs::replace(&context, args)?,
         Verb::Cs(verb) => verbs::cs::run(&context, verb)?,
+        Verb::Drives(command) => verbs::drives::run(&context, command)?,
         Verb::Mount(args) => verbs::mount::run(&context, args)?,
         Verb::ListServices(args) => verbs::cluster::list_services(&context, args)?,
-        Verb::Stat => verbs::cluster::stat(&context)?,
+        Verb::Stat { license_hwid: false } => verbs::cluster::stat(&context)?,
+        Verb::Stat { license_hwid: true } => verbs::license::hwid(&context)?,
+        Verb::License(command) => verbs::license::run(&context, command)?,
+        Verb::Preflight(args) => return verbs::inspect::preflight(&context, args),
+        Verb::MakeReport(args) => verbs::inspect::make_report(&context, args)?,
         Verb::Upgrade(args) => verbs::upgrade::run(&context, args)?,
         Verb::GetAttr(args) => verbs::attr::get(&context, args)?,
         Verb::SetAttr(args) => verbs::attr::set(&context, args)?,

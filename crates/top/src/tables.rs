@@ -52,7 +52,8 @@ impl Table {
             let pad = |(at, cell): (usize, &&str)| {
                 let padding = " ".repeat(widths[at] - width(cell));
                 let is_text = ["STATUS", "FLAGS", "HOST", "PURPOSE", "PATH", "VOLUME"].contains(&self.titles[at])
-                    || crate::ha::TEXT_COLUMNS.contains(&self.titles[at]);
+                    || crate::ha::TEXT_COLUMNS.contains(&self.titles[at])
+                    || crate::drives::TEXT_COLUMNS.contains(&self.titles[at]);
                 if is_text { format!("{cell}{padding}") } else { format!("{padding}{cell}") }
             };
             cells.iter().enumerate().map(pad).collect::<Vec<_>>().join(&" ".repeat(gap)).trim_end().to_owned()
@@ -137,10 +138,15 @@ pub fn metadata_servers(Status { stat, figures, .. }: &Status) -> Table {
     )
 }
 
-/// `C`, since checksums are always on; `D` for direct I/O; and the faults.
+/// `C`, since checksums are always on; `D` for direct I/O; `J` for a journal, `c` if it is clean; and the faults.
 fn flags(cs: &CsInfo, item: &Item) -> String {
     let is_direct = item.process.as_ref().is_some_and(|process| process.direct_io);
-    format!("C{}{}", if is_direct { "D" } else { "" }, cs.stats.flags)
+    let journal = match item.process.as_ref().and_then(|process| process.journal_bytes) {
+        Some(0) => "Jc",
+        Some(_) => "J",
+        None => "",
+    };
+    format!("C{}{journal}{}", if is_direct { "D" } else { "" }, cs.stats.flags)
 }
 
 /// All columns of the chunk servers. Those that need attention come first.

@@ -2,6 +2,7 @@
 
 mod data;
 mod gateways;
+mod drives;
 mod ha;
 mod performance;
 mod protection;
@@ -206,10 +207,14 @@ pub static RULES: &[Rule] = &[
         "A metadata server is low on disk space. Critical if no majority has free space."),
     rule("disk-errors", &[Warning, Critical], 5, Check::State(servers::disk_errors),
         "A chunk server has a disk flag. Critical for any flag but a checksum error."),
+    rule("drive-failing", &[Warning], 5, Check::State(drives::failing),
+        "A drive reports bad sectors, media errors or its own failure through SMART."),
     rule("cluster-full", &[Warning, Critical], MINUTE, Check::State(data::cluster_full),
         "The cluster is 80% full. Critical at 95%."),
     rule("chunk-server-full", &[Warning, Critical], MINUTE, Check::State(data::server_full),
         "A chunk server is 80% full. Critical at 95%."),
+    rule("quota-reached", &[Warning, Critical], MINUTE, Check::State(data::quota),
+        "90% of the capacity quota is used. Critical at 100%."),
     rule("space-forecast", &[Warning], 60 * MINUTE, Check::Figures(performance::forecast),
         "At its current growth, the cluster will be full within 14 days."),
     rule("repair-stuck", &[Warning], MINUTE, Check::State(data::stuck),

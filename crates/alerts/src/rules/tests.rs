@@ -20,6 +20,11 @@ fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
 
+fn drive(view: &mut View, health: &'static str) {
+    let (host, name) = ("node1".into(), "bus/0".into());
+    view.drives.push(cairn_hardware::health::Drive { host, name, health, ..Default::default() });
+}
+
 fn figures(view: &mut View) -> &mut Figures {
     let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
     view.figures.insert(Figures { disks, ..Figures::default() })
@@ -60,12 +65,17 @@ const CASES: &[Case] = &[
     (|v| v.stat.cs[0].stats.flags = CsFlags::TIMEOUT, "disk-errors:1025 CRITICAL"),
     (|v| event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping"), "chunk-server-flapping:1026 WARNING"),
     (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
+    (|v| drive(v, "warning"), "drive-failing:node1.bus-0 WARNING"),
+    (|v| drive(v, "unknown"), ""),
     (|v| v.stat.cs.clear(), "no-chunk-servers WARNING"),
     (|v| v.stat.mds_silent = vec![MdsId(2)], "metadata-server-down:2 CRITICAL"),
     (|v| { v.stat.mds[1].voter = false; ill(v, &[2], false, MdsLag::Stopped) }, "metadata-server-down:2 WARNING"),
     (|v| ill(v, &[2], false, MdsLag::Resync), "metadata-server-lagging:2 WARNING"),
     (|v| ill(v, &[2], true, MdsLag::None), "metadata-disk-full:2 WARNING"),
     (|v| ill(v, &[2, 3], true, MdsLag::None), "metadata-disk-full:2 CRITICAL, metadata-disk-full:3 CRITICAL"),
+    (|v| v.quota = Some(500), ""),
+    (|v| v.quota = Some(440), "quota-reached WARNING"),
+    (|v| v.quota = Some(400), "quota-reached CRITICAL"),
     (|v| v.stat.used = 3199, ""),
     (|v| v.stat.used = 3200, "cluster-full WARNING"),
     (|v| v.stat.used = 3800, "cluster-full CRITICAL"),
@@ -138,7 +148,7 @@ fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
 #[test]
 fn each_disk_flag_has_its_own_remedy() {
     for ((flag, letter, _), remedy) in
-        CsFlags::ALL.into_iter().zip(["replace-cs 1025", "doctor cs", "journalctl -k", "lsblk"])
+        CsFlags::KNOWN.into_iter().zip(["replace-cs 1025", "doctor cs", "journalctl -k", "lsblk", "/journal"])
     {
         let finding = conditions(|view| view.stat.cs[0].stats.flags = flag).remove(0).finding;
         assert!(finding.cause.contains(&format!("(flag {letter})")), "{finding:?}");

@@ -13,9 +13,16 @@ import { Search } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { State } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
+import { Drives } from "./Drives";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
 
-const FLAGS: Record<string, string> = { H: "I/O error", h: "Checksum error", T: "Timeout", R: "Directory missing" };
+const FLAGS: Record<string, string> = {
+  H: "I/O error",
+  h: "Checksum error",
+  T: "Timeout",
+  R: "Directory missing",
+  S: "Journal lost",
+};
 const VIEWS = { disks: "Disks", hosts: "Hosts only", problems: "Problems" };
 
 export function Hosts() {
@@ -51,6 +58,7 @@ export function Hosts() {
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
       <MetadataServers />
+      <Drives />
     </Page>
   );
 }
