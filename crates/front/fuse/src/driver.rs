@@ -4,18 +4,18 @@
 //! kernel is missing: nothing is cached, so every read is answered by the cluster, and whoever drives says when a
 //! second has passed ([`Files::tick`]) and when pages would have been forgotten ([`Files::forget_pages`]).
 
-use crate::backend::Backend;
-use crate::core::{Core, Done, Notice};
-use crate::file::concat::join;
-use crate::kernel::credentials::Credentials;
-use crate::kernel::interrupts::Caller;
-use crate::log::Log;
-use crate::ops::attr::ChangedBy;
-use crate::ops::file::{Opened, WriteArgs};
-use crate::ops::name::NewNode;
 use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
+use cairn_vfs::backend::Backend;
+use cairn_vfs::core::{Core, Done, Notice};
+use cairn_vfs::file::concat::join;
+use cairn_vfs::kernel::credentials::Credentials;
+use cairn_vfs::kernel::interrupts::Caller;
+use cairn_vfs::log::Log;
+use cairn_vfs::ops::attr::ChangedBy;
+use cairn_vfs::ops::file::{Opened, WriteArgs};
+use cairn_vfs::ops::name::NewNode;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use std::rc::Rc;
 use std::sync::mpsc;
@@ -54,7 +54,7 @@ impl Range {
 }
 
 fn then<T: 'static, U: 'static>(done: Outcome<U>, map: impl FnOnce(T) -> U + 'static) -> Done<T> {
-    Box::new(move |result| done(result.map(map).map_err(|errno| errno.code())))
+    Box::new(move |result| done(result.map(map).map_err(|errno| errno as i32)))
 }
 
 impl Files {
@@ -66,19 +66,19 @@ impl Files {
     /// As [`Files::new`], on a kernel that answers so to [`crate::mount::writes_before_it_forgets`].
     pub fn on_kernel(backend: Rc<dyn Backend>, options: &MountOptions, writes_before_it_forgets: bool) -> Self {
         let (sender, notices) = mpsc::channel();
-        Self { core: Core::new(backend, Log::silent(), options, sender, writes_before_it_forgets), notices }
+        Self { core: Core::new(backend, Log::silent(), options.settings(writes_before_it_forgets), sender), notices }
     }
 
     /// Creates a file in the root and opens it for writing: inode and handle.
     pub fn create(&self, name: Vec<u8>, done: Outcome<(InodeId, u64)>) {
         let node = NewNode { kind: InodeKind::File, mode: 0o644, uid: 0, gid: 0, rdev: 0 };
-        let done = then(done, |(stat, opened): (crate::core::Stat, Opened)| (stat.attr.inode, opened.handle));
+        let done = then(done, |(stat, opened): (cairn_vfs::core::Stat, Opened)| (stat.attr.inode, opened.handle));
         self.core.create(InodeId::ROOT, name, node, libc::O_RDWR, done);
     }
 
     /// Looks a name in the root up.
     pub fn lookup(&self, name: Vec<u8>, done: Outcome<Option<Attr>>) {
-        let done = then(done, |found: Option<crate::core::Stat>| found.map(|stat| stat.attr));
+        let done = then(done, |found: Option<cairn_vfs::core::Stat>| found.map(|stat| stat.attr));
         self.core.lookup(InodeId::ROOT, name, Caller::Thread(0), done);
     }
 
@@ -90,7 +90,7 @@ impl Files {
 
     /// Attributes of an inode.
     pub fn stat(&self, inode: InodeId, done: Outcome<Attr>) {
-        self.core.getattr(inode, then(done, |stat: crate::core::Stat| stat.attr));
+        self.core.getattr(inode, then(done, |stat: cairn_vfs::core::Stat| stat.attr));
     }
 
     /// Opens a file to read and, as a `writer`, to write.
@@ -124,7 +124,7 @@ impl Files {
     pub fn truncate(&self, inode: InodeId, size: u64, done: Outcome<Attr>) {
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
         let by = ChangedBy { handle: None, credentials: Credentials::ROOT };
-        self.core.setattr(inode, set, by, then(done, |stat: crate::core::Stat| stat.attr));
+        self.core.setattr(inode, set, by, then(done, |stat: cairn_vfs::core::Stat| stat.attr));
     }
 
     /// `fallocate(2)`.

@@ -1,26 +1,20 @@
 //! The FUSE front end: a cluster's namespace as a file system of this host.
 //!
 //! [`mount()`] joins the kernel to a client. `kernel` turns requests into jobs on the client's
-//! thread, `core` holds the state of one mount there, `files` the leases of open files (its invariants F1–F6 are the
-//! heart of this crate), `ops_*` one operation each. What users need to know stands in `docs/guide/mount.md`.
+//! thread, where [`cairn_vfs`] carries them out. The guide is `docs/guide/mount.md`.
 //!
 //! Invariants: no session thread ever waits for another; no lock is held across I/O; a reply is sent exactly once, from
 //! the completion of what it answers.
 
-pub mod backend;
-mod client;
-mod core;
 pub mod driver;
-mod file;
 mod kernel;
-mod log;
 pub mod mount;
 mod mount_table;
-mod ops;
 pub mod options;
 mod remount;
 
-pub use client::ClientRunner;
+pub use cairn_vfs::backend;
+pub use cairn_vfs::client::ClientRunner;
 pub use mount::{EndError, Ender, MountError, Mounted, mount_with};
 pub use mount_table::MountEntry;
 pub use options::{MountArgs, MountArgsError, MountOptions, parse_mount_args};

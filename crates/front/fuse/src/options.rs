@@ -1,5 +1,6 @@
 //! What may be said when mounting: `-o` lists, fstab lines, the arguments mount(8) gives its helpers.
 
+use cairn_vfs::core::Settings;
 use std::path::PathBuf;
 
 /// How a file system is mounted.
@@ -135,6 +136,12 @@ impl MountOptions {
             foreground: false,
             given: Vec::new(),
         }
+    }
+
+    /// The options that concern the file logic.
+    pub(crate) fn settings(&self, writes_before_it_forgets: bool) -> Settings {
+        let Self { writeback, fail_on_no_space, lease_wait_seconds, .. } = *self;
+        Settings { writeback, writes_before_it_forgets, fail_on_no_space, lease_wait_seconds }
     }
 
     /// Applies a comma-separated list as given to `-o`. Options that only concern fstab are accepted and ignored.

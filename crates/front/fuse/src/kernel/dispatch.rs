@@ -3,32 +3,31 @@
 //! This module holds no file system logic. Requests from all session threads run concurrently, and none waits for
 //! another.
 
-use crate::backend::Runner;
-use crate::core::{Core, Done, Stat, with_core};
-use crate::file::concat::join;
-use crate::kernel::convert::{
-    TTL_EXCLUSIVE, TTL_NEGATIVE, absent_attr, file_attr, file_type, kind_of_mode, time_or_now,
-};
-use crate::kernel::credentials::Credentials;
-use crate::kernel::interrupts::{Caller, process_of};
-use crate::log::Log;
+use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
+use crate::kernel::removed_dirs::Removed;
 use crate::mount_table::CLUSTER_ATTRIBUTE;
-use crate::ops::attr::ChangedBy;
-use crate::ops::dir::Line;
-use crate::ops::file::{Opened, WriteArgs};
-use crate::ops::name::NewNode;
-use crate::ops::privileges::SetIdBits;
-use crate::ops::range::CopyEnd;
-use crate::ops::removed_dirs::Removed;
 use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
+use cairn_vfs::Errno;
+use cairn_vfs::backend::Runner;
+use cairn_vfs::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED};
+use cairn_vfs::core::{Core, Done, Stat, with_core};
+use cairn_vfs::file::concat::join;
+use cairn_vfs::kernel::credentials::Credentials;
+use cairn_vfs::kernel::interrupts::{Caller, process_of};
+use cairn_vfs::log::Log;
+use cairn_vfs::ops::attr::ChangedBy;
+use cairn_vfs::ops::dir::Line;
+use cairn_vfs::ops::file::{Opened, WriteArgs};
+use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::privileges::SetIdBits;
+use cairn_vfs::ops::range::CopyEnd;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
+    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -42,7 +41,7 @@ use std::time::SystemTime;
 const WRITE_SIZE_MAX: u32 = 1 << 20;
 /// Requests the kernel may have under way in the background: read-ahead, write-back, asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 256;
-/// Inode numbers are never reused. Only [`crate::kernel::writeback`] hands out other generations.
+/// Inode numbers are never reused. Only [`cairn_vfs::kernel::writeback`] hands out other generations.
 const GENERATION: Generation = Generation(0);
 
 /// The file system as `fuser` drives it.
@@ -114,14 +113,14 @@ fn bytes(name: &OsStr) -> Vec<u8> {
 fn empty_reply(reply: ReplyEmpty) -> Done<()> {
     Box::new(move |result| match result {
         Ok(()) => reply.ok(),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
 fn send_entry(core: &Core, reply: ReplyEntry, stat: Stat, may_replace: bool) {
     let entry = core.entry(stat, may_replace);
     core.entry_sent(&entry);
-    let names = crate::kernel::convert::TTL_SHARED;
+    let names = TTL_SHARED;
     reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
 }
 
@@ -130,14 +129,14 @@ fn entry_reply(core: &Rc<Core>, reply: ReplyEntry) -> Done<Stat> {
     let core = Rc::clone(core);
     Box::new(move |result| match result {
         Ok(stat) => send_entry(&core, reply, stat, false),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
 /// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
 fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
     let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
-    let ttl = crate::kernel::convert::TTL_SHARED;
+    let ttl = TTL_SHARED;
     let Some(stat) = line.stat.clone() else {
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
         // the C library skips an entry with inode 0.
@@ -156,7 +155,7 @@ fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line)
 fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
     Box::new(move |result| match result {
         Ok(stat) => reply.attr(&stat.ttl, &file_attr(&stat.attr)),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
@@ -164,9 +163,9 @@ fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
 fn xattr_reply(reply: ReplyXattr, room: u32) -> Done<Vec<u8>> {
     Box::new(move |result| match result {
         Ok(value) if room == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > room as usize => reply.error(Errno::ERANGE),
+        Ok(value) if value.len() > room as usize => reply.error(code(Errno::ERANGE)),
         Ok(value) => reply.data(&value),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
@@ -200,7 +199,7 @@ impl Filesystem for Kernel {
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
                 Ok(Some(stat)) => send_entry(&owner, reply, stat, true),
                 Ok(None) => reply.entry(&TTL_NEGATIVE, &absent_attr(), GENERATION),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.lookup(id(parent), name, caller, core.answer_to(caller, Box::new(reply)));
         });
@@ -270,7 +269,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<Vec<u8>, Errno>| match result {
                 Ok(target) => reply.data(&target),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.readlink(id(inode), core.answer_about_inode(caller, Box::new(reply)));
         });
@@ -286,7 +285,7 @@ impl Filesystem for Kernel {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let Some(kind) = kind_of_mode(mode) else { return reply.error(Errno::EINVAL) };
+        let Some(kind) = kind_of_mode(mode) else { return reply.error(code(Errno::EINVAL)) };
         let name = bytes(name);
         let node = NewNode { kind, mode: mode & 0o7777, uid: request.uid(), gid: request.gid(), rdev };
         let caller = caller_of(request);
@@ -315,7 +314,7 @@ impl Filesystem for Kernel {
                 removed.enter(file_attr(&attr));
                 reply.ok();
             }
-            Err(errno) => reply.error(errno),
+            Err(errno) => reply.error(code(errno)),
         };
         let caller = caller_of(request);
         self.run(move |core| core.rmdir(id(parent), name, core.answer_to(caller, Box::new(reply))));
@@ -344,7 +343,7 @@ impl Filesystem for Kernel {
             RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
             flags if flags.is_empty() => RenameMode::Replace,
-            _ => return reply.error(Errno::EINVAL),
+            _ => return reply.error(code(Errno::EINVAL)),
         };
         let (old, new) = ((id(parent), bytes(name)), (id(new_parent), bytes(new_name)));
         let caller = caller_of(request);
@@ -365,9 +364,9 @@ impl Filesystem for Kernel {
             let reply = move |result: Result<Opened, Errno>| match result {
                 Ok(opened) => {
                     owner.opened_by(opened.handle, opener);
-                    reply.opened(FileHandle(opened.handle), opened.flags);
+                    reply.opened(FileHandle(opened.handle), open_flags(opened.flags));
                 }
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, opened: Opened| core.release(opened.handle);
             core.open(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
@@ -395,13 +394,19 @@ impl Filesystem for Kernel {
                 Ok((stat, opened)) => {
                     owner.opened_by(opened.handle, opener);
                     // One time to live covers name and attributes here; the shorter is right for both.
-                    let ttl = crate::kernel::convert::TTL_SHARED;
+                    let ttl = TTL_SHARED;
                     let entry = owner.entry(stat, false);
                     owner.entry_sent(&entry);
                     let attr = file_attr(&entry.stat.attr);
-                    reply.created(&ttl, &attr, Generation(entry.generation), FileHandle(opened.handle), opened.flags);
+                    reply.created(
+                        &ttl,
+                        &attr,
+                        Generation(entry.generation),
+                        FileHandle(opened.handle),
+                        open_flags(opened.flags),
+                    );
                 }
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, (_, opened): (Stat, Opened)| core.release(opened.handle);
             core.create(id(parent), name, node, flags, core.until_killed(caller, Box::new(reply), late));
@@ -423,7 +428,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<Vec<Buf>, Errno>| match result {
                 Ok(pieces) => reply.data(&join(pieces)),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.read(handle.0, offset, size, core.answer_to(caller, Box::new(reply)));
         });
@@ -455,7 +460,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(written) => reply.written(written),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.write(handle.0, write, core.answer_to(caller, Box::new(reply)));
         });
@@ -509,7 +514,7 @@ impl Filesystem for Kernel {
                             });
                             reply.ok();
                         }
-                        Err(errno) => reply.error(errno),
+                        Err(errno) => reply.error(code(errno)),
                     }),
                 ),
             );
@@ -539,7 +544,7 @@ impl Filesystem for Kernel {
                             taker.pass(handle.0, &lines, |line| add_with_attributes(&taker, &mut reply, line));
                             reply.ok();
                         }
-                        Err(errno) => reply.error(errno),
+                        Err(errno) => reply.error(code(errno)),
                     }),
                 ),
             );
@@ -575,7 +580,7 @@ impl Filesystem for Kernel {
                         let inodes = space.inodes.saturating_add(free);
                         reply.statfs(blocks, free, free, inodes, free, 4096, 255, 4096);
                     }
-                    Err(errno) => reply.error(errno),
+                    Err(errno) => reply.error(code(errno)),
                 }),
             ));
         });
@@ -649,14 +654,14 @@ impl Filesystem for Kernel {
         let data = match whence {
             libc::SEEK_DATA => true,
             libc::SEEK_HOLE => false,
-            _ => return reply.error(Errno::EINVAL),
+            _ => return reply.error(code(Errno::EINVAL)),
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+        let Ok(offset) = u64::try_from(offset) else { return reply.error(code(Errno::ENXIO)) };
         let caller = caller_of(request);
         self.run(move |core| {
             let reply = move |result: Result<u64, Errno>| match result {
                 Ok(found) => reply.offset(found as i64),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.seek(handle.0, offset, data, caller, core.answer_to(caller, Box::new(reply)));
         });
@@ -681,7 +686,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(copied) => reply.written(copied),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let change = move |core: &Rc<Core>, done| core.copy_range(from, to, len, caller, done);
             core.without_privileges(handle_out.0, (bits, true), core.answer_to(caller, Box::new(reply)), change);

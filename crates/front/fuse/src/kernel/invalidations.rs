@@ -4,8 +4,8 @@
 //! chunk or a lease is unavailable. So the invalidations of one file are sent in order, and files do not wait for each
 //! other.
 
-use crate::core::Notice;
 use cairn_types::InodeId;
+use cairn_vfs::core::Notice;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};

@@ -1,8 +1,6 @@
 //! The FUSE side: requests from the kernel and notifications to it.
 
 pub(crate) mod convert;
-pub(crate) mod credentials;
 pub(crate) mod dispatch;
-pub(crate) mod interrupts;
 pub(crate) mod invalidations;
-pub(crate) mod writeback;
+pub(crate) mod removed_dirs;

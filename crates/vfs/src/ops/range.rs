@@ -1,14 +1,14 @@
 //! Operations on byte ranges: `fallocate`, seeking data and holes, and `copy_file_range`.
 
+use crate::Errno;
+use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
 use crate::file::concat::join;
 use crate::file::table::File;
-use crate::kernel::convert::FILE_SIZE_MAX;
 use crate::kernel::interrupts::Caller;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_wire::mds::LeaseMode;
-use fuser::Errno;
 use std::rc::Rc;
 
 /// Bytes copied at once.
@@ -17,7 +17,7 @@ const COPY_STEP: u64 = 1 << 20;
 const COPY_MAX: u64 = 16 << 20;
 
 /// A range of a file to copy from or to.
-pub(crate) struct CopyEnd {
+pub struct CopyEnd {
     /// Handle number.
     pub handle: u64,
     /// Byte offset.

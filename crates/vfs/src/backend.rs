@@ -91,7 +91,7 @@ pub trait Backend {
 
     /// The wall clock, nanoseconds since 1970: times of files come from it.
     fn wall_ns(&self) -> u64 {
-        crate::kernel::convert::wall_ns()
+        crate::convert::wall_ns()
     }
 }
 

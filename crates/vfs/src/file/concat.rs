@@ -3,7 +3,7 @@
 use cairn_env::{Buf, BufMut};
 
 /// The pieces in one buffer; a single piece is not copied.
-pub(crate) fn join(mut pieces: Vec<Buf>) -> Buf {
+pub fn join(mut pieces: Vec<Buf>) -> Buf {
     if pieces.len() == 1 {
         return pieces.remove(0);
     }

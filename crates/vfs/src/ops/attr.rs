@@ -1,19 +1,19 @@
 //! Operations on attributes and extended attributes, truncation, and `statfs`.
 
+use crate::Errno;
+use crate::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
 use crate::core::{Core, Done, Stat};
 use crate::file::table::{File, Waiter};
-use crate::kernel::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
 use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::privileges::CAPABILITY;
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, LeaseMode, MdsReply, MdsRequest, SetAttr, XATTR_VALUE_MAX};
-use fuser::Errno;
 use std::rc::Rc;
 
 /// Figures of the file system, in bytes and inodes.
-pub(crate) struct Space {
+pub struct Space {
     /// Bytes in all.
     pub capacity: u64,
     /// Bytes free.
@@ -24,7 +24,7 @@ pub(crate) struct Space {
 
 /// On whose behalf attributes change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ChangedBy {
+pub struct ChangedBy {
     /// The open file they are changed through.
     pub handle: Option<u64>,
     /// Decides whether set-user-id bits survive a truncation.

@@ -6,11 +6,11 @@
 //! that is being killed gets `EINTR`. Its operation continues and may still take effect, as on any network file system.
 //! The order of other operations does not change.
 
+use crate::Errno;
+use crate::convert::of_inode;
 use crate::core::{Core, Done};
-use crate::kernel::convert::of_inode;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ const PF_EXITING: u64 = 4;
 
 /// Who waits for an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// The thread that asked; zero when it is not known.
     Thread(u32),
     /// The page cache, which writes back what some process wrote. Whoever has the file open for writing may wait for it
@@ -43,7 +43,7 @@ type Waiting = (Caller, u64, Rc<dyn GiveUp>);
 
 /// Ends of waits.
 #[derive(Default)]
-pub(crate) struct Waits {
+pub struct Waits {
     waiting: RefCell<FixedMap<u64, Waiting>>,
     next: Cell<u64>,
 }
@@ -90,7 +90,7 @@ impl Ending {
 }
 
 /// The process a thread belongs to; zero when it cannot be told.
-pub(crate) fn process_of(thread: u32) -> u32 {
+pub fn process_of(thread: u32) -> u32 {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
     line.and_then(|number| number.trim().parse().ok()).unwrap_or(0)

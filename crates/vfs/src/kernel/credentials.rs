@@ -2,7 +2,7 @@
 
 /// Bit numbers from `linux/capability.h`.
 #[derive(Clone, Copy)]
-pub(crate) enum Capability {
+pub enum Capability {
     /// `CAP_FSETID`: keeps the set-user-id and set-group-id bits of a file that it modifies.
     KeepSetId = 4,
     /// `CAP_SYS_ADMIN`: sees `trusted.*` attributes.
@@ -11,7 +11,7 @@ pub(crate) enum Capability {
 
 /// The sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     /// File system user id.
     pub uid: u32,
     /// Thread id; zero for a thread outside the mount's PID namespace.

@@ -3,22 +3,24 @@
 //! With `FUSE_HANDLE_KILLPRIV_V2` this is the file system's job. The kernel still removes `security.capability` before
 //! a buffered write, a truncation and a change of owner, but not before a direct write.
 
+use crate::Errno;
+use crate::convert::mode_without_privileges;
 use crate::core::{Core, Done};
 use crate::file::table::File;
-use crate::kernel::convert::mode_without_privileges;
 use crate::kernel::credentials::{Capability, Credentials};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr};
-use fuser::Errno;
 use std::rc::Rc;
 
 /// The extended attribute that holds the capabilities of an executable.
-pub(crate) const CAPABILITY: &[u8] = b"security.capability";
+pub const CAPABILITY: &[u8] = b"security.capability";
 
 /// Whether a change clears the set-user-id and set-group-id bits.
 #[derive(Clone, Copy)]
-pub(crate) enum SetIdBits {
+pub enum SetIdBits {
+    /// Leave them.
     Keep,
+    /// Clear them.
     Clear,
     /// Clear them unless this caller has `CAP_FSETID`.
     AsAllowed(Credentials),

@@ -1,12 +1,12 @@
 //! Delays changes to a file's contents until truncations have finished and stale data past EOF has been zeroed (F6 in
 //! [`crate::file::table`]).
 
+use crate::Errno;
+use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
 use crate::file::table::File;
-use crate::kernel::convert::FILE_SIZE_MAX;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
-use fuser::Errno;
 use std::rc::Rc;
 
 impl Core {

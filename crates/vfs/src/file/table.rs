@@ -33,11 +33,11 @@
 //!   wait for it. If the end of the file is lost or damaged, the change proceeds without zeroing and the next lease
 //!   tries again.
 
+use crate::Errno;
 use crate::backend::Volume;
 use crate::core::{Core, Later};
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -50,14 +50,16 @@ const IDLE_MAX: usize = 4096;
 const ATTR_TICKS: u64 = 30;
 
 /// Called with the volume once the lease suffices.
-pub(crate) type WithVolume = Box<dyn FnOnce(&Rc<Core>, Result<Rc<dyn Volume>, Errno>)>;
+pub type WithVolume = Box<dyn FnOnce(&Rc<Core>, Result<Rc<dyn Volume>, Errno>)>;
 /// Called once the metadata servers keep a file, or refused to.
-pub(crate) type Kept = Box<dyn FnOnce(&Rc<Core>, Result<(), Errno>)>;
+pub type Kept = Box<dyn FnOnce(&Rc<Core>, Result<(), Errno>)>;
 /// What waits for a lease.
-pub(crate) struct Waiter {
+pub struct Waiter {
+    /// The weakest lease that suffices.
     pub need: LeaseMode,
     /// An open, which fails when another client keeps the file too long. Whoever has it open already waits on.
     pub opens: bool,
+    /// Continues the operation.
     pub then: WithVolume,
 }
 
@@ -81,14 +83,15 @@ pub(crate) enum Lease {
 
 /// When attributes were requested from the metadata servers.
 #[derive(Clone, Copy)]
-pub(crate) struct AttrAge {
+pub struct AttrAge {
+    /// Value of [`Core::now_tick`].
     pub tick: u64,
     /// Value of [`Core::renames`].
     pub renames: u64,
 }
 
 /// A regular file in use.
-pub(crate) struct File {
+pub struct File {
     /// Which.
     pub inode: InodeId,
     /// How often a lease of this file was lost to a fence.

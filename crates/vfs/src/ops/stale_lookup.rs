@@ -37,7 +37,7 @@ struct Retry {
 
 /// The threads that were told `ESTALE` lately.
 #[derive(Default)]
-pub(crate) struct Retries(RefCell<BTreeMap<Caller, Retry>>);
+pub struct Retries(RefCell<BTreeMap<Caller, Retry>>);
 
 impl Retries {
     /// Whether a file that `caller` finds under this name is to be kept.

@@ -4,10 +4,10 @@
 //! serves from it. The directory offset is the cookie of the last entry returned, plus two. Offsets 1 and 2 follow `.`
 //! and `..`.
 
+use crate::Errno;
 use crate::core::{Core, Done, Stat};
 use cairn_types::InodeId;
 use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
-use fuser::Errno;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -17,7 +17,7 @@ const LIMIT: u32 = 512;
 const DOTS: u64 = 2;
 
 /// What an open directory keeps between two reads.
-pub(crate) struct Directory {
+pub struct Directory {
     /// Entries not yet taken by the kernel, in order.
     entries: VecDeque<DirEntry>,
     /// Position before the first of them.
@@ -31,7 +31,7 @@ pub(crate) struct Directory {
 }
 
 /// One line of a directory for the kernel.
-pub(crate) struct Line {
+pub struct Line {
     /// The inode.
     pub inode: InodeId,
     /// Its kind.
@@ -45,7 +45,7 @@ pub(crate) struct Line {
 }
 
 /// A number of lines; the kernel takes as many as fit and asks again from there.
-pub(crate) type Lines = Vec<Line>;
+pub type Lines = Vec<Line>;
 
 fn dot(inode: InodeId, name: &[u8], position: u64) -> Line {
     Line { inode, kind: InodeKind::Directory, name: name.to_vec(), position, stat: None }

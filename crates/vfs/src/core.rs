@@ -5,20 +5,19 @@
 //! ordered per file (see [`crate::file::table`]). No `RefCell` stays borrowed across a call into the backend or into a
 //! completion, because both may come straight back.
 
+use crate::Errno;
 use crate::backend::Backend;
+use crate::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
 use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
-use crate::kernel::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
 use crate::kernel::interrupts::Waits;
 use crate::kernel::writeback::KernelInodes;
 use crate::log::Log;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
-use crate::options::MountOptions;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -26,13 +25,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// Called once with the outcome of an operation.
-pub(crate) type Done<T> = Box<dyn FnOnce(Result<T, Errno>)>;
+pub type Done<T> = Box<dyn FnOnce(Result<T, Errno>)>;
 /// Something to do on the core later.
-pub(crate) type Later = Box<dyn FnOnce(&Rc<Core>)>;
+pub type Later = Box<dyn FnOnce(&Rc<Core>)>;
 
 /// An inode's attributes and how long the kernel may believe them.
 #[derive(Clone, Debug)]
-pub(crate) struct Stat {
+pub struct Stat {
     /// The attributes.
     pub attr: Attr,
     /// How long they hold.
@@ -41,7 +40,7 @@ pub(crate) struct Stat {
 
 /// News for the kernel, sent by a thread of its own: the kernel may wait for pages of the inode to be unlocked, which
 /// takes answers from the client's thread.
-pub(crate) struct Notice {
+pub struct Notice {
     /// The inode whose attributes are to be forgotten.
     pub inode: InodeId,
     /// Its cached content too: offset and length, zero for all that follows.
@@ -54,7 +53,7 @@ pub(crate) struct Notice {
 
 /// What the kernel was last told of an inode, kept for at least [`TTL_SHARED`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Told {
+pub struct Told {
     /// Size in bytes.
     pub size: u64,
     /// Permission bits.
@@ -62,7 +61,7 @@ pub(crate) struct Told {
 }
 
 /// An open file description of the kernel.
-pub(crate) struct Handle {
+pub struct Handle {
     /// The file.
     pub file: Rc<File>,
     /// Opened for writing.
@@ -84,8 +83,21 @@ pub(crate) struct Handle {
     pub generation: u64,
 }
 
+/// How a front end wants its files to behave.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Settings {
+    /// The kernel caches writes.
+    pub writeback: bool,
+    /// The kernel invalidates a page only after its write was answered (F5).
+    pub writes_before_it_forgets: bool,
+    /// Writes fail when the cluster is full, instead of waiting.
+    pub fail_on_no_space: bool,
+    /// How long an open waits for another client's lease.
+    pub lease_wait_seconds: u64,
+}
+
 /// State of one mount.
-pub(crate) struct Core {
+pub struct Core {
     /// The client.
     pub backend: Rc<dyn Backend>,
     /// Where lines for the operator go.
@@ -151,7 +163,7 @@ thread_local! {
 }
 
 /// Runs `f` on mount `id`, if it still exists. Call this on the client's thread only.
-pub(crate) fn with_core(id: u64, f: impl FnOnce(&Rc<Core>)) {
+pub fn with_core(id: u64, f: impl FnOnce(&Rc<Core>)) {
     let core = CORES.with(|cores| cores.borrow().get(&id).cloned());
     if let Some(core) = core {
         f(&core);
@@ -159,7 +171,7 @@ pub(crate) fn with_core(id: u64, f: impl FnOnce(&Rc<Core>)) {
 }
 
 /// Makes a mount known on this thread and starts its clock; the thread must run a tokio `LocalSet`.
-pub(crate) fn install(id: u64, core: Rc<Core>) {
+pub fn install(id: u64, core: Rc<Core>) {
     let weak = Rc::downgrade(&core);
     CORES.with(|cores| cores.borrow_mut().insert(id, core));
     tokio::task::spawn_local(async move {
@@ -174,26 +186,20 @@ pub(crate) fn install(id: u64, core: Rc<Core>) {
 }
 
 /// Forgets a mount.
-pub(crate) fn remove(id: u64) {
+pub fn remove(id: u64) {
     let core = CORES.with(|cores| cores.borrow_mut().remove(&id));
     drop(core);
 }
 
 impl Core {
-    /// A mount without open files. Whether the kernel `writes_before_it_forgets` pages its version tells.
-    pub fn new(
-        backend: Rc<dyn Backend>,
-        log: Log,
-        options: &MountOptions,
-        notices: mpsc::Sender<Notice>,
-        writes_before_it_forgets: bool,
-    ) -> Rc<Self> {
+    /// A mount without open files. A front end that caches nothing drops the receiver of `notices`.
+    pub fn new(backend: Rc<dyn Backend>, log: Log, options: Settings, notices: mpsc::Sender<Notice>) -> Rc<Self> {
         let core = Rc::new(Self {
             backend,
             log,
             writeback: options.writeback,
             kernel_inodes: KernelInodes::default(),
-            writes_before_it_forgets,
+            writes_before_it_forgets: options.writes_before_it_forgets,
             fail_on_no_space: options.fail_on_no_space,
             no_room: RefCell::default(),
             waits: Waits::default(),
@@ -397,7 +403,7 @@ impl Core {
     }
 
     /// Once a second: reports sizes, lets go of idle leases, ends waits that took too long.
-    pub(crate) fn tick(self: &Rc<Self>) {
+    pub fn tick(self: &Rc<Self>) {
         let now = self.now_tick.get() + 1;
         self.now_tick.set(now);
         self.parents.borrow_mut().clear();

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// A log that may be shared between threads. Nobody waits for it: a full or hanging log disk must not stop the mount.
 #[derive(Clone, Default)]
-pub(crate) struct Log {
+pub struct Log {
     file: Option<Arc<Lines>>,
     repeats: Arc<Mutex<Repeats>>,
     silent: bool,
@@ -18,6 +18,9 @@ pub(crate) struct Log {
 
 impl Log {
     /// Appends to `path`, or writes to standard error when there is none.
+    ///
+    /// # Errors
+    /// When the file cannot be opened.
     pub fn open(path: Option<&Path>) -> io::Result<Self> {
         let Some(path) = path else { return Ok(Self::default()) };
         let file = OpenOptions::new().create(true).append(true).open(path)?;
@@ -39,7 +42,7 @@ impl Log {
         if self.silent {
             return;
         }
-        let ns = crate::kernel::convert::wall_ns();
+        let ns = crate::convert::wall_ns();
         let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(text) = repeats.pass(ns, &text.to_string()) else { return };
         let line = format!("{}.{:03} cairn-mount: {text}\n", ns / 1_000_000_000, ns / 1_000_000 % 1000);

@@ -12,6 +12,7 @@
 //! Invariant W1: an open succeeds only when the kernel's size equals the size under the lease. While a writer is open
 //! and its lease is unbroken, the kernel's size is the authority and nothing is corrected.
 
+use crate::Errno;
 use crate::core::{Core, Done, Later, Stat};
 use crate::file::concat::join;
 use crate::file::table::File;
@@ -19,7 +20,6 @@ use cairn_env::Buf;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, LeaseMode, SetAttr};
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ struct KernelInode {
 
 /// The regular files that the kernel has an inode for. Empty unless the mount has `writeback`.
 #[derive(Default)]
-pub(crate) struct KernelInodes {
+pub struct KernelInodes {
     inodes: RefCell<FixedMap<InodeId, KernelInode>>,
     /// Replies to `FUSE_GETATTR` that wait for an extension, with the tick at which they are sent regardless.
     delayed: RefCell<Vec<(u64, DelayedReply)>>,
@@ -66,8 +66,10 @@ pub(crate) struct KernelInodes {
 type DelayedReply = Rc<Cell<Option<Box<dyn FnOnce()>>>>;
 
 /// An entry reply. Pass it to [`Core::entry_sent`] if the kernel receives it.
-pub(crate) struct Entry {
+pub struct Entry {
+    /// The attributes to send.
     pub stat: Stat,
+    /// The generation to send.
     pub generation: u64,
 }
 

@@ -4,19 +4,19 @@
 //! The mount does the waiting because it knows which process waits. It retries the write every second and holds nothing
 //! between attempts. The write fails with `EINTR` if its caller is being killed (see [`crate::kernel::interrupts`]).
 
+use crate::Errno;
 use crate::core::Core;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_wire::mds::LeaseMode;
-use fuser::Errno;
 use std::rc::Rc;
 
 /// Called with the outcome of a data operation.
 type IoDone = Box<dyn FnOnce(&Rc<Core>, Result<BlockReply, Errno>)>;
 
 /// A write for which there was no room.
-pub(crate) struct Waiting {
+pub struct Waiting {
     file: Rc<File>,
     fences: u64,
     op: BlockOp,

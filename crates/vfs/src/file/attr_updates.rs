@@ -1,11 +1,11 @@
 //! Sends file sizes and timestamps to the metadata servers, one update per file at a time (F2 in
 //! [`crate::file::table`]).
 
+use crate::Errno;
+use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done, Later};
 use crate::file::table::{AttrAge, File};
-use crate::kernel::convert::FILE_SIZE_MAX;
 use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
-use fuser::Errno;
 use std::rc::Rc;
 
 impl Core {

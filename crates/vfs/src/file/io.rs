@@ -1,13 +1,13 @@
 //! Submits data operations on open files, and handles the loss of their lease.
 
+use crate::Errno;
 use crate::backend::Volume;
+use crate::convert::block_errno;
 use crate::core::{Core, Done};
 use crate::file::table::{File, Lease};
-use crate::kernel::convert::block_errno;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_types::VolumeId;
 use cairn_wire::mds::LeaseMode;
-use fuser::Errno;
 use std::rc::Rc;
 
 /// Files remembered whose lease was lost before all was flushed.

@@ -1,14 +1,14 @@
 //! Acquires and releases the leases of open files. [`crate::file::table`] defines the states and the invariants F1 to
 //! F6.
 
+use crate::Errno;
 use crate::backend::{OpenFailure, Volume};
+use crate::convert::open_errno;
 use crate::core::{Core, Later};
 use crate::file::table::{Departure, File, Lease, Waiter};
-use crate::kernel::convert::open_errno;
 use cairn_stdx::planted;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
-use fuser::Errno;
 use std::rc::Rc;
 
 /// How often pages are dropped again because reads were answered meanwhile, before the lease goes regardless.

@@ -1,17 +1,17 @@
 //! Namespace operations: lookup, create, link, symlink, rename, unlink and rmdir.
 
+use crate::Errno;
 use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
-use crate::ops::file::{Opened, open_flags};
+use crate::ops::file::Opened;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, RenameMode, SYMLINK_MAX};
-use fuser::Errno;
 use std::cell::Cell;
 use std::rc::Rc;
 
 /// What a new inode is to be.
-pub(crate) struct NewNode {
+pub struct NewNode {
     /// Its kind.
     pub kind: InodeKind,
     /// Permission bits, the umask already applied.
@@ -83,7 +83,7 @@ impl Core {
                 }
                 file.learn(&attr, age);
                 let handle = core.enter_handle(&file, flags & !libc::O_ACCMODE | libc::O_RDWR);
-                done(Ok((core.stat(attr), Opened { handle, flags: open_flags(flags) })));
+                done(Ok((core.stat(attr), Opened { handle, flags })));
             }
             Ok(other) => done(Err(core.unexpected(&other))),
             // Somebody else created it since the kernel looked. It looks again, and opens it as what it is: checked,

@@ -1,30 +1,30 @@
 //! Operations on open files: open, read, write, flush, fsync and release.
 
+use crate::Errno;
+use crate::convert::{FILE_SIZE_MAX, of_inode};
 use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
-use crate::kernel::convert::{FILE_SIZE_MAX, of_inode};
 use crate::kernel::interrupts::Caller;
 use crate::ops::privileges::SetIdBits;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
-use fuser::{Errno, FopenFlags};
 use std::rc::Rc;
 
 /// Seconds within which all pieces of one direct write come.
 const DIRECT_WRITE_TICKS: u64 = 30;
 
 /// What the kernel is told of a file just opened.
-pub(crate) struct Opened {
+pub struct Opened {
     /// Handle number.
     pub handle: u64,
-    /// How the kernel may cache.
-    pub flags: FopenFlags,
+    /// Flags as for open(2). With `O_DIRECT`, nothing that passes through the handle may be cached.
+    pub flags: i32,
 }
 
 /// One write as the kernel sends it.
-pub(crate) struct WriteArgs {
+pub struct WriteArgs {
     /// Where, as the kernel thinks.
     pub offset: u64,
     /// What.
@@ -37,20 +37,6 @@ pub(crate) struct WriteArgs {
     pub caller: Caller,
     /// The caller has no right to keep set-user-id and set-group-id bits on files it changes.
     pub kill_privileges: bool,
-}
-
-/// How the kernel is to treat an open file with these flags.
-pub(crate) fn open_flags(flags: i32) -> FopenFlags {
-    // Without this every open would drop the pages, and that at a moment of the kernel's choice (F4).
-    let mut answer = FopenFlags::FOPEN_KEEP_CACHE;
-    if flags & libc::O_DIRECT != 0 {
-        answer |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
-    }
-    if flags & libc::O_ACCMODE == libc::O_RDONLY {
-        // Nothing to say at the close of a file that was only read.
-        answer |= FopenFlags::FOPEN_NOFLUSH;
-    }
-    answer
 }
 
 impl Core {
@@ -96,7 +82,7 @@ impl Core {
 
     fn opened_file(self: &Rc<Self>, file: &Rc<File>, flags: i32, done: Done<Opened>) {
         let handle = self.enter_handle(file, flags);
-        let answer = Opened { handle, flags: open_flags(flags) };
+        let answer = Opened { handle, flags };
         self.prefetch_capabilities(file);
         // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
         let outdated = self.told(file.inode).is_some_and(|told| told.size != file.size());

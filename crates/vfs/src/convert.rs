@@ -1,0 +1,118 @@
+//! Limits, timestamps, and the errno of each error.
+
+use crate::Errno;
+use crate::backend::OpenFailure;
+use cairn_env::block::BlockError;
+use cairn_wire::mds::MdsError;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// How long the kernel may believe names and attributes that another mount can change.
+pub const TTL_SHARED: Duration = Duration::from_secs(1);
+/// And attributes of a directory that are up to a second old when it asks for them.
+pub const TTL_CREATED_IN: Duration = Duration::from_millis(50);
+/// How long it may believe the attributes of a file while this mount holds its exclusive lease.
+pub const TTL_EXCLUSIVE: Duration = Duration::from_secs(30);
+/// How long it may believe that a name does not exist.
+pub const TTL_NEGATIVE: Duration = Duration::from_secs(1);
+/// A file ends below this offset: the range in which client volumes keep files.
+pub const FILE_SIZE_MAX: u64 = 1 << 62;
+
+/// The wall clock, nanoseconds since 1970.
+#[expect(clippy::disallowed_methods, reason = "this crate is a shell: times of files come from the clock")]
+pub fn wall_ns() -> u64 {
+    time_to_ns(SystemTime::now())
+}
+
+/// Nanoseconds since 1970. Times before it are below zero, in two's complement as everywhere behind here; what does not
+/// fit becomes the earliest (1677) or the latest (2262) that does.
+pub fn time_to_ns(time: SystemTime) -> u64 {
+    let bounded = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
+    let ns = match time.duration_since(UNIX_EPOCH) {
+        Ok(since) => bounded(since),
+        Err(before) => -bounded(before.duration()),
+    };
+    ns as u64
+}
+
+/// The permission bits left after somebody without privilege changed the content, or anyone the owner: set-user-id
+/// goes, and set-group-id where the group may execute (elsewhere it is not a privilege).
+pub fn mode_without_privileges(mode: u32) -> u32 {
+    let mut mode = mode & !libc::S_ISUID;
+    if mode & libc::S_IXGRP != 0 {
+        mode &= !libc::S_ISGID;
+    }
+    mode
+}
+
+/// Errno of a refused metadata call.
+pub fn mds_errno(error: &MdsError) -> Errno {
+    match error {
+        MdsError::Posix(errno) => Errno::from_raw(*errno),
+        MdsError::NoSpace(_) => Errno::ENOSPC,
+        MdsError::NotFound(_) => Errno::ENOENT,
+        MdsError::Exists(_) => Errno::EEXIST,
+        MdsError::Invalid(_) => Errno::EINVAL,
+        MdsError::Refused(_) => Errno::EPERM,
+        MdsError::Held { .. } => Errno::EBUSY,
+        MdsError::StaleEpoch { .. } => Errno::ESTALE,
+        MdsError::NotLeader { .. }
+        | MdsError::Unavailable(_)
+        | MdsError::Unknown
+        | MdsError::SessionEnded(_)
+        | MdsError::NotSent(_) => Errno::EIO,
+        // By this `cairn mount` knows a mount that is of no more use.
+        MdsError::SessionRevoked(_) => Errno::ESHUTDOWN,
+    }
+}
+
+/// Errno of a call that names an inode: one that is gone is *stale*. On that answer the kernel looks the name up again,
+/// which is what a program expects that opens a file another mount has just replaced by renaming.
+pub fn of_inode(errno: Errno) -> Errno {
+    if errno == Errno::ENOENT { Errno::ESTALE } else { errno }
+}
+
+/// Errno of a failed open.
+pub fn open_errno(error: &OpenFailure) -> Errno {
+    match error {
+        OpenFailure::Held(_) => Errno::EBUSY,
+        OpenFailure::Mds(error) => mds_errno(error),
+        OpenFailure::Other(_) => Errno::EIO,
+    }
+}
+
+/// Errno of a failed data operation.
+pub fn block_errno(error: &BlockError) -> Errno {
+    match error {
+        BlockError::NoSpace => Errno::ENOSPC,
+        BlockError::ReadOnly => Errno::EROFS,
+        BlockError::OutOfRange { .. } => Errno::EFBIG,
+        BlockError::Fenced
+        | BlockError::Closed
+        | BlockError::LostWrites
+        | BlockError::Miscompare { .. }
+        | BlockError::Damaged { .. }
+        | BlockError::Other(_) => Errno::EIO,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_types::ClientId;
+
+    #[test]
+    fn privileges_go_where_they_are_privileges() {
+        assert_eq!(mode_without_privileges(0o6755), 0o755);
+        assert_eq!(mode_without_privileges(0o2644), 0o2644, "mandatory locking mark stays");
+        assert_eq!(mode_without_privileges(0o1755), 0o1755);
+    }
+
+    #[test]
+    fn every_refusal_has_an_errno() {
+        assert_eq!(mds_errno(&MdsError::Posix(libc::ENOTEMPTY)), Errno::ENOTEMPTY);
+        assert_eq!(mds_errno(&MdsError::NoSpace(String::new())), Errno::ENOSPC);
+        assert_eq!(mds_errno(&MdsError::SessionRevoked(ClientId(7))), Errno::ESHUTDOWN);
+        assert_eq!(block_errno(&BlockError::Fenced), Errno::EIO);
+        assert_eq!(open_errno(&OpenFailure::Held(String::new())), Errno::EBUSY);
+    }
+}

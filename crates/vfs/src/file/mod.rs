@@ -1,0 +1,9 @@
+//! Open files: their leases, I/O, size and times.
+
+pub mod attr_updates;
+pub mod concat;
+pub mod eof;
+pub mod io;
+pub mod leases;
+pub mod out_of_space;
+pub mod table;

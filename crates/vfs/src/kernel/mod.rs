@@ -1,0 +1,5 @@
+//! What the file logic knows about the local kernel: its callers and its caches.
+
+pub mod credentials;
+pub mod interrupts;
+pub mod writeback;

@@ -1,0 +1,18 @@
+//! File semantics over a cluster's namespace, for the FUSE and NFS front ends.
+//!
+//! [`core::Core`] holds the state of one mount on the client's thread, and [`ops`] has its operations. Start at
+//! [`file::table`], whose invariants F1 to F6 govern the leases of open files.
+//!
+//! Invariants: nothing blocks; no `RefCell` is borrowed across a call into the backend; each operation calls its
+//! completion exactly once. Front ends check permissions.
+
+pub mod backend;
+pub mod client;
+pub mod convert;
+pub mod core;
+pub mod file;
+pub mod kernel;
+pub mod log;
+pub mod ops;
+
+pub use nix::errno::Errno;

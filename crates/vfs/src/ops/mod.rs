@@ -1,0 +1,9 @@
+//! File system operations, one file per group.
+
+pub mod attr;
+pub mod dir;
+pub mod file;
+pub mod name;
+pub mod privileges;
+pub mod range;
+pub mod stale_lookup;
