@@ -179,6 +179,13 @@ const steps = {
     assert.deepEqual(JSON.parse(await shell(`cairn -o json nvme list ${NQN}`)).hosts, [`${NQN}-host`]);
   },
 
+  async "a directory is exported over NFS"() {
+    await visit(page, "Exports", "NFS");
+    await act(page, "Export directory", { Directory: "/", Networks: "127.0.0.0/8" });
+    await page.getByRole("table", { name: "NFS exports" }).getByText("127.0.0.0/8").waitFor();
+    assert.deepEqual(JSON.parse(await shell("cairn -o json nfs export list"))[0].networks, ["127.0.0.0/8"]);
+  },
+
   async "an S3 user is created, limited, disabled and loses a key"() {
     await visit(page, "Object storage", "S3 users");
     await act(page, "Create S3 user", { Name: "archive", "Size limit": "1G" });
@@ -310,6 +317,7 @@ const PAGES = [
   ["Exports", "web"],
   ["Exports", "NVMe/TCP"],
   ["Exports", "NVMe/TCP", NQN],
+  ["Exports", "NFS"],
   ["Object storage"],
   ["Object storage", "Buckets"],
   ["Object storage", "S3 users"],

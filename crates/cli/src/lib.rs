@@ -142,6 +142,9 @@ pub enum Verb {
     /// Commands for NVMe/TCP subsystems.
     #[command(flatten)]
     Nvme(verbs::nvme::NvmeCommand),
+    /// Exports directories through NFSv3.
+    #[command(subcommand)]
+    Nfs(verbs::nfs::NfsCommand),
     /// Serves S3 object storage, and manages its users and buckets.
     #[command(subcommand)]
     S3(verbs::s3::S3Command),
@@ -234,6 +237,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Diagnose(command) => verbs::diagnose::run(&context, command)?,
         Verb::Iscsi(command) => verbs::iscsi::run(&context, command)?,
         Verb::Nvme(command) => verbs::nvme::run(&context, command)?,
+        Verb::Nfs(command) => verbs::nfs::run(&context, command)?,
         Verb::S3(command) => verbs::s3::run(&context, command)?,
         Verb::Ha(command) => verbs::ha::run(&context, command)?,
         Verb::Bench(args) => bench::run(&context, args)?,

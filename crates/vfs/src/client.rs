@@ -24,7 +24,15 @@ impl Runner for ClientRunner {
     }
 }
 
-struct ClientBackend(LocalClient);
+/// The client on its own thread.
+pub struct ClientBackend(LocalClient);
+
+impl ClientBackend {
+    /// The backend of `client`.
+    pub fn new(client: LocalClient) -> Self {
+        Self(client)
+    }
+}
 
 impl Backend for ClientBackend {
     fn call(&self, request: MdsRequest, done: CallDone) {

@@ -94,6 +94,8 @@ pub struct Settings {
     pub fail_on_no_space: bool,
     /// How long an open waits for another client's lease.
     pub lease_wait_seconds: u64,
+    /// The front end checks permissions itself, so attributes are cached only briefly.
+    pub checks_permissions: bool,
 }
 
 /// State of one mount.
@@ -149,6 +151,9 @@ pub struct Core {
     pub keeps: Cell<usize>,
     /// More of them are being begun right now.
     pub keeps_more: Cell<bool>,
+    /// Rises whenever writes that were answered but not flushed may have been lost.
+    pub write_losses: Cell<u64>,
+    pub(crate) settings: Settings,
     told_new: RefCell<FixedMap<InodeId, Told>>,
     told_old: RefCell<FixedMap<InodeId, Told>>,
     next_handle: Cell<u64>,
@@ -172,17 +177,8 @@ pub fn with_core(id: u64, f: impl FnOnce(&Rc<Core>)) {
 
 /// Makes a mount known on this thread and starts its clock; the thread must run a tokio `LocalSet`.
 pub fn install(id: u64, core: Rc<Core>) {
-    let weak = Rc::downgrade(&core);
+    core.start_clock();
     CORES.with(|cores| cores.borrow_mut().insert(id, core));
-    tokio::task::spawn_local(async move {
-        let mut seconds = tokio::time::interval(Duration::from_secs(1));
-        seconds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            seconds.tick().await;
-            let Some(core) = weak.upgrade() else { return };
-            core.tick();
-        }
-    });
 }
 
 /// Forgets a mount.
@@ -220,6 +216,8 @@ impl Core {
             to_keep: RefCell::default(),
             keeps: Cell::new(0),
             keeps_more: Cell::new(false),
+            write_losses: Cell::new(0),
+            settings: options,
             told_new: RefCell::default(),
             told_old: RefCell::default(),
             next_handle: Cell::new(1),
@@ -235,6 +233,24 @@ impl Core {
             }
         }));
         core
+    }
+
+    /// Calls [`Core::tick`] once a second. The thread must run a tokio `LocalSet`.
+    pub fn start_clock(self: &Rc<Self>) {
+        let weak = Rc::downgrade(self);
+        tokio::task::spawn_local(async move {
+            let mut seconds = tokio::time::interval(Duration::from_secs(1));
+            seconds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                seconds.tick().await;
+                let Some(core) = weak.upgrade() else { return };
+                core.tick();
+            }
+        });
+    }
+
+    pub(crate) fn count_write_loss(&self) {
+        self.write_losses.set(self.write_losses.get() + 1);
     }
 
     /// Calls the metadata servers.

@@ -16,3 +16,13 @@ pub mod log;
 pub mod ops;
 
 pub use nix::errno::Errno;
+
+/// Starts an operation and waits for its completion.
+///
+/// # Errors
+/// That of the operation, or `EIO` if the mount ended first.
+pub async fn completion<T: 'static>(start: impl FnOnce(core::Done<T>)) -> Result<T, Errno> {
+    let (sender, outcome) = tokio::sync::oneshot::channel();
+    start(Box::new(move |result| drop(sender.send(result))));
+    outcome.await.unwrap_or(Err(Errno::EIO))
+}

@@ -30,6 +30,7 @@ mod mount_helper;
 mod mounting;
 mod multipath;
 mod nbd;
+mod nfs;
 mod nvme;
 mod old_copy;
 mod postgres;

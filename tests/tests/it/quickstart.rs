@@ -133,6 +133,8 @@ fn the_demo_volumes_are_exported_through_iscsi_and_nvme_and_keep_their_data() {
         r#"qemu-io -f raw -c 'read -P 7 4k 64k' "$CAIRN_ISCSI"
            cairn nvme list | grep -F "$CAIRN_NVME_NQN"
            grep -x "serving NVMe/TCP on 127.0.0.1:$CAIRN_NVME_PORT" "$CAIRN_QUICKSTART_DIR/log/nvme.log"
+           grep -x "serving NFS on 127.0.0.1:$CAIRN_NFS_PORT" "$CAIRN_QUICKSTART_DIR/log/nfs.log"
+           cairn nfs export list | grep '^/ .*loopback only'
            grep CAIRN_ISCSI= "$CAIRN_QUICKSTART_DIR/env"
            cairn volume list"#,
     );

@@ -148,6 +148,7 @@ const TYPES = [
   ["iscsi", "iSCSI portal"],
   ["nvme", "NVMe portal"],
   ["s3", "S3 portal"],
+  ["nfs", "NFS portal"],
   ["script", "Script"],
 ] as const;
 type Type = (typeof TYPES)[number][0];

@@ -10,6 +10,7 @@ import { Silences } from "../pages/alerts/Silences";
 import { ClientPage, Clients } from "../pages/Clients";
 import { Events } from "../pages/Events";
 import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
+import { Nfs } from "../pages/exports/Nfs";
 import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
 import { Ha } from "../pages/Ha";
 import { DiskPage, HostPage } from "../pages/hosts/details";
@@ -87,6 +88,7 @@ export function Routes() {
       </Route>
       <Route path="/exports/iscsi" component={Iscsi} />
       <Route path="/exports/iscsi/:name">{() => <TargetPage name={lastSegment()} />}</Route>
+      <Route path="/exports/nfs" component={Nfs} />
       <Route path="/exports/nvme" component={Nvme} />
       <Route path="/exports/nvme/:name">{() => <SubsystemPage name={lastSegment()} />}</Route>
       <Route path="/s3" component={S3Status} />

@@ -64,6 +64,9 @@ pub struct State {
     /// Port of the S3 gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3_port: Option<u16>,
+    /// Port of the NFS server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nfs_port: Option<u16>,
 }
 
 /// Where the services listen.
@@ -77,11 +80,14 @@ pub struct ServicePorts {
     pub nvme: u16,
     /// The S3 gateway.
     pub s3: u16,
+    /// The NFS server.
+    pub nfs: u16,
 }
 
 impl State {
     pub fn ports(&self) -> impl Iterator<Item = u16> {
-        let services = [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port, self.s3_port];
+        let services =
+            [Some(self.nbd_port), self.api_port, self.iscsi_port, self.nvme_port, self.s3_port, self.nfs_port];
         self.mds_ports.iter().chain(&self.cs_ports).copied().chain(services.into_iter().flatten())
     }
 
@@ -129,6 +135,7 @@ impl State {
             iscsi_port: None,
             nvme_port: None,
             s3_port: None,
+            nfs_port: None,
         })
     }
 }
@@ -213,6 +220,7 @@ impl Layout {
             iscsi_port: ports.next(),
             nvme_port: ports.next(),
             s3_port: ports.next(),
+            nfs_port: ports.next(),
         };
         let layout = Self::new(dir, state);
         let exe = std::env::current_exe()?;
@@ -270,8 +278,9 @@ impl Layout {
             return Ok(*ports);
         }
         let mut state = self.state.clone();
-        let wanted = [&mut state.api_port, &mut state.iscsi_port, &mut state.nvme_port, &mut state.s3_port];
-        let mut ports = [0; 4];
+        let wanted =
+            [&mut state.api_port, &mut state.iscsi_port, &mut state.nvme_port, &mut state.s3_port, &mut state.nfs_port];
+        let mut ports = [0; 5];
         let mut free = Vec::new();
         if wanted.iter().any(|port| port.is_none()) {
             free = free_ports(None, self.cs_count())?;
@@ -283,8 +292,8 @@ impl Layout {
         if state.ports().count() != self.state.ports().count() {
             self.write_state(&state)?;
         }
-        let [api, iscsi, nvme, s3] = ports;
-        Ok(*self.service_ports.get_or_init(|| ServicePorts { api, iscsi, nvme, s3 }))
+        let [api, iscsi, nvme, s3, nfs] = ports;
+        Ok(*self.service_ports.get_or_init(|| ServicePorts { api, iscsi, nvme, s3, nfs }))
     }
 
     /// The file with the token of the API.
@@ -464,7 +473,7 @@ fn part_names() -> impl Iterator<Item = String> {
 /// be taken by a connection, even of this cluster, before its server listens or while it is down.
 pub fn free_ports(first: Option<u16>, cs_count: usize) -> Result<Vec<u16>> {
     const USUAL: std::ops::Range<u16> = 15_000..32_000;
-    let count = MDS_COUNT + cs_count + 5;
+    let count = MDS_COUNT + cs_count + 6;
     let anywhere = USUAL.start + u16::from_le_bytes(cairn_env_real::random_bytes()) % USUAL.len() as u16;
     let candidates: Vec<u16> = match first {
         Some(first) => (first..=u16::MAX).collect(),
@@ -504,6 +513,7 @@ mod tests {
             iscsi_port: None,
             nvme_port: None,
             s3_port: None,
+            nfs_port: None,
         };
         Layout::new(std::fs::canonicalize(dir).unwrap(), state)
     }

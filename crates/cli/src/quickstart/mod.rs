@@ -1,7 +1,7 @@
 //! `cairn quickstart`: a whole cluster on this machine in seconds, made of the daemons an operator starts by hand.
 //!
 //! Three metadata servers, four chunk servers (each its own failure domain), a mount, an NBD export of the volume
-//! `demo`, the management service, iSCSI and NVMe/TCP targets, and an S3 gateway.
+//! `demo`, the management service, iSCSI and NVMe/TCP targets, an NFS server and an S3 gateway.
 //!
 //! With a command after `--` it runs the command against the cluster, stops the cluster and exits with the
 //! command's status.
@@ -10,6 +10,7 @@ mod api;
 mod children;
 mod layout;
 mod members;
+mod nfs;
 mod s3;
 mod startup;
 mod targets;
@@ -51,13 +52,13 @@ pub struct QuickstartArgs {
     /// above four takes another port.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(CS_COUNT as i64..=CS_COUNT_MAX as i64))]
     cs_count: Option<u8>,
-    /// Uses the first twelve free ports from this one up. Default: random ports from 15000 up.
+    /// Uses the first thirteen free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Does not mount the file system.
     #[arg(long)]
     no_mount: bool,
-    /// Does not start the iSCSI and NVMe/TCP targets, and does not create their volumes.
+    /// Does not start the NFS server or the iSCSI and NVMe/TCP targets, and creates no volumes for them.
     #[arg(long)]
     no_targets: bool,
     /// Does not start the S3 gateway.
@@ -125,6 +126,9 @@ fn start_and_serve(
     // Before the front ends, which follow moves only in a cluster that has a bridge.
     let peer = members.start(layout, context, children, stop)?;
     let mut targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
+    if has_targets {
+        targets.push(nfs::start(layout, context, children)?);
+    }
     targets.extend(peer);
     let mounted = start_front_ends(layout, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;

@@ -23,6 +23,7 @@ pub mod mds;
 pub mod monitor;
 pub mod mount;
 pub mod nbd;
+pub mod nfs;
 pub mod nvme;
 pub mod placement;
 pub mod policy;

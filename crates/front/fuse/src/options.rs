@@ -141,7 +141,7 @@ impl MountOptions {
     /// The options that concern the file logic.
     pub(crate) fn settings(&self, writes_before_it_forgets: bool) -> Settings {
         let Self { writeback, fail_on_no_space, lease_wait_seconds, .. } = *self;
-        Settings { writeback, writes_before_it_forgets, fail_on_no_space, lease_wait_seconds }
+        Settings { writeback, writes_before_it_forgets, fail_on_no_space, lease_wait_seconds, ..Settings::default() }
     }
 
     /// Applies a comma-separated list as given to `-o`. Options that only concern fstab are accepted and ignored.

@@ -77,6 +77,8 @@ pub enum Protocol {
     Nvme,
     /// S3.
     S3,
+    /// NFSv3.
+    Nfs,
 }
 
 impl Protocol {
@@ -86,6 +88,7 @@ impl Protocol {
             Self::Iscsi => "iscsi",
             Self::Nvme => "nvme",
             Self::S3 => "s3",
+            Self::Nfs => "nfs",
         }
     }
 
@@ -95,6 +98,7 @@ impl Protocol {
             Self::Iscsi => 3260,
             Self::Nvme => 4420,
             Self::S3 => 9000,
+            Self::Nfs => 2049,
         }
     }
 }

@@ -8,6 +8,7 @@ mod ha;
 pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
+mod nfs;
 pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
@@ -56,6 +57,7 @@ fn api() -> OpenApiRouter<App> {
         alerts::routes(),
         iscsi::routes(),
         nvme::routes(),
+        nfs::routes(),
         s3::routes(),
     ];
     OpenApiRouter::new().nest(BASE, areas.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge))

@@ -71,6 +71,7 @@ impl Core {
                 Err(error) => {
                     if error == BlockError::LostWrites {
                         // All flushes that were under way then say so: that is one loss.
+                        core.count_write_loss();
                         file.losses.set(file.losses.get().max(losses + 1));
                     }
                     Err(core.failed(&file, &used, &error, written))
@@ -113,6 +114,7 @@ impl Core {
     /// The lease was lost. What this mount knew of the file is void; writers learn it by `EIO`. The next use of the
     /// file asks for the lease anew.
     pub(crate) fn fenced(self: &Rc<Self>, file: &Rc<File>, lost: &Rc<dyn Volume>) {
+        self.count_write_loss();
         let is_current = match &*file.lease.borrow() {
             Lease::Held { volume, .. } => Rc::ptr_eq(volume, lost),
             Lease::Leaving { volume, .. } if Rc::ptr_eq(volume, lost) => {

@@ -334,6 +334,7 @@ impl Core {
     /// With the session the metadata servers have forgotten which files they keep for this mount: the next one is asked
     /// for all that are open. Where they are being asked already, the answer or another call comes from the next one.
     pub(crate) fn session_ended(self: &Rc<Self>) {
+        self.count_write_loss();
         let mut files: Vec<Rc<File>> = self.files.borrow().values().cloned().collect();
         files.retain(|file| !file.keeping.get());
         files.iter().for_each(|file| file.orphan.set(false));

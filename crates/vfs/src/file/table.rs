@@ -297,14 +297,15 @@ impl File {
 
     /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
     /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of
-    /// this file.
-    pub fn known_attr(&self, now: AttrAge) -> Option<Attr> {
+    /// this file. With `briefly`, only those of the current second.
+    pub fn known_attr(&self, now: AttrAge, briefly: bool) -> Option<Attr> {
         if !self.is_exclusive() {
             return None;
         }
         let known = self.attr.borrow();
         let (attr, since) = known.as_ref()?;
-        (now.tick - since.tick <= ATTR_TICKS && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
+        let ticks = if briefly { 0 } else { ATTR_TICKS };
+        (now.tick - since.tick <= ticks && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
     }
 
     /// Permission bits, if known.

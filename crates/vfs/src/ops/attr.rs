@@ -46,7 +46,7 @@ impl Core {
         }
         let file = self.file_if_known(inode);
         let now = self.attr_age();
-        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now)) {
+        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now, self.settings.checks_permissions)) {
             return done(Ok(self.stat(attr)));
         }
         let asked_at = file.as_ref().map(|file| file.attr_changes());
@@ -59,6 +59,11 @@ impl Core {
                 core.stat(attr)
             }));
         });
+    }
+
+    /// Drops the cached attributes of a file after a change that did not name its inode.
+    pub fn forget_attributes(&self, inode: InodeId) {
+        self.file_if_known(inode).iter().for_each(|file| file.attr_changing());
     }
 
     /// Changes attributes on behalf of a caller.

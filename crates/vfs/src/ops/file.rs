@@ -308,6 +308,17 @@ impl Core {
         self.sync_file(&file, data_only, Box::new(told));
     }
 
+    /// Makes all writes to an inode durable, whether or not it is open. It takes no lease for a clean file.
+    pub fn sync(self: &Rc<Self>, inode: InodeId, done: Done<()>) {
+        let (core, file) = (Rc::clone(self), self.file(inode));
+        let synced = Rc::clone(&file);
+        let then = move |result| {
+            done(result);
+            core.drop_if_unused(&synced);
+        };
+        self.sync_file(&file, false, Box::new(then));
+    }
+
     /// As [`Core::fsync`], without a handle.
     fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
         let (core, synced) = (Rc::clone(self), Rc::clone(file));

@@ -110,6 +110,23 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
     });
 }
 
+#[test]
+#[ignore = "soak"]
+fn an_nfs_portal_answers_on_its_floating_address() {
+    use std::io::{Read, Write};
+    let Some(network) = network() else { return };
+    let mut site = Site::new(Some(&network));
+    site.done("ha set-config LOCK_TIMEOUT=300");
+    site.join(&["--interface", "eth0"]);
+    site.done("ha add files --portal nfs --address 10.77.0.64/24 --wait");
+    let mut stream = on(&network.hosts()[3], || TcpStream::connect(("10.77.0.64", 2049))).expect("connect");
+    let null_call = [0x8000_0028_u32, 9, 0, 2, 100_003, 3, 0, 0, 0, 0, 0].map(u32::to_be_bytes).concat();
+    stream.write_all(&null_call).expect("send");
+    let mut reply = [0; 28];
+    stream.read_exact(&mut reply).expect("a reply");
+    assert_eq!(reply[..], [0x8000_0018_u32, 9, 1, 0, 0, 0, 0].map(u32::to_be_bytes).concat());
+}
+
 fn start_servers(site: &mut Site, index: usize) {
     site.nodes[index].run("mds", &format!("mds{}", index + 1));
     site.nodes[index].run("cs", &format!("cs{}", index + 1));

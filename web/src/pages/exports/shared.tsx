@@ -1,4 +1,4 @@
-// What the iSCSI and NVMe pages share.
+// What the pages of exports share.
 
 import { Link } from "wouter";
 import { volumeUrl } from "../../api/queries";
@@ -11,7 +11,7 @@ export const POLLED = { refetchInterval: 10_000 };
 export const OPEN_TO_ALL = "Whoever can reach a gateway can read and overwrite the volumes.";
 
 export function ExportTabs() {
-  return <Tabs label="Protocols" tabs={{ "/exports/iscsi": "iSCSI", "/exports/nvme": "NVMe/TCP" }} />;
+  return <Tabs label="Protocols" tabs={{ "/exports/iscsi": "iSCSI", "/exports/nvme": "NVMe/TCP", "/exports/nfs": "NFS" }} />;
 }
 
 export function VolumeLink({ volume, volume_id: id }: { volume?: string | null; volume_id: number }) {

@@ -15,6 +15,7 @@ enum Portal {
     Iscsi,
     Nvme,
     S3,
+    Nfs,
 }
 
 /// Options of `ha add`.
@@ -35,7 +36,7 @@ pub struct AddArgs {
     /// Runs a gateway on the address.
     #[arg(long, value_enum, conflicts_with_all = ["script", "domain"])]
     portal: Option<Portal>,
-    /// Port of the gateway. Default: 3260, 4420 or 9000.
+    /// Port of the gateway. Default: 3260, 4420, 9000 or 2049.
     #[arg(long, requires = "portal")]
     port: Option<u16>,
     /// Interface for the address. Default: the first one with which each node joined.
@@ -77,6 +78,7 @@ impl AddArgs {
             Portal::Iscsi => Protocol::Iscsi,
             Portal::Nvme => Protocol::Nvme,
             Portal::S3 => Protocol::S3,
+            Portal::Nfs => Protocol::Nfs,
         });
         Ok(match (self.script.clone(), self.address, protocol) {
             (Some(script), ..) => Kind::Script { script, args },

@@ -1,0 +1,141 @@
+//! `cairn nfs …`: NFS exports, and the server that serves them.
+
+use super::nbd::stop_signal;
+use crate::context::{Context, block_on_config};
+use anyhow::{Context as _, Result};
+use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
+use cairn_nfs::config::{self, Export, NewExport};
+use cairn_nfs::{PORT_DEFAULT, Server};
+use cairn_service::Handle;
+use cairn_vfs::client::ClientBackend;
+use cairn_wire::mds::{MdsError, SessionKind};
+use clap::Subcommand;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use tokio::net::TcpListener;
+
+/// What `cairn nfs` does.
+#[derive(Subcommand, Debug)]
+pub enum NfsCommand {
+    /// Manages the directories that clients may mount.
+    #[command(subcommand)]
+    Export(ExportCommand),
+    /// Serves all exports until it is stopped. NFS and MOUNT use the same port.
+    Serve {
+        /// TCP address to listen on; several allowed.
+        #[arg(long, default_value = "127.0.0.1:2049", value_delimiter = ',')]
+        listen: Vec<String>,
+    },
+}
+
+/// What `cairn nfs export` does.
+#[derive(Subcommand, Debug)]
+pub enum ExportCommand {
+    /// Exports a directory.
+    Add {
+        /// The directory, relative to the cluster's root.
+        path: String,
+        /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, only loopback connections
+        /// are accepted.
+        #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
+        networks: Vec<String>,
+        /// Refuses changes.
+        #[arg(long)]
+        read_only: bool,
+        /// Lets root on a client act as root. By default it is mapped to user and group 65534.
+        #[arg(long)]
+        no_root_squash: bool,
+        /// Accepts calls only from ports below 1024, which ordinary users of a client cannot use.
+        #[arg(long)]
+        privileged_ports: bool,
+        /// Replaces the settings if the directory is already exported. Clients stay mounted.
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Lists the exports.
+    List,
+    /// Removes an export. Its files are kept, and its clients lose access at once.
+    Remove {
+        /// The exported directory.
+        path: String,
+    },
+}
+
+/// Runs one of them.
+pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
+    let listen = match command {
+        NfsCommand::Serve { listen } => listen,
+        NfsCommand::Export(command) => {
+            return context.with_cluster(async |client, cluster| {
+                configure(context, &Handle::attach(client, cluster), command).await
+            });
+        }
+    };
+    let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
+    // As a service it may start together with the whole cluster.
+    let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nfs")? };
+    block_on_config(config, async |client| serve(client, &addresses).await)
+}
+
+async fn configure(context: &Context, handle: &Handle, command: &ExportCommand) -> Result<()> {
+    match command {
+        ExportCommand::Add { path, networks, read_only, no_root_squash, privileged_ports, replace } => {
+            let new = NewExport {
+                path: path.clone(),
+                networks: networks.clone(),
+                read_only: *read_only,
+                root_squash: Some(!no_root_squash),
+                privileged_ports: *privileged_ports,
+                replace: *replace,
+            };
+            match config::add(handle, &new).await? {
+                export if context.json() => println!("{}", serde_json::to_string_pretty(&export)?),
+                export => print_table(&[export]),
+            }
+        }
+        ExportCommand::List => match config::list(handle).await? {
+            exports if context.json() => println!("{}", serde_json::to_string_pretty(&exports)?),
+            exports => print_table(&exports),
+        },
+        ExportCommand::Remove { path } => config::remove(handle, path).await?,
+    }
+    Ok(())
+}
+
+fn print_table(exports: &[Export]) {
+    let width = exports.iter().map(|it| it.path.chars().count()).fold(16, usize::max);
+    println!("{:<width$} {:<11} {:<9} {:<11} NETWORKS", "PATH", "ACCESS", "ROOT", "PORTS");
+    for it in exports {
+        let access = if it.read_only { "read-only" } else { "read-write" };
+        let root = if it.root_squash { "squashed" } else { "trusted" };
+        let ports = if it.privileged_ports { "privileged" } else { "any" };
+        let networks = if it.networks.is_empty() { "loopback only".to_owned() } else { it.networks.join(" ") };
+        println!("{:<width$} {access:<11} {root:<9} {ports:<11} {networks}", it.path);
+    }
+}
+
+async fn serve(client: LocalClient, addresses: &[SocketAddr]) -> Result<()> {
+    // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
+    let mut stop = std::pin::pin!(stop_signal());
+    if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
+        return stopped;
+    }
+    let mut listeners = Vec::new();
+    for address in addresses {
+        let failed = || format!("listen on {address}; is another server using that port?");
+        listeners.push(TcpListener::bind(address).await.with_context(failed)?);
+    }
+    let port = listeners.first().context("no address to listen on")?.local_addr()?.port();
+    let handle = Handle::attach(&client, &cairn_export::attach(&client));
+    let mut server = Server::start(&handle, Rc::new(ClientBackend::new(client.clone())), port).await?;
+    for listener in &listeners {
+        eprintln!("serving NFS on {}", listener.local_addr()?);
+    }
+    let stopped = tokio::select! {
+        biased;
+        stopped = stop => stopped,
+        () = server.run(listeners) => Ok(()),
+    };
+    server.stop().await;
+    client.revoked().map_or(stopped, |session| Err(MdsError::SessionRevoked(session).into()))
+}

@@ -1,0 +1,151 @@
+//! The stored form of an export, its clients and its file handles. Format: `docs/formats/files.md`.
+
+use cairn_service::Record;
+use cairn_types::InodeId;
+use hmac::{Hmac, KeyInit, Mac};
+use serde::{Deserialize, Serialize};
+use sha2::Sha256;
+use std::net::{IpAddr, SocketAddr};
+
+const HANDLE_VERSION: u8 = 1;
+/// Version, three zero bytes, export and inode.
+const SIGNED_SIZE: usize = 20;
+const HANDLE_SIZE: usize = 32;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ExportRecord {
+    pub id: u64,
+    pub path: String,
+    /// The inode that `path` named when it was exported.
+    pub root: u64,
+    /// Signs file handles. Inode numbers are sequential, so a client could otherwise name files outside the export.
+    pub secret: [u8; 16],
+    pub networks: Vec<Network>,
+    pub read_only: bool,
+    pub root_squash: bool,
+    pub privileged_ports: bool,
+}
+
+impl Record for ExportRecord {}
+
+/// An address with a prefix length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) struct Network {
+    ip: IpAddr,
+    prefix: u32,
+}
+
+impl TryFrom<String> for Network {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let parse = || {
+            let (ip, prefix) = text.split_once('/').map_or((text.as_str(), None), |(ip, prefix)| (ip, Some(prefix)));
+            let ip: IpAddr = ip.parse().ok()?;
+            let bits = if ip.is_ipv4() { 32 } else { 128 };
+            let prefix: u32 = prefix.map_or(Some(bits), |prefix| prefix.parse().ok())?;
+            (prefix <= bits).then_some(Self { ip, prefix })
+        };
+        parse().ok_or_else(|| format!("{text:?} is not an address or a network, such as 10.0.0.0/24"))
+    }
+}
+
+impl From<Network> for String {
+    fn from(network: Network) -> Self {
+        format!("{}/{}", network.ip, network.prefix)
+    }
+}
+
+impl Network {
+    fn contains(self, ip: IpAddr) -> bool {
+        match (self.ip, ip) {
+            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix,
+            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix,
+            _ => false,
+        }
+    }
+}
+
+/// The export that a file handle claims to belong to.
+pub(crate) fn export_of(handle: &[u8]) -> Option<u64> {
+    if handle.len() != HANDLE_SIZE || handle[0] != HANDLE_VERSION {
+        return None;
+    }
+    Some(u64::from_be_bytes(handle[4..12].try_into().ok()?))
+}
+
+impl ExportRecord {
+    pub fn admits(&self, client: SocketAddr) -> bool {
+        let ip = client.ip().to_canonical();
+        let is_listed = match self.networks.is_empty() {
+            true => ip.is_loopback(),
+            false => self.networks.iter().any(|network| network.contains(ip)),
+        };
+        is_listed && (!self.privileged_ports || client.port() < 1024)
+    }
+
+    fn signature(&self, signed: &[u8]) -> Hmac<Sha256> {
+        Hmac::<Sha256>::new_from_slice(&self.secret).expect("HMAC takes any key").chain_update(signed)
+    }
+
+    pub fn handle(&self, inode: InodeId) -> Vec<u8> {
+        let mut handle = vec![HANDLE_VERSION, 0, 0, 0];
+        handle.extend(self.id.to_be_bytes());
+        handle.extend(inode.0.to_be_bytes());
+        let signature = self.signature(&handle).finalize().into_bytes();
+        handle.extend_from_slice(&signature[..HANDLE_SIZE - SIGNED_SIZE]);
+        handle
+    }
+
+    /// The inode of a handle that this export issued.
+    pub fn inode(&self, handle: &[u8]) -> Option<InodeId> {
+        export_of(handle)?;
+        let (signed, signature) = handle.split_at(SIGNED_SIZE);
+        self.signature(signed).verify_truncated_left(signature).ok()?;
+        Some(InodeId(u64::from_be_bytes(signed[12..].try_into().ok()?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION_1: &str = concat!(
+        r#"{"id":7,"path":"/home","root":12,"secret":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16],"#,
+        r#""networks":["10.0.0.0/23","fd00::1/128"],"read_only":false,"root_squash":true,"privileged_ports":true}"#
+    );
+
+    fn record() -> ExportRecord {
+        serde_json::from_str(VERSION_1).unwrap()
+    }
+
+    #[test]
+    fn a_stored_export_of_version_1_is_read_and_issues_the_same_handles() {
+        assert_eq!(serde_json::to_string(&record()).unwrap(), VERSION_1);
+        let mut handle = record().handle(InodeId(12));
+        let text: String = handle.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(text, "010000000000000000000007000000000000000c8404a2b9db79d4464795cd3c");
+        assert_eq!(record().inode(&handle), Some(InodeId(12)));
+        handle[19] = 13;
+        assert_eq!(record().inode(&handle), None);
+    }
+
+    #[test]
+    fn clients_are_admitted_by_network_and_port() {
+        for (client, expected) in [
+            ("10.0.1.255:700", true),
+            ("[::ffff:10.0.0.1]:700", true),
+            ("[fd00::1]:700", true),
+            ("10.0.1.255:1024", false),
+            ("10.0.2.0:700", false),
+            ("[fd00::2]:700", false),
+            ("127.0.0.1:700", false),
+        ] {
+            assert_eq!(record().admits(client.parse().unwrap()), expected, "{client}");
+        }
+        for text in ["", "host", "10.0.0.0/33", "10.0.0.0/", "*"] {
+            assert!(Network::try_from(text.to_owned()).is_err(), "{text}");
+        }
+    }
+}

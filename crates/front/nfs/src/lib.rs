@@ -1,0 +1,20 @@
+//! An NFSv3 server (RFC 1813) over [`cairn_vfs`]. Design: `docs/design/files.md`.
+//!
+//! [`config`] keeps the exports in the cluster, and [`Server`] serves NFS, MOUNT and the port mapper on one TCP port.
+//!
+//! Invariants: a server keeps nothing that a client needs after a restart; every call checks the client's address and
+//! the caller's permissions; the write verifier changes whenever an unstable write may have been lost.
+
+pub mod config;
+mod connection;
+mod export;
+mod mount;
+mod procedures;
+mod replay;
+mod rpc;
+mod server;
+
+pub use server::Server;
+
+/// The registered port of NFS.
+pub const PORT_DEFAULT: u16 = 2049;

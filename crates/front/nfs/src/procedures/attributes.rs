@@ -1,0 +1,164 @@
+//! Attributes of files and of the file system: SETATTR, FSSTAT, FSINFO and PATHCONF.
+
+use super::permissions::WRITE;
+use super::{IO_SIZE_MAX, Session, succeeded};
+use crate::rpc::{Outcome, Reader};
+use cairn_types::InodeId;
+use cairn_vfs::convert::{FILE_SIZE_MAX, of_inode, wall_ns};
+use cairn_vfs::kernel::credentials::Credentials;
+use cairn_vfs::ops::attr::ChangedBy;
+use cairn_vfs::{Errno, completion};
+use cairn_wire::mds::{Attr, InodeKind, NAME_MAX, SetAttr};
+use nfs3_types::nfs3::{
+    self, FSINFO3resok, FSSTAT3resok, Nfs3Option, PATHCONF3resok, fattr3, ftype3, nfsstat3, nfstime3, post_op_attr,
+    sattr3, sattrguard3, set_atime, set_mtime, specdata3, wcc_data,
+};
+use nfs3_types::xdr_codec::{Pack, Unpack};
+
+pub(super) const NS_PER_SECOND: u64 = 1_000_000_000;
+
+/// NFSv3 has no times before 1970 or after 2106.
+fn time(ns: u64) -> nfstime3 {
+    let ns = (ns as i64).max(0) as u64;
+    nfstime3 { seconds: u32::try_from(ns / NS_PER_SECOND).unwrap_or(u32::MAX), nseconds: (ns % NS_PER_SECOND) as u32 }
+}
+
+fn time_ns(time: nfstime3) -> u64 {
+    u64::from(time.seconds) * NS_PER_SECOND + u64::from(time.nseconds)
+}
+
+pub(super) fn option<T: Pack + Unpack>(value: Nfs3Option<T>) -> Option<T> {
+    if let Nfs3Option::Some(value) = value { Some(value) } else { None }
+}
+
+/// A device number as Linux encodes it in 32 bits.
+pub(super) fn device_number(&specdata3 { specdata1: major, specdata2: minor }: &specdata3) -> Option<u32> {
+    (major < 1 << 12 && minor < 1 << 20).then(|| (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12))
+}
+
+impl Session<'_> {
+    pub(super) fn fattr(&self, attr: &Attr) -> fattr3 {
+        let rdev = attr.rdev;
+        fattr3 {
+            type_: match attr.kind {
+                InodeKind::File | InodeKind::Volume => ftype3::NF3REG,
+                InodeKind::Directory => ftype3::NF3DIR,
+                InodeKind::Symlink => ftype3::NF3LNK,
+                InodeKind::Fifo => ftype3::NF3FIFO,
+                InodeKind::Socket => ftype3::NF3SOCK,
+                InodeKind::CharDevice => ftype3::NF3CHR,
+                InodeKind::BlockDevice => ftype3::NF3BLK,
+            },
+            mode: attr.mode & 0o7777,
+            nlink: attr.nlink,
+            uid: attr.uid,
+            gid: attr.gid,
+            size: attr.size,
+            used: attr.allocated,
+            rdev: specdata3 { specdata1: (rdev >> 8) & 0xfff, specdata2: (rdev & 0xff) | ((rdev >> 12) & 0xfff00) },
+            fsid: self.export.id,
+            fileid: attr.inode.0,
+            atime: time(attr.atime_ns),
+            mtime: time(attr.mtime_ns),
+            ctime: time(attr.ctime_ns),
+        }
+    }
+
+    pub(super) fn known(&self, attr: &Attr) -> post_op_attr {
+        Nfs3Option::Some(self.fattr(attr))
+    }
+
+    /// The attributes after a change, if they can be read.
+    pub(super) async fn changed(&self, inode: InodeId) -> wcc_data {
+        let after = self.attr(inode).await.map_or(Nfs3Option::None, |attr| self.known(&attr));
+        wcc_data { before: Nfs3Option::None, after }
+    }
+
+    pub(super) async fn setattr(&self, object: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (wanted, guard): (sattr3, sattrguard3) = (arguments.fixed()?, arguments.fixed()?);
+        if option(guard).is_some_and(|ctime| ctime != time(object.ctime_ns)) {
+            return Err(nfsstat3::NFS3ERR_NOT_SYNC.into());
+        }
+        let attr = self.change(object, wanted).await?;
+        succeeded(wcc_data { before: Nfs3Option::None, after: self.known(&attr) })
+    }
+
+    /// Changes attributes, if the caller may.
+    pub(super) async fn change(&self, object: &Attr, wanted: sattr3) -> Outcome<Attr> {
+        let (uid, gid, size) = (option(wanted.uid), option(wanted.gid), option(wanted.size));
+        let mode = option(wanted.mode).filter(|_| object.kind != InodeKind::Symlink);
+        let mode = mode.map(|mode| self.permitted_mode(mode, gid.unwrap_or(object.gid)));
+        let (atime_ns, is_atime_given) = match wanted.atime {
+            set_atime::DONT_CHANGE => (None, false),
+            set_atime::SET_TO_SERVER_TIME => (Some(wall_ns()), false),
+            set_atime::SET_TO_CLIENT_TIME(time) => (Some(time_ns(time)), true),
+        };
+        let (mtime_ns, is_mtime_given) = match wanted.mtime {
+            set_mtime::DONT_CHANGE => (None, false),
+            set_mtime::SET_TO_SERVER_TIME => (Some(wall_ns()), false),
+            set_mtime::SET_TO_CLIENT_TIME(time) => (Some(time_ns(time)), true),
+        };
+        let needs_root = uid.is_some_and(|uid| uid != object.uid)
+            || gid.is_some_and(|gid| gid != object.gid && !self.user.is_in(gid));
+        let needs_owner = mode.or(uid).or(gid).is_some() || is_atime_given || is_mtime_given;
+        if (needs_root && !self.is_root()) || (needs_owner && !self.owns(object)) {
+            return Err(Errno::EPERM.into());
+        }
+        if size.is_some() {
+            self.require_for_contents(object, WRITE).await?;
+        } else if atime_ns.or(mtime_ns).is_some() && !self.owns(object) {
+            self.require(object, WRITE).await?;
+        }
+        let set = SetAttr { mode, uid, gid, size, atime_ns, mtime_ns, ..SetAttr::default() };
+        self.set(object.inode, set).await
+    }
+
+    pub(super) async fn set(&self, inode: InodeId, set: SetAttr) -> Outcome<Attr> {
+        let by = ChangedBy { handle: None, credentials: Credentials { uid: self.user.uid, thread: 0 } };
+        Ok(completion(|done| self.files.setattr(inode, set, by, done)).await.map_err(of_inode)?.attr)
+    }
+
+    pub(super) async fn fsstat(&self, object: &Attr) -> Outcome {
+        let space = completion(|done| self.files.statfs(done)).await?;
+        // As on a mount: only space limits the number of files.
+        let free_files = space.free / 4096;
+        succeeded(FSSTAT3resok {
+            obj_attributes: self.known(object),
+            tbytes: space.capacity,
+            fbytes: space.free,
+            abytes: space.free,
+            tfiles: space.inodes.saturating_add(free_files),
+            ffiles: free_files,
+            afiles: free_files,
+            invarsec: 0,
+        })
+    }
+
+    pub(super) fn fsinfo(&self, object: &Attr) -> Outcome {
+        succeeded(FSINFO3resok {
+            obj_attributes: self.known(object),
+            rtmax: IO_SIZE_MAX,
+            rtpref: IO_SIZE_MAX,
+            rtmult: 4096,
+            wtmax: IO_SIZE_MAX,
+            wtpref: IO_SIZE_MAX,
+            wtmult: 4096,
+            dtpref: 64 << 10,
+            maxfilesize: FILE_SIZE_MAX,
+            time_delta: nfstime3 { seconds: 0, nseconds: 1 },
+            properties: nfs3::FSF3_LINK | nfs3::FSF3_SYMLINK | nfs3::FSF3_HOMOGENEOUS | nfs3::FSF3_CANSETTIME,
+        })
+    }
+
+    pub(super) fn pathconf(&self, object: &Attr) -> Outcome {
+        succeeded(PATHCONF3resok {
+            obj_attributes: self.known(object),
+            linkmax: 1 << 30,
+            name_max: NAME_MAX as u32,
+            no_trunc: true,
+            chown_restricted: true,
+            case_insensitive: false,
+            case_preserving: true,
+        })
+    }
+}

@@ -1,0 +1,73 @@
+//! READDIR and READDIRPLUS. Cookies stay valid while a directory changes, so the cookie verifier is always zero.
+
+use super::permissions::{EXECUTE, READ};
+use super::{IO_SIZE_MAX, Session, succeeded};
+use crate::rpc::{Outcome, Reader};
+use cairn_vfs::completion;
+use cairn_vfs::ops::dir::Line;
+use cairn_wire::mds::Attr;
+use nfs3_types::nfs3::{
+    Nfs3Option, READDIR3resok, READDIRPLUS3resok, cookieverf3, dirlist3, dirlistplus3, entry3, entryplus3, nfsstat3,
+};
+use nfs3_types::xdr_codec::{BoundedList, List, Pack};
+
+/// Bytes of a result besides its entries: status, attributes, verifier and the end flag.
+const OVERHEAD_SIZE: u32 = 104;
+
+impl Session<'_> {
+    /// The entries after `cookie` that fit in a result of `size` bytes, and whether they are the last.
+    async fn list<T: Pack>(
+        &self,
+        directory: &Attr,
+        (mut cookie, size): (u64, u32),
+        attributes: bool,
+        entry: impl Fn(Line) -> T,
+    ) -> Outcome<(List<T>, bool)> {
+        self.require_in_directory(directory, READ).await?;
+        let mut list = BoundedList::new(size.min(IO_SIZE_MAX).saturating_sub(OVERHEAD_SIZE) as usize);
+        let handle = self.files.new_handle();
+        let is_end = 'filling: loop {
+            let read = completion(|done| self.files.read_directory(directory.inode, handle, cookie, attributes, done));
+            let lines = match read.await {
+                Ok(lines) if lines.is_empty() => break Ok(true),
+                Ok(lines) => lines,
+                Err(errno) => break Err(errno),
+            };
+            for line in lines {
+                cookie = line.position;
+                if list.try_push(entry(line)).is_err() {
+                    break 'filling Ok(false);
+                }
+            }
+            self.files.taken(handle, cookie);
+        };
+        self.files.release_directory(handle);
+        let (list, is_end) = (list.into_inner(), is_end?);
+        if list.is_empty() && !is_end { Err(nfsstat3::NFS3ERR_TOOSMALL.into()) } else { Ok((list, is_end)) }
+    }
+
+    pub(super) async fn readdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (cookie, _verifier, size): (u64, u64, u32) = (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
+        let entry = |line: Line| entry3 { fileid: line.inode.0, name: line.name.into(), cookie: line.position };
+        let (entries, eof) = self.list(directory, (cookie, size), false, entry).await?;
+        let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
+        succeeded(READDIR3resok { dir_attributes, cookieverf, reply: dirlist3 { entries, eof } })
+    }
+
+    pub(super) async fn readdirplus(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (cookie, _verifier): (u64, u64) = (arguments.fixed()?, arguments.fixed()?);
+        let (_names_size, size): (u32, u32) = (arguments.fixed()?, arguments.fixed()?);
+        let entry = |line: Line| entryplus3 {
+            fileid: line.inode.0,
+            cookie: line.position,
+            name_attributes: line.stat.as_ref().map_or(Nfs3Option::None, |stat| self.known(&stat.attr)),
+            name_handle: line.stat.as_ref().map_or(Nfs3Option::None, |_| Nfs3Option::Some(self.handle(line.inode))),
+            name: line.name.into(),
+        };
+        // A handle would let the caller past a directory that it may list but not search.
+        let attributes = self.may(directory, EXECUTE).await?;
+        let (entries, eof) = self.list(directory, (cookie, size), attributes, entry).await?;
+        let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
+        succeeded(READDIRPLUS3resok { dir_attributes, cookieverf, reply: dirlistplus3 { entries, eof } })
+    }
+}

@@ -1,0 +1,143 @@
+//! The procedures of NFSv3 (RFC 1813, section 3.3). Each begins with a file handle, which selects the export.
+//!
+//! Replies carry no attributes from before a change, because other servers and mounts may change a file in between.
+
+mod attributes;
+mod data;
+mod listing;
+mod names;
+mod permissions;
+
+use crate::export::{ExportRecord, export_of};
+use crate::rpc::{Call, Failure, Outcome, Reader, User, pack};
+use crate::server::State;
+use cairn_types::InodeId;
+use cairn_vfs::completion;
+use cairn_vfs::core::Core;
+use cairn_wire::mds::Attr;
+use nfs3_types::nfs3::{NFS_PROGRAM, Nfs3Result, nfs_fh3, nfsstat3};
+use nfs3_types::xdr_codec::{Opaque, Pack, Void};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+/// Largest READ and WRITE.
+pub(crate) const IO_SIZE_MAX: u32 = 1 << 20;
+
+/// One caller in one export.
+pub(crate) struct Session<'a> {
+    state: &'a State,
+    files: &'a Rc<Core>,
+    pub export: Rc<ExportRecord>,
+    user: User,
+}
+
+/// True for the procedures whose repetition would fail or undo a later change.
+pub(crate) fn runs_once(procedure: u32) -> bool {
+    use NFS_PROGRAM::*;
+    NFS_PROGRAM::try_from(procedure).is_ok_and(|it| changes(it) && !matches!(it, NFSPROC3_WRITE))
+}
+
+fn changes(procedure: NFS_PROGRAM) -> bool {
+    use NFS_PROGRAM::*;
+    procedure == NFSPROC3_SETATTR || (NFSPROC3_WRITE as u32..=NFSPROC3_LINK as u32).contains(&(procedure as u32))
+}
+
+/// The result of a procedure that failed: the status, and each of its optional attributes absent.
+fn failed(procedure: NFS_PROGRAM, status: nfsstat3) -> Vec<u8> {
+    use NFS_PROGRAM::*;
+    let absent_count = match procedure {
+        NFSPROC3_GETATTR => 0,
+        NFSPROC3_RENAME => 4,
+        NFSPROC3_LINK => 3,
+        NFSPROC3_COMMIT => 2,
+        _ if changes(procedure) => 2,
+        _ => 1,
+    };
+    [pack(&status), vec![0; 4 * absent_count]].concat()
+}
+
+fn succeeded(result: impl Pack) -> Outcome {
+    Ok(pack(&Nfs3Result::<_, Void>::Ok(result)))
+}
+
+pub(crate) async fn run(state: &State, client: SocketAddr, call: Call<'_>) -> Outcome {
+    let procedure = NFS_PROGRAM::try_from(call.procedure).map_err(|_| Failure::Procedure)?;
+    let losses = state.files.write_losses.get();
+    match dispatch(state, client, procedure, call).await {
+        // The lease was lost during the call. It can succeed under the next one.
+        Err(Failure::Status(nfsstat3::NFS3ERR_IO)) if state.files.write_losses.get() != losses => {
+            Ok(failed(procedure, nfsstat3::NFS3ERR_JUKEBOX))
+        }
+        Err(Failure::Status(status)) => Ok(failed(procedure, status)),
+        outcome => outcome,
+    }
+}
+
+async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, call: Call<'_>) -> Outcome {
+    use NFS_PROGRAM::*;
+    let Call { user, mut arguments, .. } = call;
+    let handle = arguments.opaque()?;
+    let export = state.export(export_of(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)?).await?;
+    if !export.admits(client) {
+        return Err(nfsstat3::NFS3ERR_ACCES.into());
+    }
+    let session = Session::new(state, export, &user);
+    let (object, arguments) = (&session.object(handle).await?, &mut arguments);
+    if session.export.read_only && changes(procedure) {
+        return Err(nfsstat3::NFS3ERR_ROFS.into());
+    }
+    match procedure {
+        NFSPROC3_NULL => Ok(Vec::new()),
+        NFSPROC3_GETATTR => succeeded(session.fattr(object)),
+        NFSPROC3_SETATTR => session.setattr(object, arguments).await,
+        NFSPROC3_LOOKUP => session.lookup(object, arguments).await,
+        NFSPROC3_ACCESS => session.access(object, arguments).await,
+        NFSPROC3_READLINK => session.readlink(object).await,
+        NFSPROC3_READ => session.read(object, arguments).await,
+        NFSPROC3_WRITE => session.write(object, arguments).await,
+        NFSPROC3_CREATE => session.create(object, arguments).await,
+        NFSPROC3_MKDIR => session.mkdir(object, arguments).await,
+        NFSPROC3_SYMLINK => session.symlink(object, arguments).await,
+        NFSPROC3_MKNOD => session.mknod(object, arguments).await,
+        NFSPROC3_REMOVE => session.remove(object, arguments).await,
+        NFSPROC3_RMDIR => session.rmdir(object, arguments).await,
+        NFSPROC3_RENAME => session.rename(object, arguments).await,
+        NFSPROC3_LINK => session.link(object, arguments).await,
+        NFSPROC3_READDIR => session.readdir(object, arguments).await,
+        NFSPROC3_READDIRPLUS => session.readdirplus(object, arguments).await,
+        NFSPROC3_FSSTAT => session.fsstat(object).await,
+        NFSPROC3_FSINFO => session.fsinfo(object),
+        NFSPROC3_PATHCONF => session.pathconf(object),
+        NFSPROC3_COMMIT => session.commit(object).await,
+    }
+}
+
+impl<'a> Session<'a> {
+    pub fn new(state: &'a State, export: Rc<ExportRecord>, user: &User) -> Self {
+        let user = if export.root_squash { user.squashed() } else { user.clone() };
+        Self { state, files: &state.files, export, user }
+    }
+
+    /// The attributes of an inode that still has a name.
+    pub async fn attr(&self, inode: InodeId) -> Outcome<Attr> {
+        let attr = completion(|done| self.files.getattr(inode, done)).await?.attr;
+        if attr.nlink == 0 { Err(nfsstat3::NFS3ERR_STALE.into()) } else { Ok(attr) }
+    }
+
+    async fn object(&self, handle: &[u8]) -> Outcome<Attr> {
+        self.attr(self.export.inode(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)?).await
+    }
+
+    /// The second file handle of a call, which must belong to the same export.
+    async fn other_object(&self, arguments: &mut Reader<'_>) -> Outcome<Attr> {
+        let handle = arguments.opaque()?;
+        if export_of(handle).is_some_and(|id| id != self.export.id) {
+            return Err(nfsstat3::NFS3ERR_XDEV.into());
+        }
+        self.object(handle).await
+    }
+
+    fn handle(&self, inode: InodeId) -> nfs_fh3 {
+        nfs_fh3 { data: Opaque::owned(self.export.handle(inode)) }
+    }
+}

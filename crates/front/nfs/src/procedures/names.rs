@@ -1,0 +1,203 @@
+//! The procedures that look up, create, link, rename and remove names.
+
+use super::attributes::{NS_PER_SECOND, device_number, option};
+use super::permissions::{EXECUTE, WRITE};
+use super::{Session, succeeded};
+use crate::rpc::{Failure, Outcome, Reader};
+use cairn_types::InodeId;
+use cairn_vfs::kernel::interrupts::Caller;
+use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::{Errno, completion};
+use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
+use nfs3_types::nfs3::{
+    CREATE3resok, LINK3resok, LOOKUP3resok, Nfs3Option, READLINK3resok, RENAME3resok, createhow3, mknoddata3, nfsstat3,
+    sattr3,
+};
+
+const EXISTS: Failure = Failure::Status(nfsstat3::NFS3ERR_EXIST);
+
+impl Session<'_> {
+    async fn entry(&self, directory: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
+        let found = completion(|done| self.files.lookup(directory, name.to_vec(), Caller::Thread(0), done)).await?;
+        Ok(found.map(|stat| stat.attr))
+    }
+
+    /// Looks a name up. `..` never leads out of the export, even from a directory that was moved out of it.
+    pub async fn find(&self, directory: &Attr, name: &[u8]) -> Outcome<Attr> {
+        self.require_in_directory(directory, EXECUTE).await?;
+        let root = InodeId(self.export.root);
+        if name == b".." && directory.inode == root {
+            return Ok(directory.clone());
+        }
+        let found = self.entry(directory.inode, name).await?.ok_or(Errno::ENOENT)?;
+        let mut ancestor = found.inode;
+        while name == b".." && ancestor != root {
+            if ancestor == InodeId::ROOT {
+                return Err(Errno::ESTALE.into());
+            }
+            ancestor = self.entry(ancestor, b"..").await?.ok_or(Errno::ESTALE)?.inode;
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn lookup(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let found = self.find(directory, arguments.opaque()?).await?;
+        let (obj_attributes, dir_attributes) = (self.known(&found), self.known(directory));
+        succeeded(LOOKUP3resok { object: self.handle(found.inode), obj_attributes, dir_attributes })
+    }
+
+    pub(super) async fn readlink(&self, link: &Attr) -> Outcome {
+        let target = completion(|done| self.files.readlink(link.inode, done)).await?;
+        succeeded(READLINK3resok { symlink_attributes: self.known(link), data: target.into() })
+    }
+
+    /// Creates an inode other than a symbolic link, with the mode of `wanted`.
+    async fn make(
+        &self,
+        directory: &Attr,
+        name: &[u8],
+        (kind, rdev): (InodeKind, u32),
+        wanted: &sattr3,
+    ) -> Outcome<Attr> {
+        self.require_in_directory(directory, WRITE | EXECUTE).await?;
+        let group = if directory.mode & libc::S_ISGID != 0 { directory.gid } else { self.user.gid };
+        let mode = option(wanted.mode).unwrap_or(if kind == InodeKind::Directory { 0o700 } else { 0o600 });
+        let node =
+            NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
+        let (parent, name) = (directory.inode, name.to_vec());
+        if kind != InodeKind::File {
+            return Ok(completion(|done| self.files.make_node(parent, name, node, done)).await?.attr);
+        }
+        // The lease comes with the new file, and stays for the writes that follow.
+        let flags = libc::O_RDWR | libc::O_EXCL;
+        let (stat, opened) = completion(|done| self.files.create(parent, name, node, flags, done)).await?;
+        self.files.release(opened.handle);
+        Ok(stat.attr)
+    }
+
+    /// Applies what is left of `wanted` to a new inode. CREATE, MKDIR, SYMLINK and MKNOD have the same result.
+    async fn created(&self, directory: &Attr, new: Attr, mut wanted: sattr3) -> Outcome {
+        wanted.mode = Nfs3Option::None;
+        if option(wanted.size) == Some(new.size) || new.kind != InodeKind::File {
+            wanted.size = Nfs3Option::None;
+        }
+        if !self.is_root() {
+            (wanted.uid, wanted.gid) = (Nfs3Option::None, Nfs3Option::None);
+        }
+        let attr = self.change(&new, wanted).await?;
+        let (obj, obj_attributes) = (Nfs3Option::Some(self.handle(attr.inode)), self.known(&attr));
+        succeeded(CREATE3resok { obj, obj_attributes, dir_wcc: self.changed(directory.inode).await })
+    }
+
+    async fn existing_file(&self, directory: &Attr, name: &[u8]) -> Outcome<Attr> {
+        self.entry(directory.inode, name).await?.filter(|attr| attr.kind == InodeKind::File).ok_or(EXISTS)
+    }
+
+    pub(super) async fn create(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, how): (_, createhow3) = (arguments.opaque()?, arguments.fixed()?);
+        let regular = (InodeKind::File, 0);
+        let (file, wanted) = match how {
+            createhow3::GUARDED(wanted) => (self.make(directory, name, regular, &wanted).await?, wanted),
+            createhow3::UNCHECKED(wanted) => match self.make(directory, name, regular, &wanted).await {
+                // As with open(2), an existing file is only truncated.
+                Err(EXISTS) => {
+                    (self.existing_file(directory, name).await?, sattr3 { size: wanted.size, ..sattr3::default() })
+                }
+                made => (made?, wanted),
+            },
+            // The verifier is kept in the times, where any server finds it. The client then sets the real ones.
+            createhow3::EXCLUSIVE(verifier) => {
+                let verifier = u64::from_be_bytes(verifier.0);
+                let (atime, mtime) = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
+                let file = match self.make(directory, name, regular, &sattr3::default()).await {
+                    Err(EXISTS) => self.existing_file(directory, name).await?,
+                    made => {
+                        let set = SetAttr { atime_ns: Some(atime), mtime_ns: Some(mtime), ..SetAttr::default() };
+                        self.set(made?.inode, set).await?
+                    }
+                };
+                if (file.atime_ns, file.mtime_ns, file.size) != (atime, mtime, 0) {
+                    return Err(EXISTS);
+                }
+                (file, sattr3::default())
+            }
+        };
+        self.created(directory, file, wanted).await
+    }
+
+    pub(super) async fn mkdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, wanted): (_, sattr3) = (arguments.opaque()?, arguments.fixed()?);
+        let new = self.make(directory, name, (InodeKind::Directory, 0), &wanted).await?;
+        self.created(directory, new, wanted).await
+    }
+
+    pub(super) async fn symlink(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, wanted): (_, sattr3) = (arguments.opaque()?.to_vec(), arguments.fixed()?);
+        let target = arguments.opaque()?.to_vec();
+        if target.contains(&0) {
+            return Err(Errno::EINVAL.into());
+        }
+        self.require_in_directory(directory, WRITE | EXECUTE).await?;
+        let (uid, gid) = (self.user.uid, self.user.gid);
+        let new = completion(|done| self.files.symlink(directory.inode, name, target, uid, gid, done)).await?;
+        self.created(directory, new.attr, wanted).await
+    }
+
+    pub(super) async fn mknod(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, what): (_, mknoddata3) = (arguments.opaque()?, arguments.fixed()?);
+        let (kind, rdev, wanted) = match what {
+            mknoddata3::NF3CHR(_) | mknoddata3::NF3BLK(_) if !self.is_root() => return Err(Errno::EPERM.into()),
+            mknoddata3::NF3CHR(it) => (InodeKind::CharDevice, device_number(&it.spec), it.dev_attributes),
+            mknoddata3::NF3BLK(it) => (InodeKind::BlockDevice, device_number(&it.spec), it.dev_attributes),
+            mknoddata3::NF3SOCK(wanted) => (InodeKind::Socket, Some(0), wanted),
+            mknoddata3::NF3FIFO(wanted) => (InodeKind::Fifo, Some(0), wanted),
+            mknoddata3::default => return Err(nfsstat3::NFS3ERR_BADTYPE.into()),
+        };
+        let new = self.make(directory, name, (kind, rdev.ok_or(Errno::EINVAL)?), &wanted).await?;
+        self.created(directory, new, wanted).await
+    }
+
+    /// The entry with this name, if there is one. Fails unless the caller may remove or replace it.
+    async fn removable(&self, directory: &Attr, name: &[u8]) -> Outcome<Option<Attr>> {
+        self.require_in_directory(directory, WRITE | EXECUTE).await?;
+        let entry = self.entry(directory.inode, name).await?;
+        entry.iter().try_for_each(|entry| self.require_removable(directory, entry))?;
+        Ok(entry)
+    }
+
+    pub(super) async fn remove(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let name = arguments.opaque()?;
+        let entry = self.removable(directory, name).await?.ok_or(Errno::ENOENT)?;
+        completion(|done| self.files.unlink(directory.inode, name.to_vec(), done)).await?;
+        self.files.forget_attributes(entry.inode);
+        succeeded(self.changed(directory.inode).await)
+    }
+
+    pub(super) async fn rmdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let name = arguments.opaque()?;
+        self.removable(directory, name).await?;
+        completion(|done| self.files.rmdir(directory.inode, name.to_vec(), done)).await?;
+        succeeded(self.changed(directory.inode).await)
+    }
+
+    pub(super) async fn rename(&self, from: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, to, new_name) = (arguments.opaque()?, self.other_object(arguments).await?, arguments.opaque()?);
+        let moved = self.removable(from, name).await?.ok_or(Errno::ENOENT)?;
+        self.removable(&to, new_name).await?;
+        if moved.kind == InodeKind::Directory && from.inode != to.inode {
+            self.require(&moved, WRITE).await?;
+        }
+        let (old, new) = ((from.inode, name.to_vec()), (to.inode, new_name.to_vec()));
+        completion(|done| self.files.rename(old, new, RenameMode::Replace, done)).await?;
+        let (fromdir_wcc, todir_wcc) = futures::join!(self.changed(from.inode), self.changed(to.inode));
+        succeeded(RENAME3resok { fromdir_wcc, todir_wcc })
+    }
+
+    pub(super) async fn link(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (directory, name) = (self.other_object(arguments).await?, arguments.opaque()?.to_vec());
+        self.require_in_directory(&directory, WRITE | EXECUTE).await?;
+        let linked = completion(|done| self.files.link(file.inode, directory.inode, name, done)).await?;
+        let linkdir_wcc = self.changed(directory.inode).await;
+        succeeded(LINK3resok { file_attributes: self.known(&linked.attr), linkdir_wcc })
+    }
+}

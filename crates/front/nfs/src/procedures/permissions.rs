@@ -1,0 +1,87 @@
+//! What the caller may do, by the rules of Linux. ACCESS reports it.
+
+use super::{Session, succeeded};
+use crate::rpc::{Outcome, Reader};
+use cairn_vfs::Errno;
+use cairn_wire::mds::{Attr, InodeKind};
+use nfs3_types::nfs3::{self, ACCESS3resok};
+
+pub(super) const READ: u32 = 4;
+pub(super) const WRITE: u32 = 2;
+pub(super) const EXECUTE: u32 = 1;
+
+impl Session<'_> {
+    pub(super) fn is_root(&self) -> bool {
+        self.user.uid == 0
+    }
+
+    pub(super) fn owns(&self, object: &Attr) -> bool {
+        self.is_root() || self.user.uid == object.uid
+    }
+
+    pub(super) async fn may(&self, object: &Attr, wanted: u32) -> Outcome<bool> {
+        if self.is_root() {
+            return Ok(wanted & EXECUTE == 0 || object.kind == InodeKind::Directory || object.mode & 0o111 != 0);
+        }
+        if self.user.uid == object.uid {
+            return Ok((object.mode >> 6) & wanted == wanted);
+        }
+        let granted = if self.user.is_in(object.gid) { object.mode >> 3 } else { object.mode };
+        Ok(granted & wanted == wanted)
+    }
+
+    pub(super) async fn require(&self, object: &Attr, wanted: u32) -> Outcome<()> {
+        if self.may(object, wanted).await? { Ok(()) } else { Err(Errno::EACCES.into()) }
+    }
+
+    pub(super) async fn require_in_directory(&self, directory: &Attr, wanted: u32) -> Outcome<()> {
+        if directory.kind != InodeKind::Directory {
+            return Err(Errno::ENOTDIR.into());
+        }
+        self.require(directory, wanted).await
+    }
+
+    /// For the contents of a file. The owner always passes, because the client may have opened the file before its mode
+    /// changed, and a program is run by reading it (RFC 1813, section 4.4).
+    pub(super) async fn require_for_contents(&self, file: &Attr, wanted: u32) -> Outcome<()> {
+        match file.kind {
+            InodeKind::File if self.owns(file) || (wanted == READ && self.may(file, EXECUTE).await?) => Ok(()),
+            InodeKind::File => self.require(file, wanted).await,
+            InodeKind::Directory => Err(Errno::EISDIR.into()),
+            _ => Err(Errno::EINVAL.into()),
+        }
+    }
+
+    /// In a sticky directory, only its owner and the owner of an entry may remove that entry.
+    pub(super) fn require_removable(&self, directory: &Attr, entry: &Attr) -> Outcome<()> {
+        let is_protected = directory.mode & libc::S_ISVTX != 0 && !self.owns(directory) && !self.owns(entry);
+        if is_protected { Err(Errno::EPERM.into()) } else { Ok(()) }
+    }
+
+    /// The mode without a set-group-id bit for a group that the caller is not in.
+    pub(super) fn permitted_mode(&self, mode: u32, group: u32) -> u32 {
+        mode & if self.is_root() || self.user.is_in(group) { 0o7777 } else { 0o5777 }
+    }
+
+    pub(super) async fn access(&self, object: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let asked: u32 = arguments.fixed()?;
+        let change = nfs3::ACCESS3_MODIFY | nfs3::ACCESS3_EXTEND;
+        let rights = match object.kind {
+            InodeKind::Directory => [
+                (nfs3::ACCESS3_READ, READ),
+                (nfs3::ACCESS3_LOOKUP, EXECUTE),
+                (change | nfs3::ACCESS3_DELETE, WRITE | EXECUTE),
+            ],
+            _ => [(nfs3::ACCESS3_READ, READ), (nfs3::ACCESS3_EXECUTE, EXECUTE), (change, WRITE)],
+        };
+        // Writing to a device or a pipe does not change the file system.
+        let is_read_only = self.export.read_only && matches!(object.kind, InodeKind::File | InodeKind::Directory);
+        let mut access = 0;
+        for (bits, wanted) in rights {
+            if !(is_read_only && wanted & WRITE != 0) && self.may(object, wanted).await? {
+                access |= bits & asked;
+            }
+        }
+        succeeded(ACCESS3resok { obj_attributes: self.known(object), access })
+    }
+}

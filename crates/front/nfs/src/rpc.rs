@@ -1,0 +1,187 @@
+//! ONC RPC calls and replies (RFC 5531).
+//!
+//! Variable-length fields are read here, because `nfs3_types` allocates whatever length a message claims.
+
+use cairn_vfs::Errno;
+use nfs3_types::nfs3::nfsstat3;
+use nfs3_types::xdr_codec::{Pack, Unpack};
+
+/// The user and group of anonymous and squashed callers.
+const NOBODY: u32 = 65_534;
+const AUTH_NONE: u32 = 0;
+pub(crate) const AUTH_SYS: u32 = 1;
+const GROUPS_MAX: u32 = 16;
+/// Marks the last fragment of a record.
+pub(crate) const LAST_FRAGMENT: u32 = 1 << 31;
+
+/// Why a call has no successful result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    Status(nfsstat3),
+    Garbage,
+    RpcVersion,
+    Credentials,
+    Program,
+    /// The program has only this version.
+    Version(u32),
+    Procedure,
+}
+
+pub(crate) type Outcome<T = Vec<u8>> = Result<T, Failure>;
+
+impl From<nfsstat3> for Failure {
+    fn from(status: nfsstat3) -> Self {
+        Self::Status(status)
+    }
+}
+
+impl From<Errno> for Failure {
+    fn from(errno: Errno) -> Self {
+        Self::Status(match errno {
+            Errno::EPERM => nfsstat3::NFS3ERR_PERM,
+            Errno::ENOENT => nfsstat3::NFS3ERR_NOENT,
+            Errno::EACCES => nfsstat3::NFS3ERR_ACCES,
+            Errno::EEXIST => nfsstat3::NFS3ERR_EXIST,
+            Errno::EXDEV => nfsstat3::NFS3ERR_XDEV,
+            Errno::ENOTDIR => nfsstat3::NFS3ERR_NOTDIR,
+            Errno::EISDIR => nfsstat3::NFS3ERR_ISDIR,
+            Errno::EINVAL => nfsstat3::NFS3ERR_INVAL,
+            Errno::EFBIG => nfsstat3::NFS3ERR_FBIG,
+            Errno::ENOSPC => nfsstat3::NFS3ERR_NOSPC,
+            Errno::EROFS => nfsstat3::NFS3ERR_ROFS,
+            Errno::EMLINK => nfsstat3::NFS3ERR_MLINK,
+            Errno::ENAMETOOLONG => nfsstat3::NFS3ERR_NAMETOOLONG,
+            Errno::ENOTEMPTY => nfsstat3::NFS3ERR_NOTEMPTY,
+            Errno::ESTALE => nfsstat3::NFS3ERR_STALE,
+            Errno::EOPNOTSUPP => nfsstat3::NFS3ERR_NOTSUPP,
+            // The client tries again later.
+            Errno::EBUSY | Errno::ESHUTDOWN => nfsstat3::NFS3ERR_JUKEBOX,
+            _ => nfsstat3::NFS3ERR_IO,
+        })
+    }
+}
+
+/// The unread part of a message.
+pub(crate) struct Reader<'a>(pub &'a [u8]);
+
+impl<'a> Reader<'a> {
+    /// A value that contains no variable-length field.
+    pub fn fixed<T: Unpack>(&mut self) -> Outcome<T> {
+        T::unpack(&mut self.0).map(|(value, _)| value).map_err(|_| Failure::Garbage)
+    }
+
+    pub fn opaque(&mut self) -> Outcome<&'a [u8]> {
+        let size = self.fixed::<u32>()? as usize;
+        let (padded, rest) = self.0.split_at_checked(size.next_multiple_of(4)).ok_or(Failure::Garbage)?;
+        self.0 = rest;
+        Ok(&padded[..size])
+    }
+}
+
+/// Who makes a call, as the client states it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct User {
+    pub uid: u32,
+    pub gid: u32,
+    pub groups: Vec<u32>,
+}
+
+impl User {
+    fn read(flavor: u32, body: &[u8]) -> Outcome<Self> {
+        if flavor == AUTH_NONE {
+            return Ok(Self { uid: NOBODY, gid: NOBODY, groups: Vec::new() });
+        }
+        let mut body = Reader(body);
+        let (_stamp, _machine) = (body.fixed::<u32>()?, body.opaque()?);
+        let (uid, gid, count): (u32, u32, u32) = (body.fixed()?, body.fixed()?, body.fixed()?);
+        if flavor != AUTH_SYS || count > GROUPS_MAX {
+            return Err(Failure::Credentials);
+        }
+        Ok(Self { uid, gid, groups: (0..count).map(|_| body.fixed()).collect::<Outcome<_>>()? })
+    }
+
+    /// The same user, with user and group 0 replaced.
+    pub fn squashed(&self) -> Self {
+        let squash = |id: u32| if id == 0 { NOBODY } else { id };
+        Self { uid: squash(self.uid), gid: squash(self.gid), groups: self.groups.iter().copied().map(squash).collect() }
+    }
+
+    pub fn is_in(&self, group: u32) -> bool {
+        self.gid == group || self.groups.contains(&group)
+    }
+}
+
+pub(crate) struct Call<'a> {
+    pub program: u32,
+    pub version: u32,
+    pub procedure: u32,
+    pub user: User,
+    pub arguments: Reader<'a>,
+}
+
+/// The transaction id of a call; none for anything else.
+pub(crate) fn xid(record: &[u8]) -> Option<u32> {
+    let mut reader = Reader(record);
+    let (xid, kind): (u32, u32) = (reader.fixed().ok()?, reader.fixed().ok()?);
+    (kind == 0).then_some(xid)
+}
+
+impl<'a> Call<'a> {
+    pub fn read(record: &'a [u8]) -> Outcome<Self> {
+        let mut reader = Reader(record.get(8..).ok_or(Failure::Garbage)?);
+        if reader.fixed::<u32>()? != 2 {
+            return Err(Failure::RpcVersion);
+        }
+        let (program, version, procedure) = (reader.fixed()?, reader.fixed()?, reader.fixed()?);
+        let user = User::read(reader.fixed()?, reader.opaque()?).map_err(|_| Failure::Credentials)?;
+        let _verifier = (reader.fixed::<u32>()?, reader.opaque()?);
+        Ok(Self { program, version, procedure, user, arguments: reader })
+    }
+}
+
+pub(crate) fn pack(value: &impl Pack) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(value.packed_size());
+    value.pack(&mut bytes).expect("a reply fits in memory");
+    bytes
+}
+
+/// The record of a reply. `outcome` is the complete result of the procedure.
+pub(crate) fn reply(xid: u32, outcome: Outcome) -> Vec<u8> {
+    let accepted = |status: &[u32]| [&[0, AUTH_NONE, 0][..], status].concat();
+    let (words, result) = match outcome {
+        Ok(result) => (accepted(&[0]), result),
+        Err(Failure::Program) => (accepted(&[1]), Vec::new()),
+        Err(Failure::Version(version)) => (accepted(&[2, version, version]), Vec::new()),
+        Err(Failure::Procedure) => (accepted(&[3]), Vec::new()),
+        Err(Failure::Garbage) => (accepted(&[4]), Vec::new()),
+        Err(Failure::Status(_)) => (accepted(&[5]), Vec::new()),
+        Err(Failure::RpcVersion) => (vec![1, 0, 2, 2], Vec::new()),
+        Err(Failure::Credentials) => (vec![1, 1, 1], Vec::new()),
+    };
+    let size = 8 + 4 * words.len() + result.len();
+    let mut record = Vec::with_capacity(4 + size);
+    record.extend([LAST_FRAGMENT | size as u32, xid, 1].into_iter().chain(words).flat_map(u32::to_be_bytes));
+    record.extend_from_slice(&result);
+    record
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(words: &[u32]) -> Outcome<User> {
+        let record: Vec<u8> = words.iter().copied().flat_map(u32::to_be_bytes).collect();
+        Call::read(&record).map(|call| call.user)
+    }
+
+    #[test]
+    fn lengths_and_counts_are_checked_against_the_message() {
+        let mut call = [9, 0, 2, 100_003, 3, 1, AUTH_SYS, 24, 0, 0, 5, 6, 1, 7, 0, 0];
+        assert_eq!(read(&call), Ok(User { uid: 5, gid: 6, groups: vec![7] }));
+        assert!((0..call.len()).all(|count| read(&call[..count]).is_err()));
+        call[12] = u32::MAX;
+        assert_eq!(read(&call), Err(Failure::Credentials));
+        call[7] = u32::MAX;
+        assert_eq!(read(&call), Err(Failure::Garbage));
+    }
+}

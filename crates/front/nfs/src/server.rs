@@ -1,0 +1,186 @@
+//! The state of one server, and the routing of calls to its programs.
+
+use crate::config::PREFIX;
+use crate::export::ExportRecord;
+use crate::replay::Replies;
+use crate::rpc::{self, Call, Failure, Outcome};
+use crate::{connection, mount, procedures};
+use cairn_service::{Error, Handle, Store, Subscription};
+use cairn_stdx::checksum::crc32c;
+use cairn_vfs::backend::Backend;
+use cairn_vfs::core::{Core, Settings};
+use cairn_vfs::log::Log;
+use nfs3_types::nfs3::{self, nfsstat3, writeverf3};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, Semaphore, oneshot};
+
+const CONNECTIONS_MAX: usize = 4096;
+/// After this wait for another client's lease, the caller is told to try again later.
+const LEASE_WAIT_SECONDS: u64 = 5;
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const STOP_MAX: Duration = Duration::from_secs(3);
+const PORT_MAPPER: u32 = 100_000;
+
+pub(crate) struct State {
+    pub files: Rc<Core>,
+    pub exports: RefCell<BTreeMap<u64, Rc<ExportRecord>>>,
+    store: Store,
+    /// Keeps an older listing of the exports from replacing a newer one.
+    reloading: Mutex<()>,
+    replies: Replies,
+    /// Random for each process.
+    boot: u64,
+    /// The port that the port mapper names.
+    port: u16,
+}
+
+impl State {
+    pub async fn reload(&self) -> Result<(), Error> {
+        let _alone = self.reloading.lock().await;
+        let all = self.store.list::<ExportRecord>(PREFIX).await?;
+        self.exports.replace(all.into_iter().map(|it| (it.value.id, Rc::new(it.value))).collect());
+        Ok(())
+    }
+
+    /// An export by id. One that is unknown may have been added a moment ago.
+    pub async fn export(&self, id: u64) -> Outcome<Rc<ExportRecord>> {
+        let known = || self.exports.borrow().get(&id).cloned();
+        if known().is_none() {
+            self.reload().await.map_err(|_| nfsstat3::NFS3ERR_JUKEBOX)?;
+        }
+        Ok(known().ok_or(nfsstat3::NFS3ERR_STALE)?)
+    }
+
+    pub fn admits(&self, client: SocketAddr) -> bool {
+        self.exports.borrow().values().any(|export| export.admits(client))
+    }
+
+    /// A client that sees this change sends its uncommitted writes again.
+    pub fn verifier(&self) -> writeverf3 {
+        writeverf3(self.boot.wrapping_add(self.files.write_losses.get()).to_be_bytes())
+    }
+
+    /// The reply to a call.
+    pub async fn answer(self: Rc<Self>, client: SocketAddr, xid: u32, record: Vec<u8>) -> Vec<u8> {
+        let runs_once = |call: Call<'_>| call.program == nfs3::PROGRAM && procedures::runs_once(call.procedure);
+        if !Call::read(&record).is_ok_and(runs_once) {
+            return rpc::reply(xid, self.route(client, &record).await);
+        }
+        let (key, state) = ((client.ip(), xid, crc32c(&record)), Rc::clone(&self));
+        let run = async move {
+            let outcome = state.route(client, &record).await;
+            let busy = (nfsstat3::NFS3ERR_JUKEBOX as u32).to_be_bytes();
+            if outcome.as_ref().is_ok_and(|result| result.starts_with(&busy)) {
+                state.replies.forget(key);
+            }
+            rpc::reply(xid, outcome)
+        };
+        self.replies.once(key, run).await
+    }
+
+    async fn route(&self, client: SocketAddr, record: &[u8]) -> Outcome {
+        let mut call = Call::read(record)?;
+        match (call.program, call.version, call.procedure) {
+            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 0) | (PORT_MAPPER, 2, 0) => Ok(Vec::new()),
+            (nfs3::PROGRAM, 3, _) => procedures::run(self, client, call).await,
+            (nfs3_types::mount::PROGRAM, 3, _) => mount::run(self, client, call).await,
+            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, ..) => Err(Failure::Version(3)),
+            // GETPORT (RFC 1833, section 3).
+            (PORT_MAPPER, 2, 3) => {
+                let arguments = &mut call.arguments;
+                let wanted: (u32, u32, u32) = (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
+                let is_served = matches!(wanted, (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 6));
+                Ok(rpc::pack(&if is_served { u32::from(self.port) } else { 0 }))
+            }
+            (PORT_MAPPER, 2, _) => Err(Failure::Procedure),
+            (PORT_MAPPER, ..) => Err(Failure::Version(2)),
+            _ => Err(Failure::Program),
+        }
+    }
+}
+
+/// Serves all exports of a cluster. It lives on the client's thread, inside its `LocalSet`.
+pub struct Server {
+    state: Rc<State>,
+    changes: Subscription,
+}
+
+impl Server {
+    /// Reads the exports. The port mapper directs clients to `port`.
+    ///
+    /// # Errors
+    /// When the cluster cannot be reached or is not upgraded.
+    pub async fn start(handle: &Handle, backend: Rc<dyn Backend>, port: u16) -> Result<Self, Error> {
+        let changes = handle.subscribe().await?;
+        let settings = Settings {
+            fail_on_no_space: true,
+            lease_wait_seconds: LEASE_WAIT_SECONDS,
+            checks_permissions: true,
+            ..Settings::default()
+        };
+        let files = Core::new(backend, Log::default(), settings, std::sync::mpsc::channel().0);
+        files.start_clock();
+        let state = State {
+            files,
+            exports: RefCell::default(),
+            store: handle.store(),
+            reloading: Mutex::new(()),
+            replies: Replies::default(),
+            boot: u64::from_le_bytes(cairn_env_real::random_bytes()),
+            port,
+        };
+        state.reload().await?;
+        Ok(Self { state: Rc::new(state), changes })
+    }
+
+    /// Serves until the future is dropped, which closes all connections, or until the client is revoked.
+    pub async fn run(&mut self, listeners: Vec<TcpListener>) {
+        let (mut tasks, permits) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+        for listener in listeners {
+            tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
+        }
+        while self.changes.key_changed(PREFIX).await.is_ok() {
+            while let Err(error) = self.state.reload().await {
+                tracing::warn!("cannot read the NFS exports: {error}");
+                tokio::time::sleep(4 * RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Reports the sizes of all files and releases their leases, as far as the cluster answers in time.
+    pub async fn stop(self) {
+        let (done, closed) = oneshot::channel();
+        self.state.files.close_all(Box::new(move || _ = done.send(())));
+        let _ = tokio::time::timeout(STOP_MAX, closed).await;
+    }
+}
+
+async fn accept(state: Rc<State>, listener: TcpListener, permits: Arc<Semaphore>) {
+    let mut connections = tokio::task::JoinSet::new();
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        let (stream, client) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("cannot accept an NFS connection: {error}");
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+        };
+        while connections.try_join_next().is_some() {}
+        let state = Rc::clone(&state);
+        connections.spawn_local(async move {
+            if let Err(error) = connection::serve(state, stream, client).await
+                && error.kind() == std::io::ErrorKind::InvalidData
+            {
+                tracing::warn!("closed the NFS connection of {client}: it sent {error}");
+            }
+            drop(permit);
+        });
+    }
+}

@@ -1,0 +1,236 @@
+//! The NFS server, through a client of our own and through Linux's.
+
+mod client;
+
+use crate::needs_fuse;
+use crate::virtual_machine::{find_program, guest};
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{HANGS, poll};
+use client::{Client, at, mode};
+use nfs3_types::nfs3::nfsstat3::*;
+use nfs3_types::nfs3::*;
+use nfs3_types::xdr_codec::Opaque;
+use serde_json::json;
+use std::fs;
+use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
+
+/// A server, and the test's directory as an export.
+struct Site {
+    cluster: Cluster,
+    port: u16,
+    path: String,
+}
+
+impl Site {
+    fn new(cluster: Cluster) -> Self {
+        let path = format!("/{}", cluster.work_dir().file_name().expect("a name").display());
+        let mut site = Self { cluster, port: cairn_testkit::reserve_port(), path };
+        site.export(&["--no-root-squash"]);
+        site.serve();
+        site
+    }
+
+    fn export(&self, options: &[&str]) {
+        let words = [&["nfs", "export", "add", self.path.as_str(), "--replace"][..], options].concat();
+        self.cluster.cairn(&words).must_succeed("nfs export add");
+    }
+
+    fn label(&self) -> String {
+        format!("nfs{}", self.port)
+    }
+
+    fn serve(&mut self) {
+        let listen = format!("127.0.0.1:{}", self.port);
+        self.cluster.run_by_hand(&self.label(), &["nfs", "serve", "--listen", &listen]);
+        poll("the server listens", HANGS, || TcpStream::connect(&listen).ok());
+    }
+
+    fn mount(&self, uid: u32, gids: &[u32]) -> (Client, nfs_fh3) {
+        let mut client = Client::connect(self.port, uid, gids);
+        let root = client.mount(&self.path).expect("mount");
+        (client, root)
+    }
+}
+
+#[test]
+fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
+    needs_fuse!();
+    let mut site = Site::new(Cluster::shared());
+    let (mut nfs, root) = site.mount(0, &[]);
+    let dir = nfs.mkdir(&root, "d", 0o750).expect("mkdir");
+    let file = nfs.create(&dir, "f", 0o640).expect("create");
+    assert_eq!(nfs.create(&dir, "f", 0o640), Err(NFS3ERR_EXIST));
+    let data: Vec<u8> = (0..1 << 20).map(|at: u32| (at % 251) as u8).collect();
+    let verifier = nfs.write(&file, 5, &data).expect("write");
+    assert_eq!(nfs.commit(&file), Ok(verifier));
+    let local = site.cluster.work_dir().join("d/f");
+    assert!(fs::read(&local).expect("read on the mount")[5..] == data[..]);
+    assert_eq!(fs::metadata(&local).expect("stat").mode(), 0o100640);
+
+    assert!(site.cluster.stop_by_hand(&site.label()).success());
+    site.serve();
+    let mut nfs = Client::connect(site.port, 0, &[]);
+    assert_ne!(nfs.commit(&file).expect("commit"), verifier);
+    assert!(nfs.read(&file, 5, 1 << 20) == Ok((data, true)));
+    fs::write(&local, "from the mount").expect("write on the mount");
+    assert_eq!(nfs.read(&file, 0, 4), Ok((b"from".to_vec(), false)));
+    nfs.setattr(&file, sattr3 { size: Nfs3Option::Some(2), ..sattr3::default() }).expect("truncate");
+    assert_eq!(nfs.read(&file, 0, 100), Ok((b"fr".to_vec(), true)));
+
+    let symlink = symlinkdata3 { symlink_attributes: mode(0o777), symlink_data: b"f".to_vec().into() };
+    let link = nfs.make(10, &SYMLINK3args { where_: at(&dir, "l"), symlink }).expect("symlink");
+    assert_eq!(nfs.call::<READLINK3resok<'static>, READLINK3resfail>(5, &link).expect("readlink").data.as_ref(), b"f");
+    let spec = specdata3 { specdata1: 259, specdata2: 70_000 };
+    let what = mknoddata3::NF3BLK(devicedata3 { dev_attributes: mode(0o600), spec: spec.clone() });
+    let node = nfs.make(11, &MKNOD3args { where_: at(&dir, "n"), what }).expect("mknod");
+    assert_eq!(nfs.getattr(&node).expect("getattr").rdev, spec);
+    assert_eq!(fs::metadata(local.with_file_name("n")).expect("stat").rdev(), libc::makedev(259, 70_000));
+    for (name, expected) in [("h", Ok(2)), ("h", Err(NFS3ERR_EXIST))] {
+        let linked = nfs.call::<LINK3resok, LINK3resfail>(15, &LINK3args { file: file.clone(), link: at(&dir, name) });
+        assert_eq!(linked.map(|it| it.file_attributes.unwrap().nlink), expected);
+    }
+    nfs.rename(at(&dir, "h"), at(&dir, "g")).expect("rename");
+    assert_eq!(nfs.rename(at(&dir, "h"), at(&dir, "g")), Err(NFS3ERR_NOENT));
+    assert_eq!(nfs.names(&dir).expect("list"), [".", "..", "f", "g", "l", "n"]);
+    assert_eq!(nfs.call::<RMDIR3resok, RMDIR3resfail>(13, &at(&root, "d")).err(), Some(NFS3ERR_NOTEMPTY));
+
+    let mut exclusive = |verifier: u8| {
+        nfs.make(8, &CREATE3args { where_: at(&dir, "x"), how: createhow3::EXCLUSIVE(createverf3([verifier; 8])) })
+    };
+    let first = exclusive(200).expect("create");
+    assert_eq!((exclusive(200), exclusive(2)), (Ok(first), Err(NFS3ERR_EXIST)));
+
+    // A call that is repeated on a new connection gets its first reply.
+    for _ in 0..2 {
+        let mut again = Client::connect(site.port, 0, &[]);
+        again.xid = Some(7);
+        assert_eq!(again.remove(&dir, "f"), Ok(()));
+    }
+    nfs.remove(&dir, "g").expect("remove");
+    assert_eq!(nfs.getattr(&file).err(), Some(NFS3ERR_STALE));
+
+    let space = nfs.call::<FSSTAT3resok, FSSTAT3resfail>(18, &root).expect("fsstat");
+    let mounted = rustix::fs::statvfs(site.cluster.mount()).expect("statvfs");
+    assert!(space.tbytes / 4096 == mounted.f_blocks && space.fbytes < space.tbytes, "{space:?}");
+    let mapping = nfs3_types::portmap::mapping { prog: PROGRAM, vers: 3, prot: 6, port: 0 };
+    assert_eq!(nfs.rpc((100_000, 2, 3), &mapping), (0, u32::from(site.port).to_be_bytes().to_vec()));
+    assert_eq!(nfs.rpc((PROGRAM, 4, 0), &0u32).0, 2, "only version 3 is served");
+    assert_eq!(nfs.rpc((PROGRAM, 3, 1), &u32::MAX).0, 4, "the handle is longer than the call");
+}
+
+#[test]
+fn the_permissions_of_the_caller_are_enforced() {
+    needs_fuse!();
+    let site = Site::new(Cluster::shared());
+    let ((mut admin, root), (mut ann, _), (mut bob, _)) =
+        (site.mount(0, &[]), site.mount(1001, &[]), site.mount(1002, &[1001]));
+    assert_eq!(ann.create(&root, "f", 0o600), Err(NFS3ERR_ACCES));
+    let tmp = admin.mkdir(&root, "tmp", 0o1777).expect("mkdir");
+    let file = ann.create(&tmp, "f", 0o600).expect("create");
+    ann.write(&file, 0, b"mine").expect("write");
+    assert_eq!((bob.read(&file, 0, 4), bob.access(&file)), (Err(NFS3ERR_ACCES), Ok(0)));
+    assert_eq!(bob.setattr(&file, mode(0o666)), Err(NFS3ERR_PERM));
+    assert_eq!(ann.setattr(&file, sattr3 { uid: Nfs3Option::Some(0), ..sattr3::default() }), Err(NFS3ERR_PERM));
+    ann.setattr(&file, mode(0o640)).expect("chmod");
+    assert_eq!((bob.read(&file, 0, 9), bob.access(&file)), (Ok((b"mine".to_vec(), true)), Ok(ACCESS3_READ)));
+    assert_eq!(bob.write(&file, 0, b"ours"), Err(NFS3ERR_ACCES));
+    assert_eq!(bob.setattr(&file, sattr3 { size: Nfs3Option::Some(0), ..sattr3::default() }), Err(NFS3ERR_ACCES));
+    assert_eq!(
+        (bob.remove(&tmp, "f"), bob.rename(at(&tmp, "f"), at(&tmp, "g"))),
+        (Err(NFS3ERR_PERM), Err(NFS3ERR_PERM))
+    );
+    ann.setattr(&file, mode(0o4770)).expect("chmod");
+    bob.write(&file, 0, b"ours").expect("write as a member of the group");
+    assert_eq!(ann.getattr(&file).expect("getattr").mode, 0o770, "a write clears set-user-id");
+    let private = ann.mkdir(&tmp, "private", 0o700).expect("mkdir");
+    assert_eq!((bob.lookup(&private, "x"), bob.names(&private)), (Err(NFS3ERR_ACCES), Err(NFS3ERR_ACCES)));
+
+    // A mount makes the server read the exports again.
+    site.export(&[]);
+    let (mut squashed, _) = site.mount(0, &[]);
+    assert_eq!(squashed.read(&file, 0, 4), Err(NFS3ERR_ACCES));
+    let anonymous = squashed.create(&tmp, "anonymous", 0o600).expect("create");
+    assert_eq!(squashed.getattr(&anonymous).map(|attr| (attr.uid, attr.gid)), Ok((65_534, 65_534)));
+}
+
+#[test]
+fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
+    needs_fuse!();
+    let site = Site::new(Cluster::shared());
+    let (mut nfs, root) = site.mount(0, &[]);
+    let (file, dir) = (nfs.create(&root, "f", 0o644).expect("create"), nfs.mkdir(&root, "d", 0o755).expect("mkdir"));
+    assert_eq!(nfs.mount(&format!("{}/d/", site.path)), Ok(dir.clone()));
+    assert_eq!((nfs.lookup(&dir, ".."), nfs.lookup(&root, "..")), (Ok(root.clone()), Ok(root.clone())));
+    assert_eq!(nfs.mount(&format!("{}/missing", site.path)), Err(2));
+    let mut altered = root.data.to_vec();
+    altered[12..20].copy_from_slice(&1u64.to_be_bytes());
+    assert_eq!(nfs.getattr(&nfs_fh3 { data: Opaque::owned(altered) }).err(), Some(NFS3ERR_BADHANDLE));
+    let outside = site.cluster.mount().join(format!("{}-moved", &site.path[1..]));
+    fs::rename(site.cluster.work_dir().join("d"), outside).expect("move a directory out of the export");
+    assert_eq!(nfs.lookup(&dir, ".."), Err(NFS3ERR_STALE));
+
+    let mut until = |what: &str, status| poll(what, HANGS, || (nfs.write(&file, 0, b"x") == Err(status)).then_some(()));
+    site.export(&["--no-root-squash", "--read-only"]);
+    until("it is read-only", NFS3ERR_ROFS);
+    site.export(&["--no-root-squash", "--network", "192.0.2.0/24"]);
+    until("the client is not admitted", NFS3ERR_ACCES);
+    assert_eq!(Client::connect(site.port, 0, &[]).mount(&site.path), Err(13));
+
+    let api = Api::of(&site.cluster);
+    let listed = api.list("/nfs/exports").into_iter().find(|it| it["path"] == site.path.as_str()).expect("listed");
+    assert_eq!(listed["networks"], json!(["192.0.2.0/24"]));
+    api.post("/nfs/exports", json!({"path": site.path})).expect(409);
+    api.post("/nfs/exports", json!({"path": format!("{}/missing", site.path)})).expect(404);
+    api.delete(&format!("/nfs/exports/{}", listed["id"].as_str().expect("an id"))).expect(204);
+    until("the export is gone", NFS3ERR_STALE);
+
+    let add = |words: &[&str]| site.cluster.cairn(&[&["nfs", "export", "add"][..], words].concat());
+    add(&["relative"]).must_fail("a relative path", 2, "not an absolute path");
+    add(&[&format!("{}/f", site.path)]).must_fail("a file", 2, "not a directory");
+    add(&[&site.path, "--network", "10.0.0.0/40"]).must_fail("a bad network", 2, "10.0.0.0/40");
+    site.cluster.cairn(&["nfs", "export", "remove", &site.path]).must_fail("no export", 1, "does not exist");
+}
+
+const UNPACK: &str = r#"
+set -eu
+trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; dmesg | tail -n 20 >&2' ERR
+modprobe nfsv3
+attach() {
+  mount -i -t nfs -o vers=3,proto=tcp,port=$port,mountport=$port,mountproto=tcp,nolock,addr=10.0.2.2 10.0.2.2:$path /mnt
+}
+attach
+df /mnt
+cd /mnt
+tar -xf /share/tree.tar
+: > /share/unpacked
+cd /; umount /mnt; attach
+(cd /mnt/tree; md5sum --quiet -c /share/sums)
+umount /mnt
+"#;
+
+#[test]
+#[ignore = "soak"]
+fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
+    needs_fuse!();
+    let Some(program) = find_program() else { return };
+    let mut site = Site::new(Cluster::start(HANGS));
+    let share = site.cluster.beside("share");
+    fs::create_dir_all(share.join("tree")).expect("make a directory");
+    cairn_tests::tree::make(&share.join("tree"), 300, 26).expect("make a tree");
+    let pack = "cd \"$0\"; tar -cf tree.tar tree; cd tree; find . -type f -exec md5sum {} + > ../sums";
+    site.cluster.tool("sh", &["-ec", pack, share.to_str().expect("UTF-8")], HANGS);
+    let (script, unpacked) = (format!("port={} path={}{UNPACK}", site.port, site.path), site.cluster.work_dir());
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| guest(&program, &share, &script));
+        let has_begun = || fs::read_dir(unpacked.join("tree/d000")).is_ok_and(|entries| entries.count() > 1);
+        poll("the guest unpacks", HANGS, || (running.is_finished() || has_begun()).then_some(()));
+        site.cluster.kill(&site.label());
+        let was_in_time = !share.join("unpacked").exists();
+        site.serve();
+        eprintln!("{}", running.join().expect("the guest has ended").must_succeed("the guest"));
+        assert!(was_in_time, "the guest had finished before the kill");
+    });
+    assert!(cairn_tests::tree::compare(&share.join("tree"), &unpacked.join("tree")) >= 300);
+}

@@ -1,0 +1,120 @@
+// NFS exports, and the dialogs that change them.
+
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { parseList } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Checkbox, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { ExportTabs, without } from "./shared";
+
+type Export = Schemas["NfsExport"];
+
+/** Adds an export, or changes one. */
+function EditExport({ existing }: { existing?: Export }) {
+  const path = useField(existing?.path ?? "");
+  const networks = useField(existing?.networks.join(", ") ?? "");
+  const readOnly = useField(existing?.read_only ?? false);
+  const squash = useField(existing?.root_squash ?? true);
+  const privileged = useField(existing?.privileged_ports ?? false);
+  const body = {
+    path: path.value,
+    networks: parseList(networks.value),
+    read_only: readOnly.value,
+    root_squash: squash.value,
+    privileged_ports: privileged.value,
+    replace: existing !== undefined,
+  };
+  const isNarrower = existing && without(existing.networks, body.networks).length > 0;
+  return (
+    <ActionDialog
+      title={existing ? `Export of ${existing.path}` : "Export a directory"}
+      submit={existing ? "Save" : "Export"}
+      blocked={!body.path.startsWith("/") && "Enter a path that begins with a slash."}
+      loses={isNarrower && "The I/O of clients that lose access fails."}
+      command={cairn("nfs export add", [body.path || "PATH"], {
+        network: body.networks,
+        "read-only": body.read_only,
+        "no-root-squash": !body.root_squash,
+        "privileged-ports": body.privileged_ports,
+        replace: body.replace,
+      })}
+      run={async () => {
+        await call(api.POST("/nfs/exports", { body }));
+        return existing ? `Changed the export of ${body.path}.` : `Exported ${body.path}.`;
+      }}
+    >
+      {!existing && <TextField label="Directory" hint="Relative to the root of the cluster." {...path} />}
+      <TextField
+        label="Networks"
+        hint="Such as 10.0.0.0/24, separated by commas. Without any, only loopback connections are accepted."
+        {...networks}
+      />
+      <Checkbox label="Read-only" {...readOnly} />
+      <Checkbox label="Map root to nobody" {...squash} />
+      <Checkbox label="Accept only ports below 1024" {...privileged} />
+    </ActionDialog>
+  );
+}
+
+function RemoveExport({ id, path }: Export) {
+  return (
+    <ActionDialog
+      title={`Remove the export of ${path}`}
+      submit="Remove"
+      loses="Its clients lose access, and what they have not written yet is lost. The files are kept."
+      command={cairn("nfs export remove", [path])}
+      run={async () => {
+        await call(api.DELETE("/nfs/exports/{id}", { params: { path: { id } } }));
+        return `Removed the export of ${path}.`;
+      }}
+    />
+  );
+}
+
+const COLUMNS: Columns<Export> = [
+  { title: "Directory", cell: ({ path }) => <code>{path}</code> },
+  { title: "Networks", cell: ({ networks }) => networks.join(", ") || "Loopback only" },
+  { title: "Mode", width: 120, cell: (row) => (row.read_only ? "Read-only" : "Read-write") },
+  { title: "Root", width: 110, cell: (row) => (row.root_squash ? "Squashed" : "Trusted") },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 170,
+    cell: (row) => (
+      <>
+        <Action needs="operator" label={`Edit the export of ${row.path}`} dialog={<EditExport existing={row} />}>
+          Edit
+        </Action>
+        <Action needs="operator" danger label={`Remove the export of ${row.path}`} dialog={<RemoveExport {...row} />}>
+          Remove
+        </Action>
+      </>
+    ),
+  },
+];
+
+export function Nfs() {
+  const exports = useLive(["nfs", "exports"], ["exports"], () => everything((page) => api.GET("/nfs/exports", page)));
+  const add = (
+    <Action needs="operator" primary dialog={<EditExport />}>
+      Export directory
+    </Action>
+  );
+  const empty = (
+    <Empty title="No NFS exports">
+      An export offers a directory to NFS clients. <code>cairn nfs serve</code> serves all exports.
+    </Empty>
+  );
+  return (
+    <Page title="Exports" actions={add}>
+      <ExportTabs />
+      <Panel>
+        <Loaded query={exports}>
+          {(rows) => <Table label="NFS exports" columns={COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
