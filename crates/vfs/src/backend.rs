@@ -6,6 +6,7 @@
 
 use cairn_client::CloseError;
 use cairn_env::block::{BlockDone, BlockOp};
+use cairn_service::Store;
 use cairn_types::VolumeId;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
@@ -88,6 +89,11 @@ pub trait Backend {
     /// Calls `notify` each time the session with the metadata servers has ended, and with it every lease and every
     /// [`MdsRequest::OpenHandle`]; before the calls are answered that ended with it.
     fn on_session_end(&self, notify: Box<dyn Fn()>);
+
+    /// The services' table, through which mounts know of each other. Without it, locks apply within one mount.
+    fn store(&self) -> Option<Store> {
+        None
+    }
 
     /// The wall clock, nanoseconds since 1970: times of files come from it.
     fn wall_ns(&self) -> u64 {

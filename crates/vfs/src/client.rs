@@ -3,8 +3,10 @@
 use crate::backend::{Backend, CallDone, CloseDone, Job, OpenDone, OpenFailure, Runner, Volume};
 use cairn_client::{Client, CloseError, LocalClient, LocalVolume, OpenError, SizeRule};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
+use cairn_service::{Handle, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest};
+use std::cell::OnceCell;
 use std::rc::Rc;
 
 /// The client's thread, as the mount reaches it.
@@ -12,7 +14,7 @@ pub struct ClientRunner(pub Client);
 
 impl Runner for ClientRunner {
     fn start(&self, job: Box<dyn FnOnce(Rc<dyn Backend>) + Send>) {
-        self.0.run(move |local| job(Rc::new(ClientBackend(local.clone()))));
+        self.0.run(move |local| job(Rc::new(ClientBackend::new(local.clone()))));
     }
 
     fn run(&self, job: Job) {
@@ -25,34 +27,45 @@ impl Runner for ClientRunner {
 }
 
 /// The client on its own thread.
-pub struct ClientBackend(LocalClient);
+pub struct ClientBackend {
+    client: LocalClient,
+    store: OnceCell<Store>,
+}
 
 impl ClientBackend {
     /// The backend of `client`.
     pub fn new(client: LocalClient) -> Self {
-        Self(client)
+        Self { client, store: OnceCell::new() }
     }
 }
 
 impl Backend for ClientBackend {
     fn call(&self, request: MdsRequest, done: CallDone) {
-        self.0.call_until_answered(request, done);
+        self.client.call_until_answered(request, done);
+    }
+
+    fn store(&self) -> Option<Store> {
+        Some(
+            self.store
+                .get_or_init(|| Handle::attach(&self.client, &cairn_export::attach(&self.client)).store())
+                .clone(),
+        )
     }
 
     fn is_served(&self) -> bool {
-        self.0.is_served()
+        self.client.is_served()
     }
 
     fn is_doubtful(&self, volume: VolumeId) -> bool {
-        self.0.is_doubtful(volume)
+        self.client.is_doubtful(volume)
     }
 
     fn on_session_end(&self, notify: Box<dyn Fn()>) {
-        self.0.on_session_end(notify);
+        self.client.on_session_end(notify);
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
-        self.0.open_with(volume, mode, SizeRule::File, move |result| {
+        self.client.open_with(volume, mode, SizeRule::File, move |result| {
             done(match result {
                 Ok(volume) => Ok(Rc::new(ClientVolume(volume))),
                 Err(error @ (OpenError::Held { .. } | OpenError::InUse(_))) => {
@@ -65,7 +78,7 @@ impl Backend for ClientBackend {
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {
-        Rc::new(ClientVolume(self.0.adopt(grant, SizeRule::File)))
+        Rc::new(ClientVolume(self.client.adopt(grant, SizeRule::File)))
     }
 }
 

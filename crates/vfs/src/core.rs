@@ -12,6 +12,7 @@ use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
 use crate::kernel::interrupts::Waits;
 use crate::kernel::writeback::KernelInodes;
+use crate::locks::Locks;
 use crate::log::Log;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
@@ -81,6 +82,8 @@ pub struct Handle {
     pub opener: Cell<u32>,
     /// Generation of the kernel's inode that it belongs to.
     pub generation: u64,
+    /// A lock that was taken through it ended with the session.
+    pub has_lost_locks: Cell<bool>,
 }
 
 /// How a front end wants its files to behave.
@@ -154,6 +157,9 @@ pub struct Core {
     /// Rises whenever writes that were answered but not flushed may have been lost.
     pub write_losses: Cell<u64>,
     pub(crate) settings: Settings,
+    /// Random; names this mount in the records that other mounts read.
+    pub(crate) id: u64,
+    pub(crate) locks: Locks,
     told_new: RefCell<FixedMap<InodeId, Told>>,
     told_old: RefCell<FixedMap<InodeId, Told>>,
     next_handle: Cell<u64>,
@@ -218,6 +224,8 @@ impl Core {
             keeps_more: Cell::new(false),
             write_losses: Cell::new(0),
             settings: options,
+            id: u64::from_le_bytes(cairn_env_real::random_bytes()),
+            locks: Locks::default(),
             told_new: RefCell::default(),
             told_old: RefCell::default(),
             next_handle: Cell::new(1),
@@ -229,6 +237,7 @@ impl Core {
         let told = Rc::downgrade(&core);
         core.backend.on_session_end(Box::new(move || {
             if let Some(core) = told.upgrade() {
+                core.reclaim_locks();
                 core.session_ended();
             }
         }));

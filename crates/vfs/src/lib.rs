@@ -12,6 +12,7 @@ pub mod convert;
 pub mod core;
 pub mod file;
 pub mod kernel;
+pub mod locks;
 pub mod log;
 pub mod ops;
 

@@ -41,6 +41,7 @@ mod revoked;
 mod s3;
 mod scrub;
 mod services;
+mod shared_files;
 mod simulator;
 mod snapshots;
 mod stopped;

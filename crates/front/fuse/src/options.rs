@@ -24,6 +24,8 @@ pub struct MountOptions {
     pub fsname: String,
     /// The kernel keeps written data and owns sizes and times until it writes back. Fast for small writes.
     pub writeback: bool,
+    /// File locks apply only within this mount.
+    pub local_locks: bool,
     /// How long an open waits for another client to give its lease back before it fails with `EBUSY`.
     pub lease_wait_seconds: u64,
     /// Device nodes work.
@@ -125,6 +127,7 @@ impl MountOptions {
             threads: std::thread::available_parallelism().map_or(1, |count| count.get()).min(4),
             fsname: format!("cairn://{cluster}"),
             writeback: false,
+            local_locks: false,
             lease_wait_seconds: 12,
             dev: false,
             suid: false,
@@ -202,6 +205,7 @@ impl MountOptions {
             "noallow_other" => self.allow_other = false,
             "writeback" => self.writeback = true,
             "nowriteback" => self.writeback = false,
+            "local-locks" | "local_locks" => self.local_locks = true,
             "dev" => self.dev = true,
             // mount(8) takes `dev` and `suid` for its defaults and does not pass them to a helper.
             "allow-dev" => return self.apply_one("dev"),

@@ -89,6 +89,38 @@ impl Ending {
     }
 }
 
+/// Watches a waiting thread for any signal, where a wait may last indefinitely.
+pub(crate) struct Signals {
+    thread: u32,
+    /// The signals for the whole process that were pending at the last look.
+    shared: u64,
+}
+
+impl Signals {
+    pub fn of(thread: u32) -> Self {
+        Self { thread, shared: 0 }
+    }
+
+    /// True only if this very thread will take a signal. The kernel turns `EINTR` into a restart of the system call,
+    /// which works only on the way to a signal handler.
+    pub fn is_interrupted(&mut self) -> bool {
+        let status = |thread: u32| std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+        let mask = |status: &str, name: &str| {
+            let field = status.lines().find_map(|line| line.strip_prefix(name));
+            field.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+        };
+        let own = status(self.thread);
+        let (accepted, pending) = (!mask(&own, "SigBlk:"), mask(&own, "ShdPnd:"));
+        // A thread that is not waiting takes a signal for the process at once. The main thread is offered it first.
+        let lasting = std::mem::replace(&mut self.shared, pending) & pending & accepted;
+        let is_ours = || {
+            let process = process_of(self.thread);
+            process == self.thread || lasting & mask(&status(process), "SigBlk:") != 0
+        };
+        mask(&own, "SigPnd:") & accepted != 0 || (lasting != 0 && is_ours())
+    }
+}
+
 /// The process a thread belongs to; zero when it cannot be told.
 pub fn process_of(thread: u32) -> u32 {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();

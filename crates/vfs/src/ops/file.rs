@@ -5,6 +5,7 @@ use crate::convert::{FILE_SIZE_MAX, of_inode};
 use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
 use crate::kernel::interrupts::Caller;
+use crate::locks::Unlock;
 use crate::ops::privileges::SetIdBits;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
@@ -106,7 +107,7 @@ impl Core {
     pub fn unspent_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.handle(number)?;
         let is_lost = handle.writer && handle.used.get() && handle.fences.get() != handle.file.fences.get();
-        if is_lost { Err(Errno::EIO) } else { Ok(handle) }
+        if is_lost || (handle.writer && handle.has_lost_locks.get()) { Err(Errno::EIO) } else { Ok(handle) }
     }
 
     /// The handle through which the page cache writes back, unless what it writes may be from before the lease was lost
@@ -292,6 +293,16 @@ impl Core {
         }
     }
 
+    /// As [`Core::flush`], and releases the fcntl(2) locks of the process `owner` on the file.
+    pub fn close(self: &Rc<Self>, inode: InodeId, number: u64, owner: u64, done: Done<()>) {
+        let core = Rc::clone(self);
+        let unlock = move |flushed: Result<(), Errno>| {
+            core.unlock(inode, Unlock::Process(owner), Box::new(move |unlocked| done(flushed.and(unlocked))));
+        };
+        let is_reader = !self.writeback && self.handle(number).is_ok_and(|handle| !handle.writer);
+        if is_reader { unlock(Ok(())) } else { self.flush(number, Box::new(unlock)) }
+    }
+
     /// Makes content and size durable, and times unless `data_only`. That writes were lost is told once through each
     /// handle that was open then, whichever the flush was for that heard of it.
     pub fn fsync(self: &Rc<Self>, number: u64, data_only: bool, done: Done<()>) {
@@ -334,6 +345,7 @@ impl Core {
         let handle = self.handles.borrow_mut().remove(&number);
         if let Some(handle) = handle {
             let file = &handle.file;
+            self.unlock(file.inode, Unlock::Handle(number), Box::new(|_| ()));
             if handle.writer && handle.opened_after == file.fences.get() {
                 file.new_writers.set(file.new_writers.get() - 1);
             }

@@ -100,8 +100,18 @@ impl Core {
         let (fences, losses) = (Cell::new(file.fences.get()), Cell::new(file.losses.get()));
         let (opened_after, used, opener) = (file.fences.get(), Cell::new(false), Cell::new(0));
         let generation = self.kernel_inodes.generation(file.inode);
-        let handle =
-            Handle { file: Rc::clone(file), writer, direct, fences, opened_after, losses, used, opener, generation };
+        let handle = Handle {
+            file: Rc::clone(file),
+            writer,
+            direct,
+            fences,
+            opened_after,
+            losses,
+            used,
+            opener,
+            generation,
+            has_lost_locks: Cell::new(false),
+        };
         file.new_writers.set(file.new_writers.get() + u32::from(writer));
         file.direct_writers.set(file.direct_writers.get() + u32::from(writer && direct));
         self.handles.borrow_mut().insert(number, Rc::new(handle));

@@ -11,13 +11,13 @@ pub(crate) fn code(errno: cairn_vfs::Errno) -> fuser::Errno {
 }
 
 /// How the kernel is to treat an open file with these flags.
-pub(crate) fn open_flags(flags: i32) -> FopenFlags {
+pub(crate) fn open_flags(flags: i32, reports_close: bool) -> FopenFlags {
     // Without this every open would drop the pages, and that at a moment of the kernel's choice (F4).
     let mut answer = FopenFlags::FOPEN_KEEP_CACHE;
     if flags & libc::O_DIRECT != 0 {
         answer |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
     }
-    if flags & libc::O_ACCMODE == libc::O_RDONLY {
+    if flags & libc::O_ACCMODE == libc::O_RDONLY && !reports_close {
         // Nothing to say at the close of a file that was only read.
         answer |= FopenFlags::FOPEN_NOFLUSH;
     }

@@ -4,6 +4,7 @@
 //! another.
 
 use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
+use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::Removed;
 use crate::mount_table::CLUSTER_ATTRIBUTE;
 use crate::options::MountOptions;
@@ -16,6 +17,7 @@ use cairn_vfs::core::{Core, Done, Stat, with_core};
 use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
+use cairn_vfs::locks::{Lock, Unlock};
 use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::dir::Line;
@@ -27,14 +29,15 @@ use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
     LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
+    WriteFlags,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::SystemTime;
 
 /// Largest write in one request; larger ones arrive as several.
@@ -53,6 +56,10 @@ pub(crate) struct Kernel {
     writeback: bool,
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
+    local_locks: bool,
+    /// An fcntl(2) lock was requested. From then on the kernel reports each close of a newly opened file, since any
+    /// close releases such locks. Until then, closing a file that was only read costs nothing.
+    has_record_locks: AtomicBool,
     next_directory: AtomicU64,
     removed: Arc<Removed>,
 }
@@ -68,6 +75,8 @@ impl Kernel {
             cluster,
             writeback,
             coherent: false,
+            local_locks: options.local_locks,
+            has_record_locks: AtomicBool::new(false),
             next_directory: AtomicU64::new(1),
             removed: Arc::default(),
         }
@@ -179,6 +188,12 @@ impl Filesystem for Kernel {
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_EXPORT_SUPPORT
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
+        let mut locks = InitFlags::FUSE_POSIX_LOCKS;
+        locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
+        if !self.local_locks && !recognizes_flock() {
+            self.log.line(format_args!("cannot open /proc/self/mem, so flock locks apply only within this mount"));
+        }
+        let wanted = if self.local_locks { wanted } else { wanted | locks };
         if let Err(missing) = config.add_capabilities(wanted) {
             self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
@@ -359,12 +374,13 @@ impl Filesystem for Kernel {
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let caller = caller_of(request);
         let (opener, flags) = (self.opener(request, flags.0), self.understood(flags.0));
+        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<Opened, Errno>| match result {
                 Ok(opened) => {
                     owner.opened_by(opened.handle, opener);
-                    reply.opened(FileHandle(opened.handle), open_flags(opened.flags));
+                    reply.opened(FileHandle(opened.handle), open_flags(opened.flags, reports_close));
                 }
                 Err(errno) => reply.error(code(errno)),
             };
@@ -388,6 +404,7 @@ impl Filesystem for Kernel {
         let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
         let (caller, opener) = (caller_of(request), self.opener(request, flags));
         let flags = self.understood(flags);
+        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<(Stat, Opened), Errno>| match result {
@@ -403,7 +420,7 @@ impl Filesystem for Kernel {
                         &attr,
                         Generation(entry.generation),
                         FileHandle(opened.handle),
-                        open_flags(opened.flags),
+                        open_flags(opened.flags, reports_close),
                     );
                 }
                 Err(errno) => reply.error(code(errno)),
@@ -466,9 +483,54 @@ impl Filesystem for Kernel {
         });
     }
 
-    fn flush(&self, request: &Request, _inode: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, request: &Request, inode: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        self.run(move |core| core.flush(handle.0, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.close(id(inode), handle.0, owner.0, core.answer_to(caller, empty_reply(reply))));
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        let reply = move |result: Result<Option<Lock>, Errno>| match result {
+            Ok(Some(Lock { span, pid, .. })) => {
+                reply.locked(span.start, span.end, if span.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
+            }
+            Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+            Err(errno) => reply.error(code(errno)),
+        };
+        self.run(move |core| core.test_lock(id(inode), wanted, core.answer_to(caller, Box::new(reply))));
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        let waiter = waits.then(|| request.pid());
+        self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
+            done if kind == libc::F_UNLCK => core.unlock(id(inode), Unlock::Range(wanted), done),
+            done => core.lock(id(inode), wanted, waiter, done),
+        });
     }
 
     fn release(

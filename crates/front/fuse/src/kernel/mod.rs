@@ -3,4 +3,5 @@
 pub(crate) mod convert;
 pub(crate) mod dispatch;
 pub(crate) mod invalidations;
+pub(crate) mod lock_requests;
 pub(crate) mod removed_dirs;

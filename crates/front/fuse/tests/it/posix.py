@@ -258,7 +258,7 @@ with open("map", "w+b") as f:
         assert m[100:105] == b"jello" and m[500_000:500_003] == b"mid"
 assert get("map")[500_000:500_003] == b"mid"
 
-# Locks are this host's.
+# flock and fcntl locks are independent.
 with open("lock", "wb") as one, open("lock", "wb") as two:
     fcntl.flock(one, fcntl.LOCK_EX)
     fails(errno.EAGAIN, fcntl.flock, two, fcntl.LOCK_EX | fcntl.LOCK_NB)
