@@ -21,6 +21,7 @@ mod unit;
 
 pub use device::UnitDevice;
 pub use gateway::{Gateway, GatewayOptions};
+pub use links::{Links, node_of};
 pub use local::LocalUnit;
 pub use ports::{Port, ports};
 pub use unit::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};

@@ -22,7 +22,8 @@ impl Process for Inbox {
     }
 }
 
-pub(crate) struct Links {
+/// A listener, and the links that it accepts or opens. Mounts that share a file use it too.
+pub struct Links {
     reactor: Reactor<Inbox>,
     last: Cell<u64>,
     /// Where other gateways connect.
@@ -30,11 +31,12 @@ pub(crate) struct Links {
 }
 
 /// How a gateway introduces itself on a link.
-pub(crate) fn node_of(gateway: u64) -> NodeId {
+pub fn node_of(gateway: u64) -> NodeId {
     NodeId::Client(ClientId(gateway))
 }
 
 impl Links {
+    /// Listens on `addr`. Fails if that cannot be bound.
     pub fn listen(config: &ClientConfig, cluster: ClusterId, gateway: u64, addr: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind(addr)
             .map_err(|error| io::Error::new(error.kind(), format!("listen for other gateways on {addr}: {error}")))?;
@@ -65,6 +67,7 @@ impl Links {
         link
     }
 
+    /// Sends one frame.
     pub fn send(&self, link: LinkId, id: u64, message: &impl Serialize, payload: Buf) {
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
         self.effect(NetEffect::Send {
@@ -76,10 +79,12 @@ impl Links {
         });
     }
 
+    /// Closes a link.
     pub fn close(&self, link: LinkId) {
         self.effect(NetEffect::Close { link });
     }
 
+    /// Closes the listener and all links.
     pub fn stop(&self) {
         self.reactor.stop();
     }

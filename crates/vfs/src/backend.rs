@@ -95,6 +95,19 @@ pub trait Backend {
         None
     }
 
+    /// True when this client can exchange requests with other mounts.
+    fn can_listen(&self) -> bool {
+        false
+    }
+
+    /// Listens for other mounts, under the name `mount`.
+    ///
+    /// # Errors
+    /// When no port can be bound.
+    fn listen(&self, _mount: u64) -> std::io::Result<cairn_target::Links> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
     /// The wall clock, nanoseconds since 1970: times of files come from it.
     fn wall_ns(&self) -> u64 {
         crate::convert::wall_ns()

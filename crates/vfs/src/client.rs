@@ -1,12 +1,15 @@
 //! The real client as a [`Backend`].
 
 use crate::backend::{Backend, CallDone, CloseDone, Job, OpenDone, OpenFailure, Runner, Volume};
-use cairn_client::{Client, CloseError, LocalClient, LocalVolume, OpenError, SizeRule};
+use cairn_client::{Client, ClientConfig, CloseError, LocalClient, LocalVolume, OpenError, SizeRule};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_service::{Handle, Store};
+use cairn_target::Links;
 use cairn_types::VolumeId;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest};
 use std::cell::OnceCell;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 /// The client's thread, as the mount reaches it.
@@ -26,16 +29,48 @@ impl Runner for ClientRunner {
     }
 }
 
+/// As [`ClientRunner`], for a mount that shares open files with others.
+pub struct SharingRunner {
+    /// The client's thread.
+    pub runner: ClientRunner,
+    /// The configuration of that client.
+    pub config: ClientConfig,
+    /// The address at which other mounts reach this host.
+    pub ip: IpAddr,
+}
+
+impl Runner for SharingRunner {
+    fn start(&self, job: Box<dyn FnOnce(Rc<dyn Backend>) + Send>) {
+        let (config, ip) = (self.config.clone(), self.ip);
+        self.runner.0.run(move |local| job(Rc::new(ClientBackend::new(local.clone()).sharing(config, ip))));
+    }
+
+    fn run(&self, job: Job) {
+        self.runner.run(job);
+    }
+
+    fn shutdown(&self) -> Result<(), CloseError> {
+        self.runner.shutdown()
+    }
+}
+
 /// The client on its own thread.
 pub struct ClientBackend {
     client: LocalClient,
     store: OnceCell<Store>,
+    sharing: Option<(ClientConfig, IpAddr)>,
 }
 
 impl ClientBackend {
     /// The backend of `client`.
     pub fn new(client: LocalClient) -> Self {
-        Self { client, store: OnceCell::new() }
+        Self { client, store: OnceCell::new(), sharing: None }
+    }
+
+    /// The same, sharing open files with other mounts. They reach this host at `ip`.
+    #[must_use]
+    pub fn sharing(self, config: ClientConfig, ip: IpAddr) -> Self {
+        Self { sharing: Some((config, ip)), ..self }
     }
 }
 
@@ -50,6 +85,16 @@ impl Backend for ClientBackend {
                 .get_or_init(|| Handle::attach(&self.client, &cairn_export::attach(&self.client)).store())
                 .clone(),
         )
+    }
+
+    fn can_listen(&self) -> bool {
+        self.sharing.is_some()
+    }
+
+    fn listen(&self, mount: u64) -> io::Result<Links> {
+        let ((config, ip), cluster) =
+            self.sharing.as_ref().zip(self.client.cluster()).ok_or(io::ErrorKind::Unsupported)?;
+        Links::listen(config, cluster, mount, SocketAddr::new(*ip, 0))
     }
 
     fn is_served(&self) -> bool {

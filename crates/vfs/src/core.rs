@@ -16,10 +16,11 @@ use crate::locks::Locks;
 use crate::log::Log;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
+use crate::sharing::Peers;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::mpsc;
@@ -99,6 +100,8 @@ pub struct Settings {
     pub lease_wait_seconds: u64,
     /// The front end checks permissions itself, so attributes are cached only briefly.
     pub checks_permissions: bool,
+    /// Writes are forwarded to a mount that has the file open for writing, instead of waiting for it.
+    pub shared: bool,
 }
 
 /// State of one mount.
@@ -160,6 +163,9 @@ pub struct Core {
     /// Random; names this mount in the records that other mounts read.
     pub(crate) id: u64,
     pub(crate) locks: Locks,
+    pub(crate) peers: OnceCell<Option<Rc<Peers>>>,
+    /// Files of which the kernel has cached pages that came from another mount.
+    pub(crate) forwarded_pages: RefCell<BTreeSet<InodeId>>,
     told_new: RefCell<FixedMap<InodeId, Told>>,
     told_old: RefCell<FixedMap<InodeId, Told>>,
     next_handle: Cell<u64>,
@@ -226,6 +232,8 @@ impl Core {
             settings: options,
             id: u64::from_le_bytes(cairn_env_real::random_bytes()),
             locks: Locks::default(),
+            peers: OnceCell::new(),
+            forwarded_pages: RefCell::default(),
             told_new: RefCell::default(),
             told_old: RefCell::default(),
             next_handle: Cell::new(1),
@@ -356,6 +364,8 @@ impl Core {
                 // The change time is provisional until the write is reported. If the kernel cached it, the file would
                 // appear to change again long after it was closed.
                 ttl = Duration::ZERO;
+            } else if file.holder.get().is_some() {
+                ttl = Duration::ZERO;
             } else if file.is_exclusive() && !file.departing.get() {
                 ttl = TTL_EXCLUSIVE;
             }
@@ -443,6 +453,7 @@ impl Core {
                 self.report(&file, Box::new(|_| ()));
             }
         }
+        self.drop_forwarded_pages();
         self.end_waits_of_killed();
         self.try_for_room();
         self.expire_opens(now);
@@ -472,7 +483,9 @@ impl Core {
 
     /// Ends [`Core::close_all`] when the last file has gone.
     pub fn check_closed(&self) {
-        if self.files.borrow().is_empty() {
+        // A guest's request for the lease can outlast its use of the file. It ends with the client.
+        let only_asks = |file: &Rc<File>| file.holder.get().is_some() && !file.is_open();
+        if self.files.borrow().values().all(only_asks) {
             let done = self.closing.borrow_mut().take();
             if let Some(done) = done {
                 done();

@@ -15,6 +15,7 @@ pub mod kernel;
 pub mod locks;
 pub mod log;
 pub mod ops;
+pub mod sharing;
 
 pub use nix::errno::Errno;
 

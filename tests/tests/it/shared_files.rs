@@ -56,3 +56,37 @@ fn the_locks_of_a_killed_mount_are_released() {
     pair.cluster.kill(&pair.label);
     poll("the session of the dead mount has expired", HANGS, || mine.try_lock().ok());
 }
+
+#[test]
+fn a_file_is_read_on_one_mount_while_another_writes_it() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "lease-wait=1").run("readers.py");
+}
+
+#[test]
+fn a_shared_mount_writes_and_appends_beside_the_holder() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "shared,lease-wait=600").run("writers.py");
+}
+
+#[test]
+fn a_guest_keeps_its_writes_and_goes_on_when_the_holder_is_killed() {
+    use std::os::unix::fs::FileExt;
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "rw");
+    let guest = MountPoint(pair.cluster.beside("guest"));
+    fs::create_dir(&guest.0).expect("make a mount point");
+    let options = format!("shared,lease-wait=600,log={}", pair.cluster.beside("guest.log").display());
+    pair.cluster.cairn(&["mount", guest.0.to_str().expect("UTF-8"), "-o", &options]).must_succeed("mount");
+    let [_, dir] = pair.dirs();
+    let held = File::create(dir.join("f")).expect("create");
+    let path = guest.0.join(dir.file_name().expect("a name")).join("f");
+    let file = File::options().read(true).write(true).open(&path).expect("open");
+    file.write_all_at(b"forwarded", 0).expect("write");
+    pair.cluster.kill(&pair.label);
+    file.write_all_at(b" and own", 9).expect("write");
+    drop((held, file));
+    assert_eq!(fs::read(&path).expect("read"), b"forwarded and own");
+}

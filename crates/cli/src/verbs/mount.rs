@@ -8,13 +8,14 @@ use crate::context::Context;
 use crate::exit;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{Client, ConnectError, OnNoSpace, PATIENCE_MAX};
-use cairn_fuse::{Ender, MountEntry, MountOptions};
+use cairn_fuse::{ClientRunner, Ender, MountEntry, MountOptions, SharingRunner};
 use cairn_wire::mds::SessionKind;
 use clap::Args;
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Printed by the process in the background once the mount works.
@@ -74,6 +75,9 @@ pub fn run(context: &Context, args: &MountArgs) -> Result<()> {
 }
 
 fn start(context: &Context, options: &MountOptions) -> Result<()> {
+    if options.shared && options.writeback {
+        return Err(exit::usage("the mount options `shared` and `writeback` exclude each other"));
+    }
     context.key()?;
     prepare(&options.mountpoint)?;
     if options.foreground { serve(context, options) } else { go_to_background(options, std::env::args_os().skip(1)) }
@@ -212,7 +216,17 @@ fn is_abandoned() -> bool {
 }
 
 fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()> {
-    let mounted = cairn_fuse::mount(connect(context, options)?, options)?;
+    let runner = ClientRunner(connect(context, options)?);
+    let mounted = match context.own_ip() {
+        Ok(ip) => {
+            let config = context.client_config(SessionKind::Client, "mount")?;
+            cairn_fuse::mount_with(Arc::new(SharingRunner { runner, config, ip }), options)?
+        }
+        Err(error) => {
+            eprintln!("note: this mount cannot share open files with others: {error:#}");
+            cairn_fuse::mount(runner.0, options)?
+        }
+    };
     unmount_on_signal(mounted.mountpoint().to_owned(), mounted.ender())?;
     tell!("{READY}");
     Ok(mounted.wait()?)

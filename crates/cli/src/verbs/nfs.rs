@@ -74,7 +74,10 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nfs")? };
-    block_on_config(config, async |client| serve(client, &addresses).await)
+    let own_ip = context.own_ip()?;
+    block_on_config(config.clone(), async |client| {
+        serve(client.clone(), ClientBackend::new(client).sharing(config, own_ip), &addresses).await
+    })
 }
 
 async fn configure(context: &Context, handle: &Handle, command: &ExportCommand) -> Result<()> {
@@ -114,7 +117,7 @@ fn print_table(exports: &[Export]) {
     }
 }
 
-async fn serve(client: LocalClient, addresses: &[SocketAddr]) -> Result<()> {
+async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketAddr]) -> Result<()> {
     // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
     let mut stop = std::pin::pin!(stop_signal());
     if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
@@ -127,7 +130,7 @@ async fn serve(client: LocalClient, addresses: &[SocketAddr]) -> Result<()> {
     }
     let port = listeners.first().context("no address to listen on")?.local_addr()?.port();
     let handle = Handle::attach(&client, &cairn_export::attach(&client));
-    let mut server = Server::start(&handle, Rc::new(ClientBackend::new(client.clone())), port).await?;
+    let mut server = Server::start(&handle, Rc::new(backend), port).await?;
     for listener in &listeners {
         eprintln!("serving NFS on {}", listener.local_addr()?);
     }

@@ -14,7 +14,7 @@ pub mod options;
 mod remount;
 
 pub use cairn_vfs::backend;
-pub use cairn_vfs::client::ClientRunner;
+pub use cairn_vfs::client::{ClientRunner, SharingRunner};
 pub use mount::{EndError, Ender, MountError, Mounted, mount_with};
 pub use mount_table::MountEntry;
 pub use options::{MountArgs, MountArgsError, MountOptions, parse_mount_args};

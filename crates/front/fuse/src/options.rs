@@ -24,6 +24,8 @@ pub struct MountOptions {
     pub fsname: String,
     /// The kernel keeps written data and owns sizes and times until it writes back. Fast for small writes.
     pub writeback: bool,
+    /// Files may be opened for writing while another mount has them open for writing.
+    pub shared: bool,
     /// File locks apply only within this mount.
     pub local_locks: bool,
     /// How long an open waits for another client to give its lease back before it fails with `EBUSY`.
@@ -127,6 +129,7 @@ impl MountOptions {
             threads: std::thread::available_parallelism().map_or(1, |count| count.get()).min(4),
             fsname: format!("cairn://{cluster}"),
             writeback: false,
+            shared: false,
             local_locks: false,
             lease_wait_seconds: 12,
             dev: false,
@@ -143,8 +146,15 @@ impl MountOptions {
 
     /// The options that concern the file logic.
     pub(crate) fn settings(&self, writes_before_it_forgets: bool) -> Settings {
-        let Self { writeback, fail_on_no_space, lease_wait_seconds, .. } = *self;
-        Settings { writeback, writes_before_it_forgets, fail_on_no_space, lease_wait_seconds, ..Settings::default() }
+        let Self { writeback, fail_on_no_space, lease_wait_seconds, shared, .. } = *self;
+        Settings {
+            writeback,
+            writes_before_it_forgets,
+            fail_on_no_space,
+            lease_wait_seconds,
+            shared,
+            ..Settings::default()
+        }
     }
 
     /// Applies a comma-separated list as given to `-o`. Options that only concern fstab are accepted and ignored.
@@ -205,6 +215,7 @@ impl MountOptions {
             "noallow_other" => self.allow_other = false,
             "writeback" => self.writeback = true,
             "nowriteback" => self.writeback = false,
+            "shared" => self.shared = true,
             "local-locks" | "local_locks" => self.local_locks = true,
             "dev" => self.dev = true,
             // mount(8) takes `dev` and `suid` for its defaults and does not pass them to a helper.

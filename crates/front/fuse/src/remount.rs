@@ -33,7 +33,7 @@ pub fn ignored_by_remount<'a>(entry: &MountEntry, options: &'a MountOptions) -> 
         "allow-other" | "noallow-other" => options.allow_other != entry.has("allow_other"),
         "fsname" => options.fsname != entry.source,
         "log" | "threads" | "lease-wait" | "fail-on-nospace" | "wait-on-nospace" | "writeback" | "nowriteback" => true,
-        "local-locks" => true,
+        "local-locks" | "shared" => true,
         name => name.ends_with("context"),
     };
     options.given.iter().map(String::as_str).filter(is_ignored).collect()

@@ -5,6 +5,7 @@ use crate::backend::Volume;
 use crate::convert::block_errno;
 use crate::core::{Core, Done};
 use crate::file::table::{File, Lease};
+use crate::sharing::FORWARD;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_types::VolumeId;
 use cairn_wire::mds::LeaseMode;
@@ -144,6 +145,7 @@ impl Core {
 
     /// Without the lease this mount's word of size and times counts no more (F2).
     pub(crate) fn disown(&self, file: &File) {
+        self.withdraw(file);
         file.size_dirty.set(false);
         file.mtime_dirty.set(false);
         file.owned.set(false);
@@ -185,7 +187,8 @@ impl Core {
                 core.doubtful.borrow_mut().remove(&flushed.inode);
                 flushed.writes_flushed.set(flushed.writes_flushed.get().max(upto));
             }
-            done(result.map(|_| ()));
+            // Only the lease would tell what became of the writes in doubt.
+            done(result.map(|_| ()).map_err(|errno| if errno == FORWARD { Errno::EIO } else { errno }));
         });
     }
 }

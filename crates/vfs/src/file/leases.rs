@@ -6,6 +6,7 @@ use crate::backend::{OpenFailure, Volume};
 use crate::convert::open_errno;
 use crate::core::{Core, Later};
 use crate::file::table::{Departure, File, Lease, Waiter};
+use crate::sharing::FORWARD;
 use cairn_stdx::planted;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
@@ -52,6 +53,7 @@ impl Core {
         file.size.set(volume.size());
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
+        file.holder.set(None);
         file.owned.set(false);
         file.capabilities.set(None);
         file.recalled.set(false);
@@ -84,8 +86,11 @@ impl Core {
             return;
         }
         file.recalled.set(true);
-        if file.writers.get() == 0 {
+        // Under a shared lease the only writers are former guests, which cache nothing.
+        if file.writers.get() == 0 || (mode == LeaseMode::Shared && self.settings.shared) {
             self.depart(file, Departure::Wanted);
+        } else if mode == LeaseMode::Exclusive {
+            self.announce(file);
         }
     }
 
@@ -144,8 +149,12 @@ impl Core {
 
     /// As [`Core::with_volume`], under the next lease when the present one is on its way out or does not suffice.
     pub(crate) fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        if self.is_forwarded(file, waiter.need) {
+            return (waiter.then)(self, Err(FORWARD));
+        }
         file.waiters.borrow_mut().push(waiter);
         if matches!(&*file.lease.borrow(), Lease::Opening) {
+            self.search_holder(file);
             let until = self.now_tick.get() + 1 + self.lease_wait;
             self.opening.borrow_mut().entry(file.inode).or_insert(until);
         }
@@ -168,6 +177,7 @@ impl Core {
         let mode = if exclusive { LeaseMode::Exclusive } else { LeaseMode::Shared };
         *file.lease.borrow_mut() = Lease::Opening;
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
+        self.search_holder(file);
         let (core, opened) = (Rc::clone(self), Rc::clone(file));
         self.backend.open(
             VolumeId::of_inode(file.inode),

@@ -36,6 +36,7 @@
 use crate::Errno;
 use crate::backend::Volume;
 use crate::core::{Core, Later};
+use crate::sharing::Holder;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
 use std::cell::{Cell, RefCell};
@@ -167,6 +168,13 @@ pub struct File {
     pub(crate) attr_changes: Cell<u64>,
     pub(crate) attr_busy: Cell<bool>,
     pub(crate) attr_queue: RefCell<VecDeque<Later>>,
+    /// The mount to which operations are forwarded while it has the lease.
+    pub(crate) holder: Cell<Option<Holder>>,
+    pub(crate) is_searching: Cell<bool>,
+    /// Other mounts have been told that this one is the holder.
+    pub(crate) is_announced: Cell<bool>,
+    /// Those of `writers` that are requests of other mounts.
+    pub(crate) guests: Cell<u32>,
 }
 
 impl File {
@@ -232,6 +240,10 @@ impl File {
             attr_changes: Cell::new(0),
             attr_busy: Cell::new(false),
             attr_queue: RefCell::default(),
+            holder: Cell::new(None),
+            is_searching: Cell::new(false),
+            is_announced: Cell::new(false),
+            guests: Cell::new(0),
         }
     }
 

@@ -102,7 +102,10 @@ impl Core {
 
     /// Lets the new holder of a lock see what the previous one wrote on another mount.
     async fn revalidate(self: &Rc<Self>, inode: InodeId) -> Result<(), Errno> {
-        let Some(_file) = self.file_if_known(inode).filter(|file| !file.is_held()) else { return Ok(()) };
+        let Some(file) = self.file_if_known(inode).filter(|file| !file.is_held()) else { return Ok(()) };
+        if file.holder.get().is_some() {
+            completion(|done| self.with_valid_pages(&file, Box::new(|_| done(Ok(()))))).await?;
+        }
         completion(|done| self.notify(inode, false, Box::new(|_| done(Ok(()))))).await
     }
 

@@ -6,6 +6,8 @@ use crate::core::{Core, Done, Stat};
 use crate::file::table::{File, Waiter};
 use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::privileges::CAPABILITY;
+use crate::sharing::message::FileAction;
+use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
@@ -50,6 +52,7 @@ impl Core {
             return done(Ok(self.stat(attr)));
         }
         let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let done = self.with_holders_size(file.clone(), done);
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
             done(result.map_err(of_inode).map(|attr| {
                 if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
@@ -198,6 +201,10 @@ impl Core {
     /// drop whole chunks only, and a later growth must find zeros.
     fn truncate(self: &Rc<Self>, fences: u64, inode: InodeId, size: u64, set: SetAttr, done: Done<Stat>) {
         let file = self.file(inode);
+        let (rest, repeated) = (SetAttr { size: None, ..set.clone() }, set.clone());
+        let finish = move |core: &Rc<Self>, _, done| core.set_attributes(inode, rest, done);
+        let again = move |core: &Rc<Self>, done| core.set_under(fences, inode, repeated, done);
+        let done = self.or_forward(&file, (FileAction::Truncate { size }, Buf::default()), done, finish, again);
         // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
         self.add_handle(&file, true);
         file.truncations.set(file.truncations.get() + 1);

@@ -7,6 +7,8 @@ use crate::file::table::{File, Waiter};
 use crate::kernel::interrupts::Caller;
 use crate::locks::Unlock;
 use crate::ops::privileges::SetIdBits;
+use crate::sharing::FORWARD;
+use crate::sharing::message::FileAction;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
@@ -25,6 +27,7 @@ pub struct Opened {
 }
 
 /// One write as the kernel sends it.
+#[derive(Clone)]
 pub struct WriteArgs {
     /// Where, as the kernel thinks.
     pub offset: u64,
@@ -73,12 +76,28 @@ impl Core {
                 let file = Rc::clone(&opened);
                 core.with_valid_pages(&opened, Box::new(move |core| core.with_kernel_size(file, writer, checked)));
             }
+            Err(FORWARD) => core.open_as_guest(opened, flags, done),
             Err(errno) => {
                 core.drop_handle(&opened, writer);
                 done(Err(of_inode(errno)));
             }
         };
         self.begin_use(&file, Waiter { need, opens: true, then: Box::new(then) });
+    }
+
+    /// Without a lease, only a handle at the metadata servers keeps the file, and the kernel may cache none of it.
+    fn open_as_guest(self: &Rc<Self>, file: Rc<File>, flags: i32, done: Done<Opened>) {
+        self.keep(&Rc::clone(&file), move |core, kept| match kept {
+            Ok(()) => {
+                let flags = flags | libc::O_DIRECT;
+                let opened = Opened { handle: core.enter_handle(&file, flags), flags };
+                core.notify(file.inode, false, Box::new(move |_| done(Ok(opened))));
+            }
+            Err(errno) => {
+                core.drop_handle(&file, flags & libc::O_ACCMODE != libc::O_RDONLY);
+                done(Err(of_inode(errno)));
+            }
+        });
     }
 
     fn opened_file(self: &Rc<Self>, file: &Rc<File>, flags: i32, done: Done<Opened>) {
@@ -132,6 +151,15 @@ impl Core {
         let file = Rc::clone(&handle.file);
         let (core, read, fences) = (Rc::clone(self), Rc::clone(&file), file.fences.get());
         let cached = !handle.direct;
+        let forwarded = Rc::clone(&file);
+        let finish = move |core: &Rc<Self>, (_, data): (u64, Buf), done: Done<Vec<Buf>>| {
+            if cached {
+                core.cached_from_holder(&forwarded);
+            }
+            done(Ok(vec![data]));
+        };
+        let again = move |core: &Rc<Self>, done| core.read(number, offset, len, done);
+        let done = self.or_forward(&file, (FileAction::Read { offset, len }, Buf::default()), done, finish, again);
         file.cached_reads.set(file.cached_reads.get() + u32::from(cached));
         let then = move |result: Result<Vec<Buf>, Errno>| {
             if cached {
@@ -197,10 +225,22 @@ impl Core {
     }
 
     fn begin_write(self: &Rc<Self>, number: u64, write: WriteArgs, done: Done<u32>) {
-        match self.writing_handle(number, &write) {
-            Ok(handle) => self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done)),
-            Err(errno) => done(Err(errno)),
-        }
+        let handle = match self.writing_handle(number, &write) {
+            Ok(handle) => handle,
+            Err(errno) => return done(Err(errno)),
+        };
+        let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
+        let action = if appends { FileAction::Append } else { FileAction::Write { offset: write.offset } };
+        let (repeated, forwarded) = (write.clone(), Rc::clone(&handle));
+        let finish = move |core: &Rc<Self>, (count, _): (u64, Buf), done: Done<u32>| {
+            if !forwarded.direct {
+                core.cached_from_holder(&forwarded.file);
+            }
+            done(Ok(count as u32));
+        };
+        let again = move |core: &Rc<Self>, done| core.begin_write(number, repeated, done);
+        let done = self.or_forward(&handle.file, (action, write.data.clone()), done, finish, again);
+        self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done));
     }
 
     fn writing_handle(&self, number: u64, write: &WriteArgs) -> Result<Rc<Handle>, Errno> {
@@ -222,6 +262,8 @@ impl Core {
         };
         if !handle.direct {
             write.flags &= !libc::O_DIRECT;
+        } else if !write.from_cache {
+            write.flags |= libc::O_DIRECT;
         }
         self.write_file(&handle.file, write, done);
     }

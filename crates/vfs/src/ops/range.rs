@@ -6,6 +6,8 @@ use crate::core::{Core, Done};
 use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
+use crate::sharing::FORWARD;
+use crate::sharing::message::FileAction;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_wire::mds::LeaseMode;
@@ -41,6 +43,9 @@ impl Core {
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
         match self.live_handle(number) {
             Ok(handle) => {
+                let request = (FileAction::Allocate { offset, len, mode }, Buf::default());
+                let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
+                let done = self.or_forward(&handle.file, request, done, |_, _, done| done(Ok(())), again);
                 let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
                 self.begin_change(&handle.file, done, then);
             }
@@ -99,6 +104,9 @@ impl Core {
             Ok(handle) => Rc::clone(&handle.file),
             Err(errno) => return done(Err(errno)),
         };
+        let request = (FileAction::Seek { offset, data }, Buf::default());
+        let again = move |core: &Rc<Self>, done| core.seek(number, offset, data, caller, done);
+        let done = self.or_forward(&file, request, done, |_, (found, _), done| done(Ok(found)), again);
         if file.writers.get() == 0 {
             return self.seek_step(&file, offset, data, caller, done);
         }
@@ -140,6 +148,9 @@ impl Core {
 
     /// Copies inside the cluster's client: the data never passes through the kernel. May copy less than asked.
     pub fn copy_range(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
+        // On `EXDEV` the kernel copies by reading and writing, which can be forwarded.
+        let done: Done<u32> =
+            Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
         match (self.live_handle(from.handle), self.live_handle(to.handle)) {
             (Ok(_), Ok(target)) => {
                 let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);

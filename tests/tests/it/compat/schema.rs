@@ -28,10 +28,16 @@ const NOT_POSTCARD: &[&str] = &[
 ];
 
 /// Files of such crates whose types are all stored or sent as JSON.
-const JSON_FILES: &[&str] = &["objects/src/admin.rs", "objects/src/catalog.rs"];
+const JSON_FILES: &[&str] = &[
+    "objects/src/admin.rs",
+    "objects/src/catalog.rs",
+    "vfs/src/locks/cluster.rs",
+    "vfs/src/locks/table.rs",
+    "vfs/src/sharing/record.rs",
+];
 
 /// Crates that define postcard types without depending on postcard.
-const INDIRECT_USERS: &[&str] = &["layers", "target", "types"];
+const INDIRECT_USERS: &[&str] = &["layers", "target", "types", "vfs"];
 
 /// Traces messages and enums. Structs within them are found by themselves; each enum must be named.
 fn trace_all(schema: &mut Schema) {
@@ -72,6 +78,9 @@ fn trace_all(schema: &mut Schema) {
         cairn_target::reservations::Command,
         cairn_target::reservations::Kind,
         cairn_target::reservations::Refusal,
+        cairn_vfs::sharing::message::FileAction,
+        cairn_vfs::sharing::message::FileAnswer,
+        cairn_vfs::sharing::message::FileRequest,
         cairn_telemetry::history::Ring,
         cairn_telemetry::history::Series,
         cairn_wire::layer_header::StripeHeader,

@@ -92,6 +92,13 @@ impl Kernel {
     /// Flags of an open file as the mount is to understand them. Where direct I/O past the page cache would leave old
     /// pages there, the kernel does it in its own way. Not for appends: it would send their pieces in any order.
     fn understood(&self, flags: i32) -> i32 {
+        if self.coherent
+            && !self.writeback
+            && flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
+        {
+            // Through the page cache an append is split at page boundaries, and another mount's could land in between.
+            return flags | libc::O_DIRECT;
+        }
         let ours = self.coherent || flags & libc::O_APPEND != 0;
         if ours { flags } else { flags & !libc::O_DIRECT }
     }

@@ -1,0 +1,188 @@
+//! The guest's side: finding the holder of a file, and forwarding operations to it.
+//!
+//! An operation waits for the lease as always. If a holder is known or is found meanwhile, that wait ends with
+//! [`FORWARD`], and the wrapper from [`Core::or_forward`] sends the operation there.
+
+use super::Holder;
+use super::message::{FileAction, FileAnswer, FileRequest};
+use super::peers::Lost;
+use super::record::{key, prefix};
+use crate::core::{Core, Done, Stat};
+use crate::file::table::{File, Lease};
+use crate::{Errno, completion};
+use cairn_env::Buf;
+use cairn_service::Store;
+use cairn_stdx::checksum::crc32c;
+use cairn_types::InodeId;
+use cairn_wire::mds::{LeaseMode, MdsRequest};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Ends the wait of an operation that is to be forwarded. It never reaches a front end.
+pub(crate) const FORWARD: Errno = Errno::EREMOTE;
+/// Most leases arrive before the first look for a holder. The pause between looks then doubles.
+const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(20);
+const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(320);
+/// While an answer is outstanding, the holder's record is checked this often. It ends with the holder's session.
+const CHECK_PERIOD: Duration = Duration::from_secs(2);
+
+impl Core {
+    /// A kernel that caches writes trusts its own file sizes, so such a mount is never a guest.
+    pub(crate) fn can_forward(&self) -> bool {
+        !self.writeback && self.backend.can_listen()
+    }
+
+    pub(crate) fn is_forwarded(&self, file: &File, need: LeaseMode) -> bool {
+        let accepts = |holder: Holder| need == LeaseMode::Shared || (self.settings.shared && holder.accepts_writes);
+        file.holder.get().is_some_and(accepts)
+    }
+
+    /// Looks for a holder for as long as the file waits for its lease.
+    pub(crate) fn search_holder(self: &Rc<Self>, file: &Rc<File>) {
+        if !self.can_forward() || file.is_searching.replace(true) {
+            return;
+        }
+        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        tokio::task::spawn_local(async move {
+            let is_wanted = || {
+                let is_used = file.is_open() || !file.waiters.borrow().is_empty();
+                is_used && file.holder.get().is_none() && matches!(&*file.lease.borrow(), Lease::Opening)
+            };
+            let mut pause = SEARCH_PAUSE_MIN;
+            let found = loop {
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(SEARCH_PAUSE_MAX);
+                if !is_wanted() {
+                    break None;
+                }
+                if let Some(holder) = core.find_holder(file.inode).await {
+                    break Some(holder).filter(|_| is_wanted());
+                }
+            };
+            file.is_searching.set(false);
+            if let Some(holder) = found {
+                core.found_holder(&file, holder);
+            }
+        });
+    }
+
+    async fn find_holder(self: &Rc<Self>, inode: InodeId) -> Option<Holder> {
+        for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
+            let (peers, request) =
+                (self.peers()?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
+            let answer = tokio::time::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
+            if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
+                return Some(record.value);
+            }
+        }
+        None
+    }
+
+    fn found_holder(self: &Rc<Self>, file: &Rc<File>, holder: Holder) {
+        file.holder.set(Some(holder));
+        let waiters = file.waiters.take();
+        let (forwarded, others): (Vec<_>, Vec<_>) =
+            waiters.into_iter().partition(|it| self.is_forwarded(file, it.need));
+        *file.waiters.borrow_mut() = others;
+        forwarded.into_iter().for_each(|waiter| (waiter.then)(self, Err(FORWARD)));
+        self.clean_pages(file);
+    }
+
+    /// Wraps the completion of an operation. If that ends with [`FORWARD`], the holder carries out `action` and `finish`
+    /// gets its answer. If the holder has gone, `again` starts the operation over.
+    pub(crate) fn or_forward<T: 'static>(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        (action, data): (FileAction, Buf),
+        done: Done<T>,
+        finish: impl FnOnce(&Rc<Self>, (u64, Buf), Done<T>) + 'static,
+        again: impl FnOnce(&Rc<Self>, Done<T>) + 'static,
+    ) -> Done<T> {
+        if !self.can_forward() {
+            return done;
+        }
+        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        Box::new(move |result| {
+            if !matches!(result, Err(FORWARD)) {
+                return done(result);
+            }
+            tokio::task::spawn_local(async move {
+                match core.forward(&file, action, data).await {
+                    Some(Ok(answer)) => finish(&core, answer, done),
+                    Some(Err(errno)) => done(Err(errno)),
+                    None => again(&core, done),
+                }
+            });
+        })
+    }
+
+    /// The outcome at the holder; none if the operation is to start over.
+    async fn forward(self: &Rc<Self>, file: &File, action: FileAction, data: Buf) -> Option<Result<(u64, Buf), Errno>> {
+        let inode = file.inode;
+        if action.changes() && !self.backend.is_served() {
+            // The session may have ended, and this writer's locks with it. That is known once a call is answered.
+            let answer = completion(|done| self.call_done(MdsRequest::GetAttr { inode }, done)).await;
+            return answer.err().filter(|errno| *errno != Errno::EIO).map(Err);
+        }
+        let (holder, peers, store) = (file.holder.get()?, self.peers()?, self.backend.store()?);
+        let asked = peers.ask(holder, FileRequest { inode, action, checksum: crc32c(&data) }, data);
+        let answer = tokio::select! {
+            biased;
+            answer = asked => answer,
+            () = until_withdrawn(&store, key(inode, holder.mount)) => {
+                peers.disconnect(holder.mount);
+                Err(Lost::Unknown)
+            }
+        };
+        if !matches!(answer, Ok((FileAnswer::Done { .. } | FileAnswer::Failed(_), _)))
+            && file.holder.get() == Some(holder)
+        {
+            file.holder.set(None);
+        }
+        match answer {
+            Ok((FileAnswer::Done { number, checksum }, data)) if checksum == crc32c(&data) => Some(Ok((number, data))),
+            Ok((FileAnswer::Done { .. }, _)) => Some(Err(Errno::EIO)),
+            Ok((FileAnswer::Failed(errno), _)) => Some(Err(Errno::from_raw(errno))),
+            Err(Lost::Unknown) if action == FileAction::Append => Some(Err(Errno::EIO)),
+            Ok((FileAnswer::NotHolder, _)) | Err(_) => None,
+        }
+    }
+
+    /// Wraps the completion of `getattr`, so that it has the size that the holder knows.
+    pub(crate) fn with_holders_size(self: &Rc<Self>, file: Option<Rc<File>>, done: Done<Stat>) -> Done<Stat> {
+        let Some(file) = file.filter(|file| file.holder.get().is_some()) else { return done };
+        let core = Rc::clone(self);
+        Box::new(move |result| {
+            let Ok(mut stat) = result else { return done(result) };
+            tokio::task::spawn_local(async move {
+                match core.forward(&file, FileAction::Size, Buf::default()).await {
+                    Some(Ok((size, _))) => stat.attr.size = size,
+                    Some(Err(_)) => {}
+                    // The holder reported its last size after `stat` was read, perhaps.
+                    None => return core.getattr(file.inode, done),
+                }
+                done(Ok(stat));
+            });
+        })
+    }
+
+    /// The kernel is about to cache what the holder sent. It may keep that until the next tick.
+    pub(crate) fn cached_from_holder(&self, file: &File) {
+        file.pages_outdated();
+        self.forwarded_pages.borrow_mut().insert(file.inode);
+    }
+
+    pub(crate) fn drop_forwarded_pages(self: &Rc<Self>) {
+        let files = self.forwarded_pages.take().into_iter().filter_map(|inode| self.file_if_known(inode));
+        files.for_each(|file| self.clean_pages(&file));
+    }
+}
+
+async fn until_withdrawn(store: &Store, key: String) {
+    loop {
+        tokio::time::sleep(CHECK_PERIOD).await;
+        if matches!(store.get::<Holder>(&key).await, Ok(None)) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The holder's side: announcing a file, and carrying out the requests of guests.
+
+use super::message::{FileAction, FileAnswer, FileRequest};
+use super::record::key;
+use super::{Holder, Peers};
+use crate::core::Core;
+use crate::file::concat::join;
+use crate::file::table::File;
+use crate::kernel::credentials::Credentials;
+use crate::kernel::interrupts::Caller;
+use crate::ops::attr::ChangedBy;
+use crate::ops::file::WriteArgs;
+use crate::{Errno, completion};
+use cairn_env::Buf;
+use cairn_service::Batch;
+use cairn_stdx::checksum::crc32c;
+use cairn_wire::frame::FRAME_PAYLOAD_MAX;
+use cairn_wire::mds::SetAttr;
+use cairn_wire::{Frame, LinkId};
+use std::rc::Rc;
+
+impl Core {
+    /// Tells whoever wants the lease where to forward instead.
+    pub(crate) fn announce(self: &Rc<Self>, file: &Rc<File>) {
+        let Some(store) = self.backend.store().filter(|_| self.backend.can_listen()) else { return };
+        if file.is_announced.replace(true) {
+            return;
+        }
+        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        tokio::task::spawn_local(async move {
+            let key = key(file.inode, core.id);
+            // No port is opened in a cluster that is not upgraded.
+            let outcome = match store.get::<Holder>(&key).await.map(|_| core.peers()) {
+                Ok(Some(peers)) if file.is_announced.get() => {
+                    let holder = Holder { mount: core.id, addr: peers.links.addr, accepts_writes: !core.writeback };
+                    store.commit(Batch::new().put_ephemeral(key, &holder)).await.map(drop)
+                }
+                outcome => outcome.map(drop),
+            };
+            if outcome.is_err_and(|error| error.is_unavailable()) {
+                // The next recall tries again.
+                file.is_announced.set(false);
+            }
+        });
+    }
+
+    /// Deletes the record after the lease has gone. One that stays behind only costs a guest a request.
+    pub(crate) fn withdraw(&self, file: &File) {
+        if file.is_announced.take()
+            && let Some(store) = self.backend.store()
+        {
+            let batch = Batch::new().delete(key(file.inode, self.id));
+            tokio::task::spawn_local(async move { store.commit(batch).await });
+        }
+    }
+
+    pub(super) fn serve_guest(self: &Rc<Self>, peers: Rc<Peers>, link: LinkId, frame: Frame) {
+        let core = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let (answer, data) = match cairn_wire::decode::<FileRequest>("request", &frame.prefix) {
+                Ok(request) if request.checksum == crc32c(&frame.payload) => core.answer(request, frame.payload).await,
+                _ => (FileAnswer::Failed(libc::EIO), Buf::default()),
+            };
+            peers.links.send(link, frame.id, &answer, data);
+        });
+    }
+
+    async fn answer(self: &Rc<Self>, request: FileRequest, data: Buf) -> (FileAnswer, Buf) {
+        // Guests alone do not keep the lease here.
+        let is_served =
+            |file: &Rc<File>| file.is_exclusive() && !file.departing.get() && file.writers.get() > file.guests.get();
+        let Some(file) = self.file_if_known(request.inode).filter(is_served) else {
+            return (FileAnswer::NotHolder, Buf::default());
+        };
+        let (action, fences) = (request.action, file.fences.get());
+        if action.changes() && self.writeback {
+            return (FileAnswer::Failed(libc::EBUSY), Buf::default());
+        }
+        // The guest has removed the file's privileges, which a direct handle would do again.
+        self.add_handle(&file, true);
+        let handle = self.enter_handle(&file, libc::O_RDWR | if action.changes() { 0 } else { libc::O_DIRECT });
+        file.guests.set(file.guests.get() + 1);
+        let outcome = self.carry_out(&file, handle, action, data).await;
+        file.guests.set(file.guests.get() - 1);
+        self.release(handle);
+        match outcome {
+            Ok((number, data)) => (FileAnswer::Done { number, checksum: crc32c(&data) }, data),
+            Err(_) if file.fences.get() != fences && action != FileAction::Append => {
+                (FileAnswer::NotHolder, Buf::default())
+            }
+            Err(errno) => (FileAnswer::Failed(errno as i32), Buf::default()),
+        }
+    }
+
+    async fn carry_out(
+        self: &Rc<Self>,
+        file: &File,
+        handle: u64,
+        action: FileAction,
+        data: Buf,
+    ) -> Result<(u64, Buf), Errno> {
+        let (inode, caller, len) = (file.inode, Caller::Thread(0), data.len() as u64);
+        let write = |offset, flags| {
+            let flags = flags | libc::O_DSYNC;
+            let write = WriteArgs { offset, data, flags, from_cache: false, caller, kill_privileges: false };
+            completion(move |done| self.write(handle, write, done))
+        };
+        // Offset and length of what may have changed. A length of zero reaches to the end.
+        let (changed, outcome) = match action {
+            FileAction::Size => return Ok((file.size(), Buf::default())),
+            FileAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return Err(Errno::EINVAL),
+            FileAction::Read { offset, len } => {
+                return Ok((0, join(completion(|done| self.read(handle, offset, len, done)).await?)));
+            }
+            FileAction::Seek { offset, data } => {
+                return Ok((completion(|done| self.seek(handle, offset, data, caller, done)).await?, Buf::default()));
+            }
+            FileAction::Write { offset } => ((offset, len), write(offset, 0).await.map(drop)),
+            FileAction::Append => {
+                let size = file.size();
+                ((size, 0), write(file.append_end.get().max(size), libc::O_APPEND).await.map(drop))
+            }
+            FileAction::Truncate { size } => {
+                let set = SetAttr { size: Some(size), ..SetAttr::default() };
+                let by = ChangedBy { handle: Some(handle), credentials: Credentials::ROOT };
+                ((size, 0), completion(|done| self.setattr(inode, set, by, done)).await.map(drop))
+            }
+            FileAction::Allocate { offset, len, mode } => {
+                ((offset, len), completion(|done| self.fallocate(handle, offset, len, mode, done)).await)
+            }
+        };
+        completion(|done| self.forget(inode, Some(changed), Box::new(|_| done(Ok(()))))).await?;
+        outcome?;
+        if matches!(action, FileAction::Truncate { .. } | FileAction::Allocate { .. }) {
+            completion(|done| self.fsync(handle, true, done)).await?;
+        }
+        Ok((len, Buf::default()))
+    }
+}

@@ -1,0 +1,57 @@
+//! What mounts send each other. Format: `docs/formats/files.md`. New variants go at the end.
+
+use cairn_types::InodeId;
+use serde::{Deserialize, Serialize};
+
+/// From a guest to the holder. Data is in the payload of the frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRequest {
+    /// The file.
+    pub inode: InodeId,
+    /// What to do.
+    pub action: FileAction,
+    /// CRC-32C of the payload.
+    pub checksum: u32,
+}
+
+/// A forwarded operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are those of the system calls")]
+pub enum FileAction {
+    /// Asks for the size.
+    Size,
+    /// pread(2).
+    Read { offset: u64, len: u32 },
+    /// lseek(2) to the next data or hole.
+    Seek { offset: u64, data: bool },
+    /// pwrite(2).
+    Write { offset: u64 },
+    /// write(2) with `O_APPEND`.
+    Append,
+    /// ftruncate(2).
+    Truncate { size: u64 },
+    /// fallocate(2).
+    Allocate { offset: u64, len: u64, mode: i32 },
+}
+
+impl FileAction {
+    pub(crate) fn changes(self) -> bool {
+        !matches!(self, Self::Size | Self::Read { .. } | Self::Seek { .. })
+    }
+}
+
+/// From the holder to a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileAnswer {
+    /// It succeeded.
+    Done {
+        /// The size, the offset that was found, or the number of bytes written.
+        number: u64,
+        /// CRC-32C of the payload, which is the data that was read.
+        checksum: u32,
+    },
+    /// It failed with this errno.
+    Failed(i32),
+    /// This mount does not serve the file now. The request may be sent to whoever does.
+    NotHolder,
+}

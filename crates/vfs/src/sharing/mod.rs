@@ -1,0 +1,18 @@
+//! Lets a mount use a file whose lease another mount cannot give up. Design: `docs/design/files.md`.
+//!
+//! The *holder* has the file open for writing. A *guest* finds it through a record, and forwards operations to it.
+//!
+//! Invariants:
+//! - S1: a holder keeps nothing for a guest between two requests, and serves only under its exclusive lease.
+//! - S2: a forwarded change is durable, and the holder's kernel has dropped the affected pages, before it is answered.
+//! - S3: an append of unknown outcome fails. Any other request is sent again.
+
+mod guest;
+mod holder;
+pub mod message;
+mod peers;
+mod record;
+
+pub(crate) use guest::FORWARD;
+pub(crate) use peers::Peers;
+pub(crate) use record::Holder;

@@ -1,0 +1,101 @@
+//! The links between mounts. They are those of the block gateways, authenticated with the cluster key.
+
+use super::Holder;
+use super::message::{FileAnswer, FileRequest};
+use crate::core::Core;
+use cairn_env::Buf;
+use cairn_target::{Links, node_of};
+use cairn_wire::{Frame, LinkId, NetEvent};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::{Semaphore, oneshot};
+
+/// Requests in flight on one link. At 1 MiB each, they stay below the limit of its output buffer.
+const WINDOW_MAX: usize = 12;
+
+/// Why a request has no answer.
+pub(super) enum Lost {
+    NotSent,
+    Unknown,
+}
+
+/// A link to a holder.
+struct Peer {
+    link: LinkId,
+    mount: u64,
+    /// Has no permits until the link is up.
+    window: Semaphore,
+    sent: RefCell<BTreeMap<u64, oneshot::Sender<Frame>>>,
+}
+
+pub(crate) struct Peers {
+    pub links: Links,
+    holders: RefCell<Vec<Rc<Peer>>>,
+    last_id: Cell<u64>,
+}
+
+impl Core {
+    /// The links of this mount. It begins to listen only when a file is first shared.
+    pub(super) fn peers(self: &Rc<Self>) -> Option<Rc<Peers>> {
+        let start = || {
+            let failed = |error: &std::io::Error| self.log.line(format_args!("cannot share open files: {error}"));
+            let links = self.backend.listen(self.id).inspect_err(failed).ok()?;
+            let core = Rc::downgrade(self);
+            links.on_event(move |event| core.upgrade().map_or((), |core| core.link_event(event)));
+            Some(Rc::new(Peers { links, holders: RefCell::default(), last_id: Cell::new(0) }))
+        };
+        self.peers.get_or_init(start).clone()
+    }
+
+    fn link_event(self: &Rc<Self>, event: NetEvent) {
+        let (Some(peers), link) = (self.peers(), event.link()) else { return };
+        let holder = peers.holders.borrow().iter().find(|peer| peer.link == link).cloned();
+        match (event, holder) {
+            (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => self.serve_guest(peers, link, frame),
+            (NetEvent::Frame { frame, .. }, Some(holder)) => {
+                if let Some(waiter) = holder.sent.borrow_mut().remove(&frame.id) {
+                    let _ = waiter.send(frame);
+                }
+            }
+            (NetEvent::Up { peer, .. }, Some(holder)) if peer == node_of(holder.mount) => {
+                holder.window.add_permits(WINDOW_MAX);
+            }
+            (_, Some(holder)) => peers.disconnect(holder.mount),
+            (_, None) => {}
+        }
+    }
+}
+
+impl Peers {
+    fn connect(&self, holder: Holder) -> Rc<Peer> {
+        if let Some(peer) = self.holders.borrow().iter().find(|peer| peer.mount == holder.mount) {
+            return Rc::clone(peer);
+        }
+        let link = self.links.connect(holder.addr);
+        let peer = Rc::new(Peer { link, mount: holder.mount, window: Semaphore::new(0), sent: RefCell::default() });
+        self.holders.borrow_mut().push(Rc::clone(&peer));
+        peer
+    }
+
+    /// Closes the link to a holder. Its requests end without an answer.
+    pub(super) fn disconnect(&self, mount: u64) {
+        let closed: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., |peer| peer.mount == mount).collect();
+        for peer in closed {
+            peer.window.close();
+            peer.sent.borrow_mut().clear();
+            self.links.close(peer.link);
+        }
+    }
+
+    pub(super) async fn ask(&self, holder: Holder, request: FileRequest, data: Buf) -> Result<(FileAnswer, Buf), Lost> {
+        let peer = self.connect(holder);
+        let _permit = peer.window.acquire().await.map_err(|_| Lost::NotSent)?;
+        let (id, (waiter, answer)) = (self.last_id.get() + 1, oneshot::channel());
+        self.last_id.set(id);
+        peer.sent.borrow_mut().insert(id, waiter);
+        self.links.send(peer.link, id, &request, data);
+        let frame = answer.await.map_err(|_| Lost::Unknown)?;
+        Ok((cairn_wire::decode("answer", &frame.prefix).map_err(|_| Lost::Unknown)?, frame.payload))
+    }
+}
