@@ -278,6 +278,7 @@ impl<K: Kv> Meta<K> {
         if let Some(refused) = self.refuse_without_room(&request) {
             return Err(refused);
         }
+        self.refuse_if_protected(&request)?;
         let writes = self.writes;
         let answer = self.execute_inner(client, now_ns, request);
         if let Err(refusal) = &answer

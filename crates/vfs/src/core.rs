@@ -14,6 +14,7 @@ use crate::kernel::interrupts::Waits;
 use crate::kernel::writeback::KernelInodes;
 use crate::locks::Locks;
 use crate::log::Log;
+use crate::ops::acl::AclCache;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
 use crate::sharing::Peers;
@@ -102,6 +103,8 @@ pub struct Settings {
     pub checks_permissions: bool,
     /// Writes are forwarded to a mount that has the file open for writing, instead of waiting for it.
     pub shared: bool,
+    /// Allocated blocks are counted instead of estimated. That needs a tokio runtime.
+    pub counts_blocks: bool,
 }
 
 /// State of one mount.
@@ -163,6 +166,9 @@ pub struct Core {
     /// Random; names this mount in the records that other mounts read.
     pub(crate) id: u64,
     pub(crate) locks: Locks,
+    pub(crate) acls: AclCache,
+    /// Files whose blocks are to be counted.
+    pub(crate) estimated: RefCell<BTreeSet<InodeId>>,
     pub(crate) peers: OnceCell<Option<Rc<Peers>>>,
     /// Files of which the kernel has cached pages that came from another mount.
     pub(crate) forwarded_pages: RefCell<BTreeSet<InodeId>>,
@@ -232,6 +238,8 @@ impl Core {
             settings: options,
             id: u64::from_le_bytes(cairn_env_real::random_bytes()),
             locks: Locks::default(),
+            acls: AclCache::default(),
+            estimated: RefCell::default(),
             peers: OnceCell::new(),
             forwarded_pages: RefCell::default(),
             told_new: RefCell::default(),
@@ -453,6 +461,8 @@ impl Core {
                 self.report(&file, Box::new(|_| ()));
             }
         }
+        self.acls.clear();
+        self.count_in_background(now);
         self.drop_forwarded_pages();
         self.end_waits_of_killed();
         self.try_for_room();

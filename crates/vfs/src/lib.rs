@@ -6,6 +6,7 @@
 //! Invariants: nothing blocks; no `RefCell` is borrowed across a call into the backend; each operation calls its
 //! completion exactly once. Front ends check permissions.
 
+pub mod acl;
 pub mod backend;
 pub mod client;
 pub mod convert;

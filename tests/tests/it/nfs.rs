@@ -156,6 +156,29 @@ fn the_permissions_of_the_caller_are_enforced() {
 }
 
 #[test]
+fn acls_and_flags_that_a_mount_has_set_are_enforced() {
+    needs_fuse!();
+    crate::needs!("setfacl", "chattr");
+    if !cairn_tests::process::is_root() {
+        return cairn_tests::process::skip("chattr needs root");
+    }
+    let site = Site::new(Cluster::shared());
+    let on_mount = |script: &str| {
+        let dir = site.cluster.work_dir();
+        site.cluster.tool("sh", &["-ec", &format!("cd \"$0\"; {script}"), dir.to_str().expect("UTF-8")], HANGS)
+    };
+    on_mount("mkdir -m 755 d; setfacl -m u:1001:rwx,d:u:1002:r,d:u:1003:-,d:g:7:rw d; echo > fixed; chattr +i fixed");
+    let (mut admin, root) = site.mount(0, &[]);
+    let (dir, fixed) = (admin.lookup(&root, "d").expect("lookup"), admin.lookup(&root, "fixed").expect("lookup"));
+    assert_eq!(site.mount(1002, &[0]).0.create(&dir, "f", 0o666), Err(NFS3ERR_ACCES));
+    let file = site.mount(1001, &[]).0.create(&dir, "f", 0o666).expect("create");
+    let rights = [(1002, 0), (1003, 7), (1004, 7), (1004, 8)].map(|(uid, gid)| site.mount(uid, &[gid]).0.access(&file));
+    assert_eq!(rights, [ACCESS3_READ, 0, ACCESS3_READ | ACCESS3_MODIFY | ACCESS3_EXTEND, ACCESS3_READ].map(Ok));
+    assert_eq!((admin.write(&fixed, 0, b"x"), admin.remove(&root, "fixed")), (Err(NFS3ERR_PERM), Err(NFS3ERR_PERM)));
+    on_mount("chattr -i fixed");
+}
+
+#[test]
 fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());

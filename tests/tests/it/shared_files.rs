@@ -90,3 +90,13 @@ fn a_guest_keeps_its_writes_and_goes_on_when_the_holder_is_killed() {
     drop((held, file));
     assert_eq!(fs::read(&path).expect("read"), b"forwarded and own");
 }
+
+#[test]
+fn acls_flags_and_block_counts_are_the_same_on_every_mount() {
+    needs_fuse!();
+    needs!("python3", "setfacl", "chattr", "fallocate");
+    if !process::is_root() {
+        return process::skip("chattr needs root");
+    }
+    Pair::new(Cluster::shared(), "rw").run("attributes.py");
+}

@@ -5,7 +5,7 @@ use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
 use cairn_vfs::backend::Runner;
-use cairn_vfs::core::{Core, Notice, install, remove, with_core};
+use cairn_vfs::core::{Core, Notice, Settings, install, remove, with_core};
 use cairn_vfs::log::Log;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, Session, SessionACL};
@@ -122,7 +122,8 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         return Err(mount_error(io::Error::new(io::ErrorKind::Unsupported, reason)));
     }
     let (notices, notices_received) = mpsc::channel();
-    let (core_log, settings) = (log.clone(), options.settings(writes_before_it_forgets()));
+    let (core_log, settings) =
+        (log.clone(), Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) });
     runner.start(Box::new(move |backend| install(id, Core::new(backend, core_log, settings, notices))));
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {

@@ -122,6 +122,7 @@ impl Server {
             fail_on_no_space: true,
             lease_wait_seconds: LEASE_WAIT_SECONDS,
             checks_permissions: true,
+            counts_blocks: true,
             ..Settings::default()
         };
         let files = Core::new(backend, Log::default(), settings, std::sync::mpsc::channel().0);

@@ -119,6 +119,9 @@ impl Core {
 
     /// Takes over a size that a truncation has set at the metadata servers.
     pub fn truncated(&self, file: &File, size: u64, attr: &Attr) {
+        if size > 0 && size < file.size() && attr.allocated > 0 && file.is_sparse() {
+            self.note_estimate(file);
+        }
         file.size.set(size);
         file.append_end.set(size);
         file.size_dirty.set(false);

@@ -60,6 +60,10 @@ impl Core {
             let result = match result {
                 Ok(reply) => {
                     if let Some((offset, len)) = written {
+                        // Before the first write under a lease, the stored number may not have been read.
+                        if (offset < file.size() || !file.owned.get()) && file.is_sparse() {
+                            core.note_estimate(&file);
+                        }
                         file.range_written(offset, len, core.backend.wall_ns());
                         core.kernel_inodes.extended(file.inode, offset + len);
                         core.dirty.borrow_mut().insert(file.inode);
@@ -146,6 +150,7 @@ impl Core {
     /// Without the lease this mount's word of size and times counts no more (F2).
     pub(crate) fn disown(&self, file: &File) {
         self.withdraw(file);
+        file.is_estimated.set(false);
         file.size_dirty.set(false);
         file.mtime_dirty.set(false);
         file.owned.set(false);

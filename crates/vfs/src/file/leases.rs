@@ -47,6 +47,7 @@ impl Core {
     pub fn adopt(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>) {
         self.hold(file, volume, LeaseMode::Exclusive);
         file.capabilities.set(Some(false));
+        file.knows_flags.set(true);
     }
 
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
@@ -54,6 +55,7 @@ impl Core {
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
         file.holder.set(None);
+        file.knows_flags.set(false);
         file.owned.set(false);
         file.capabilities.set(None);
         file.recalled.set(false);

@@ -175,6 +175,13 @@ pub struct File {
     pub(crate) is_announced: Cell<bool>,
     /// Those of `writers` that are requests of other mounts.
     pub(crate) guests: Cell<u32>,
+    /// The flags of chattr(1) as they were last read, and whether they are still current.
+    pub(crate) flags: Cell<u32>,
+    pub(crate) knows_flags: Cell<bool>,
+    /// `allocated` is not exact.
+    pub(crate) is_estimated: Cell<bool>,
+    /// The tick from which the blocks may be counted in the background again.
+    pub(crate) count_after: Cell<u64>,
 }
 
 impl File {
@@ -244,6 +251,10 @@ impl File {
             is_searching: Cell::new(false),
             is_announced: Cell::new(false),
             guests: Cell::new(0),
+            flags: Cell::new(0),
+            knows_flags: Cell::new(false),
+            is_estimated: Cell::new(false),
+            count_after: Cell::new(0),
         }
     }
 
@@ -363,6 +374,11 @@ impl File {
         offset
     }
 
+    /// True when the file has holes, as far as this mount knows.
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.allocated.get() < self.size.get().next_multiple_of(4096)
+    }
+
     pub(crate) fn range_written(&self, offset: u64, len: u64, now_ns: u64) {
         // An estimate between 0 and the size: bytes past the end are new, bytes inside count only while holes are left.
         let blocks = |bytes: u64| bytes.next_multiple_of(4096);
@@ -422,6 +438,7 @@ impl Core {
         let cached_ctime_ns = file.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
         if cached_ctime_ns != Some(attr.ctime_ns) {
             file.capabilities.set(None);
+            file.knows_flags.set(false);
             if cached_ctime_ns.is_some() {
                 file.attr_changing();
             }

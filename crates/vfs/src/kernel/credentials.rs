@@ -22,6 +22,13 @@ impl Credentials {
     /// Root, without a thread to inspect.
     pub const ROOT: Self = Self { uid: 0, thread: 0 };
 
+    /// True when `group` is a supplementary group of the thread.
+    pub fn is_in(self, group: u32) -> bool {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default();
+        let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
+        groups.split_whitespace().any(|word| word.parse() == Ok(group))
+    }
+
     /// True when the thread has `capability` in the mount's user namespace. This reads `/proc`, so call it only when
     /// the answer matters. If the thread cannot be inspected, root has every capability and other users have none.
     pub fn has(self, capability: Capability) -> bool {

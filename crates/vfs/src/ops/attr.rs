@@ -1,10 +1,12 @@
 //! Operations on attributes and extended attributes, truncation, and `statfs`.
 
 use crate::Errno;
+use crate::acl::AclKind;
 use crate::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
 use crate::core::{Core, Done, Stat};
 use crate::file::table::{File, Waiter};
 use crate::kernel::credentials::{Capability, Credentials};
+use crate::ops::flags::FLAGS_ATTRIBUTE;
 use crate::ops::privileges::CAPABILITY;
 use crate::sharing::message::FileAction;
 use cairn_env::Buf;
@@ -33,8 +35,7 @@ pub struct ChangedBy {
     pub credentials: Credentials,
 }
 
-/// Attributes that are kept have one of these before their name, as on other file systems. Not `system.`: access
-/// control lists live there, and keeping them without obeying them would be worse.
+/// Attributes that are kept have one of these before their name, as on other file systems.
 fn is_kept(name: &[u8]) -> bool {
     [&b"user."[..], b"trusted.", b"security."].iter().any(|space| name.len() > space.len() && name.starts_with(space))
 }
@@ -259,6 +260,9 @@ impl Core {
 
     /// Value of an extended attribute.
     pub fn getxattr(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, done: Done<Vec<u8>>) {
+        if let Some(kind) = AclKind::named(&name) {
+            return self.acl_xattr(inode, kind, done);
+        }
         if !is_kept(&name) {
             return done(Err(Errno::EOPNOTSUPP));
         }
@@ -302,7 +306,7 @@ impl Core {
     }
 
     /// Sets or removes an extended attribute. That moves the change time, and may affect the file's capabilities.
-    fn change_xattr(self: &Rc<Self>, inode: InodeId, request: MdsRequest, done: Done<()>) {
+    pub(crate) fn change_xattr(self: &Rc<Self>, inode: InodeId, request: MdsRequest, done: Done<()>) {
         let sets_capabilities = matches!(&request, MdsRequest::SetXattr { name, .. } if name == CAPABILITY);
         self.call(request, move |core, result| {
             if let Some(file) = core.file_if_known(inode) {
@@ -320,10 +324,9 @@ impl Core {
         let visible = move |list: Vec<u8>| {
             let names = || list.split_inclusive(|byte| *byte == 0);
             let is_trusted = |name: &[u8]| name.starts_with(b"trusted.");
-            if !names().any(is_trusted) || caller.has(Capability::Admin) {
-                return list;
-            }
-            names().filter(|name| !is_trusted(name)).flatten().copied().collect()
+            let hides_trusted = names().any(is_trusted) && !caller.has(Capability::Admin);
+            let is_hidden = |name: &[u8]| (hides_trusted && is_trusted(name)) || name.starts_with(FLAGS_ATTRIBUTE);
+            names().filter(|name| !is_hidden(name)).flatten().copied().collect()
         };
         self.call_bytes(MdsRequest::ListXattr { inode }, Box::new(move |result| done(result.map(visible))));
     }

@@ -6,6 +6,7 @@ use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
 use crate::kernel::interrupts::Caller;
 use crate::locks::Unlock;
+use crate::ops::flags::{APPEND_ONLY, IMMUTABLE};
 use crate::ops::privileges::SetIdBits;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
@@ -230,6 +231,10 @@ impl Core {
             Err(errno) => return done(Err(errno)),
         };
         let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
+        let forbidden = if appends { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY };
+        if !write.from_cache && handle.file.flags.get() & forbidden != 0 {
+            return done(Err(Errno::EPERM));
+        }
         let action = if appends { FileAction::Append } else { FileAction::Write { offset: write.offset } };
         let (repeated, forwarded) = (write.clone(), Rc::clone(&handle));
         let finish = move |core: &Rc<Self>, (count, _): (u64, Buf), done: Done<u32>| {
@@ -330,7 +335,7 @@ impl Core {
     /// process closes what it inherited.
     pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
         match self.unspent_handle(number) {
-            Ok(handle) => self.report(&handle.file, done),
+            Ok(handle) => self.count_at_close(&Rc::clone(&handle.file), move |core| core.report(&handle.file, done)),
             Err(errno) => done(Err(errno)),
         }
     }

@@ -1,8 +1,10 @@
 //! File system operations, one file per group.
 
+pub mod acl;
 pub mod attr;
 pub mod dir;
 pub mod file;
+pub mod flags;
 pub mod name;
 pub mod privileges;
 pub mod range;

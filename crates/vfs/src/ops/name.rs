@@ -197,6 +197,21 @@ impl Core {
         }
     }
 
+    /// Renames, and then leaves a whiteout of overlayfs under the old name. The two steps are not atomic.
+    pub fn rename_leaving_whiteout(
+        self: &Rc<Self>,
+        (old, new): ((InodeId, Vec<u8>), (InodeId, Vec<u8>)),
+        mode: RenameMode,
+        (uid, gid): (u32, u32),
+        done: Done<()>,
+    ) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            crate::completion(|done| core.rename(old.clone(), new, mode, done)).await?;
+            let whiteout = NewNode { kind: InodeKind::CharDevice, mode: 0, uid, gid, rdev: 0 };
+            crate::completion(|done| core.make_node(old.0, old.1, whiteout, done)).await.map(drop)
+        });
+    }
+
     /// Before a name goes: if it leads to a file open here and is its last, tells the metadata servers so. The kernel
     /// names only the directory entry, hence the lookup; with nothing open there is nothing to ask.
     fn guard(

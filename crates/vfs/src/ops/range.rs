@@ -42,6 +42,7 @@ impl Core {
     /// `fallocate(2)`. Volumes are thin, so mode 0 only grows the file: it does not reserve space.
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
         match self.live_handle(number) {
+            Ok(handle) if handle.file.flags.get() != 0 => done(Err(Errno::EPERM)),
             Ok(handle) => {
                 let request = (FileAction::Allocate { offset, len, mode }, Buf::default());
                 let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
@@ -90,6 +91,7 @@ impl Core {
             };
             core.io(&Rc::clone(&changed), LeaseMode::Exclusive, op, move |core, result| {
                 if result.is_ok() {
+                    core.note_estimate(&changed);
                     changed.range_punched(if punch { inside } else { 0 }, core.backend.wall_ns());
                     core.grown(&changed, grow_to);
                 }
@@ -152,6 +154,7 @@ impl Core {
         let done: Done<u32> =
             Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
         match (self.live_handle(from.handle), self.live_handle(to.handle)) {
+            (Ok(_), Ok(target)) if target.file.flags.get() != 0 => done(Err(Errno::EPERM)),
             (Ok(_), Ok(target)) => {
                 let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);
                 self.begin_change(&target.file, done, then);

@@ -11,6 +11,7 @@ use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use cairn_vfs::Errno;
+use cairn_vfs::acl::AclKind;
 use cairn_vfs::backend::Runner;
 use cairn_vfs::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED};
 use cairn_vfs::core::{Core, Done, Stat, with_core};
@@ -27,10 +28,10 @@ use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
-    WriteFlags,
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
+    ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -101,6 +102,11 @@ impl Kernel {
         }
         let ours = self.coherent || flags & libc::O_APPEND != 0;
         if ours { flags } else { flags & !libc::O_DIRECT }
+    }
+
+    fn set_acl(&self, request: &Request, which: (InodeId, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
+        let (caller, by) = (caller_of(request), (credentials_of(request), request.gid()));
+        self.run(move |core| core.set_acl(which, value, by, core.answer_about_inode(caller, empty_reply(reply))));
     }
 
     /// The process that may have to wait for what the page cache writes to a file it opens.
@@ -194,6 +200,8 @@ impl Filesystem for Kernel {
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_EXPORT_SUPPORT
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_DONT_MASK
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
         let mut locks = InitFlags::FUSE_POSIX_LOCKS;
         locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
@@ -282,7 +290,7 @@ impl Filesystem for Kernel {
                 attr_reply(reply)(result);
             };
             let set = if core.repeats_cached_mtime(id(inode), &set) { SetAttr::default() } else { set };
-            core.setattr(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+            core.setattr_unless_protected(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -303,7 +311,7 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         rdev: u32,
         reply: ReplyEntry,
     ) {
@@ -311,15 +319,27 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let node = NewNode { kind, mode: mode & 0o7777, uid: request.uid(), gid: request.gid(), rdev };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
+        self.run(move |core| {
+            core.make_node_inheriting(
+                (id(parent), name),
+                (node, umask),
+                core.answer_to(caller, entry_reply(core, reply)),
+            )
+        });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let name = bytes(name);
         let (kind, mode) = (InodeKind::Directory, mode & 0o7777);
         let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
+        self.run(move |core| {
+            core.make_node_inheriting(
+                (id(parent), name),
+                (node, umask),
+                core.answer_to(caller, entry_reply(core, reply)),
+            )
+        });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -361,7 +381,7 @@ impl Filesystem for Kernel {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = match flags {
+        let mode = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
             flags if flags.is_empty() => RenameMode::Replace,
@@ -369,7 +389,11 @@ impl Filesystem for Kernel {
         };
         let (old, new) = ((id(parent), bytes(name)), (id(new_parent), bytes(new_name)));
         let caller = caller_of(request);
-        self.run(move |core| core.rename(old, new, mode, core.answer_to(caller, empty_reply(reply))));
+        let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT).then(|| (request.uid(), request.gid()));
+        self.run(move |core| match (whiteout, core.answer_to(caller, empty_reply(reply))) {
+            (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
+            (None, done) => core.rename(old, new, mode, done),
+        });
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -392,7 +416,7 @@ impl Filesystem for Kernel {
                 Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, opened: Opened| core.release(opened.handle);
-            core.open(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
+            core.open_unless_protected(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
         });
     }
 
@@ -402,7 +426,7 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         reply: ReplyCreate,
     ) {
@@ -433,7 +457,12 @@ impl Filesystem for Kernel {
                 Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, (_, opened): (Stat, Opened)| core.release(opened.handle);
-            core.create(id(parent), name, node, flags, core.until_killed(caller, Box::new(reply), late));
+            core.create_inheriting(
+                (id(parent), name),
+                (node, umask),
+                flags,
+                core.until_killed(caller, Box::new(reply), late),
+            );
         });
     }
 
@@ -666,6 +695,9 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let (name, value) = (bytes(name), value.to_vec());
+        if let Some(kind) = AclKind::named(&name) {
+            return self.set_acl(request, (id(inode), kind), Some(value), reply);
+        }
         let caller = caller_of(request);
         self.run(move |core| {
             core.setxattr(id(inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
@@ -690,8 +722,32 @@ impl Filesystem for Kernel {
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
+        if let Some(kind) = AclKind::named(&name) {
+            return self.set_acl(request, (id(inode), kind), None, reply);
+        }
         let caller = caller_of(request);
         self.run(move |core| core.removexattr(id(inode), name, core.answer_about_inode(caller, empty_reply(reply))));
+    }
+
+    fn ioctl(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        _handle: FileHandle,
+        _flags: IoctlFlags,
+        command: u32,
+        input: &[u8],
+        size: u32,
+        reply: ReplyIoctl,
+    ) {
+        let (caller, input) = (caller_of(request), input.to_vec());
+        let reply = move |result: Result<Vec<u8>, Errno>| match result {
+            Ok(output) => reply.ioctl(0, &output),
+            Err(errno) => reply.error(code(errno)),
+        };
+        self.run(move |core| {
+            super::ioctl::run(core, id(inode), (command, &input[..], size), core.answer_to(caller, Box::new(reply)))
+        });
     }
 
     fn fallocate(

@@ -3,5 +3,6 @@
 pub(crate) mod convert;
 pub(crate) mod dispatch;
 pub(crate) mod invalidations;
+pub(crate) mod ioctl;
 pub(crate) mod lock_requests;
 pub(crate) mod removed_dirs;

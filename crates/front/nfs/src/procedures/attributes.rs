@@ -115,7 +115,7 @@ impl Session<'_> {
 
     pub(super) async fn set(&self, inode: InodeId, set: SetAttr) -> Outcome<Attr> {
         let by = ChangedBy { handle: None, credentials: Credentials { uid: self.user.uid, thread: 0 } };
-        Ok(completion(|done| self.files.setattr(inode, set, by, done)).await.map_err(of_inode)?.attr)
+        Ok(completion(|done| self.files.setattr_unless_protected(inode, set, by, done)).await.map_err(of_inode)?.attr)
     }
 
     pub(super) async fn fsstat(&self, object: &Attr) -> Outcome {

@@ -15,7 +15,8 @@ use nfs3_types::xdr_codec::Opaque;
 
 impl Session<'_> {
     async fn with_open<T: 'static>(&self, file: &Attr, flags: i32, work: impl FnOnce(u64, Done<T>)) -> Outcome<T> {
-        let opened = completion(|done| self.files.open(file.inode, flags | libc::O_DIRECT, done)).await?;
+        let opened =
+            completion(|done| self.files.open_unless_protected(file.inode, flags | libc::O_DIRECT, done)).await?;
         let outcome = completion(|done| work(opened.handle, done)).await;
         self.files.release(opened.handle);
         Ok(outcome?)

@@ -66,11 +66,12 @@ impl Session<'_> {
             NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
         let (parent, name) = (directory.inode, name.to_vec());
         if kind != InodeKind::File {
-            return Ok(completion(|done| self.files.make_node(parent, name, node, done)).await?.attr);
+            return Ok(completion(|done| self.files.make_node_inheriting((parent, name), (node, 0), done)).await?.attr);
         }
         // The lease comes with the new file, and stays for the writes that follow.
         let flags = libc::O_RDWR | libc::O_EXCL;
-        let (stat, opened) = completion(|done| self.files.create(parent, name, node, flags, done)).await?;
+        let (stat, opened) =
+            completion(|done| self.files.create_inheriting((parent, name), (node, 0), flags, done)).await?;
         self.files.release(opened.handle);
         Ok(stat.attr)
     }

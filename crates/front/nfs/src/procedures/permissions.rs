@@ -3,6 +3,7 @@
 use super::{Session, succeeded};
 use crate::rpc::{Outcome, Reader};
 use cairn_vfs::Errno;
+use cairn_vfs::acl::AclKind;
 use cairn_wire::mds::{Attr, InodeKind};
 use nfs3_types::nfs3::{self, ACCESS3resok};
 
@@ -25,6 +26,12 @@ impl Session<'_> {
         }
         if self.user.uid == object.uid {
             return Ok((object.mode >> 6) & wanted == wanted);
+        }
+        // As in Linux, an ACL whose mask is empty is not consulted.
+        if object.mode & 0o070 != 0
+            && let Some(acl) = self.files.acl(object.inode, AclKind::Access).await?
+        {
+            return Ok(acl.permits(object, self.user.uid, |group| self.user.is_in(group), wanted));
         }
         let granted = if self.user.is_in(object.gid) { object.mode >> 3 } else { object.mode };
         Ok(granted & wanted == wanted)

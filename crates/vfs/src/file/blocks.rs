@@ -1,0 +1,86 @@
+//! Counts the allocated blocks of a sparse file.
+//!
+//! A write inside such a file may fill a hole or replace data, and only the chunk servers know which. The mount keeps
+//! an estimate, and replaces it by a count at `close`, or in the background if the file is large or stays open.
+
+use crate::core::Core;
+use crate::file::table::File;
+use crate::{Errno, completion};
+use cairn_env::block::{BlockOp, BlockReply};
+use cairn_wire::mds::LeaseMode;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// `close` waits for so many listings of extents, each of at least 32 chunks, and for so long.
+const CLOSE_ROUNDS_MAX: u64 = 8;
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Seconds between two counts in the background, plus one for each listing that the last one took.
+const PAUSE_TICKS: u64 = 5;
+
+impl Core {
+    /// Runs `then` after the file has been counted, if that is needed and does not take long.
+    pub(crate) fn count_at_close(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>) + 'static) {
+        if !self.settings.counts_blocks || !file.is_estimated.get() {
+            return then(self);
+        }
+        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        tokio::task::spawn_local(async move {
+            let _ = tokio::time::timeout(CLOSE_WAIT_MAX, core.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
+            then(&core);
+        });
+    }
+
+    /// Notes that the number of allocated blocks is no longer exact.
+    pub(crate) fn note_estimate(&self, file: &File) {
+        if self.settings.counts_blocks && !file.is_estimated.replace(true) {
+            self.estimated.borrow_mut().insert(file.inode);
+        }
+    }
+
+    /// Once a second.
+    pub(crate) fn count_in_background(self: &Rc<Self>, now: u64) {
+        for inode in self.estimated.take() {
+            let Some(file) = self.file_if_known(inode).filter(|file| file.is_estimated.get()) else { continue };
+            self.estimated.borrow_mut().insert(inode);
+            if now >= file.count_after.get() {
+                file.count_after.set(u64::MAX);
+                let core = Rc::clone(self);
+                tokio::task::spawn_local(async move {
+                    let rounds = core.count_blocks(&file, u64::MAX).await.unwrap_or(0);
+                    file.count_after.set(core.now_tick.get() + PAUSE_TICKS + rounds);
+                });
+            }
+        }
+    }
+
+    /// Returns how many listings it took.
+    async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
+        let version = || (file.writes_answered.get(), file.size());
+        let (before, size, was_quiet) = (version(), file.size(), file.writing.borrow().is_empty());
+        let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
+        while offset < size {
+            if rounds == rounds_max || !file.is_exclusive() {
+                return Ok(rounds);
+            }
+            let op = BlockOp::Extents { offset, len: size - offset };
+            let listed = completion(|done| self.io(file, LeaseMode::Exclusive, op, |_, result| done(result))).await?;
+            let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+            allocated += extents.iter().filter(|it| it.data).map(|it| it.len.next_multiple_of(4096)).sum::<u64>();
+            offset = extents.last().map_or(size, |last| last.offset + last.len);
+            rounds += 1;
+        }
+        if file.is_exclusive() && file.is_estimated.get() {
+            let is_exact = was_quiet && version() == before;
+            file.is_estimated.set(!is_exact);
+            // Programs take "no blocks" for "all zeros".
+            let allocated = if is_exact { allocated } else { allocated.max(4096) };
+            if file.allocated.replace(allocated) != allocated {
+                // This waits for no `fdatasync`: the report carries the count along with the unchanged time.
+                file.mtime_dirty.set(true);
+                self.dirty.borrow_mut().insert(file.inode);
+                self.notify(file.inode, false, Box::new(|_| ()));
+            }
+        }
+        Ok(rounds)
+    }
+}

@@ -1,0 +1,201 @@
+//! Reads, sets and inherits ACLs. Front ends enforce them.
+
+use crate::acl::{Acl, AclKind};
+use crate::core::{Core, Done, Stat};
+use crate::kernel::credentials::{Capability, Credentials};
+use crate::ops::file::Opened;
+use crate::ops::name::NewNode;
+use crate::{Errno, completion};
+use cairn_types::{InodeId, Level};
+use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest, SetAttr};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The ACLs that were read in this second.
+#[derive(Default)]
+pub(crate) struct AclCache {
+    known: RefCell<BTreeMap<(InodeId, AclKind), Option<Acl>>>,
+    /// Rises with each clearing, so that an answer from before it is not kept.
+    round: Cell<u64>,
+}
+
+impl AclCache {
+    pub fn clear(&self) {
+        self.known.borrow_mut().clear();
+        self.round.set(self.round.get() + 1);
+    }
+}
+
+impl Core {
+    /// Completes `done` with the outcome of `work`.
+    pub(crate) fn spawn<T: 'static>(
+        self: &Rc<Self>,
+        done: Done<T>,
+        work: impl AsyncFnOnce(Rc<Self>) -> Result<T, Errno> + 'static,
+    ) {
+        let core = Rc::clone(self);
+        tokio::task::spawn_local(async move { done(work(core).await) });
+    }
+
+    /// Fails in a cluster whose older mounts would ignore ACLs and flags.
+    pub(crate) async fn require_upgraded(self: &Rc<Self>) -> Result<(), Errno> {
+        match completion(|done| self.call(MdsRequest::Levels, |_, answer| done(Ok(answer)))).await? {
+            Ok(MdsReply::Levels { cluster, .. }) if cluster >= Level::SERVICES => Ok(()),
+            _ => Err(Errno::EOPNOTSUPP),
+        }
+    }
+
+    async fn stored_acl(self: &Rc<Self>, inode: InodeId, kind: AclKind) -> Result<Option<Acl>, Errno> {
+        match completion(|done| self.call_bytes(MdsRequest::GetXattr { inode, name: kind.name().to_vec() }, done)).await
+        {
+            Ok(bytes) => Acl::decode(&bytes).map(Some).ok_or(Errno::EIO),
+            Err(Errno::ENODATA | Errno::ENOENT) => Ok(None),
+            Err(errno) => Err(errno),
+        }
+    }
+
+    /// An ACL as it was at most a second ago.
+    ///
+    /// # Errors
+    /// When the metadata servers refuse.
+    pub async fn acl(self: &Rc<Self>, inode: InodeId, kind: AclKind) -> Result<Option<Acl>, Errno> {
+        let (known, round) = (self.acls.known.borrow().get(&(inode, kind)).cloned(), self.acls.round.get());
+        if let Some(acl) = known {
+            return Ok(acl);
+        }
+        let acl = self.stored_acl(inode, kind).await?;
+        if self.acls.round.get() == round {
+            self.acls.known.borrow_mut().insert((inode, kind), acl.clone());
+        }
+        Ok(acl)
+    }
+
+    /// An ACL as the value of its extended attribute.
+    pub(crate) fn acl_xattr(self: &Rc<Self>, inode: InodeId, kind: AclKind, done: Done<Vec<u8>>) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            let acl = core.stored_acl(inode, kind).await?.ok_or(Errno::ENODATA)?;
+            if kind == AclKind::Default {
+                return Ok(acl.encode());
+            }
+            let mode =
+                completion(|done| core.call_attr(MdsRequest::GetAttr { inode }, |_, attr| done(attr))).await?.mode;
+            Ok(acl.with_mode(mode).encode())
+        });
+    }
+
+    async fn store_acl(self: &Rc<Self>, inode: InodeId, kind: AclKind, acl: Option<&Acl>) -> Result<(), Errno> {
+        let name = kind.name().to_vec();
+        let request = match acl {
+            Some(acl) => MdsRequest::SetXattr { inode, name, value: acl.encode(), exists: None },
+            None if self.stored_acl(inode, kind).await == Ok(None) => return Ok(()),
+            None => MdsRequest::RemoveXattr { inode, name },
+        };
+        let outcome = completion(|done| self.change_xattr(inode, request, done)).await;
+        self.acls.clear();
+        outcome
+    }
+
+    async fn set_mode(self: &Rc<Self>, inode: InodeId, mode: u32) -> Result<Stat, Errno> {
+        completion(|done| self.set_attributes(inode, SetAttr { mode: Some(mode), ..SetAttr::default() }, done)).await
+    }
+
+    /// Sets an ACL from the value of its extended attribute, or removes it. `group` is the caller's own.
+    pub fn set_acl(
+        self: &Rc<Self>,
+        (inode, kind): (InodeId, AclKind),
+        value: Option<Vec<u8>>,
+        (caller, group): (Credentials, u32),
+        done: Done<()>,
+    ) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            let Some(value) = value else { return core.store_acl(inode, kind, None).await };
+            let acl = Acl::decode(&value).ok_or(Errno::EINVAL)?;
+            let stored = Some(&acl).filter(|acl| kind == AclKind::Default || !acl.is_plain());
+            if stored.is_some() {
+                core.require_upgraded().await?;
+            }
+            if kind == AclKind::Default {
+                return core.store_acl(inode, kind, stored).await;
+            }
+            let attr = completion(|done| core.call_attr(MdsRequest::GetAttr { inode }, |_, attr| done(attr))).await?;
+            let keeps_group = || attr.gid == group || caller.is_in(attr.gid) || caller.has(Capability::KeepSetId);
+            let special = if attr.mode & libc::S_ISGID == 0 || keeps_group() { 0o7000 } else { 0o5000 };
+            let mode = (attr.mode & special) | acl.mode();
+            // The mode is narrowed before the entries change, and widened after.
+            if attr.mode & !mode != 0 {
+                core.set_mode(inode, attr.mode & mode).await?;
+            }
+            core.store_acl(inode, kind, stored).await?;
+            if mode & !attr.mode != 0 {
+                core.set_mode(inode, mode).await?;
+            }
+            Ok(())
+        });
+    }
+
+    /// Gives `node` the mode with which it is to be created, and returns the ACL and the mode that it then gets.
+    async fn prepare(
+        self: &Rc<Self>,
+        parent: InodeId,
+        node: &mut NewNode,
+        umask: u32,
+    ) -> Result<Option<(Acl, u32)>, Errno> {
+        let Some(acl) = self.acl(parent, AclKind::Default).await? else {
+            node.mode &= !(umask & 0o777);
+            return Ok(None);
+        };
+        let rights = node.mode & acl.mode();
+        // Only the owner has access until the entries are stored.
+        node.mode = (node.mode & 0o7000) | if acl.is_plain() { rights } else { rights & 0o700 };
+        Ok(Some((acl, rights)))
+    }
+
+    async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
+        let (inode, is_directory) = (new.attr.inode, new.attr.kind == InodeKind::Directory);
+        let Some((acl, rights)) = inherited else {
+            if is_directory {
+                self.acls.known.borrow_mut().insert((inode, AclKind::Default), None);
+            }
+            return Ok(new);
+        };
+        if is_directory {
+            self.store_acl(inode, AclKind::Default, Some(&acl)).await?;
+        }
+        if acl.is_plain() {
+            return completion(|done| self.getattr(inode, done)).await;
+        }
+        self.store_acl(inode, AclKind::Access, Some(&acl)).await?;
+        self.set_mode(inode, (new.attr.mode & 0o7000) | rights).await
+    }
+
+    /// As [`Core::make_node`]. The default ACL of the directory applies, or else `umask`.
+    pub fn make_node_inheriting(
+        self: &Rc<Self>,
+        (parent, name): (InodeId, Vec<u8>),
+        (mut node, umask): (NewNode, u32),
+        done: Done<Stat>,
+    ) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            let inherited = core.prepare(parent, &mut node, umask).await?;
+            let new = completion(|done| core.make_node(parent, name, node, done)).await?;
+            core.inherit(new, inherited).await
+        });
+    }
+
+    /// As [`Core::create`]. The default ACL of the directory applies, or else `umask`.
+    pub fn create_inheriting(
+        self: &Rc<Self>,
+        (parent, name): (InodeId, Vec<u8>),
+        (mut node, umask): (NewNode, u32),
+        flags: i32,
+        done: Done<(Stat, Opened)>,
+    ) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            let inherited = core.prepare(parent, &mut node, umask).await?;
+            let (new, opened) = completion(|done| core.create(parent, name, node, flags, done)).await?;
+            let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
+            Ok((stat, opened))
+        });
+    }
+}

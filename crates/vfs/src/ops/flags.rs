@@ -1,0 +1,98 @@
+//! The immutable and append-only flags of chattr(1).
+//!
+//! The metadata servers enforce them for names and attributes. They do not see writes, so those are checked here.
+
+use crate::convert::of_inode;
+use crate::core::{Core, Done, Stat};
+use crate::ops::attr::ChangedBy;
+use crate::ops::file::Opened;
+use crate::{Errno, completion};
+use cairn_types::InodeId;
+use cairn_wire::mds::{MdsRequest, SetAttr};
+use std::rc::Rc;
+
+/// `FS_IMMUTABLE_FL`.
+pub const IMMUTABLE: u32 = 0x10;
+/// `FS_APPEND_FL`.
+pub const APPEND_ONLY: u32 = 0x20;
+/// The extended attribute that holds the flags. Format: `docs/formats/files.md`.
+pub(crate) const FLAGS_ATTRIBUTE: &[u8] = b"system.cairn.flags";
+
+impl Core {
+    /// The flags of an inode. A file keeps them for as long as its exclusive lease.
+    pub fn flags(self: &Rc<Self>, inode: InodeId, done: Done<u32>) {
+        let file = self.file_if_known(inode);
+        if let Some(file) = file.as_ref().filter(|file| file.knows_flags.get() && file.is_exclusive()) {
+            return done(Ok(file.flags.get()));
+        }
+        let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let learn = move |result: Result<Vec<u8>, Errno>| {
+            let flags = match result {
+                Ok(bytes) => bytes.try_into().map(u32::from_le_bytes).map_err(|_| Errno::EIO),
+                Err(Errno::ENODATA) => Ok(0),
+                Err(errno) => Err(of_inode(errno)),
+            };
+            if let (Some(file), Ok(flags)) = (file, flags) {
+                file.flags.set(flags);
+                file.knows_flags.set(Some(file.attr_changes()) == asked_at);
+            }
+            done(flags);
+        };
+        self.call_bytes(MdsRequest::GetXattr { inode, name: FLAGS_ATTRIBUTE.to_vec() }, Box::new(learn));
+    }
+
+    /// Replaces the flags of an inode. The kernel has checked that the caller may.
+    pub fn set_flags(self: &Rc<Self>, inode: InodeId, flags: u32, done: Done<()>) {
+        self.spawn(done, async move |core: Rc<Self>| {
+            let name = FLAGS_ATTRIBUTE.to_vec();
+            let request = match flags {
+                0 => MdsRequest::RemoveXattr { inode, name },
+                _ if flags & !(IMMUTABLE | APPEND_ONLY) != 0 => return Err(Errno::EOPNOTSUPP),
+                _ => {
+                    core.require_upgraded().await?;
+                    MdsRequest::SetXattr { inode, name, value: flags.to_le_bytes().to_vec(), exists: None }
+                }
+            };
+            match completion(|done| core.change_xattr(inode, request, done)).await {
+                Ok(()) | Err(Errno::ENODATA) => core.file_if_known(inode).iter().for_each(|file| file.flags.set(flags)),
+                Err(errno) => return Err(errno),
+            }
+            Ok(())
+        });
+    }
+
+    /// As [`Core::open`], unless the file's flags forbid writing in that way.
+    pub fn open_unless_protected(self: &Rc<Self>, inode: InodeId, how: i32, done: Done<Opened>) {
+        if how & libc::O_ACCMODE == libc::O_RDONLY {
+            return self.open(inode, how, done);
+        }
+        let forbidden = if how & libc::O_APPEND == 0 { IMMUTABLE | APPEND_ONLY } else { IMMUTABLE };
+        let core = Rc::clone(self);
+        let check = move |result: Result<Opened, Errno>| {
+            let Ok(opened) = result else { return done(result) };
+            let owner = Rc::clone(&core);
+            let decide = move |flags: Result<u32, Errno>| match flags {
+                Ok(flags) if flags & forbidden == 0 => done(Ok(opened)),
+                _ => {
+                    owner.release(opened.handle);
+                    done(Err(flags.err().unwrap_or(Errno::EPERM)));
+                }
+            };
+            core.flags(inode, Box::new(decide));
+        };
+        self.open(inode, how, Box::new(check));
+    }
+
+    /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.
+    pub fn setattr_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        if set.size.is_none() {
+            return self.setattr(inode, set, by, done);
+        }
+        let core = Rc::clone(self);
+        let decide = move |flags: Result<u32, Errno>| match flags {
+            Ok(0) => core.setattr(inode, set, by, done),
+            _ => done(Err(flags.err().unwrap_or(Errno::EPERM))),
+        };
+        self.flags(inode, Box::new(decide));
+    }
+}
