@@ -30,6 +30,7 @@ pub mod mds;
 pub mod monitor;
 pub mod mount;
 pub mod nbd;
+pub mod nfs;
 pub mod nodes;
 pub mod nvme;
 pub mod placement;

@@ -10,6 +10,7 @@ pub(crate) mod iscsi;
 mod jobs;
 mod keys;
 pub(crate) mod metrics;
+mod nfs;
 mod nodes;
 pub(crate) mod nvme;
 mod peers;
@@ -62,6 +63,7 @@ fn api() -> OpenApiRouter<App> {
         alerts::routes(),
         iscsi::routes(),
         nvme::routes(),
+        nfs::routes(),
         s3::routes(),
     ];
     OpenApiRouter::new().nest(BASE, areas.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge))

@@ -3,46 +3,49 @@
 //! This module holds no file system logic. Requests from all session threads run concurrently, and none waits for
 //! another.
 
-use crate::backend::Runner;
-use crate::core::{Core, Done, Stat, with_core};
-use crate::file::concat::join;
-use crate::kernel::convert::{
-    TTL_EXCLUSIVE, TTL_NEGATIVE, absent_attr, file_attr, file_type, kind_of_mode, time_or_now,
-};
-use crate::kernel::credentials::Credentials;
-use crate::kernel::interrupts::{Caller, process_of};
-use crate::log::Log;
+use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
+use crate::kernel::lock_requests::{lock_of, recognizes_flock};
+use crate::kernel::removed_dirs::Removed;
 use crate::mount_table::CLUSTER_ATTRIBUTE;
-use crate::ops::attr::ChangedBy;
-use crate::ops::dir::Line;
-use crate::ops::file::{Opened, WriteArgs};
-use crate::ops::name::NewNode;
-use crate::ops::privileges::SetIdBits;
-use crate::ops::range::CopyEnd;
-use crate::ops::removed_dirs::Removed;
 use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
+use cairn_vfs::Errno;
+use cairn_vfs::acl::AclKind;
+use cairn_vfs::backend::Runner;
+use cairn_vfs::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED};
+use cairn_vfs::core::{Core, Done, Stat, with_core};
+use cairn_vfs::file::concat::join;
+use cairn_vfs::kernel::credentials::Credentials;
+use cairn_vfs::kernel::interrupts::{Caller, process_of};
+use cairn_vfs::locks::{Lock, Unlock};
+use cairn_vfs::log::Log;
+use cairn_vfs::ops::attr::ChangedBy;
+use cairn_vfs::ops::dir::Line;
+use cairn_vfs::ops::file::{Opened, WriteArgs};
+use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::privileges::SetIdBits;
+use cairn_vfs::ops::range::CopyEnd;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    TimeOrNow, WriteFlags,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
+    ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::SystemTime;
 
 /// Largest write in one request; larger ones arrive as several.
 const WRITE_SIZE_MAX: u32 = 1 << 20;
 /// Requests the kernel may have under way in the background: read-ahead, write-back, asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 256;
-/// Inode numbers are never reused. Only [`crate::kernel::writeback`] hands out other generations.
+/// Inode numbers are never reused. Only [`cairn_vfs::kernel::writeback`] hands out other generations.
 const GENERATION: Generation = Generation(0);
 
 /// The file system as `fuser` drives it.
@@ -54,6 +57,10 @@ pub(crate) struct Kernel {
     writeback: bool,
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
+    local_locks: bool,
+    /// An fcntl(2) lock was requested. From then on the kernel reports each close of a newly opened file, since any
+    /// close releases such locks. Until then, closing a file that was only read costs nothing.
+    has_record_locks: AtomicBool,
     next_directory: AtomicU64,
     removed: Arc<Removed>,
 }
@@ -69,6 +76,8 @@ impl Kernel {
             cluster,
             writeback,
             coherent: false,
+            local_locks: options.local_locks,
+            has_record_locks: AtomicBool::new(false),
             next_directory: AtomicU64::new(1),
             removed: Arc::default(),
         }
@@ -84,8 +93,20 @@ impl Kernel {
     /// Flags of an open file as the mount is to understand them. Where direct I/O past the page cache would leave old
     /// pages there, the kernel does it in its own way. Not for appends: it would send their pieces in any order.
     fn understood(&self, flags: i32) -> i32 {
+        if self.coherent
+            && !self.writeback
+            && flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
+        {
+            // Through the page cache an append is split at page boundaries, and another mount's could land in between.
+            return flags | libc::O_DIRECT;
+        }
         let ours = self.coherent || flags & libc::O_APPEND != 0;
         if ours { flags } else { flags & !libc::O_DIRECT }
+    }
+
+    fn set_acl(&self, request: &Request, which: (InodeId, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
+        let (caller, by) = (caller_of(request), (credentials_of(request), request.gid()));
+        self.run(move |core| core.set_acl(which, value, by, core.answer_about_inode(caller, empty_reply(reply))));
     }
 
     /// The process that may have to wait for what the page cache writes to a file it opens.
@@ -114,14 +135,14 @@ fn bytes(name: &OsStr) -> Vec<u8> {
 fn empty_reply(reply: ReplyEmpty) -> Done<()> {
     Box::new(move |result| match result {
         Ok(()) => reply.ok(),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
 fn send_entry(core: &Core, reply: ReplyEntry, stat: Stat, may_replace: bool) {
     let entry = core.entry(stat, may_replace);
     core.entry_sent(&entry);
-    let names = crate::kernel::convert::TTL_SHARED;
+    let names = TTL_SHARED;
     reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
 }
 
@@ -130,14 +151,14 @@ fn entry_reply(core: &Rc<Core>, reply: ReplyEntry) -> Done<Stat> {
     let core = Rc::clone(core);
     Box::new(move |result| match result {
         Ok(stat) => send_entry(&core, reply, stat, false),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
 /// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
 fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
     let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
-    let ttl = crate::kernel::convert::TTL_SHARED;
+    let ttl = TTL_SHARED;
     let Some(stat) = line.stat.clone() else {
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
         // the C library skips an entry with inode 0.
@@ -156,7 +177,7 @@ fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line)
 fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
     Box::new(move |result| match result {
         Ok(stat) => reply.attr(&stat.ttl, &file_attr(&stat.attr)),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
@@ -164,9 +185,9 @@ fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
 fn xattr_reply(reply: ReplyXattr, room: u32) -> Done<Vec<u8>> {
     Box::new(move |result| match result {
         Ok(value) if room == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > room as usize => reply.error(Errno::ERANGE),
+        Ok(value) if value.len() > room as usize => reply.error(code(Errno::ERANGE)),
         Ok(value) => reply.data(&value),
-        Err(errno) => reply.error(errno),
+        Err(errno) => reply.error(code(errno)),
     })
 }
 
@@ -179,7 +200,15 @@ impl Filesystem for Kernel {
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_EXPORT_SUPPORT
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_DONT_MASK
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
+        let mut locks = InitFlags::FUSE_POSIX_LOCKS;
+        locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
+        if !self.local_locks && !recognizes_flock() {
+            self.log.line(format_args!("cannot open /proc/self/mem, so flock locks apply only within this mount"));
+        }
+        let wanted = if self.local_locks { wanted } else { wanted | locks };
         if let Err(missing) = config.add_capabilities(wanted) {
             self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
@@ -200,7 +229,7 @@ impl Filesystem for Kernel {
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
                 Ok(Some(stat)) => send_entry(&owner, reply, stat, true),
                 Ok(None) => reply.entry(&TTL_NEGATIVE, &absent_attr(), GENERATION),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.lookup(id(parent), name, caller, core.answer_to(caller, Box::new(reply)));
         });
@@ -261,7 +290,7 @@ impl Filesystem for Kernel {
                 attr_reply(reply)(result);
             };
             let set = if core.repeats_cached_mtime(id(inode), &set) { SetAttr::default() } else { set };
-            core.setattr(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+            core.setattr_unless_protected(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -270,7 +299,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<Vec<u8>, Errno>| match result {
                 Ok(target) => reply.data(&target),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.readlink(id(inode), core.answer_about_inode(caller, Box::new(reply)));
         });
@@ -282,23 +311,35 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let Some(kind) = kind_of_mode(mode) else { return reply.error(Errno::EINVAL) };
+        let Some(kind) = kind_of_mode(mode) else { return reply.error(code(Errno::EINVAL)) };
         let name = bytes(name);
         let node = NewNode { kind, mode: mode & 0o7777, uid: request.uid(), gid: request.gid(), rdev };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
+        self.run(move |core| {
+            core.make_node_inheriting(
+                (id(parent), name),
+                (node, umask),
+                core.answer_to(caller, entry_reply(core, reply)),
+            )
+        });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         let name = bytes(name);
         let (kind, mode) = (InodeKind::Directory, mode & 0o7777);
         let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
         let caller = caller_of(request);
-        self.run(move |core| core.make_node(id(parent), name, node, core.answer_to(caller, entry_reply(core, reply))));
+        self.run(move |core| {
+            core.make_node_inheriting(
+                (id(parent), name),
+                (node, umask),
+                core.answer_to(caller, entry_reply(core, reply)),
+            )
+        });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -315,7 +356,7 @@ impl Filesystem for Kernel {
                 removed.enter(file_attr(&attr));
                 reply.ok();
             }
-            Err(errno) => reply.error(errno),
+            Err(errno) => reply.error(code(errno)),
         };
         let caller = caller_of(request);
         self.run(move |core| core.rmdir(id(parent), name, core.answer_to(caller, Box::new(reply))));
@@ -340,15 +381,19 @@ impl Filesystem for Kernel {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = match flags {
+        let mode = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
             flags if flags.is_empty() => RenameMode::Replace,
-            _ => return reply.error(Errno::EINVAL),
+            _ => return reply.error(code(Errno::EINVAL)),
         };
         let (old, new) = ((id(parent), bytes(name)), (id(new_parent), bytes(new_name)));
         let caller = caller_of(request);
-        self.run(move |core| core.rename(old, new, mode, core.answer_to(caller, empty_reply(reply))));
+        let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT).then(|| (request.uid(), request.gid()));
+        self.run(move |core| match (whiteout, core.answer_to(caller, empty_reply(reply))) {
+            (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
+            (None, done) => core.rename(old, new, mode, done),
+        });
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -360,17 +405,18 @@ impl Filesystem for Kernel {
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let caller = caller_of(request);
         let (opener, flags) = (self.opener(request, flags.0), self.understood(flags.0));
+        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<Opened, Errno>| match result {
                 Ok(opened) => {
                     owner.opened_by(opened.handle, opener);
-                    reply.opened(FileHandle(opened.handle), opened.flags);
+                    reply.opened(FileHandle(opened.handle), open_flags(opened.flags, reports_close));
                 }
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, opened: Opened| core.release(opened.handle);
-            core.open(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
+            core.open_unless_protected(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
         });
     }
 
@@ -380,7 +426,7 @@ impl Filesystem for Kernel {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         reply: ReplyCreate,
     ) {
@@ -389,22 +435,34 @@ impl Filesystem for Kernel {
         let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
         let (caller, opener) = (caller_of(request), self.opener(request, flags));
         let flags = self.understood(flags);
+        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<(Stat, Opened), Errno>| match result {
                 Ok((stat, opened)) => {
                     owner.opened_by(opened.handle, opener);
                     // One time to live covers name and attributes here; the shorter is right for both.
-                    let ttl = crate::kernel::convert::TTL_SHARED;
+                    let ttl = TTL_SHARED;
                     let entry = owner.entry(stat, false);
                     owner.entry_sent(&entry);
                     let attr = file_attr(&entry.stat.attr);
-                    reply.created(&ttl, &attr, Generation(entry.generation), FileHandle(opened.handle), opened.flags);
+                    reply.created(
+                        &ttl,
+                        &attr,
+                        Generation(entry.generation),
+                        FileHandle(opened.handle),
+                        open_flags(opened.flags, reports_close),
+                    );
                 }
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, (_, opened): (Stat, Opened)| core.release(opened.handle);
-            core.create(id(parent), name, node, flags, core.until_killed(caller, Box::new(reply), late));
+            core.create_inheriting(
+                (id(parent), name),
+                (node, umask),
+                flags,
+                core.until_killed(caller, Box::new(reply), late),
+            );
         });
     }
 
@@ -423,7 +481,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<Vec<Buf>, Errno>| match result {
                 Ok(pieces) => reply.data(&join(pieces)),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.read(handle.0, offset, size, core.answer_to(caller, Box::new(reply)));
         });
@@ -455,15 +513,60 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(written) => reply.written(written),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.write(handle.0, write, core.answer_to(caller, Box::new(reply)));
         });
     }
 
-    fn flush(&self, request: &Request, _inode: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, request: &Request, inode: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        self.run(move |core| core.flush(handle.0, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.close(id(inode), handle.0, owner.0, core.answer_to(caller, empty_reply(reply))));
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        let reply = move |result: Result<Option<Lock>, Errno>| match result {
+            Ok(Some(Lock { span, pid, .. })) => {
+                reply.locked(span.start, span.end, if span.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
+            }
+            Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+            Err(errno) => reply.error(code(errno)),
+        };
+        self.run(move |core| core.test_lock(id(inode), wanted, core.answer_to(caller, Box::new(reply))));
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        let waiter = waits.then(|| request.pid());
+        self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
+            done if kind == libc::F_UNLCK => core.unlock(id(inode), Unlock::Range(wanted), done),
+            done => core.lock(id(inode), wanted, waiter, done),
+        });
     }
 
     fn release(
@@ -509,7 +612,7 @@ impl Filesystem for Kernel {
                             });
                             reply.ok();
                         }
-                        Err(errno) => reply.error(errno),
+                        Err(errno) => reply.error(code(errno)),
                     }),
                 ),
             );
@@ -539,7 +642,7 @@ impl Filesystem for Kernel {
                             taker.pass(handle.0, &lines, |line| add_with_attributes(&taker, &mut reply, line));
                             reply.ok();
                         }
-                        Err(errno) => reply.error(errno),
+                        Err(errno) => reply.error(code(errno)),
                     }),
                 ),
             );
@@ -575,7 +678,7 @@ impl Filesystem for Kernel {
                         let inodes = space.inodes.saturating_add(free);
                         reply.statfs(blocks, free, free, inodes, free, 4096, 255, 4096);
                     }
-                    Err(errno) => reply.error(errno),
+                    Err(errno) => reply.error(code(errno)),
                 }),
             ));
         });
@@ -592,6 +695,9 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let (name, value) = (bytes(name), value.to_vec());
+        if let Some(kind) = AclKind::named(&name) {
+            return self.set_acl(request, (id(inode), kind), Some(value), reply);
+        }
         let caller = caller_of(request);
         self.run(move |core| {
             core.setxattr(id(inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
@@ -616,8 +722,32 @@ impl Filesystem for Kernel {
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
+        if let Some(kind) = AclKind::named(&name) {
+            return self.set_acl(request, (id(inode), kind), None, reply);
+        }
         let caller = caller_of(request);
         self.run(move |core| core.removexattr(id(inode), name, core.answer_about_inode(caller, empty_reply(reply))));
+    }
+
+    fn ioctl(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        _handle: FileHandle,
+        _flags: IoctlFlags,
+        command: u32,
+        input: &[u8],
+        size: u32,
+        reply: ReplyIoctl,
+    ) {
+        let (caller, input) = (caller_of(request), input.to_vec());
+        let reply = move |result: Result<Vec<u8>, Errno>| match result {
+            Ok(output) => reply.ioctl(0, &output),
+            Err(errno) => reply.error(code(errno)),
+        };
+        self.run(move |core| {
+            super::ioctl::run(core, id(inode), (command, &input[..], size), core.answer_to(caller, Box::new(reply)))
+        });
     }
 
     fn fallocate(
@@ -649,14 +779,14 @@ impl Filesystem for Kernel {
         let data = match whence {
             libc::SEEK_DATA => true,
             libc::SEEK_HOLE => false,
-            _ => return reply.error(Errno::EINVAL),
+            _ => return reply.error(code(Errno::EINVAL)),
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+        let Ok(offset) = u64::try_from(offset) else { return reply.error(code(Errno::ENXIO)) };
         let caller = caller_of(request);
         self.run(move |core| {
             let reply = move |result: Result<u64, Errno>| match result {
                 Ok(found) => reply.offset(found as i64),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             core.seek(handle.0, offset, data, caller, core.answer_to(caller, Box::new(reply)));
         });
@@ -681,7 +811,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(copied) => reply.written(copied),
-                Err(errno) => reply.error(errno),
+                Err(errno) => reply.error(code(errno)),
             };
             let change = move |core: &Rc<Core>, done| core.copy_range(from, to, len, caller, done);
             core.without_privileges(handle_out.0, (bits, true), core.answer_to(caller, Box::new(reply)), change);

@@ -1,0 +1,568 @@
+//! The table of open files and their leases.
+//!
+//! There is one [`File`] per inode in use, and all its handles share one volume. The lease is exclusive if any handle
+//! is writable, and shared otherwise. It is kept for a while after the last close, so that the next open needs no call
+//! and the kernel's cached pages stay valid. A lease moves through these states:
+//!
+//! ```text
+//! None --open--> Opening --granted--> Held --recalled, upgraded, idle--> Leaving --released--> None
+//! ```
+//!
+//! Invariants:
+//! - F1: the kernel's cached pages of an inode were read under the file's current lease, or no other client has held
+//!   the lease since. So the pages are invalidated before a lease is released. Whether any remain is decided at the
+//!   release, when no request is in flight: pages may remain unless every reply that could have filled one preceded the
+//!   start of the last invalidation. If pages may remain, the next open waits until they are invalidated under the next
+//!   lease.
+//! - F2: while the lease is exclusive, this mount owns the size and the modification time. It sends them to the
+//!   metadata servers on fsync and close, within one second otherwise, and always before it releases the lease. These
+//!   updates are never reordered with a truncation.
+//! - F3: the mount requests `Exclusive` whenever a handle is writable. So a write, during which the kernel holds page
+//!   locks, never waits for the kernel to invalidate those pages.
+//! - F4: pages are invalidated only while the file is not open for writing. The kernel copies written data into the
+//!   cache before it sends the write. A page that was invalidated and read again in between would hold the old data. So
+//!   no open invalidates pages, and an open for writing waits until a release in progress has finished.
+//! - F5: data written to cached pages before their lease was lost never reaches the file. Data that an old handle
+//!   writes to them later may reach it while a newer handle is open for writing, because a page does not record its
+//!   writer. The kernel writes pages back at any time, through any writable handle. So writeback is accepted only while
+//!   a writable handle exists that was opened after the last loss: that open was answered after the kernel had
+//!   invalidated all older pages. Before Linux 6.16 the writeback of those pages can arrive even later, so there it is
+//!   accepted only through such a handle.
+//! - F6: everything past EOF is zero, so a file can grow without a write. A dead writer may have written beyond the
+//!   size that it reported. This stale data past EOF (`remains`) is zeroed before the next change, so readers never
+//!   wait for it. If the end of the file is lost or damaged, the change proceeds without zeroing and the next lease
+//!   tries again.
+
+use crate::Errno;
+use crate::backend::Volume;
+use crate::core::{Core, Later};
+use crate::sharing::Holder;
+use cairn_types::InodeId;
+use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+/// Seconds a lease is kept after the last close.
+const IDLE_TICKS: u64 = 10;
+/// Most files that keep a lease without being open.
+const IDLE_MAX: usize = 4096;
+/// Seconds for which attributes learnt under an exclusive lease answer for themselves.
+const ATTR_TICKS: u64 = 30;
+
+/// Called with the volume once the lease suffices.
+pub type WithVolume = Box<dyn FnOnce(&Rc<Core>, Result<Rc<dyn Volume>, Errno>)>;
+/// Called once the metadata servers keep a file, or refused to.
+pub type Kept = Box<dyn FnOnce(&Rc<Core>, Result<(), Errno>)>;
+/// What waits for a lease.
+pub struct Waiter {
+    /// The weakest lease that suffices.
+    pub need: LeaseMode,
+    /// An open, which fails when another client keeps the file too long. Whoever has it open already waits on.
+    pub opens: bool,
+    /// Continues the operation.
+    pub then: WithVolume,
+}
+
+/// Why a lease is given away, and so how.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Departure {
+    /// Another client asked, or a stronger mode is needed here: pages are dropped, the lease goes at once.
+    Wanted,
+    /// Nobody used the file for a while: pages are dropped, the lease goes when convenient.
+    Idle,
+    /// The file lost its last name and its last handle.
+    Orphan,
+}
+
+pub(crate) enum Lease {
+    None,
+    Opening,
+    Held { volume: Rc<dyn Volume>, mode: LeaseMode },
+    Leaving { volume: Rc<dyn Volume>, why: Departure, started: bool },
+}
+
+/// When attributes were requested from the metadata servers.
+#[derive(Clone, Copy)]
+pub struct AttrAge {
+    /// Value of [`Core::now_tick`].
+    pub tick: u64,
+    /// Value of [`Core::renames`].
+    pub renames: u64,
+}
+
+/// A regular file in use.
+pub struct File {
+    /// Which.
+    pub inode: InodeId,
+    /// How often a lease of this file was lost to a fence.
+    pub fences: Cell<u64>,
+    /// How often a flush said that writes are lost.
+    pub(crate) losses: Cell<u64>,
+    /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, or the
+    /// session, while it was open here. Already true while they are being asked to.
+    pub orphan: Cell<bool>,
+    /// They are being asked to, see [`Core::keep`].
+    pub(crate) keeping: Cell<bool>,
+    /// Waiting for their answer.
+    pub(crate) keepers: RefCell<Vec<Kept>>,
+    /// `Some(false)` once it is known that the file has no `security.capability`.
+    pub capabilities: Cell<Option<bool>>,
+    /// Changes of content that wait until `security.capability` is removed.
+    pub(crate) capability_waiters: RefCell<Vec<Kept>>,
+    pub(crate) lease: RefCell<Lease>,
+    /// The lease is on its way out although still held: the kernel is forgetting pages.
+    pub(crate) departing: Cell<bool>,
+    pub(crate) recalled: Cell<bool>,
+    /// F1 holds for the pages the kernel has.
+    pub(crate) pages_valid: Cell<bool>,
+    /// How often F1 has stopped to hold.
+    pub(crate) pages_round: Cell<u64>,
+    /// The kernel is being told to forget pages for which F1 does not hold.
+    pub(crate) cleaning: Cell<bool>,
+    /// Waiting for F1 to hold.
+    pub(crate) page_waiters: RefCell<Vec<Later>>,
+    pub(crate) waiters: RefCell<Vec<Waiter>>,
+    /// Waiting until the lease on its way out is gone, and all was flushed with it.
+    pub(crate) flushers: RefCell<Vec<Later>>,
+    pub(crate) handles: Cell<u32>,
+    pub(crate) writers: Cell<u32>,
+    /// Open handles that may write and were opened since a lease was lost last (F5).
+    pub(crate) new_writers: Cell<u32>,
+    /// Open handles that may write and have `O_DIRECT`.
+    pub(crate) direct_writers: Cell<u32>,
+    pub(crate) idle_listed: Cell<bool>,
+    pub(crate) idle_since: Cell<u64>,
+    pub(crate) in_flight: Cell<u32>,
+    pub(crate) reads_in_flight: Cell<u32>,
+    /// Reads through the page cache under way, and the second in which the last one was answered.
+    pub(crate) cached_reads: Cell<u32>,
+    pub(crate) cached_read_at: Cell<Option<u64>>,
+    /// Answers after which the kernel may have a page it had not before.
+    pub(crate) pages_filled: Cell<u64>,
+    /// Value of `pages_filled` up to which the kernel has forgotten all pages.
+    pub(crate) pages_forgotten: Cell<u64>,
+    pub(crate) size: Cell<u64>,
+    pub(crate) append_end: Cell<u64>,
+    /// The writes under way: offset and length.
+    pub(crate) writing: RefCell<Vec<(u64, u64)>>,
+    /// Number of truncations under way, the zeroing of remains among them, and changes of content that wait for their
+    /// end. Before a real truncation has ended the kernel lets none in, unless its caller was killed.
+    pub(crate) truncations: Cell<u32>,
+    pub(crate) after_truncations: RefCell<Vec<Later>>,
+    /// F6 has yet to be made true under the present lease.
+    pub(crate) has_remains: Cell<bool>,
+    pub(crate) mtime_ns: Cell<u64>,
+    /// When this mount last changed the content: a lower bound of the change time.
+    modified_ns: Cell<u64>,
+    pub(crate) allocated: Cell<u64>,
+    pub(crate) size_dirty: Cell<bool>,
+    /// The change of attributes that is under way tells the size.
+    pub(crate) size_under_way: Cell<bool>,
+    pub(crate) mtime_dirty: Cell<bool>,
+    pub(crate) writes_answered: Cell<u64>,
+    pub(crate) writes_flushed: Cell<u64>,
+    /// Size, time and allocation are this mount's word, not what the metadata servers said last (F2).
+    pub(crate) owned: Cell<bool>,
+    pub(crate) attr: RefCell<Option<(Attr, AttrAge)>>,
+    pub(crate) attr_changes: Cell<u64>,
+    pub(crate) attr_busy: Cell<bool>,
+    pub(crate) attr_queue: RefCell<VecDeque<Later>>,
+    /// The mount to which operations are forwarded while it has the lease.
+    pub(crate) holder: Cell<Option<Holder>>,
+    pub(crate) is_searching: Cell<bool>,
+    /// Other mounts have been told that this one is the holder.
+    pub(crate) is_announced: Cell<bool>,
+    /// Those of `writers` that are requests of other mounts.
+    pub(crate) guests: Cell<u32>,
+    /// The flags of chattr(1) as they were last read, and whether they are still current.
+    pub(crate) flags: Cell<u32>,
+    pub(crate) knows_flags: Cell<bool>,
+    /// `allocated` is not exact.
+    pub(crate) is_estimated: Cell<bool>,
+    /// The tick from which the blocks may be counted in the background again.
+    pub(crate) count_after: Cell<u64>,
+}
+
+impl File {
+    /// The kernel may have pages of the present lease.
+    pub(crate) fn has_pages(&self) -> bool {
+        self.pages_filled.get() != self.pages_forgotten.get()
+    }
+
+    /// F1 does not hold any more for the pages the kernel has.
+    pub(crate) fn pages_outdated(&self) {
+        self.pages_valid.set(false);
+        self.pages_round.set(self.pages_round.get() + 1);
+    }
+
+    fn new(inode: InodeId) -> Self {
+        Self {
+            inode,
+            fences: Cell::new(0),
+            losses: Cell::new(0),
+            orphan: Cell::new(false),
+            keeping: Cell::new(false),
+            keepers: RefCell::default(),
+            capabilities: Cell::new(None),
+            capability_waiters: RefCell::default(),
+            lease: RefCell::new(Lease::None),
+            departing: Cell::new(false),
+            recalled: Cell::new(false),
+            // What was in use before and is not any more has left no pages, see [`Core::drop_if_unused`].
+            pages_valid: Cell::new(true),
+            pages_round: Cell::new(0),
+            cleaning: Cell::new(false),
+            page_waiters: RefCell::default(),
+            waiters: RefCell::default(),
+            flushers: RefCell::default(),
+            handles: Cell::new(0),
+            writers: Cell::new(0),
+            new_writers: Cell::new(0),
+            direct_writers: Cell::new(0),
+            idle_listed: Cell::new(false),
+            idle_since: Cell::new(0),
+            in_flight: Cell::new(0),
+            reads_in_flight: Cell::new(0),
+            cached_reads: Cell::new(0),
+            cached_read_at: Cell::new(None),
+            pages_filled: Cell::new(0),
+            pages_forgotten: Cell::new(0),
+            size: Cell::new(0),
+            append_end: Cell::new(0),
+            writing: RefCell::default(),
+            truncations: Cell::new(0),
+            after_truncations: RefCell::default(),
+            has_remains: Cell::new(false),
+            mtime_ns: Cell::new(0),
+            modified_ns: Cell::new(0),
+            allocated: Cell::new(0),
+            size_dirty: Cell::new(false),
+            size_under_way: Cell::new(false),
+            mtime_dirty: Cell::new(false),
+            writes_answered: Cell::new(0),
+            writes_flushed: Cell::new(0),
+            owned: Cell::new(false),
+            attr: RefCell::new(None),
+            attr_changes: Cell::new(0),
+            attr_busy: Cell::new(false),
+            attr_queue: RefCell::default(),
+            holder: Cell::new(None),
+            is_searching: Cell::new(false),
+            is_announced: Cell::new(false),
+            guests: Cell::new(0),
+            flags: Cell::new(0),
+            knows_flags: Cell::new(false),
+            is_estimated: Cell::new(false),
+            count_after: Cell::new(0),
+        }
+    }
+
+    pub(crate) fn held(&self, need: LeaseMode) -> Option<Rc<dyn Volume>> {
+        match &*self.lease.borrow() {
+            Lease::Held { volume, mode } if *mode == LeaseMode::Exclusive || need == LeaseMode::Shared => {
+                Some(Rc::clone(volume))
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        matches!(&*self.lease.borrow(), Lease::Held { .. })
+    }
+
+    /// True while this mount is the only one that may write the file.
+    pub fn is_exclusive(&self) -> bool {
+        matches!(&*self.lease.borrow(), Lease::Held { mode: LeaseMode::Exclusive, .. })
+    }
+
+    /// True when a handle is open.
+    pub fn is_open(&self) -> bool {
+        self.handles.get() > 0
+    }
+
+    /// The size as this mount knows it; meaningful under a lease.
+    pub fn size(&self) -> u64 {
+        self.size.get()
+    }
+
+    /// Number of attribute changes begun or ended from here; an answer asked for before a change may be older than it.
+    pub fn attr_changes(&self) -> u64 {
+        self.attr_changes.get()
+    }
+
+    /// Notes that an attribute change begins or ends.
+    pub fn attr_changing(&self) {
+        self.attr_changes.set(self.attr_changes.get() + 1);
+        *self.attr.borrow_mut() = None;
+    }
+
+    /// Takes over what the metadata servers say, except for what this mount knows better.
+    pub fn learn(&self, attr: &Attr, age: AttrAge) {
+        if !self.owned.get() {
+            self.allocated.set(attr.allocated);
+            self.mtime_ns.set(attr.mtime_ns);
+        }
+        *self.attr.borrow_mut() = Some((attr.clone(), age));
+    }
+
+    /// Puts what this mount knows better over `attr` (F2).
+    pub fn overlay(&self, attr: &mut Attr) {
+        if self.is_held() {
+            attr.size = self.size.get();
+        }
+        if self.owned.get() {
+            attr.allocated = self.allocated.get();
+            attr.mtime_ns = self.mtime_ns.get();
+            attr.ctime_ns = attr.ctime_ns.max(self.modified_ns.get());
+        }
+    }
+
+    /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
+    /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of
+    /// this file. With `briefly`, only those of the current second.
+    pub fn known_attr(&self, now: AttrAge, briefly: bool) -> Option<Attr> {
+        if !self.is_exclusive() {
+            return None;
+        }
+        let known = self.attr.borrow();
+        let (attr, since) = known.as_ref()?;
+        let ticks = if briefly { 0 } else { ATTR_TICKS };
+        (now.tick - since.tick <= ticks && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
+    }
+
+    /// Permission bits, if known.
+    pub fn mode(&self) -> Option<u32> {
+        self.attr.borrow().as_ref().map(|(attr, _)| attr.mode)
+    }
+
+    /// Where the file ends once the writes under way have ended. The kernel does not wait for those of killed callers.
+    pub fn coming_end(&self) -> u64 {
+        self.writing.borrow().iter().map(|(offset, len)| offset + len).fold(self.size.get(), u64::max)
+    }
+
+    /// Notes that a write is not under way any more.
+    pub(crate) fn write_ended(&self, write: (u64, u64)) {
+        let mut writing = self.writing.borrow_mut();
+        let at = writing.iter().position(|other| *other == write).expect("it was under way");
+        writing.swap_remove(at);
+    }
+
+    /// Where a write that failed may have left something past the end, which nobody else is about to replace: offsets
+    /// and lengths. Others write there when its caller was killed: the kernel goes on before the write has ended.
+    pub(crate) fn left_past_end(&self, (offset, len): (u64, u64)) -> Vec<(u64, u64)> {
+        let end = offset + len;
+        let mut others = self.writing.borrow().clone();
+        others.sort_unstable();
+        others.push((end, 0));
+        let mut from = offset.max(self.size.get());
+        let mut left = Vec::new();
+        for (other, len) in others {
+            let to = other.min(end);
+            if from < to {
+                left.push((from, to - from));
+            }
+            from = from.max(other + len);
+        }
+        left
+    }
+
+    /// Where an append that starts now has to write.
+    pub fn append_offset(&self, len: u64) -> u64 {
+        let offset = self.append_end.get().max(self.size.get());
+        self.append_end.set(offset + len);
+        offset
+    }
+
+    /// True when the file has holes, as far as this mount knows.
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.allocated.get() < self.size.get().next_multiple_of(4096)
+    }
+
+    pub(crate) fn range_written(&self, offset: u64, len: u64, now_ns: u64) {
+        // An estimate between 0 and the size: bytes past the end are new, bytes inside count only while holes are left.
+        let blocks = |bytes: u64| bytes.next_multiple_of(4096);
+        let (size, end) = (self.size.get(), offset + len);
+        let inside = size.min(end).saturating_sub(offset);
+        let beyond = blocks(end).saturating_sub(blocks(size).max(offset & !4095));
+        let filled = if self.allocated.get() < blocks(size) { blocks(inside) } else { 0 };
+        let size = size.max(end);
+        let allocated = self.allocated.replace((self.allocated.get() + beyond + filled).min(blocks(size)));
+        // That there are data at all counts like the size: programs take "no blocks" for "all zeros".
+        if size != self.size.get() || allocated == 0 {
+            self.size.set(size);
+            self.size_dirty.set(true);
+        }
+        self.touch(now_ns);
+    }
+
+    pub(crate) fn touch(&self, now_ns: u64) {
+        self.owned.set(true);
+        self.mtime_ns.set(now_ns);
+        self.modified_ns.set(now_ns);
+        self.mtime_dirty.set(true);
+    }
+
+    /// The modification time was set by hand: nothing older is to be reported.
+    pub fn mtime_set(&self, mtime_ns: u64) {
+        self.mtime_ns.set(mtime_ns);
+    }
+
+    /// Notes that a range was given up: the estimate of what is allocated shrinks.
+    pub fn range_punched(&self, len: u64, now_ns: u64) {
+        let left = self.allocated.get().saturating_sub(len);
+        // Something that holds data never reports nothing: programs take "no blocks" for "all zeros".
+        self.allocated.set(if self.size.get() > 0 { left.max(4096) } else { 0 });
+        self.size_dirty.set(true);
+        self.touch(now_ns);
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.size_dirty.get() || self.mtime_dirty.get()
+    }
+}
+
+impl Core {
+    /// The file of an inode, entered if new.
+    pub fn file(&self, inode: InodeId) -> Rc<File> {
+        Rc::clone(self.files.borrow_mut().entry(inode).or_insert_with(|| Rc::new(File::new(inode))))
+    }
+
+    /// The file of an inode in use.
+    pub fn file_if_known(&self, inode: InodeId) -> Option<Rc<File>> {
+        self.files.borrow().get(&inode).cloned()
+    }
+
+    /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
+    pub fn observe(self: &Rc<Self>, file: &File, attr: &Attr) {
+        let cached_ctime_ns = file.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
+        if cached_ctime_ns != Some(attr.ctime_ns) {
+            file.capabilities.set(None);
+            file.knows_flags.set(false);
+            if cached_ctime_ns.is_some() {
+                file.attr_changing();
+            }
+            self.prefetch_capabilities(file);
+        }
+    }
+
+    /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).
+    pub fn add_handle(&self, file: &File, writer: bool) {
+        file.handles.set(file.handles.get() + 1);
+        file.writers.set(file.writers.get() + u32::from(writer));
+        self.open_count.set(self.open_count.get() + 1);
+    }
+
+    /// Counts a handle that is gone, and lets the lease rest, or go.
+    pub fn drop_handle(self: &Rc<Self>, file: &Rc<File>, writer: bool) {
+        file.handles.set(file.handles.get() - 1);
+        file.writers.set(file.writers.get() - u32::from(writer));
+        self.open_count.set(self.open_count.get() - 1);
+        if file.handles.get() == 0 && file.orphan.get() {
+            self.depart(file, Departure::Orphan);
+        } else if file.recalled.get() && file.writers.get() == 0 {
+            self.depart(file, Departure::Wanted);
+        } else {
+            self.rest(file);
+        }
+    }
+
+    /// Puts an unused file on the idle list, or drops it when it holds nothing.
+    pub fn rest(self: &Rc<Self>, file: &Rc<File>) {
+        if file.handles.get() > 0 {
+            return;
+        }
+        if !file.is_held() {
+            self.drop_if_unused(file);
+            return;
+        }
+        if self.is_closing() {
+            self.depart(file, Departure::Idle);
+            return;
+        }
+        let now = self.now_tick.get();
+        file.idle_since.set(now);
+        if file.idle_listed.replace(true) {
+            return;
+        }
+        self.idle.borrow_mut().push_back((file.inode, now));
+        if self.idle.borrow().len() > IDLE_MAX {
+            self.expire_oldest();
+        }
+    }
+
+    /// Gives up the lease of a file nobody has open.
+    pub fn let_go(self: &Rc<Self>, file: &Rc<File>) {
+        if file.handles.get() == 0 {
+            self.depart(file, if file.orphan.get() { Departure::Orphan } else { Departure::Idle });
+        }
+    }
+
+    /// Lets go of leases that rested long enough.
+    pub fn expire_idle(self: &Rc<Self>, now: u64) {
+        while self.idle.borrow().front().is_some_and(|(_, since)| since + IDLE_TICKS <= now) {
+            self.expire_oldest();
+        }
+    }
+
+    fn expire_oldest(self: &Rc<Self>) {
+        let oldest = self.idle.borrow_mut().pop_front();
+        let Some((inode, since)) = oldest else { return };
+        let Some(file) = self.file_if_known(inode) else { return };
+        let last = file.idle_since.get();
+        if file.handles.get() == 0 && last > since {
+            // Used since it was listed: it rests from then.
+            self.idle.borrow_mut().push_back((inode, last));
+            return;
+        }
+        file.idle_listed.set(false);
+        self.let_go(&file);
+    }
+
+    /// Forgets a file that nothing here uses any more. If the metadata servers keep it for this mount they are told.
+    pub(crate) fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
+        let unused = file.handles.get() == 0
+            && file.waiters.borrow().is_empty()
+            && !file.attr_busy.get()
+            && !file.keeping.get()
+            && file.in_flight.get() == 0
+            && matches!(&*file.lease.borrow(), Lease::None);
+        if unused && file.orphan.replace(false) {
+            let gone = Rc::clone(file);
+            self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));
+        } else if unused && !file.pages_valid.get() {
+            self.clean_pages(file);
+        } else if unused {
+            self.dirty.borrow_mut().remove(&file.inode);
+            let mut files = self.files.borrow_mut();
+            if files.get(&file.inode).is_some_and(|known| Rc::ptr_eq(known, file)) {
+                files.remove(&file.inode);
+            }
+            drop(files);
+            if self.is_closing() {
+                self.check_closed();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_failed_write_leaves_past_the_end_does_not_count_where_others_write() {
+        let file = File::new(InodeId(2));
+        file.size.set(100);
+        let left = |writing: &[(u64, u64)]| {
+            *file.writing.borrow_mut() = writing.to_vec();
+            file.left_past_end((50, 150))
+        };
+        assert_eq!(left(&[]), [(100, 100)]);
+        assert_eq!(left(&[(300, 10), (0, 80)]), [(100, 100)]);
+        assert_eq!(left(&[(155, 10), (90, 20), (150, 10)]), [(110, 40), (165, 35)]);
+        assert!(left(&[(0, 1000)]).is_empty());
+        file.size.set(200);
+        assert!(left(&[]).is_empty());
+    }
+}

@@ -1,0 +1,102 @@
+//! Files that two mounts use at the same time. Each Python script gets the test's directory on both mounts.
+
+use crate::mounting::MountPoint;
+use crate::{needs, needs_fuse};
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS, poll};
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+/// A cluster with a second mount. Fields drop in order: first the mount.
+struct Pair {
+    second: MountPoint,
+    label: String,
+    cluster: Cluster,
+}
+
+impl Pair {
+    fn new(mut cluster: Cluster, options: &str) -> Self {
+        let second = MountPoint(cluster.beside("second"));
+        fs::create_dir(&second.0).expect("make a mount point");
+        let label = format!("mount{}", cluster.work_dir().file_name().expect("a name").display());
+        cluster.run_by_hand(&label, &["mount", "--foreground", second.0.to_str().expect("UTF-8"), "-o", options]);
+        poll("it is mounted", HANGS, || process::is_mounted(&second.0).then_some(()));
+        Self { second, label, cluster }
+    }
+
+    fn dirs(&self) -> [PathBuf; 2] {
+        let first = self.cluster.work_dir();
+        let second = self.second.0.join(first.file_name().expect("a name"));
+        [first, second]
+    }
+
+    fn run(&self, script: &str) {
+        let mut command = self.cluster.command("python3");
+        command.arg("-B").arg(format!("{}/tests/it/shared_files/{script}", env!("CARGO_MANIFEST_DIR")));
+        process::run(command.args(self.dirs()), HANGS).must_succeed(script);
+    }
+}
+
+#[test]
+fn locks_hold_across_mounts() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "rw").run("locks.py");
+}
+
+#[test]
+fn the_locks_of_a_killed_mount_are_released() {
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "rw");
+    let [here, there] = pair.dirs().map(|dir| dir.join("lock"));
+    fs::write(&here, "").expect("create");
+    let (mine, theirs) = (File::open(here).expect("open"), File::open(there).expect("open"));
+    theirs.lock().expect("lock");
+    assert!(matches!(mine.try_lock(), Err(fs::TryLockError::WouldBlock)));
+    pair.cluster.kill(&pair.label);
+    poll("the session of the dead mount has expired", HANGS, || mine.try_lock().ok());
+}
+
+#[test]
+fn a_file_is_read_on_one_mount_while_another_writes_it() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "lease-wait=1").run("readers.py");
+}
+
+#[test]
+fn a_shared_mount_writes_and_appends_beside_the_holder() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "shared,lease-wait=600").run("writers.py");
+}
+
+#[test]
+fn a_guest_keeps_its_writes_and_goes_on_when_the_holder_is_killed() {
+    use std::os::unix::fs::FileExt;
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "rw");
+    let guest = MountPoint(pair.cluster.beside("guest"));
+    fs::create_dir(&guest.0).expect("make a mount point");
+    let options = format!("shared,lease-wait=600,log={}", pair.cluster.beside("guest.log").display());
+    pair.cluster.cairn(&["mount", guest.0.to_str().expect("UTF-8"), "-o", &options]).must_succeed("mount");
+    let [_, dir] = pair.dirs();
+    let held = File::create(dir.join("f")).expect("create");
+    let path = guest.0.join(dir.file_name().expect("a name")).join("f");
+    let file = File::options().read(true).write(true).open(&path).expect("open");
+    file.write_all_at(b"forwarded", 0).expect("write");
+    pair.cluster.kill(&pair.label);
+    file.write_all_at(b" and own", 9).expect("write");
+    drop((held, file));
+    assert_eq!(fs::read(&path).expect("read"), b"forwarded and own");
+}
+
+#[test]
+fn acls_flags_and_block_counts_are_the_same_on_every_mount() {
+    needs_fuse!();
+    needs!("python3", "setfacl", "chattr", "fallocate");
+    if !process::is_root() {
+        return process::skip("chattr needs root");
+    }
+    Pair::new(Cluster::shared(), "rw").run("attributes.py");
+}
