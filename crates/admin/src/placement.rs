@@ -81,7 +81,9 @@ impl Layout {
     pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
         let (count, domain) = (self.space_by_domain(placement).len(), placement.domain);
         (count > 1 && count == usize::from(placement.replicas())).then(|| {
-            format!("The cluster has {count} {domain}s for {count} replicas, so a lost {domain} cannot be rebuilt elsewhere")
+            format!(
+                "The cluster has {count} {domain}s for {count} replicas, so a lost {domain} cannot be rebuilt elsewhere"
+            )
         })
     }
 
@@ -215,9 +217,13 @@ mod tests {
                 (server.stats.capacity, server.stats.used) = (100, *used);
                 server
             };
-            let layout = Layout { servers: (0..).zip(used).map(server).collect(), strict_domain: true, strict_tier: false };
+            let layout =
+                Layout { servers: (0..).zip(used).map(server).collect(), strict_domain: true, strict_tier: false };
             (layout.lacks_spare_domain(placement).is_some(), layout.lacks_rebuild_space(placement).is_some())
         };
-        assert_eq!([lacks(&[9, 9]), lacks(&[60, 70, 70]), lacks(&[61, 70, 70])], [(true, false), (false, false), (false, true)]);
+        assert_eq!(
+            [lacks(&[9, 9]), lacks(&[60, 70, 70]), lacks(&[61, 70, 70])],
+            [(true, false), (false, false), (false, true)]
+        );
     }
 }

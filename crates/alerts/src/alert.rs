@@ -102,7 +102,9 @@ impl Subject {
             Self::ChunkServer(cs) => format!("{rule}:{}", cs.0),
             Self::MetadataServer(mds) => format!("{rule}:{}", mds.0),
             Self::Job(id) => format!("{rule}:{id}"),
-            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) | Self::Drive(name) => format!("{rule}:{name}"),
+            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) | Self::Drive(name) => {
+                format!("{rule}:{name}")
+            }
         }
     }
 }

@@ -83,7 +83,9 @@ impl Observer {
         self.drives.take_if(|(_, until)| Instant::now() >= *until);
         let drives = match &self.drives {
             Some((known, _)) => known.clone(),
-            None => self.drives.insert((health::list(&handle.store()).await?, Instant::now() + DRIVES_PERIOD)).0.clone(),
+            None => {
+                self.drives.insert((health::list(&handle.store()).await?, Instant::now() + DRIVES_PERIOD)).0.clone()
+            }
         };
         let failing_channels = failing_channels.collect();
         Ok(self.view.insert(View { failing_channels, ha, protection, drives, figures, ..view }))

@@ -154,7 +154,8 @@ pub fn remove(repository: &mut Repository) -> Result<(), JournalFileError> {
         let log_lock = Disk::open_file(&link, locking.clone()).map_err(RepositoryError::from)?;
         let main_lock = Disk::open_file(&store, locking).map_err(RepositoryError::from)?;
         let main = open(&store).map_err(system("open", &store))?;
-        let devices = |device, request| run_on(if device == Device::Main { &main } else { &log }, request);
+        let devices =
+            |device: Device, request: DiskRequest| run_on(if device == Device::Main { &main } else { &log }, request);
         Blocking::open(config(id, log_lock.size(), main_lock.size()), devices)
             .and_then(|mut journal| journal.drain())
             .map_err(|error| JournalFileError::of(&dir, error))?;
@@ -205,7 +206,9 @@ impl OfflineStore {
         };
         let mut log = OfflineDisk::open(&dir.join(LINK)).map_err(|error| JournalFileError::lost(dir, error))?;
         let config = Config { writes_back: false, ..config(id, log.size(), size) };
-        let devices = move |device, request| if device == Device::Main { main.run(request) } else { log.run(request) };
+        let devices = move |device: Device, request: DiskRequest| {
+            if device == Device::Main { main.run(request) } else { log.run(request) }
+        };
         let mut journal = Blocking::open(config, devices).map_err(|error| JournalFileError::of(dir, error))?;
         Ok(Self { size, read: Box::new(move |request| journal.run(request)), written })
     }
@@ -229,7 +232,8 @@ impl OfflineStore {
                 });
             }
             DiskOp::Write { offset, bufs } => {
-                let blocks = bufs.iter().flat_map(|buf| (0..buf.len()).step_by(BLOCK).map(|at| buf.slice(at, BLOCK)));
+                let blocks =
+                    bufs.iter().flat_map(|buf| (0..buf.len()).step_by(BLOCK).map(move |at| buf.slice(at, BLOCK)));
                 self.written.extend((offset..).step_by(BLOCK).zip(blocks));
             }
             DiskOp::Flush => {}

@@ -86,9 +86,9 @@ impl Dns {
 
     /// A host whose name does not resolve is left out, so that it does not hide the others.
     async fn addresses(&self, hosts: impl Iterator<Item = (Name, u16)>) -> Vec<SocketAddr> {
-        let resolve = async |(host, port): (Name, u16)| match self.resolver.lookup_ip(host).await {
-            Ok(found) => found.iter().map(|ip| SocketAddr::new(ip, port)).collect(),
-            Err(_) => Vec::new(),
+        let resolve = |(host, port): (Name, u16)| async move {
+            let found = self.resolver.lookup_ip(host).await;
+            found.map(|ips| ips.iter().map(|ip| SocketAddr::new(ip, port)).collect::<Vec<_>>()).unwrap_or_default()
         };
         futures::future::join_all(hosts.take(SERVERS_MAX).map(resolve)).await.concat()
     }

@@ -144,10 +144,13 @@ mod tests {
             std::fs::write(dir.path().join(FILE), text).unwrap();
             Settings::load_with(dir.path(), None).map_err(|error| error.to_string())
         };
-        let read = load("\u{feff}methods = dns\r\nnameservers = 192.0.2.1, [::1]:54 # two\ndomains = a.test b.test").unwrap();
+        let read =
+            load("\u{feff}methods = dns\r\nnameservers = 192.0.2.1, [::1]:54 # two\ndomains = a.test b.test").unwrap();
         assert_eq!(read.nameservers, ["192.0.2.1:53", "[::1]:54"].map(|addr| addr.parse().unwrap()));
         assert_eq!((read.methods.len(), read.domains.len()), (1, 2));
-        for (text, cause) in [("methods = mdns", "not a method"), ("nameservers = ns", "not an IP"), ("a = 1", "key `a`")] {
+        for (text, cause) in
+            [("methods = mdns", "not a method"), ("nameservers = ns", "not an IP"), ("a = 1", "key `a`")]
+        {
             let error = load(&format!("\n{text}")).unwrap_err();
             assert!(error.contains("line 2: ") && error.contains(cause), "{error}");
         }

@@ -47,7 +47,8 @@ fn unmarked(path: &Path) -> Vec<Device> {
 
 /// The directory in `/sys` of the block device that `path` is, or lies on.
 fn sys_dir(path: &Path) -> Option<PathBuf> {
-    let of = |number: u64| std::fs::canonicalize(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
+    let of =
+        |number: u64| std::fs::canonicalize(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
     let metadata = std::fs::metadata(path).ok()?;
     if let Ok(sys) = of(if metadata.file_type().is_block_device() { metadata.rdev() } else { metadata.dev() }) {
         return Some(sys);
@@ -118,7 +119,8 @@ mod tests {
             symlink(at(target), at(link)).unwrap();
         }
         let base = |name: &str| Device { name: name.into(), array_level: Some("raid5".into()), ..Device::default() };
-        let sda = Device { is_rotational: true, has_write_cache: true, enclosure: Some("0x5000".into()), ..base("sda") };
+        let sda =
+            Device { is_rotational: true, has_write_cache: true, enclosure: Some("0x5000".into()), ..base("sda") };
         let sdb = Device { model: "DELL PERC H730".into(), is_controller_volume: true, ..base("sdb") };
         assert_eq!(leaves(&at("dm-0"), None, DEPTH_MAX), [sda, sdb]);
     }

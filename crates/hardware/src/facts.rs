@@ -6,7 +6,7 @@ use crate::tool::Tool;
 use cairn_types::HostId;
 use cairn_wire::mds::{ClusterStat, CsState};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
@@ -138,9 +138,9 @@ impl Facts {
             add(mds.mds.to_string(), Role::Metadata, Path::new(&mds.repository));
         }
         let all = chunk_servers().map(|cs| cs.addr).chain(stat.mds.iter().map(|mds| mds.addr));
-        let used: BTreeMap<&str, _> =
-            all.filter_map(interface).filter(|it| !it.is_loopback()).map(|it| (it.name.as_str(), it)).collect();
-        facts.links = used.into_keys().map(link).collect();
+        let used: BTreeSet<&str> =
+            all.filter_map(interface).filter(|it| !it.is_loopback()).map(|it| it.name.as_str()).collect();
+        facts.links = used.into_iter().map(link).collect();
         let running_mds = stat.mds.iter().filter(|mds| !stat.mds_silent.contains(&mds.mds)).map(|mds| mds.addr);
         let running = running_mds.chain(chunk_servers().filter(|cs| cs.state.serves()).map(|cs| cs.addr));
         let peers: BTreeMap<IpAddr, SocketAddr> = running.filter(|it| !is_local(*it)).map(|it| (it.ip(), it)).collect();

@@ -130,7 +130,8 @@ fn disk(name: &str, device: &Device, users: &[&Storage], policy: Policy, found: 
         found.add("raid", level, text);
     }
     if device.is_system && !(stores.is_empty() && journals.is_empty()) {
-        let text = format!("{name} holds the system or swap, and also {}. Use another disk.", list(stores.union(&journals)));
+        let text =
+            format!("{name} holds the system or swap, and also {}. Use another disk.", list(stores.union(&journals)));
         found.add("system-disk", if stores.is_empty() { Level::Warning } else { Level::Error }, text);
     }
     if stores.len() > 1 {
@@ -149,7 +150,8 @@ fn disk(name: &str, device: &Device, users: &[&Storage], policy: Policy, found: 
 
 fn network(host: &Facts, found: &mut Findings) {
     let stores = host.storage.iter().filter(|it| it.role == Role::Store);
-    let demand = |it: &Storage| if it.devices.iter().all(|it| it.is_rotational) { MBITS_PER_HARD_DISK } else { MBITS_ENOUGH };
+    let demand =
+        |it: &Storage| if it.devices.iter().all(|it| it.is_rotational) { MBITS_PER_HARD_DISK } else { MBITS_ENOUGH };
     let needed = stores.map(demand).sum::<u64>().clamp(MBITS_MIN, MBITS_ENOUGH);
     for link in &host.links {
         let name = format!("{} on {}", link.name, host.name);
@@ -169,7 +171,9 @@ fn network(host: &Facts, found: &mut Findings) {
     for trip in &host.round_trips {
         let (from, to) = (&host.name, &trip.to);
         match trip.micros {
-            None => found.add("round-trip", Level::Error, format!("{from} cannot connect to {to}. Check the firewall.")),
+            None => {
+                found.add("round-trip", Level::Error, format!("{from} cannot connect to {to}. Check the firewall."))
+            }
             Some(micros) if micros > ROUND_TRIP_MICROS_MAX => {
                 let text = format!("A round trip from {from} to {to} takes {micros} µs. Every write waits for one.");
                 found.add("round-trip", Level::Warning, text);
@@ -189,14 +193,17 @@ fn network(host: &Facts, found: &mut Findings) {
 fn health(host: &Facts, drives: &[Drive], found: &mut Findings) {
     let drives: Vec<&Drive> = drives.iter().filter(|drive| drive.host_id == host.host_id).collect();
     if !host.storage.is_empty() && drives.iter().all(|drive| drive.health == "stale") {
-        let text = format!("{} does not report the health of its drives. Enable cairn-send-diskinfo@.timer.", host.name);
+        let text =
+            format!("{} does not report the health of its drives. Enable cairn-send-diskinfo@.timer.", host.name);
         found.add("drive-health", Level::Warning, text);
     }
     for drive in drives {
         let (name, details) = (format!("{} on {}", drive.name, host.name), drive.details.join(", "));
         match drive.health {
             "warning" => found.add("drive-health", Level::Error, format!("{name} reports {details}. Replace it.")),
-            "unknown" => found.add("drive-health", Level::Warning, format!("{name} has no readable health: {details}.")),
+            "unknown" => {
+                found.add("drive-health", Level::Warning, format!("{name} has no readable health: {details}."))
+            }
             _ => {}
         }
         if let Some(percent) = drive.wear_percent.filter(|percent| *percent >= WEAR_PERCENT_MAX) {
@@ -217,7 +224,8 @@ fn between_hosts(hosts: &[Facts], found: &mut Findings) {
     };
     for (id, machines) in machines_by(&|host| vec![host.host_id.clone()]).iter().filter(|it| it.1.len() > 1) {
         let (count, names) = (machines.len(), list(machines.values()));
-        let text = format!("{count} machines ({names}) have the host id {id}. Delete /etc/cairn/host_id on the clones.");
+        let text =
+            format!("{count} machines ({names}) have the host id {id}. Delete /etc/cairn/host_id on the clones.");
         found.add("host-id", Level::Error, text);
     }
     let enclosures = |host: &Facts| -> Vec<String> {
@@ -229,7 +237,8 @@ fn between_hosts(hosts: &[Facts], found: &mut Findings) {
     }
     let mtus = machines_by(&|host| host.links.iter().filter_map(|link| Some(link.mtu?.to_string())).collect());
     if mtus.len() > 1 {
-        let each: Vec<String> = mtus.iter().map(|(mtu, machines)| format!("{mtu} on {}", list(machines.values()))).collect();
+        let each: Vec<String> =
+            mtus.iter().map(|(mtu, machines)| format!("{mtu} on {}", list(machines.values()))).collect();
         found.add("mtu", Level::Error, format!("The MTU differs: {}. Large packets may be lost.", each.join("; ")));
     }
 }

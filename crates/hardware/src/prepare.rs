@@ -73,7 +73,8 @@ fn opener(nodes: &[PathBuf]) -> Option<String> {
 
 /// A loop device that is backed by one of the nodes. It does not hold them exclusively either.
 fn loop_over(nodes: &[PathBuf]) -> Option<String> {
-    let is_over = |dir: &PathBuf| read_value(dir.join("loop/backing_file")).is_some_and(|it| nodes.contains(&it.into()));
+    let is_over =
+        |dir: &PathBuf| read_value(dir.join("loop/backing_file")).is_some_and(|it| nodes.contains(&it.into()));
     entries("/sys/block").into_iter().find(is_over).map(|dir| format!("/dev/{}", file_name(&dir)))
 }
 
@@ -144,7 +145,8 @@ impl Candidate {
         // The kernel does not read the new table of a drive that is held. sfdisk and mkfs check for users again.
         drop(claim);
         progress(&format!("Partitioning {}...", device.display()));
-        SFDISK.run(&[&"--quiet", &"--lock", &"--wipe=always", &"--wipe-partitions=always", &device], "label: gpt\n,\n")?;
+        SFDISK
+            .run(&[&"--quiet", &"--lock", &"--wipe=always", &"--wipe-partitions=always", &device], "label: gpt\n,\n")?;
         progress("Waiting for the kernel...");
         let partition = wait_for_partition(&sys).ok_or_else(|| SFDISK.failed("the kernel shows no new partition"))?;
         progress(&format!("Formatting {}...", partition.display()));

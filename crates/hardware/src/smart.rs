@@ -16,7 +16,8 @@ const COUNTERS: [(u64, &str); 4] = [
     (198, "uncorrectable sectors"),
 ];
 /// ATA attributes whose normalized value is the percentage of an SSD's life that is left, the most reliable first.
-const LIFE_LEFT: [&str; 4] = ["Percent_Lifetime_Remain", "SSD_Life_Left", "Media_Wearout_Indicator", "Wear_Leveling_Count"];
+const LIFE_LEFT: [&str; 4] =
+    ["Percent_Lifetime_Remain", "SSD_Life_Left", "Media_Wearout_Indicator", "Wear_Leveling_Count"];
 
 /// What a drive says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +55,8 @@ pub fn read_all() -> Result<Vec<Reading>, ToolError> {
         let slot = if kind == "auto" { String::new() } else { format!(" [{kind}]") };
         let name = format!("{}{slot}", path.trim_start_matches("/dev/"));
         // The exit code is a mask of findings, so it says nothing about the output.
-        let args: [&dyn AsRef<std::ffi::OsStr>; 7] = [&"--json", &"--info", &"--health", &"--attributes", &"-d", &kind, &path];
+        let args: [&dyn AsRef<std::ffi::OsStr>; 7] =
+            [&"--json", &"--info", &"--health", &"--attributes", &"-d", &kind, &path];
         Some(match SMARTCTL.output(&args, "") {
             Ok(output) => parse(name, &output.stdout),
             Err(error) => Reading { name, error: Some(error.to_string()), ..Reading::default() },
@@ -87,7 +89,9 @@ pub fn parse(name: String, output: &[u8]) -> Reading {
     let counters = ata.into_iter().chain(others.map(|(what, value)| (what, value.as_u64())));
     let mut warnings: Vec<String> =
         counters.filter_map(|(what, count)| Some(format!("{what}: {}", count.filter(|count| *count > 0)?))).collect();
-    warnings.extend(nvme["critical_warning"].as_u64().filter(|bits| *bits != 0).map(|it| format!("critical warning {it:#04x}")));
+    warnings.extend(
+        nvme["critical_warning"].as_u64().filter(|bits| *bits != 0).map(|it| format!("critical warning {it:#04x}")),
+    );
     warnings.extend((passed == Some(false)).then(|| "the drive predicts its failure".to_owned()));
     let life_left = LIFE_LEFT.iter().find_map(|name| attributes().find(|it| it["name"] == *name)?["value"].as_u64());
     let wear = [&nvme["percentage_used"], &json["scsi_percentage_used_endurance_indicator"]];

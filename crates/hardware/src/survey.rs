@@ -68,7 +68,8 @@ pub async fn ask(
     let is_covered = |owner: String| survey.hosts.iter().flat_map(|it| &it.storage).any(|it| it.owner == owner);
     let servers = stat.cs.iter().filter(|cs| cs.state.serves() && !is_covered(cs.cs.to_string()));
     let silent = agents.iter().map(|it| &it.host_name).filter(|name| survey.hosts.iter().all(|it| it.name != **name));
-    let missing: std::collections::BTreeSet<_> = servers.map(|cs| &cs.location.host_name).chain(silent).cloned().collect();
+    let missing: std::collections::BTreeSet<_> =
+        servers.map(|cs| &cs.location.host_name).chain(silent).cloned().collect();
     survey.missing = missing.into_iter().collect();
     Ok(survey)
 }
@@ -157,7 +158,8 @@ mod tests {
         let facts: Facts = serde_json::from_str(stored).unwrap();
         assert!(facts.storage[0].devices[0].is_system);
         assert!(serde_json::from_str::<Request>(r#"{"with_files":true}"#).unwrap().with_files);
-        let offset = |asked: u64, answered: u64| clock_offset_ms(&facts, asked * 1_000_000_000, answered * 1_000_000_000);
+        let offset =
+            |asked: u64, answered: u64| clock_offset_ms(&facts, asked * 1_000_000_000, answered * 1_000_000_000);
         assert_eq!([offset(0, 30), offset(1, 4), offset(8, 10)], [0, 2000, -3000]);
     }
 }

@@ -47,7 +47,7 @@ impl Tool {
         path.push(":/usr/sbin:/sbin");
         let mut command = Command::new("timeout");
         command.args(["--kill-after=5", &self.seconds_max.to_string(), self.program]);
-        command.args(args.iter().map(|arg| arg.as_ref())).env("PATH", path).env("LC_ALL", "C");
+        command.args(args).env("PATH", path).env("LC_ALL", "C");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| self.failed(format!("start timeout(1): {error}")))?;
         // A program that ends without reading says why itself.

@@ -205,7 +205,7 @@ impl Record {
 
     /// For each data block, its number on the main disk and its place in the log.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, Location)> + '_ {
-        let locate = |(index, checksum): (u64, &u32)| {
+        let locate = move |(index, checksum): (u64, &u32)| {
             (self.target + index, Location { position: self.at.position + 1 + index, checksum: *checksum })
         };
         (0..).zip(&self.checksums).map(locate)

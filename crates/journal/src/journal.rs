@@ -284,11 +284,13 @@ impl Journal {
         }
         let data: Vec<Buf> = write.blocks.drain(..count as usize).collect();
         let checksums = data.iter().map(|block| crc32c(block)).collect();
-        let record = Record { at, session: self.config.session, durable: self.durable, target: write.target, checksums };
+        let record =
+            Record { at, session: self.config.session, durable: self.durable, target: write.target, checksums };
         write.target += count;
         let completes = self.writes.pop_front_if(|write| write.blocks.is_empty()).map(|write| write.io);
         let (block, next) = record.encode(&self.config.id);
-        let op = DiskOp::Write { offset: self.ring.offset(at.position), bufs: [block].into_iter().chain(data).collect() };
+        let op =
+            DiskOp::Write { offset: self.ring.offset(at.position), bufs: [block].into_iter().chain(data).collect() };
         let io = self.issue(Device::Log, op, Purpose::Append, out);
         self.appends.push_back(Append { io, record, end: next.position, is_written: false, completes });
         self.head = next;

@@ -69,7 +69,15 @@ fn status(disks: u32) -> Status {
     };
     let (redundancy, stripes) = ("3:2".parse().unwrap(), Default::default());
     let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes });
-    Status { stat, figures, allocatable, events: (1..=60).map(event).collect(), ha: Default::default(), drives: Vec::new(), quota: None }
+    Status {
+        stat,
+        figures,
+        allocatable,
+        events: (1..=60).map(event).collect(),
+        ha: Default::default(),
+        drives: Vec::new(),
+        quota: None,
+    }
 }
 
 fn draw(screen: &mut Screen, status: &Status, (width, height): (u16, u16)) -> String {

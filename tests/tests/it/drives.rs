@@ -47,7 +47,8 @@ fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
     when_free(&["prepare-drive", device]).must_fail("no terminal", 2, "confirm with -y");
     let fstab = when_free(&["prepare-drive", device, "--noboot", "-y"]).must_succeed("prepare-drive");
     let partition = format!("{device}p1");
-    let uuid = || tool("blkid", &["-p", "-o", "value", "-s", "UUID", &partition]).must_succeed("blkid").trim().to_owned();
+    let uuid =
+        || tool("blkid", &["-p", "-o", "value", "-s", "UUID", &partition]).must_succeed("blkid").trim().to_owned();
     assert_eq!(fstab, format!("UUID={} /srv/hand-cs0 ext4 defaults,nofail,lazytime,noatime 0 0\n", uuid()));
 
     node.cairn(&["prepare-drive", "-y", &partition]).must_fail("a partition", 1, "name the whole drive");
@@ -101,8 +102,9 @@ pub fn send_diskinfo(cluster: &Cluster, pending: u32) {
         "ata_smart_attributes": {"table": [{"id": 197, "raw": {"value": pending, "string": pending.to_string()}}]},
     });
     let nvme = json!({"smart_status": {"passed": true}, "nvme_smart_health_information_log": {"percentage_used": 93}});
-    let script =
-        format!("#!/bin/sh\ncase \"$*\" in *--scan) echo '{scan}';; *sda) echo '{sda}'; exit 64;; *) echo '{nvme}';; esac\n");
+    let script = format!(
+        "#!/bin/sh\ncase \"$*\" in *--scan) echo '{scan}';; *sda) echo '{sda}'; exit 64;; *) echo '{nvme}';; esac\n"
+    );
     std::fs::create_dir_all(&dir).expect("make a directory");
     // Written by a child, so that no other test's child inherits a descriptor that keeps it from being executed.
     process::run_with_input(Command::new("tee").arg(dir.join("smartctl")), &script, HANGS).must_succeed("tee");

@@ -58,7 +58,9 @@ fn set_up(root: &Path, nodes: &mut [Node; 4], mds: &str) {
     for (number, node) in (1..).zip(nodes.iter_mut()) {
         if number > 1 {
             let dir = root.join(format!("etc{number}/clusters/stor1"));
-            std::fs::create_dir_all(&dir).and_then(|()| std::fs::write(dir.join("bs.list"), mds)).expect("write bs.list");
+            std::fs::create_dir_all(&dir)
+                .and_then(|()| std::fs::write(dir.join("bs.list"), mds))
+                .expect("write bs.list");
             run(node, "-c stor1 auth-node");
         }
         run(node, &format!("-c stor1 make-cs -r stor1-cs{number} --size 256M"));
@@ -93,7 +95,9 @@ fn set_parameters(root: &Path, node: &Node) {
     says(node, "get-attr stor1", "replicas=2:1");
     run(node, "-c stor1 set-attr -R -p / failure-domain=disk");
     run(node, "set-attr -R stor1/private/MyCT tier=1");
-    ["replicas=3:2", "failure-domain=disk", "tier=1"].iter().for_each(|it| says(node, "get-attr stor1/private/MyCT/file", it));
+    ["replicas=3:2", "failure-domain=disk", "tier=1"]
+        .iter()
+        .for_each(|it| says(node, "get-attr stor1/private/MyCT/file", it));
     // Files cannot be erasure-coded; volumes can.
     let encoding = node.cairn(&["set-attr", "-R", "stor1", "encoding=5+2"]);
     assert!(encoding.code != 0 && encoding.stderr.contains("erasure"), "{encoding:?}");

@@ -27,7 +27,11 @@ fn preflight_and_the_report_collect_from_the_agents_without_keys_or_user_data() 
         (outcome.code, serde_json::from_str::<Value>(&outcome.stdout).unwrap_or_else(|_| panic!("{outcome:?}")))
     };
     let (code, report) = preflight(&first);
-    assert_eq!((code, &report["agents"], report["hosts"].as_array().map(Vec::len)), (1, &1.into(), Some(2)), "{report}");
+    assert_eq!(
+        (code, &report["agents"], report["hosts"].as_array().map(Vec::len)),
+        (1, &1.into(), Some(2)),
+        "{report}"
+    );
     assert!(text_of(&report, "failure-domains").starts_with("error: \"replicas=3:2"), "{report}");
     assert!(text_of(&report, "drive-health").contains("does not report"), "{report}");
     assert_eq!(report["hosts"][1]["storage"].as_array().map(Vec::len), Some(3), "{report}");
@@ -49,7 +53,9 @@ fn preflight_and_the_report_collect_from_the_agents_without_keys_or_user_data() 
     }
     let read = |path: &str| std::fs::read_to_string(scratch.path().join(path)).expect("read a secret");
     let store = read("cs1/cs.conf").lines().find_map(|line| Some(line.strip_prefix("store = ")?.to_owned()));
-    for secret in [read("etc1/clusters/hand/auth_digest.key").trim(), &store.expect("an id"), PASSWORD.trim(), "user's secret"] {
+    for secret in
+        [read("etc1/clusters/hand/auth_digest.key").trim(), &store.expect("an id"), PASSWORD.trim(), "user's secret"]
+    {
         assert!(!content.contains(secret), "the report has {secret}");
     }
     first.cairn(&["make-report", "-f", archive.trim()]).must_fail("an existing file", 1, "exists");

@@ -18,7 +18,7 @@ fn serve(root: &Path) -> (Node, NbdClient) {
         (&["-j", "cs1/ssd", "-s", "16"], 2, "another device"),
         (&["-j", "ssd", "-s", "1000T"], 1, "free"),
     ] {
-        node.cairn(&[&make, options].concat()).must_fail(cause, code, cause);
+        node.cairn(&[&make[..], options].concat()).must_fail(cause, code, cause);
         assert!(!root.join("cs1").exists());
     }
     node.done(&[&make[..], &["-j", "ssd", "-s", "16", "-T", "ssd"]].concat());
@@ -47,7 +47,7 @@ fn a_journal_survives_a_kill_and_is_moved_resized_and_removed_while_the_server_r
     const MIB: usize = 1 << 20;
     let scratch = scratch();
     let (mut node, mut nbd) = serve(scratch.path());
-    let mut written = 0;
+    let mut written = 0u8;
     let mut write_and_check = |nbd: &mut NbdClient, count: u8| {
         for number in written..written + count {
             nbd.write_durable_at(&vec![number + 1; MIB], u64::from(number) << 20).expect("write");

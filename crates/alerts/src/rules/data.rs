@@ -146,9 +146,10 @@ pub(super) fn quota(view: &View) -> Vec<Condition> {
     let (severity, state) = if used >= quota { (Critical, "used up") } else { (Warning, "nearly used up") };
     let (used, quota) = (cairn_types::format_size(used), cairn_types::format_size(quota));
     let cause = format!("The chunk servers hold {used}, and the capacity quota is {quota}.");
-    let finding = Finding::new(severity, cause, "At the quota, writes that need a new chunk wait or fail. Repair goes on.")
-        .run("cairn volume list", "Look for volumes to delete")
-        .run("cairn set-config gen.capacity_quota=SIZE", "Or raise the quota; 0 removes it");
+    let finding =
+        Finding::new(severity, cause, "At the quota, writes that need a new chunk wait or fail. Repair goes on.")
+            .run("cairn volume list", "Look for volumes to delete")
+            .run("cairn set-config gen.capacity_quota=SIZE", "Or raise the quota; 0 removes it");
     Condition::of_cluster(format!("The capacity quota is {state}"), finding)
 }
 

@@ -8,7 +8,8 @@ use cairn_hardware::health::Drive;
 pub(super) fn failing(view: &View) -> Vec<Condition> {
     let condition = |drive: &Drive| {
         let Drive { host, name, model, serial, .. } = drive;
-        let cause = format!("The drive {name} on {host} ({model}, serial {serial}) reports {}.", drive.details.join(", "));
+        let cause =
+            format!("The drive {name} on {host} ({model}, serial {serial}) reports {}.", drive.details.join(", "));
         let finding = Finding::new(Warning, cause, "It may fail soon. Replace it while it still works.")
             .run("cairn drives", "Show the health of all drives")
             .run("lsblk -o NAME,SERIAL,MOUNTPOINT", format!("On {host}, find the directories on it"))

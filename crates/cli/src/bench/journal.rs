@@ -11,7 +11,9 @@ use cairn_env::{Buf, DiskOp, DiskRequest};
 use cairn_env_real::{Disk, DiskOptions, Identity, Reactor, ReactorConfig, ReactorOptions, Stopped};
 use cairn_journal::{Config, Device, Journal, Output};
 use cairn_store::{Store, StoreConfig, StoreOptions, StoreOutput, StoreRequest};
-use cairn_types::{ChunkId, ChunkVersion, ClusterId, CsId, Duration, Epoch, Instant, LayerId, NodeId, Sequence, VolumeId};
+use cairn_types::{
+    ChunkId, ChunkVersion, ClusterId, CsId, Duration, Epoch, Instant, LayerId, NodeId, Sequence, VolumeId,
+};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::{DiskIndex, Effects, Event, Now, Process};
 use std::collections::VecDeque;

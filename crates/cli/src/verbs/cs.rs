@@ -470,7 +470,7 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
             if served.is_err() && !repository.join("cs.conf").exists() {
                 tell_missing(&path_of_missing(repository));
             }
-            let cause = served.as_ref().err().and_then(|error| error.downcast_ref());
+            let cause = served.as_ref().err().and_then(|error| error.downcast_ref::<CsRunError>());
             if let Some(CsRunError::Journal(JournalFileError::Lost { .. })) = cause {
                 tell_missing(&path_of_missing(repository).join(cairn_cs::journal::LINK));
             }

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 
-const ZEROCONF_WARNING: &str = "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
+const ZEROCONF_WARNING: &str =
+    "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
 
 /// Runs `discover`.
 pub fn run(context: &Context) -> Result<()> {

@@ -124,7 +124,9 @@ fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time
         (0..).zip(&writers).for_each(|(id, it): (u32, _)| println!("id{id}:{} -> {}", it.on_disk, it.on_server));
     }
     match writers.iter().filter(|writer| writer.has_lost_data()).count() {
-        0 if writers.iter().all(|it| it.on_server == 0) => eprintln!("the server has no counters yet: nothing is proven"),
+        0 if writers.iter().all(|it| it.on_server == 0) => {
+            eprintln!("the server has no counters yet: nothing is proven")
+        }
         0 => eprintln!("no flushed data was lost"),
         count => bail!(
             "{count} of {threads} files have lost flushed data: do not use this drive, if the right one is mounted. \
@@ -152,8 +154,8 @@ fn send(context: &Context) -> Result<()> {
 }
 
 fn list(context: &Context) -> Result<()> {
-    let drives =
-        context.with_cluster(async |client, cluster| Ok(health::list(&Handle::attach(client, cluster).store()).await?))?;
+    let drives = context
+        .with_cluster(async |client, cluster| Ok(health::list(&Handle::attach(client, cluster).store()).await?))?;
     if context.json() {
         println!("{:#}", json!(drives));
     } else if drives.is_empty() {

@@ -61,7 +61,8 @@ fn inspect_cluster(context: &Context, with_files: bool, timeout: u64) -> Result<
         let (handle, stat) = (Handle::attach(client, cluster), crate::context::stat(client).await?);
         let survey = survey::ask(&handle, context.host()?, &stat, with_files, Duration::from_secs(timeout)).await?;
         let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
-        let policy = Policy { is_replicated: root.replicas() > 1, has_disk_domain: root.domain() == FailureDomain::Disk };
+        let policy =
+            Policy { is_replicated: root.replicas() > 1, has_disk_domain: root.domain() == FailureDomain::Disk };
         let mut found = preflight::check(&survey.hosts, Some(&health::list(&handle.store()).await?), policy);
         let missing = (!survey.missing.is_empty())
             .then(|| format!("No agent answered for {}. Start `cairn agent` there", survey.missing.join(", ")));
@@ -71,7 +72,9 @@ fn inspect_cluster(context: &Context, with_files: bool, timeout: u64) -> Result<
             ("rebuild-space", Level::Warning, layout.lacks_rebuild_space(root)),
             ("coverage", Level::Warning, missing),
         ];
-        found.extend(more.into_iter().filter_map(|(check, level, text)| Some(Finding { check, level, text: text? + "." })));
+        found.extend(
+            more.into_iter().filter_map(|(check, level, text)| Some(Finding { check, level, text: text? + "." })),
+        );
         Ok((survey, found))
     })
 }
@@ -80,7 +83,11 @@ fn inspect_paths(paths: &[PathBuf]) -> Result<(Survey, Vec<Finding>)> {
     let mut facts = Facts::of_this_host(String::new());
     for path in paths {
         std::fs::metadata(path).with_context(|| format!("examine {}", path.display()))?;
-        facts.storage.push(Storage { owner: path.display().to_string(), role: Role::Store, devices: devices::below(path) });
+        facts.storage.push(Storage {
+            owner: path.display().to_string(),
+            role: Role::Store,
+            devices: devices::below(path),
+        });
     }
     let survey = Survey { hosts: vec![facts], ..Survey::default() };
     let found = preflight::check(&survey.hosts, None, Policy { is_replicated: true, has_disk_domain: false });

@@ -221,7 +221,8 @@ pub fn agent(context: &Context) -> Result<()> {
             }
         };
         let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
-        let surveys = cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
+        let surveys =
+            cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
         // Its jobs go back to the queue when the session closes.
         tokio::select! {
             biased;

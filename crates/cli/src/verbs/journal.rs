@@ -102,7 +102,12 @@ pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
         Some((new, size)) => {
             let path = new.path().to_owned();
             new.attach(&mut repository)?;
-            eprintln!("the chunk server in {} has a journal of {}: {}", dir.display(), format_size(size), path.display());
+            eprintln!(
+                "the chunk server in {} has a journal of {}: {}",
+                dir.display(),
+                format_size(size),
+                path.display()
+            );
         }
         None => {
             journal::remove(&mut repository)?;

@@ -50,7 +50,9 @@ pub fn run(context: &Context, command: &LicenseCommand) -> Result<()> {
             let pairs = vec![(QUOTA.to_owned(), read_quota(file)?.to_string())];
             context.block_on(async |client| Ok(config::set(&client, pairs).await?))?;
         }
-        LicenseCommand::Load(_) | LicenseCommand::Update { .. } => eprintln!("Cairn needs no license; nothing was changed"),
+        LicenseCommand::Load(_) | LicenseCommand::Update { .. } => {
+            eprintln!("Cairn needs no license; nothing was changed")
+        }
     }
     eprintln!("{}", fetch(context)?.summary());
     Ok(())

@@ -34,7 +34,10 @@ pub(super) struct Reads {
 impl Reads {
     /// The log must not be overwritten from here on.
     pub fn oldest_position(&self) -> Option<u64> {
-        self.pinned.first().map(|(position, _)| *position).filter(|_| !cairn_stdx::planted!("journal_reuses_under_read"))
+        self.pinned
+            .first()
+            .map(|(position, _)| *position)
+            .filter(|_| !cairn_stdx::planted!("journal_reuses_under_read"))
     }
 }
 

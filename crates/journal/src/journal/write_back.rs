@@ -177,7 +177,8 @@ impl Journal {
             durable: self.durable,
         };
         let write = DiskOp::Write { offset: back.older_copy * BLOCK_U64, bufs: vec![header.encode()] };
-        (back.older_copy, back.copies_left, back.phase) = (1 - back.older_copy, back.copies_left - 1, Phase::WriteHeader);
+        (back.older_copy, back.copies_left, back.phase) =
+            (1 - back.older_copy, back.copies_left - 1, Phase::WriteHeader);
         self.issue(Device::Log, write, Purpose::WriteBack, out);
     }
 

@@ -26,7 +26,15 @@ impl Stack {
         stack.open();
         let (volume, layer, version) = (VolumeId(1), LayerId(1), ChunkVersion(1));
         let tag = Vec::new();
-        stack.call(StoreRequest::CreateChunk { chunk: CHUNK, volume, layer, index: 0, block_count: BLOCKS, version, tag });
+        stack.call(StoreRequest::CreateChunk {
+            chunk: CHUNK,
+            volume,
+            layer,
+            index: 0,
+            block_count: BLOCKS,
+            version,
+            tag,
+        });
         stack.call(StoreRequest::Checkpoint);
         stack
     }

@@ -18,7 +18,9 @@ fn open_session(purpose: &str) -> MdsRequest {
 fn a_used_up_quota_refuses_new_chunks_of_users_and_never_a_repair_or_a_job() {
     let mut world = World::new();
     let user = world.session();
-    let Ok(MdsReply::Session { client: agent, .. }) = world.call(ClientId(0), open_session(AGENT_PURPOSE)) else { panic!() };
+    let Ok(MdsReply::Session { client: agent, .. }) = world.call(ClientId(0), open_session(AGENT_PURPOSE)) else {
+        panic!()
+    };
     let servers: Vec<_> = (1..=4).map(|host| world.server(host, 100 * GIB)).collect();
     let [mine, jobs] = [(user, "a"), (agent, "b")].map(|(session, name)| {
         let volume = world.volume(session, name, VolumeOptions::default()).volume;
