@@ -1,4 +1,4 @@
-//! The stored form of an export, its clients and its file handles. Format: `docs/formats/files.md`.
+//! The stored form of an export, its clients and its file handles. Format: `docs/formats/shared-files.md`.
 
 use cairn_service::Record;
 use cairn_types::InodeId;

@@ -15,7 +15,7 @@ use std::rc::Rc;
 pub const IMMUTABLE: u32 = 0x10;
 /// `FS_APPEND_FL`.
 pub const APPEND_ONLY: u32 = 0x20;
-/// The extended attribute that holds the flags. Format: `docs/formats/files.md`.
+/// The extended attribute that holds the flags. Format: `docs/formats/shared-files.md`.
 pub(crate) const FLAGS_ATTRIBUTE: &[u8] = b"system.cairn.flags";
 
 impl Core {

@@ -1,4 +1,4 @@
-//! What mounts send each other. Format: `docs/formats/files.md`. New variants go at the end.
+//! What mounts send each other. Format: `docs/formats/shared-files.md`. New variants go at the end.
 
 use cairn_types::InodeId;
 use serde::{Deserialize, Serialize};
