@@ -2,9 +2,10 @@
 //!
 //! A model is a set of rules over a small state; [`explore`] visits every reachable state and checks the invariant in
 //! each. [`lease`] has leases, epochs, versions and take-over; [`settle`] has settled marks, power cuts and
-//! reconciling.
+//! reconciling; [`mirror`] has two sites and their witness.
 
 pub mod lease;
+pub mod mirror;
 pub mod settle;
 
 use cairn_stdx::FixedSet;

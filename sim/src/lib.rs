@@ -5,6 +5,7 @@ mod layers;
 pub mod many;
 mod mount;
 mod net;
+pub mod pair;
 pub mod planted;
 pub mod run;
 mod scenario;

@@ -316,6 +316,7 @@ const PAGES = [
   ["Data protection"],
   ["Data protection", "Replication"],
   ["Data protection", "Peers"],
+  ["Data protection", "Manager and witness"],
   ["Clients"],
   ["Clients", /^CL#/],
   ["Alerts"],

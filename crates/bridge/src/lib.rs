@@ -12,7 +12,9 @@
 pub mod attach;
 pub mod daemon;
 pub mod exports;
+pub mod manager;
 pub mod members;
+pub mod mirror;
 pub mod moves;
 mod net;
 pub mod peers;

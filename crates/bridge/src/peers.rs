@@ -61,7 +61,12 @@ impl Identity {
     }
 
     pub(crate) fn key(&self) -> Result<Key> {
-        Key::parse(&self.private_key, RELEASE)
+        self.key_for(RELEASE)
+    }
+
+    /// The key for another protocol than that of this release's bridges.
+    pub(crate) fn key_for(&self, version: &str) -> Result<Key> {
+        Key::parse(&self.private_key, version)
     }
 }
 

@@ -32,6 +32,8 @@ pub(crate) enum Role {
         read_only: bool,
         is_arriving: bool,
     },
+    /// A side of a mirror, whose own record has the role.
+    Mirrored,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +107,7 @@ impl Tracked {
     pub(crate) fn source(&self) -> Option<&str> {
         match &self.role {
             Role::Replica { peer } | Role::Remote { peer, .. } => Some(peer),
-            Role::Primary | Role::Switching { .. } => None,
+            Role::Primary | Role::Switching { .. } | Role::Mirrored => None,
         }
     }
 

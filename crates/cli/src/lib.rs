@@ -47,6 +47,12 @@ pub struct Cli {
     /// before the command.
     #[arg(short = 'M', long)]
     pub multi_cluster: bool,
+    /// Runs the command through a multi-system manager, as the user of CAIRN_MSM_TOKEN. Write it before the command.
+    #[arg(long, value_name = "ADDR", conflicts_with = "multi_cluster")]
+    pub msm: Option<String>,
+    /// Tells a bridge to refuse the command unless it only reads.
+    #[arg(long, hide = true)]
+    pub as_viewer: bool,
     /// The command.
     #[command(subcommand)]
     pub verb: Verb,
@@ -116,6 +122,9 @@ pub enum Verb {
     /// Commands for peers, replication and exports to other clusters.
     #[command(flatten)]
     Clusters(verbs::clusters::ClustersCommand),
+    /// Commands for the multi-system manager and its witness.
+    #[command(flatten)]
+    Msm(verbs::msm::MsmCommand),
     /// Shows, awaits and cancels long operations.
     #[command(subcommand)]
     Job(verbs::job::JobVerb),
@@ -192,6 +201,9 @@ fn run() -> i32 {
 
 fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
     let context = context::Context::new(cli);
+    if let Some(address) = &cli.msm {
+        return verbs::msm::route(&context, address, &cli.verb);
+    }
     if cli.multi_cluster
         && let Some(code) = verbs::clusters::multi::route(&context, &cli.verb)?
     {
@@ -225,6 +237,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
         Verb::Policy(command) => verbs::policy::run(&context, command)?,
         Verb::Clusters(command) => return verbs::clusters::run(&context, command),
+        Verb::Msm(command) => verbs::msm::run(&context, command)?,
         Verb::Job(verb) => verbs::job::run(&context, verb)?,
         Verb::Agent => verbs::job::agent(&context)?,
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,

@@ -232,13 +232,14 @@ impl Gateway {
     /// When there is no such volume, or the metadata servers do not answer.
     pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
         let size = self.shared.local.cluster.volume(&volume.0.to_string()).await?.size;
+        let identity = crate::mirrors::identity(&self.shared.store, self.shared.cluster, volume).await?;
         let start = || {
             let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size));
             tokio::task::spawn_local(crate::roles::run(Rc::clone(&path)));
             path
         };
         let path = Rc::clone(self.shared.paths.borrow_mut().entry(volume).or_insert_with(start));
-        Ok(Rc::new(PathUnit::new(path, read_only)))
+        Ok(Rc::new(PathUnit::new(path, read_only, identity)))
     }
 
     /// Flushes and hands the leases over to the other gateways. It takes five seconds at most.

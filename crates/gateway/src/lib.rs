@@ -11,6 +11,7 @@ mod holder;
 mod links;
 mod local;
 pub mod message;
+mod mirrors;
 mod path;
 mod pending;
 mod ports;

@@ -202,12 +202,13 @@ impl HolderEvents for Path {
 pub(crate) struct PathUnit {
     path: Rc<Path>,
     read_only: bool,
+    identity: [u8; 16],
 }
 
 impl PathUnit {
-    pub fn new(path: Rc<Path>, read_only: bool) -> Self {
+    pub fn new(path: Rc<Path>, read_only: bool, identity: [u8; 16]) -> Self {
         path.users.set(path.users.get() + 1);
-        Self { path, read_only }
+        Self { path, read_only, identity }
     }
 
     fn ask(&self, nexus: &Rc<Nexus>, action: Action) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
@@ -234,9 +235,7 @@ impl Unit for PathUnit {
     }
 
     fn identity(&self) -> [u8; 16] {
-        let mut identity = self.path.gateway.cluster.0;
-        identity[8..].copy_from_slice(&self.path.volume.0.to_be_bytes());
-        identity
+        self.identity
     }
 
     fn optimized_port(&self) -> Option<u16> {

@@ -70,7 +70,13 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         Some(held) if held.value.gateway != gateway.id => return forward(path, &held).await,
         held => held.map_or(0, |held| held.revision),
     };
-    if let Some((client, _)) = info.holder.filter(|(client, _)| Some(*client) != gateway.local.client.session()) {
+    // The bridge holds an idle mirror, and gives its primary up to whoever opens it.
+    let holder = match crate::mirrors::is_primary(&gateway.store, path.volume).await? {
+        Some(false) => return Err(failed("it is the secondary of a mirror, so this path stands by".to_owned())),
+        Some(true) => None,
+        None => info.holder,
+    };
+    if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.local.client.session()) {
         return Err(failed(format!("it is in use by {client}, which does not share it")));
     }
     let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());

@@ -127,7 +127,9 @@ pub async fn serve(
     let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
     let app = App(Arc::new(AppState { core, metrics, alerts, iscsi, nvme }));
     let mut tasks = JoinSet::new();
-    tasks.spawn(server::run(app.clone(), routes::router(&app), listener, tls));
+    let router = routes::router(&app);
+    tasks.spawn(crate::tunnel::run(app.clone(), router.clone()));
+    tasks.spawn(server::run(app.clone(), router, listener, tls));
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));

@@ -5,10 +5,11 @@
 
 mod app;
 pub mod cache;
-mod console;
+pub mod console;
 pub mod exports;
 pub mod http;
 mod routes;
+mod tunnel;
 
 pub use app::{App, AppState, Core, ServeError, serve};
 pub use routes::openapi;

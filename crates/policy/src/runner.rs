@@ -12,6 +12,15 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+
+const MIRRORS: &str = "volume-mirror/";
+
+#[derive(Serialize, Deserialize)]
+struct MirrorSide {
+    is_primary: bool,
+}
+
+impl Record for MirrorSide {}
 use utoipa::ToSchema;
 
 /// Volumes with the same value of this tag are cut at one instant.
@@ -64,7 +73,11 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     let stored = store.get::<Policy>(&policy::key(name)).await?.ok_or_else(|| policy::missing(name))?;
     let policies = policy::list(&store).await?;
     let (infos, details) = volumes::list(&local.cluster).await?;
-    let locked = locks::locked(&store).await?;
+    let mut locked = locks::locked(&store).await?;
+    // The primary of a mirror is locked too, but it is in use and takes snapshots.
+    for side in store.list::<MirrorSide>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
+        locked.retain(|volume| side.key[MIRRORS.len()..] != volume.0.to_string());
+    }
     let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
     for (info, details) in infos.into_iter().zip(details) {
         let is_chosen = choose(&policies, &details).is_some_and(|chosen| chosen.name == name);

@@ -1,5 +1,6 @@
 //! Snapshot policies, and several clusters: peers, replication, disaster recovery, exports and moves.
 
+mod mirrors;
 mod moves;
 mod peers;
 mod policies;

@@ -32,6 +32,7 @@ mod multipath;
 mod nbd;
 mod nvme;
 mod old_copy;
+mod pair;
 mod postgres;
 mod quickstart;
 mod replaced;

@@ -5,14 +5,17 @@ import createClient from "openapi-fetch";
 import { useState } from "react";
 import { sentence } from "../lib/format";
 import { Store } from "../lib/store";
+import { managedCluster } from "./manager";
 import type { components, paths } from "../../generated/schema";
 
 export type Schemas = components["schemas"];
 
-export const BASE = "/api/v1";
+const PREFIX = "/api/v1";
+/** A manager serves the API of each of its clusters below a path of its own. */
+export const BASE = managedCluster === null ? PREFIX : `/clusters/${encodeURIComponent(managedCluster)}${PREFIX}`;
 
 /** The document's paths without the common prefix. */
-type Paths = { [P in keyof paths as P extends `${typeof BASE}${infer Rest}` ? Rest : P]: paths[P] };
+type Paths = { [P in keyof paths as P extends `${typeof PREFIX}${infer Rest}` ? Rest : P]: paths[P] };
 
 /** A read that takes longer counts as failed. A change may wait as long as the server does. */
 const READ_TIMEOUT_MS = 30_000;

@@ -3,10 +3,12 @@
 import { useQuery } from "@tanstack/react-query";
 import { useEffect } from "react";
 import { messageOf, refusals, useError } from "../api/client";
+import { isAtManager, managedCluster } from "../api/manager";
 import { SessionContext, logIn, readSession, takeLinkToken } from "../api/session";
 import { Store, useStore } from "../lib/store";
 import { Failure, Panel } from "../ui/layout";
 import { Login } from "./Login";
+import { ManagerShell } from "./ManagerShell";
 import { Shell } from "./Shell";
 
 const RETRY_MS = 3000;
@@ -45,7 +47,7 @@ export function App() {
   if (data) {
     return (
       <SessionContext value={data}>
-        <Shell session={data} />
+        {isAtManager(data) && managedCluster === null ? <ManagerShell session={data} /> : <Shell session={data} />}
       </SessionContext>
     );
   }

@@ -4,6 +4,7 @@ import { Component, type ReactNode, useEffect, useRef } from "react";
 import { Link, useLocation } from "wouter";
 import { navigate } from "wouter/use-browser-location";
 import { messageOf } from "../api/client";
+import { chooseCluster, managedCluster } from "../api/manager";
 import { useAlerts, useCluster } from "../api/queries";
 import { type Session, logOut, useMay, useSeesCluster } from "../api/session";
 import { lostSince, useChanges } from "../api/stream";
@@ -39,6 +40,7 @@ export function Shell({ session }: { session: Session }) {
           Skip to the content
         </a>
         <Brand />
+        {managedCluster !== null && <Button onClick={() => chooseCluster(null)}>All clusters</Button>}
         <Navigation path={path} />
         <Account session={session} />
       </aside>
@@ -94,7 +96,7 @@ function Navigation({ path }: { path: string }) {
   );
 }
 
-function Account({ session }: { session: Session }) {
+export function Account({ session }: { session: Session }) {
   const leave = () => void logOut().catch((error) => toast(`You are still logged in. ${messageOf(error)}`));
   return (
     <div className="account">

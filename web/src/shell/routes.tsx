@@ -19,6 +19,7 @@ import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
+import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
 import { Policies } from "../pages/protection/Policies";
 import { Replication } from "../pages/protection/Replication";
@@ -46,7 +47,7 @@ export const SECTIONS: Section[][] = [
     { href: "/volumes", title: "Volumes", key: "v", also: ["/templates"], audience: "anyone" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
-    { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers"] },
+    { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers", "/manager"] },
     { href: "/clients", title: "Clients", key: "c" },
     { href: "/ha", title: "High availability", key: "r" },
   ],
@@ -95,6 +96,7 @@ export function Routes() {
       <Route path="/policies" component={Policies} />
       <Route path="/replication" component={Replication} />
       <Route path="/peers" component={Peers} />
+      <Route path="/manager" component={Manager} />
       <Route path="/clients" component={Clients} />
       <Route path="/clients/:id">{({ id }) => <ClientPage id={id} />}</Route>
       <Route path="/alerts" component={Alerts} />

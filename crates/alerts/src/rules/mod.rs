@@ -2,6 +2,7 @@
 
 mod data;
 mod ha;
+mod mirrors;
 mod performance;
 mod protection;
 mod servers;
@@ -224,6 +225,10 @@ pub static RULES: &[Rule] = &[
         "The newest recovery point of a volume is older than twice its interval and 10 seconds."),
     rule("replication-diverged", &[Warning], 5, Check::State(protection::diverged),
         "A volume is writable in two clusters after a forced failover."),
+    rule("mirror-degraded", &[Warning], 15, Check::State(mirrors::degraded),
+        "The two sides of a synchronously replicated volume are not connected."),
+    rule("failover-unavailable", &[Warning], 15, Check::State(mirrors::witness),
+        "A synchronously replicated volume has no witness, so it does not fail over by itself."),
     rule("peer-unreachable", &[Warning], MINUTE, Check::State(protection::peers),
         "The bridge cannot reach a peer."),
     rule("policy-failing", &[Warning], 5 * MINUTE, Check::State(protection::policies),

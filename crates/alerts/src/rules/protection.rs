@@ -15,6 +15,8 @@ const NAMED_MAX: usize = 3;
 pub struct Protection {
     /// The replications to and from this cluster.
     pub replications: Vec<Replication>,
+    /// The synchronously replicated volumes.
+    pub mirrors: Vec<cairn_bridge::mirror::Mirror>,
     /// The name of each peer that the bridge cannot reach, and why.
     pub unreachable_peers: Vec<(String, String)>,
     /// The name of each policy whose last run failed, and why.
@@ -28,13 +30,15 @@ impl Protection {
 
     pub(crate) async fn read(store: &Store) -> Result<Self, cairn_service::Error> {
         let (replications, peers) = (cairn_bridge::replication::list(store), cairn_bridge::peers::last_seen(store));
-        let (replications, peers, policies) = tokio::try_join!(replications, peers, cairn_policy::list(store))
-            .map_err(|error| match error {
+        let mirrors = cairn_bridge::mirror::list(store);
+        let (replications, mirrors, peers, policies) =
+            tokio::try_join!(replications, mirrors, peers, cairn_policy::list(store)).map_err(|error| match error {
                 cairn_admin::Error::Service(error) => error,
                 other => cairn_export::Error::Failed(other.to_string()).into(),
             })?;
         Ok(Self {
             replications,
+            mirrors,
             unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),
             failing_policies: policies.into_iter().filter_map(|it| Some((it.policy.name, it.status?.error?))).collect(),
         })
@@ -47,7 +51,7 @@ fn some_of(all: Vec<String>) -> String {
     if more == 0 { named } else { format!("{named}; and {more} more") }
 }
 
-fn raise(
+pub(super) fn raise(
     subjects: Vec<String>,
     noun: &str,
     predicate: &str,

@@ -20,6 +20,11 @@ fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
 
+fn mirror(view: &mut View, state: &'static str, obstacle: Option<&str>) {
+    let failover_obstacle = obstacle.map(str::to_owned);
+    view.protection.mirrors.push(cairn_bridge::mirror::Mirror { state, failover_obstacle, ..Default::default() });
+}
+
 fn figures(view: &mut View) -> &mut Figures {
     let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
     view.figures.insert(Figures { disks, ..Figures::default() })
@@ -41,6 +46,9 @@ const CASES: &[Case] = &[
     (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),
     (|v| replication(v, "ok", Some(u64::MAX)), ""),
     (|v| replication(v, "ok", Some(1)), "replication-late WARNING"),
+    (|v| mirror(v, "in-sync", None), ""),
+    (|v| mirror(v, "in-sync", Some("no witness")), "failover-unavailable WARNING"),
+    (|v| mirror(v, "blocked", Some("no witness")), "mirror-degraded WARNING"),
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),

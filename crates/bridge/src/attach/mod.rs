@@ -3,12 +3,16 @@
 //! A front end opens volumes through the [`Cluster`] that [`attach`] returns. That presents each volume as a plain one
 //! whose lease is a [`roaming`] device, which does the I/O here or forwards it to the peer's [`Server`].
 
+mod primary;
 mod protocol;
 mod remote;
 mod roaming;
+mod secondary;
 mod server;
 
+pub(crate) use primary::Primary;
 pub(crate) use roaming::paused_key;
+pub(crate) use secondary::Secondary;
 pub(crate) use server::Server;
 
 use crate::Site;

@@ -40,6 +40,20 @@ pub(super) enum Ask {
     },
     /// Flushes and closes the volume.
     Detach,
+    /// Only on the link of a mirror.
+    Mirror(Control),
+}
+
+/// What a primary tells its secondary besides writes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Control {
+    Heartbeat,
+    /// The secondary has every acknowledged write.
+    Round {
+        round: u64,
+        has_witness: bool,
+    },
 }
 
 impl Ask {
@@ -59,7 +73,7 @@ impl Ask {
         (ask, Vec::new())
     }
 
-    /// None for `Detach`.
+    /// None for `Detach` and `Mirror`.
     pub(super) fn into_op(self, data: Buf) -> Option<BlockOp> {
         Some(match self {
             Self::Read { offset, len } => BlockOp::Read { offset, len },
@@ -73,7 +87,7 @@ impl Ask {
                 BlockOp::CompareAndWrite { offset, compare: data.slice(0, half), data: data.slice(half, half), fua }
             }
             Self::Extents { offset, len } => BlockOp::Extents { offset, len },
-            Self::Detach => return None,
+            Self::Detach | Self::Mirror(_) => return None,
         })
     }
 }

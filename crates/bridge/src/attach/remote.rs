@@ -46,6 +46,11 @@ impl Remote {
         let mut link = site.connect(&peer).await?;
         let reply = link.call(&Request::Attach { global_id, read_only }).await?;
         let size = expect_reply!(reply, Reply::Attached { size } => size)?;
+        Ok(Self::over(link, peer.name, size, lost))
+    }
+
+    /// Uses a link on which the cluster `peer` now takes block operations.
+    pub(super) fn over(link: Link, peer: String, size: u64, lost: impl FnOnce() + 'static) -> Self {
         let state = Rc::new(State { size: Cell::new(size), ..State::default() });
         let (outbox, queued) = mpsc::unbounded_channel();
         let (mut task, shared) = (JoinSet::new(), Rc::clone(&state));
@@ -57,15 +62,15 @@ impl Remote {
             };
             shared.is_lost.set(true);
             if let (Err(error), false) = (ended, shared.is_detached.get()) {
-                tracing::warn!("a volume of cluster {} is no longer attached: {error}", peer.name);
+                tracing::warn!("a volume of cluster {peer} is no longer attached: {error}");
                 lost();
             }
             shared.pending.take().into_values().for_each(|(_, done)| done(Err(BlockError::Fenced)));
         });
-        Ok(Self { state, outbox, _task: task })
+        Self { state, outbox, _task: task }
     }
 
-    fn send(&self, ask: Ask, payload: Vec<Buf>, done: BlockDone) {
+    pub(super) fn send(&self, ask: Ask, payload: Vec<Buf>, done: BlockDone) {
         if self.state.is_lost.get() {
             return done(Err(BlockError::Fenced));
         }

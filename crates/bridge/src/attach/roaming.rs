@@ -3,6 +3,7 @@
 //! When a move is about to switch, it holds new operations back, drains, flushes and closes. It then opens the volume
 //! wherever that is, and goes on. If anything else ends the open, the lease is lost as any other would be.
 
+use super::primary::Primary;
 use super::remote::Remote;
 use crate::site::{Site, unavailable};
 use crate::tracked::{self, Role};
@@ -39,12 +40,14 @@ type Hook = Box<dyn FnOnce()>;
 enum Backing {
     Local(Volume),
     Remote(Rc<Remote>),
+    Mirrored(Rc<Primary>),
 }
 
 impl Backing {
     fn size(&self) -> u64 {
         match self {
             Self::Local(volume) => volume.size(),
+            Self::Mirrored(primary) => primary.size(),
             Self::Remote(remote) => remote.state.size.get(),
         }
     }
@@ -53,6 +56,7 @@ impl Backing {
         match self {
             Self::Local(volume) => Ok(volume.close().await?),
             Self::Remote(remote) => remote.detach().await,
+            Self::Mirrored(primary) => primary.close().await,
         }
     }
 }
@@ -129,6 +133,9 @@ impl Roaming {
         let lost = move || weak.upgrade().iter().for_each(|roaming| roaming.finish(BlockError::Fenced));
         match tracked::get(&self.site.store, self.volume).await?.map(|it| (it.role, it.global_id)) {
             Some((Role::Switching { is_move: true }, _)) => Err(unavailable("the volume is moving to another cluster")),
+            Some((Role::Mirrored, _)) => {
+                Ok(Backing::Mirrored(Rc::new(Primary::open(&self.site, self.volume, false, lost).await?)))
+            }
             Some((Role::Remote { peer, .. }, global_id)) => {
                 let remote = Remote::attach(&self.site, (&peer, global_id), self.read_only, lost).await?;
                 self.follow_size(remote.state.size.get()).await;
@@ -173,6 +180,9 @@ impl Roaming {
     /// Ends when the volume is about to switch.
     async fn recalled(&self, changes: &mut Subscription) {
         let backing = self.backing.borrow().clone();
+        if let Some(Backing::Mirrored(primary)) = &backing {
+            return primary.recalled().await;
+        }
         if let Some(Backing::Remote(remote)) = backing {
             while !remote.state.is_recalled.get() {
                 remote.state.news.notified().await;
@@ -185,7 +195,7 @@ impl Roaming {
         while changes.key_changed(&tracked::key(self.volume)).await.is_ok() {
             // If this fails, the switch times out and is tried again.
             let tracked = tracked::get(&self.site.store, self.volume).await.ok().flatten();
-            if tracked.is_some_and(|it| it.role == Role::Switching { is_move: true }) {
+            if tracked.is_some_and(|it| matches!(it.role, Role::Switching { is_move: true } | Role::Mirrored)) {
                 return;
             }
         }
@@ -251,6 +261,7 @@ impl Roaming {
         });
         match backing {
             Backing::Local(volume) => volume.submit(op, done),
+            Backing::Mirrored(primary) => primary.submit(op, done),
             Backing::Remote(remote) => {
                 let done = self.site.cluster.backend().measure(Some(self.volume), &op, done);
                 remote.submit(op, done);

@@ -21,12 +21,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Bytes of the operations in progress on one link. A small one counts as `COST_MIN`.
-const WINDOW: usize = 2 * PAYLOAD_MAX;
-const COST_MIN: usize = 128 << 10;
+pub(super) const WINDOW: usize = 2 * PAYLOAD_MAX;
+pub(super) const COST_MIN: usize = 128 << 10;
 /// How long a new attachment waits for one that is ending.
 const HANDOVER_WAIT: Duration = Duration::from_secs(2);
 
-type Outbox = mpsc::UnboundedSender<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>;
+pub(super) type Outbox = mpsc::UnboundedSender<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>;
 
 pub(crate) struct Server {
     site: Site,
@@ -195,7 +195,7 @@ async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, out
     }
 }
 
-async fn write(
+pub(super) async fn write(
     writer: &mut Writer,
     mut queued: mpsc::UnboundedReceiver<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>,
 ) -> Result<()> {

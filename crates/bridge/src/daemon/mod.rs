@@ -2,6 +2,7 @@
 
 mod claims;
 mod inbound;
+mod mirrors;
 mod mover;
 mod promote;
 mod rounds;
@@ -45,6 +46,7 @@ pub(crate) struct Bridge {
     site: Site,
     attachments: crate::attach::Server,
     claims: claims::Claims,
+    mirrors: mirrors::Mirrors,
     runner: Runner,
     /// Told when a peer may have been removed.
     peers_changed: watch::Sender<()>,
@@ -80,6 +82,7 @@ async fn run(options: Options) -> Result<()> {
         site,
         attachments: crate::attach::Server::new(Site::new(&options.attachments)),
         claims: claims::Claims::default(),
+        mirrors: mirrors::Mirrors::default(),
         runner: options.runner,
         peers_changed: watch::Sender::new(()),
     });
@@ -92,6 +95,7 @@ async fn run(options: Options) -> Result<()> {
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
                 () = server::accept(&bridge, &options.listener, &acceptor) => Ok(()),
                 outcome = scheduler::run(&bridge) => outcome,
+                outcome = mirrors::run(&bridge) => outcome,
             }
         };
         if let Err(error) = active.await {

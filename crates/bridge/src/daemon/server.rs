@@ -1,6 +1,7 @@
 //! Accepts connections, and decides who may ask for what.
 
 use super::Bridge;
+use crate::mirror::message::Action;
 use crate::net::link::{CONNECT_TIME_MAX, LIMITS, Link, STRANGER_LIMITS};
 use crate::net::message::{Failure, Order, Reply, Request};
 use crate::peers::{Identity, Peer, peer_key};
@@ -71,8 +72,9 @@ impl Bridge {
                 read = link.reader.read::<Request>((LIMITS.0, 0)) => read?.0,
                 () = &mut revoked, if !is_home => return Err(not_a_peer()),
             };
-            let is_stream = matches!(request, Request::Receive { .. } | Request::Attach { .. });
-            let is_attachment = matches!(request, Request::Attach { .. });
+            let is_mirror = matches!(&request, Request::Mirror(it) if matches!(it.action, Action::Link(_)));
+            let is_stream = is_mirror || matches!(request, Request::Receive { .. } | Request::Attach { .. });
+            let is_attachment = is_mirror || matches!(request, Request::Attach { .. });
             let outcome = match request {
                 Request::Ping => Ok(Reply::Done),
                 request if is_home => Box::pin(self.administer("this cluster", request)).await,
@@ -99,6 +101,7 @@ impl Bridge {
         match request {
             Request::Join { secret, cluster } => site.admit(fingerprint, &secret, cluster).await,
             Request::Introduce => site.introduction().await.map(Reply::Cluster),
+            Request::Mirror(request) => Box::pin(self.answer_mirror(peer, request, link)).await,
             Request::Leave => site.forget(peer).await.map(done),
             Request::Check { volume, purpose, data_size } => {
                 self.check(peer, &volume, purpose, data_size).await.map(done)
@@ -134,6 +137,12 @@ impl Bridge {
                 (self.runner)(words).await.map(Reply::Output)
             }
             Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),
+            Request::Order(Order::ForceMirror { volume }) => {
+                self.force_mirror(VolumeId(volume)).await.map(|()| Reply::Done)
+            }
+            Request::Order(Order::EndMirror { volume }) => {
+                self.end_secondary(VolumeId(volume)).await.map(|()| Reply::Done)
+            }
             Request::Order(Order::Failover(order)) => self.failover(&order).await.map(Reply::Switched),
             Request::Order(Order::Failback(order)) => self.failback(&order).await.map(Reply::Switched),
             Request::Order(Order::CancelMove { volume }) => {

@@ -59,7 +59,9 @@ impl Writer {
         let header = serde_json::to_vec(header).expect("a message is JSON");
         let payload_size: usize = payload.iter().map(|part| part.len()).sum();
         let sizes = [(header.len() as u32).to_le_bytes(), (payload_size as u32).to_le_bytes()].concat();
-        for part in [&sizes[..], &header].into_iter().chain(payload.iter().map(|part| &part[..])) {
+        self.0.write_all(&sizes).await.map_err(broken)?;
+        self.0.write_all(&header).await.map_err(broken)?;
+        for part in payload {
             self.0.write_all(part).await.map_err(broken)?;
         }
         Ok((sizes.len() + header.len() + payload_size) as u64)
@@ -132,8 +134,13 @@ impl Link {
 
     /// Completes the handshake, and returns the fingerprint of the key that the client has proven.
     pub(crate) async fn accept(acceptor: &TlsAcceptor, socket: TcpStream) -> Result<(Self, String)> {
-        tune(&socket).map_err(broken)?;
-        let stream = acceptor.accept(socket).await.map_err(broken)?;
+        socket.set_nodelay(true).map_err(broken)?;
+        Self::accepted(acceptor.accept(socket).await.map_err(broken)?)
+    }
+
+    /// The same after the handshake.
+    pub(crate) fn accepted(stream: tokio_rustls::server::TlsStream<TcpStream>) -> Result<(Self, String)> {
+        tune(stream.get_ref().0).map_err(broken)?;
         let key = stream.get_ref().1.peer_certificates().and_then(|keys| keys.first());
         let fingerprint = sha256(key.ok_or_else(|| Error::Forbidden("the client has no key".to_owned()))?);
         Ok((Self::new(stream.into(), String::new()), fingerprint))

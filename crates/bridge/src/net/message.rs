@@ -161,6 +161,7 @@ pub(crate) enum Request {
         global_id: String,
         read_only: bool,
     },
+    Mirror(crate::mirror::message::MirrorRequest),
     /// For members.
     Locate {
         name: String,
@@ -178,6 +179,8 @@ pub(crate) enum Request {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Order {
     Sync { volumes: Vec<String> },
+    ForceMirror { volume: u64 },
+    EndMirror { volume: u64 },
     Failover(crate::replication::Failover),
     Failback(crate::replication::Failback),
     CancelMove { volume: u64 },
@@ -201,6 +204,7 @@ pub(crate) enum Reply {
     Cluster(Introduction),
     Volume(VolumeState),
     Offset(u64),
+    Mirror(crate::mirror::message::MirrorReply),
     Attached { size: u64 },
     Located(Option<Location>),
     Output(CommandOutput),

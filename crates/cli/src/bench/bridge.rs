@@ -7,6 +7,7 @@ use crate::context::Context;
 use anyhow::{Context as _, Result, ensure};
 use cairn_admin::{Local, volumes};
 use cairn_bridge::exports::{self, NewPeerExport};
+use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::moves::{self, MoveState, NewMove};
 use cairn_bridge::replication::{self, Failover, NewReplication};
 use cairn_bridge::{Site, peers};
@@ -26,6 +27,8 @@ const ROUNDS: usize = 5;
 const ROUND_TIME: Duration = Duration::from_secs(1);
 /// One block in so many is changed between two recovery points.
 const CHANGE_STRIDE: usize = 17;
+/// The smallest region of a mirror's log.
+const REGION_SIZE: usize = 4 << 20;
 const FAILOVER_VOLUMES: usize = 100;
 
 struct Bench {
@@ -54,8 +57,9 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
         let (here, there) = (cairn_bridge::attach::attach(&own).await?, cairn_bridge::attach::attach(&other).await?);
         let (site, cluster, span) = (Site::new(local), local.cluster.clone(), args.size.unwrap_or(SPAN));
         let bench = Bench { site, cluster, here, there, peer, span };
-        let lines =
-            vec![bench.export().await?, bench.stall().await?, bench.increment().await?, bench.failover().await?];
+        let mut lines = vec![bench.export().await?, bench.stall().await?, bench.increment().await?];
+        lines.extend(bench.mirror().await?);
+        lines.push(bench.failover().await?);
         own.close().await?;
         other.close().await?;
         Ok(lines)
@@ -147,6 +151,48 @@ impl Bench {
             1.1,
             note,
         ))
+    }
+
+    /// Compares a mirror with the plain and the exported volume of [`Bench::export`].
+    async fn mirror(&self) -> Result<Vec<Line>> {
+        let open = async |cluster: &Cluster, name: &str| -> Result<Volume> {
+            Ok(cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await?)
+        };
+        self.filled("mirrored", self.span).await?.1.close().await?;
+        mirror::create(&self.site, NewMirror { volume: "mirrored".into(), to: self.peer.clone() }).await?;
+        while mirror::list(self.site.store()).await?.iter().any(|it| it.state != "in-sync") {
+            tokio::time::sleep(ROUND_TIME / 10).await;
+        }
+        let (local, remote) = (open(&self.here, "local").await?, open(&self.there, "exported").await?);
+        let (mirrored, mut cold) = (open(&self.here, "mirrored").await?, Vec::new());
+        for offset in (0..self.span).step_by(REGION_SIZE) {
+            let begun = Instant::now();
+            mirrored.run(BlockOp::Write { offset, data: Buf::copy_from(&[7; 4096]), fua: false }).await?;
+            cold.push(begun.elapsed().as_secs_f64() * 1e6);
+        }
+        let p50 = async |volume: &Volume, direction| -> Result<f64> {
+            Ok(load::drive(volume, &Shape { duration: ROUND_TIME, ..Shape::random(direction, 1) }, self.span)
+                .await?
+                .p50_us)
+        };
+        let mut rounds: [Vec<f64>; 4] = Default::default();
+        for _ in 0..ROUNDS {
+            rounds[0].push(p50(&mirrored, Direction::Write).await?);
+            rounds[1].push(p50(&remote, Direction::Write).await?);
+            rounds[2].push(p50(&mirrored, Direction::Read).await?);
+            rounds[3].push(p50(&local, Direction::Read).await?);
+        }
+        for volume in [local, remote, mirrored] {
+            volume.close().await?;
+        }
+        mirror::delete(&self.site, "mirrored").await?;
+        let ([write, remote, read, plain], cold) = (rounds.map(median), median(cold));
+        let writes = format!("{write:.0} us against {remote:.0} us; {cold:.0} us in a region that is not dirty yet");
+        let reads = format!("{read:.0} us against {plain:.0} us");
+        Ok(vec![
+            Line::new("mirror: write / remote write", write / remote, "x", Goal::AtMost, 1.2, writes),
+            Line::new("mirror: read / plain read", read / plain, "x", Goal::AtMost, 1.1, reads),
+        ])
     }
 
     async fn failover(&self) -> Result<Line> {

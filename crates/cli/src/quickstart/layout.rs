@@ -391,6 +391,9 @@ impl Layout {
         for (name, value) in targets {
             text.push_str(&format!("export {name}={}\n", quote::shell(value)));
         }
+        if let Some(file) = super::msm::token_file(self) {
+            text.push_str(&format!("export CAIRN_MSM_TOKEN=\"$(cat {})\"\n", quoted(&file)));
+        }
         if let Some(url) = api_url {
             // Everybody may read this file, so the token stays in its own.
             text.push_str(&format!(

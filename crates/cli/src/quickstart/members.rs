@@ -3,7 +3,7 @@
 use super::children::{self, Children, StopFlag};
 use super::layout::{Layout, free_ports};
 use super::startup::Startup;
-use super::{QuickstartArgs, api, now};
+use super::{QuickstartArgs, api, msm, now};
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail};
 use cairn_bridge::Site;
@@ -57,15 +57,18 @@ impl<'a> Members<'a> {
         layouts.iter().map(member).collect::<Result<_>>().map(Self)
     }
 
-    /// Starts the clusters and a bridge in each, the first too, and makes them members. Returns `CAIRN_PEER`.
+    /// Starts the clusters and a bridge in each, the first too, and makes them members with one manager. Returns the
+    /// variables that name the second cluster and the manager.
     pub fn start(
         &mut self,
         first: &Layout,
         context: &Context,
         children: &mut Children<'_>,
         stop: &StopFlag,
-    ) -> Result<Option<(&'static str, String)>> {
-        let Some(second) = self.0.first().map(|member| member.layout.state.cluster.clone()) else { return Ok(None) };
+    ) -> Result<Vec<(&'static str, String)>> {
+        let Some(second) = self.0.first().map(|member| member.layout.state.cluster.clone()) else {
+            return Ok(Vec::new());
+        };
         let mut contexts = vec![context.clone()];
         start_bridge(first, children)?;
         for Member { layout, fresh, children, api } in &mut self.0 {
@@ -85,11 +88,11 @@ impl<'a> Members<'a> {
             wait_for_bridge(context, stop)?;
             contexts[..position].iter().try_for_each(|earlier| join(earlier, context))?;
         }
-        Ok(Some(("CAIRN_PEER", second)))
+        Ok(vec![("CAIRN_PEER", second), ("CAIRN_MSM", msm::start(first, children, &contexts)?)])
     }
 
     /// Says how to use them.
-    pub fn print_welcome(&self) {
+    pub fn print_welcome(&self, first: &Layout) {
         for Member { layout, api, .. } in &self.0 {
             let name = &layout.state.cluster;
             tell!("");
@@ -97,6 +100,11 @@ impl<'a> Members<'a> {
             if let Some(api::Api { url, token }) = api {
                 tell!("  Its console: {url}/#token={token}");
             }
+        }
+        if let Some(file) = msm::token_file(first) {
+            tell!("");
+            tell!("The manager `msm` shows all clusters: try `cairn msm status`.");
+            tell!("  Its console takes the token in {}.", file.display());
         }
     }
 

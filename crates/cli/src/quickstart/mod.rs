@@ -10,6 +10,7 @@ mod api;
 mod children;
 mod layout;
 mod members;
+mod msm;
 mod s3;
 mod startup;
 mod targets;
@@ -135,7 +136,7 @@ fn start_and_serve(
     let health = if children.ended().is_empty() { health_word(&stat) } else { "degraded" };
     if args.command.is_empty() {
         print_welcome(layout, children, mounted, api.as_ref(), health, begun.elapsed());
-        members.print_welcome();
+        members.print_welcome(layout);
         children.wait_for_stop(stop);
         eprintln!("stopping");
         return Ok(0);
@@ -214,6 +215,7 @@ fn run_command(
         command.env_remove(name);
     }
     command.env("CAIRN_NBD", nbd_uri(layout)).envs(targets.iter().cloned());
+    command.envs(msm::token(layout).map(|token| ("CAIRN_MSM_TOKEN", token)));
     if mounted {
         command.env("CAIRN_MOUNT", layout.mount_dir());
     }

@@ -1,6 +1,7 @@
 //! Commands for other clusters: the bridge, peers and exports.
 
 mod bridge;
+pub(crate) mod mirrors;
 pub(crate) mod moves;
 pub(crate) mod multi;
 mod replication;

@@ -22,6 +22,7 @@ pub mod manual;
 pub mod mds;
 pub mod monitor;
 pub mod mount;
+pub mod msm;
 pub mod nbd;
 pub mod nvme;
 pub mod placement;

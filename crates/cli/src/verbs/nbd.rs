@@ -292,10 +292,14 @@ impl Keeper {
             let Ok(MdsReply::Stat(stat)) = self.client.call(MdsRequest::Stat).await else {
                 return Err(Obstacle::Unreachable("no answer to Stat".to_owned()));
             };
-            return Err(match stat.clients.iter().find(|client| client.client == holder) {
-                Some(other) => Obstacle::Held(format!("{holder} ({} on {})", other.purpose, other.host_name)),
-                None => Obstacle::Ours,
-            });
+            match stat.clients.iter().find(|client| client.client == holder) {
+                // It holds an idle mirror, and gives its primary up to whoever opens it.
+                Some(other) if other.purpose == "bridge" => {}
+                Some(other) => {
+                    return Err(Obstacle::Held(format!("{holder} ({} on {})", other.purpose, other.host_name)));
+                }
+                None => return Err(Obstacle::Ours),
+            }
         }
         self.cluster.open(self.of, self.options.read_only).await.map_err(|error| match error {
             Error::Open(OpenError::Held { .. } | OpenError::Fenced(_) | OpenError::Mds(MdsError::Unavailable(_)))

@@ -48,10 +48,16 @@ pub struct SimArgs {
     /// Runs the seeds of the regression list; with --fsx, those of the file workload.
     #[arg(long)]
     regressions: bool,
+    /// Simulates a mirrored volume and its witness instead of one cluster. Give --seed or --seeds.
+    #[arg(long, conflicts_with_all = ["trace", "frames", "minutes", "faultless", "fsx", "planted", "regressions"])]
+    pair: bool,
 }
 
 /// Runs the verb.
 pub fn run(args: &SimArgs) -> Result<i32> {
+    if args.pair {
+        return run_pairs(args);
+    }
     if let Some(name) = &args.planted {
         let proven = cairn_sim::planted::prove(name, None).map_err(anyhow::Error::msg)?;
         return Ok(i32::from(proven.missed > 0));
@@ -75,6 +81,16 @@ pub fn run(args: &SimArgs) -> Result<i32> {
         (None, None) if args.fsx => Ok(run_all(first..first + FSX_HOUR, None, &options)),
         _ => Err(usage("give one of --seed N, --seeds K, --minutes M, --fsx, --planted NAME or --regressions")),
     }
+}
+
+fn run_pairs(args: &SimArgs) -> Result<i32> {
+    let count = args.seed.map(|_| 1).or(args.seeds).ok_or_else(|| usage("give --seed N or --seeds K"))?;
+    let first = args.seed.or(args.first).unwrap_or_else(|| u32::from_le_bytes(cairn_env_real::random_bytes()).into());
+    let seeds = (0..count).map(|index| first.wrapping_add(index));
+    let broken = seeds.filter_map(|seed| Some((seed, cairn_sim::pair::run(seed).broken?))).take(BROKEN_MAX);
+    let broken = broken.inspect(|(seed, what)| println!("seed {seed}: {what}")).count();
+    println!("{count} seeds from {first}, {broken} broken");
+    Ok(i32::from(broken > 0))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the speed of the simulator is wall-clock time")]

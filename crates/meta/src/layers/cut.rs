@@ -51,7 +51,9 @@ impl<K: Kv> Meta<K> {
             if self.block_volume(*volume)?.size > LAYERED_SIZE_MAX {
                 return Err(MdsError::Refused(format!("{volume} is larger than 1 PiB, the limit for snapshots")));
             }
-            self.refuse_if_locked(requester, *volume)?;
+            if !self.is_mirrored(*volume) {
+                self.refuse_if_locked(requester, *volume)?;
+            }
             if wanted[..position].iter().any(|(other, _)| other == volume) {
                 return Err(MdsError::Invalid(format!("{volume} is named twice")));
             }

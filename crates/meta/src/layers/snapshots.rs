@@ -83,6 +83,9 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn check_head_may_go(&mut self, volume: VolumeId) -> Result<(), MdsError> {
+        if self.is_mirrored(volume) {
+            return Err(MdsError::Refused(format!("{volume} is mirrored; clone the snapshot, or end the mirror")));
+        }
         self.refuse_if_in_use(volume)?;
         match self.closing_layer(volume) {
             // Only a holder of the head can finish it.

@@ -31,9 +31,15 @@ impl<K: Kv> Meta<K> {
             return Ok(());
         }
         Err(MdsError::Refused(format!(
-            "{volume} is locked: it is a replica, a policy's copy, or stands for a volume of another cluster. Its \
-             snapshots can be read and cloned; see `cairn replication list` and `cairn export list`"
+            "{volume} is locked: it is a replica, a side of a mirror or a policy's copy, or stands for a volume of \
+             another cluster. Its snapshots can be read and cloned; see `cairn replication list` and \
+             `cairn export list`"
         )))
+    }
+
+    /// True for a side of a mirror. It is locked so that nobody writes to one side only, but it takes snapshots.
+    pub(crate) fn is_mirrored(&self, volume: VolumeId) -> bool {
+        !self.service_entries(ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).is_empty()
     }
 
     /// The same for the data volume of a lease. Only the head of a volume is covered.

@@ -1,7 +1,7 @@
 //! What all routes have in common: connections, authentication, auditing, errors and paging.
 
 pub(crate) mod audit;
-pub(crate) mod auth;
+pub mod auth;
 pub(crate) mod document;
 pub mod extract;
 pub(crate) mod guard;

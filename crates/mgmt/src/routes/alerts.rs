@@ -18,7 +18,7 @@ const FORECAST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What these routes keep in memory.
 pub struct State {
-    operations: Alerts,
+    pub(crate) operations: Alerts,
 }
 
 impl State {

@@ -8,6 +8,7 @@ mod ha;
 pub(crate) mod iscsi;
 mod jobs;
 pub(crate) mod metrics;
+mod mirrors;
 pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
@@ -46,6 +47,7 @@ fn api() -> OpenApiRouter<App> {
         policies::routes(),
         peers::routes(),
         replication::routes(),
+        mirrors::routes(),
         jobs::routes(),
         ha::routes(),
         events::routes(),

@@ -11,6 +11,7 @@ import { None, Status, type Tone } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { Mirrors } from "./Mirrors";
 import { POLLED, PeerField, ProtectionTabs, parseInterval, usePeerField, withNotes } from "./shared";
 
 type Row = Schemas["Replication"];
@@ -80,6 +81,7 @@ export function Replication() {
           {(rows) => <Table label="Replications" columns={COLUMNS} rows={rows} rowKey={rowKey} empty={empty} />}
         </Loaded>
       </Panel>
+      <Mirrors />
     </Page>
   );
 }

@@ -13,7 +13,12 @@ export const POLLED = { refetchInterval: GAUGE_PERIOD_MS };
 const UNITS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 };
 
 export function ProtectionTabs() {
-  const tabs = { "/policies": "Snapshot policies", "/replication": "Replication", "/peers": "Peers" };
+  const tabs = {
+    "/policies": "Snapshot policies",
+    "/replication": "Replication",
+    "/peers": "Peers",
+    "/manager": "Manager and witness",
+  };
   return <Tabs label="Data protection" tabs={tabs} />;
 }
 

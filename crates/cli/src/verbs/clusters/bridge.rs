@@ -3,6 +3,7 @@
 use super::ClustersCommand;
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
+use crate::verbs::msm::{MsmCommand, WitnessCommand};
 use crate::verbs::snapshot::SnapshotVerb;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
@@ -84,7 +85,12 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 fn check(words: &[String]) -> Result<(), Error> {
     let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
     let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
+    if cli.as_viewer && !only_reads(&cli.verb) {
+        return Err(Error::Forbidden("this needs the role operator; you have the role viewer".to_owned()));
+    }
     let is_allowed = match &cli.verb {
+        _ if cli.msm.is_some() => false,
+        Verb::Msm(command) => matches!(command, MsmCommand::Witness(WitnessCommand::Status)),
         Verb::Snapshot(verb) => !matches!(verb, SnapshotVerb::Send { .. } | SnapshotVerb::Receive { .. }),
         Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
         Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
@@ -96,11 +102,27 @@ fn check(words: &[String]) -> Result<(), Error> {
     if !is_allowed || cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster {
         return Err(Error::Forbidden(
             "a member may run volume, snapshot (but not send or receive), template, policy, replication, export, job, \
-             stat, get-config and peer list, without -c, -M and --mds-addr"
+             stat, get-config, peer list and witness status, without -c, -M, --msm and --mds-addr"
                 .to_owned(),
         ));
     }
     Ok(())
+}
+
+fn only_reads(verb: &Verb) -> bool {
+    use super::{ExportCommand, replication::ReplicationCommand as R};
+    use crate::verbs::{job::JobVerb, policy::PolicyCommand, template::TemplateVerb, volume::VolumeVerb};
+    match verb {
+        Verb::Volume(verb) => matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves),
+        Verb::Snapshot(verb) => matches!(verb, SnapshotVerb::List { .. } | SnapshotVerb::Info { .. }),
+        Verb::Template(verb) => matches!(verb, TemplateVerb::List | TemplateVerb::Info { .. }),
+        Verb::Policy(command) => matches!(command, PolicyCommand::List | PolicyCommand::Info { .. }),
+        Verb::Job(verb) => matches!(verb, JobVerb::List { .. } | JobVerb::Show { .. } | JobVerb::Wait { .. }),
+        Verb::Clusters(ClustersCommand::Replication(command)) => matches!(command, R::List | R::Rules),
+        Verb::Clusters(ClustersCommand::Export(command)) => matches!(command, ExportCommand::List),
+        Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
+        verb => matches!(verb, Verb::Stat | Verb::GetConfig | Verb::Msm(MsmCommand::Witness(WitnessCommand::Status))),
+    }
 }
 
 fn runner(cluster: String) -> Runner {

@@ -19,7 +19,7 @@ fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<Co
     with_site(context, async |site| members::command(site, cluster, words).await)
 }
 
-fn print(output: &CommandOutput) {
+pub(crate) fn print(output: &CommandOutput) {
     output.stdout.lines().for_each(|line| println!("{}", quote::escape(line)));
     output.stderr.lines().for_each(|line| eprintln!("{}", quote::escape(line)));
 }
@@ -47,7 +47,7 @@ fn portable(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
     words
 }
 
-fn own_words() -> Vec<String> {
+pub(crate) fn own_words() -> Vec<String> {
     portable(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
 }
 

@@ -1,15 +1,17 @@
-//! `cairn replication …`: asynchronous replication and disaster recovery.
+//! `cairn replication …`: replication and disaster recovery.
 
-use super::{or_dash, print_notes, show, with_site};
+use super::{mirrors, or_dash, print_json, print_notes, show, with_site};
 use crate::context::Context;
+use crate::exit::usage;
 use crate::units::{format_seconds, format_time, seconds};
 use anyhow::{Result, bail};
+use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
     TestClone,
 };
 use cairn_types::format_size;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 /// Commands for replication. Volumes with the same tag `vm` are cut, tested and switched together.
 #[derive(Subcommand, Debug)]
@@ -22,9 +24,12 @@ pub enum ReplicationCommand {
         /// The peer.
         #[arg(long, value_name = "CLUSTER")]
         to: String,
-        /// Time between recovery points, from 10s.
-        #[arg(long, value_name = "TIME", default_value = "15m", value_parser = seconds)]
-        every: u64,
+        /// When the peer gets a write.
+        #[arg(long, value_enum, default_value = "async")]
+        mode: Mode,
+        /// Time between recovery points, from 10s. Default: 15m.
+        #[arg(long, value_name = "TIME", value_parser = seconds)]
+        every: Option<u64>,
         /// Recovery points that the peer keeps. Default: 4.
         #[arg(long, value_name = "N")]
         keep: Option<u16>,
@@ -78,6 +83,12 @@ pub enum ReplicationCommand {
         #[arg(long, value_name = "NAME", requires = "force")]
         point: Option<String>,
     },
+    /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost.
+    Switchover {
+        /// The volumes. Their clients in the old primary's cluster lose them.
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
     /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
     Failback {
         /// The volumes.
@@ -87,6 +98,15 @@ pub enum ReplicationCommand {
         #[arg(long)]
         prepare: bool,
     },
+}
+
+/// Kinds of replication.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Mode {
+    /// With the next recovery point.
+    Async,
+    /// Before the write is acknowledged.
+    Sync,
 }
 
 /// A volume or a tag.
@@ -132,13 +152,34 @@ impl Group {
 pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()> {
     use ReplicationCommand as C;
     match command {
-        C::Create { subject: Subject { volume, tag }, to, every, keep, bandwidth_limit } => {
+        C::Create { mode: Mode::Sync, subject, to, every, keep, bandwidth_limit } => {
+            let is_plain = every.is_none() && keep.is_none() && bandwidth_limit.is_none();
+            let Some(volume) = subject.volume.clone().filter(|_| is_plain) else {
+                return Err(usage("--mode sync takes one volume, and no --tag, --every, --keep or --bandwidth-limit"));
+            };
+            let new = NewMirror { volume, to: to.clone() };
+            mirrors::print(context, &[with_site(context, async |site| mirror::create(site, new).await)?])
+        }
+        C::Switchover { volumes } => mirrors::switch(context, volumes, false),
+        C::Failover { group, force, point, .. } if mirrors::are_mirrored(context, &group.volumes)? => {
+            if point.is_some() || !group.vm.is_empty() {
+                return Err(usage("a synchronously replicated volume takes no --point or --vm"));
+            }
+            mirrors::switch(context, &group.volumes, *force)
+        }
+        C::Delete { subject: Subject { volume: Some(name), .. }, .. }
+            if mirrors::are_mirrored(context, std::slice::from_ref(name))? =>
+        {
+            with_site(context, async |site| mirror::delete(site, name).await).map(print_notes)
+        }
+        C::Create { subject: Subject { volume, tag }, to, every, keep, bandwidth_limit, .. } => {
             let (volume, tag, to, bandwidth_limit) =
                 (volume.clone(), tag.clone(), to.clone(), bandwidth_limit.unwrap_or(0));
-            let new = NewReplication { volume, tag, to, every_seconds: *every, keep: *keep, bandwidth_limit };
+            let new =
+                NewReplication { volume, tag, to, every_seconds: every.unwrap_or(900), keep: *keep, bandwidth_limit };
             print(context, &with_site(context, async |site| replication::create(site, new).await)?)
         }
-        C::List => print(context, &with_site(context, async |site| replication::list(site.store()).await)?),
+        C::List => list(context),
         C::Sync { volumes } => {
             print(context, &with_site(context, async |site| replication::sync(site, volumes.clone()).await)?)
         }
@@ -181,6 +222,22 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             report(context, &with_site(context, work)?)
         }
     }
+}
+
+/// As JSON it is one list, in which the synchronous replications have the field `mode`.
+fn list(context: &Context) -> Result<()> {
+    let read = async |site: &cairn_bridge::Site| {
+        Ok::<_, cairn_admin::Error>((replication::list(site.store()).await?, mirror::list(site.store()).await?))
+    };
+    let (all, mirrored) = with_site(context, read)?;
+    if context.json() {
+        let entries = all.iter().map(serde_json::to_value).chain(mirrored.iter().map(serde_json::to_value));
+        return print_json(&entries.collect::<Result<Vec<_>, _>>()?);
+    }
+    if mirrored.is_empty() || !all.is_empty() {
+        print(context, &all)?;
+    }
+    if mirrored.is_empty() { Ok(()) } else { mirrors::print(context, &mirrored) }
 }
 
 fn print(context: &Context, all: &[Replication]) -> Result<()> {

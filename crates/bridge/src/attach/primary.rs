@@ -1,0 +1,497 @@
+//! The primary of a mirrored volume, in the client that holds it: the shell around [`cairn_mirror::Mirror`].
+
+use super::protocol::{Ask, Control};
+use super::remote::Remote;
+use crate::manager::{self, Registration, WitnessLink};
+use crate::mirror::message::{Action, Hello, MirrorReply};
+use crate::mirror::records::{Holder, Keys, Pair, Progress, StoredLog};
+use crate::net::message::Reply;
+use crate::site::{Site, unavailable};
+use cairn_admin::locks::Mark;
+use cairn_admin::{Error, Result};
+use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
+use cairn_env_real::clock::monotonic;
+use cairn_export::Volume;
+use cairn_mirror::{Effect, IoId, Log, Mirror, Report, Stance, Standing};
+use cairn_service::{Batch, Subscription};
+use cairn_types::{Instant, VolumeId};
+use cairn_wire::mds::layers::ChainOf;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+const REGION_SIZE_MIN: u64 = 4 << 20;
+const TICK: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A holder that has not reached its metadata servers for this long stops its heartbeats, so that the secondary can
+/// take over from a cluster whose clients have survived it.
+const UNCHECKED_MAX: Duration = Duration::from_secs(3);
+/// How long an open waits for the first link, a close for the log to be clean, and a front end for the bridge.
+const SETTLE_WAIT: Duration = Duration::from_secs(2);
+const YIELD_WAIT: Duration = Duration::from_secs(10);
+
+/// An open primary. Dropping it closes the volume in the background.
+pub(crate) struct Primary(Rc<Session>);
+
+struct Session {
+    site: Site,
+    pair: Pair,
+    keys: Keys,
+    /// The revision of the holder's key.
+    term: u64,
+    volume: Volume,
+    core: RefCell<Mirror>,
+    remote: RefCell<Option<Rc<Remote>>>,
+    callbacks: RefCell<BTreeMap<IoId, BlockDone>>,
+    is_pumping: Cell<bool>,
+    log: RefCell<Option<Log>>,
+    has_log: Notify,
+    /// The witness that this cluster has enabled.
+    witness: RefCell<Option<String>>,
+    checked: Cell<Instant>,
+    /// Why there is no link.
+    error: RefCell<Option<String>>,
+    /// The mirror was deleted, and the volume is an ordinary one.
+    is_deleted: Cell<bool>,
+    is_recalled: watch::Sender<bool>,
+    end: watch::Sender<Option<BlockError>>,
+    is_closed: watch::Sender<bool>,
+    lost_hook: RefCell<Option<Box<dyn FnOnce()>>>,
+}
+
+/// Becomes the one client that may open the volume. Returns the record and the term.
+async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
+    let keys = Keys::of(volume);
+    loop {
+        let pair = Pair::read(&site.store, volume).await?.ok_or_else(|| unavailable("its mirror has just ended"))?;
+        if !pair.side.is_primary() {
+            return Err(Error::Refused(format!(
+                "volume {} is locked: it is the secondary of a mirror; see `cairn replication list`",
+                pair.name
+            )));
+        }
+        if pair.is_switching && !is_bridge {
+            return Err(unavailable("the volume is switching between the clusters"));
+        }
+        let held = site.store.get::<Holder>(&keys.holder).await?;
+        match held.as_ref().filter(|it| it.owner != site.local.client.session()) {
+            Some(other) if other.value.is_bridge && !is_bridge => {
+                site.store.commit(Batch::new().put_ephemeral(&keys.wanted, &Mark {})).await?;
+                changes.key_changed(&keys.holder).await?;
+                continue;
+            }
+            Some(other) => {
+                let who = other.owner.map_or("another client".to_owned(), |client| client.to_string());
+                return Err(unavailable(format!("the volume is in use by {who}")));
+            }
+            None => {}
+        }
+        let batch = Batch::new().expect(&keys.holder, held.map_or(0, |it| it.revision));
+        let batch = batch.expect(&keys.pair, pair.revision).put_ephemeral(&keys.holder, &Holder { is_bridge });
+        match site.store.commit(if is_bridge { batch } else { batch.delete(&keys.wanted) }).await {
+            Err(cairn_service::Error::Conflict { .. }) => {}
+            term => return Ok((pair, term?)),
+        }
+    }
+}
+
+async fn leave(site: &Site, keys: &Keys, term: u64) -> Result<u64, cairn_service::Error> {
+    site.store.commit(Batch::new().expect(&keys.holder, term).delete(&keys.holder).delete(&keys.progress)).await
+}
+
+impl Primary {
+    /// Takes the volume from the bridge if that has it. `lost` is called before operations fail for a lost volume.
+    pub(crate) async fn open(
+        site: &Site,
+        id: VolumeId,
+        is_bridge: bool,
+        lost: impl FnOnce() + 'static,
+    ) -> Result<Self> {
+        let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
+        let entered = timeout(YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
+        let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
+        if entered.is_err() && !is_bridge && site.store.get::<Mark>(&keys.wanted).await?.is_some() {
+            site.store.commit(Batch::new().delete(&keys.wanted)).await?;
+        }
+        let (pair, term) = entered?;
+        let opened = async {
+            let volume = site.cluster.open(ChainOf::Volume(id), false).await?;
+            Ok::<_, Error>((volume, pair.log(&site.store).await?.0, Registration::witness(&site.store).await?))
+        };
+        let (volume, log, witness) = match opened.await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let _ = leave(site, &keys, term).await;
+                return Err(error);
+            }
+        };
+        let session = Rc::new(Session {
+            site: site.clone(),
+            pair,
+            keys,
+            term,
+            core: RefCell::new(Mirror::new(monotonic(), volume.size(), REGION_SIZE_MIN, log)),
+            volume,
+            remote: RefCell::default(),
+            callbacks: RefCell::default(),
+            is_pumping: Cell::new(false),
+            log: RefCell::default(),
+            has_log: Notify::new(),
+            witness: RefCell::new(witness),
+            checked: Cell::new(monotonic()),
+            error: RefCell::default(),
+            is_deleted: Cell::new(false),
+            is_recalled: watch::Sender::new(false),
+            end: watch::Sender::new(None),
+            is_closed: watch::Sender::new(false),
+            lost_hook: RefCell::default(),
+        });
+        let (weak, primary) = (Rc::downgrade(&session), Self(Rc::clone(&session)));
+        session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
+        tokio::task::spawn_local(Rc::clone(&session).run(changes));
+        // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
+        session.wait_until(SETTLE_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
+        if session.end.borrow().is_some() {
+            return Err(unavailable("the volume has changed its role"));
+        }
+        session.lost_hook.replace(Some(Box::new(lost)));
+        Ok(primary)
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.0.volume.size()
+    }
+
+    pub(crate) fn submit(&self, op: BlockOp, done: BlockDone) {
+        let (session, end) = (&self.0, self.0.end.borrow().clone());
+        if let Some(why) = end {
+            return done(Err(why));
+        }
+        session.follow_size();
+        session.apply(|core, now| drop(session.callbacks.borrow_mut().insert(core.submit(now, op), done)));
+    }
+
+    /// Ends when the holder should close the volume: for a switchover, or because the mirror was deleted.
+    pub(crate) async fn recalled(&self) {
+        let _ = self.0.is_recalled.subscribe().wait_for(|it| *it).await;
+    }
+
+    /// Ends when the volume is lost or closed.
+    pub(crate) async fn closed(&self) {
+        let _ = self.0.is_closed.subscribe().wait_for(|it| *it).await;
+    }
+
+    /// Waits until both sides durably have the same data. Returns false if that takes longer than `limit`.
+    pub(crate) async fn settle(&self, limit: Duration) -> bool {
+        self.0.apply(Mirror::settle);
+        self.0.wait_until(limit, Mirror::is_settled).await
+    }
+
+    /// Gives the volume up. The caller has no operation in progress.
+    pub(crate) async fn stop(&self) {
+        if self.0.core.borrow().is_in_sync() {
+            self.settle(SETTLE_WAIT).await;
+        }
+        self.0.finish(BlockError::Closed);
+        self.closed().await;
+    }
+
+    /// The same after a flush.
+    pub(crate) async fn close(&self) -> Result<(), BlockError> {
+        let (sender, flushed) = tokio::sync::oneshot::channel();
+        self.submit(BlockOp::Flush, Box::new(move |result| drop(sender.send(result))));
+        let flushed = flushed.await.unwrap_or(Err(BlockError::Closed));
+        self.stop().await;
+        flushed.map(drop)
+    }
+}
+
+impl Drop for Primary {
+    fn drop(&mut self) {
+        self.0.finish(BlockError::Closed);
+    }
+}
+
+impl Session {
+    /// Gives the core an event, and carries out its effects. Callbacks may call this again.
+    fn apply(self: &Rc<Self>, event: impl FnOnce(&mut Mirror, Instant)) {
+        if self.end.borrow().is_some() {
+            return;
+        }
+        event(&mut self.core.borrow_mut(), monotonic());
+        if self.is_pumping.replace(true) {
+            return;
+        }
+        loop {
+            let effect = self.core.borrow_mut().next_effect();
+            let Some(effect) = effect.filter(|_| self.end.borrow().is_none()) else { break };
+            self.carry_out(effect);
+        }
+        self.is_pumping.set(false);
+    }
+
+    fn carry_out(self: &Rc<Self>, effect: Effect) {
+        let it = Rc::clone(self);
+        match effect {
+            Effect::Local(id, op) => {
+                self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
+            }
+            Effect::Remote(id, op) => {
+                let Some(remote) = self.remote.borrow().clone() else { return };
+                remote.submit(op, Box::new(move |result| it.apply(|core, now| core.remote_done(now, id, result))));
+            }
+            Effect::Done(id, result) => {
+                let done = self.callbacks.borrow_mut().remove(&id);
+                done.into_iter().zip([result]).for_each(|(done, result)| done(result));
+            }
+            Effect::Save(log) => {
+                self.log.replace(Some(log));
+                self.has_log.notify_one();
+            }
+            Effect::Heartbeat(_) if !self.is_checked() => {}
+            Effect::Heartbeat(sent) => {
+                self.control(Control::Heartbeat, move |core, now| core.heartbeat_answered(now, sent))
+            }
+            Effect::Announce(round, has_witness) => {
+                self.control(Control::Round { round, has_witness }, move |core, _| core.announced(round));
+            }
+            Effect::Disconnect(why) => {
+                tracing::warn!("volume {}: the link of its mirror has ended: {why}", self.pair.name);
+                self.error.replace(Some(why));
+                self.remote.take();
+            }
+        }
+    }
+
+    fn control(self: &Rc<Self>, control: Control, then: impl FnOnce(&mut Mirror, Instant) + 'static) {
+        let (it, Some(remote)) = (Rc::clone(self), self.remote.borrow().clone()) else { return };
+        let done: BlockDone = Box::new(move |result| {
+            if result.is_ok() {
+                it.apply(then);
+            }
+        });
+        remote.send(Ask::Mirror(control), Vec::new(), done);
+    }
+
+    /// Without a witness nobody would take over, so the link stays up.
+    fn is_checked(&self) -> bool {
+        monotonic().saturating_since(self.checked.get()) < UNCHECKED_MAX || self.witness.borrow().is_none()
+    }
+
+    fn follow_size(self: &Rc<Self>) {
+        let size = self.volume.size();
+        if size > self.core.borrow().size() {
+            self.apply(|core, now| core.grown(now, size));
+        }
+    }
+
+    async fn wait_until(&self, limit: Duration, is_met: impl Fn(&Mirror) -> bool) -> bool {
+        let deadline = monotonic() + limit;
+        while self.end.borrow().is_none() && monotonic() < deadline {
+            if is_met(&self.core.borrow()) {
+                return true;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+        false
+    }
+
+    fn finish(&self, why: BlockError) {
+        if self.end.borrow().is_some() {
+            return;
+        }
+        self.end.send_replace(Some(why.clone()));
+        self.remote.take();
+        self.lost_hook.take().into_iter().filter(|_| why != BlockError::Closed).for_each(|hook| hook());
+        self.callbacks.take().into_values().for_each(|done| done(Err(why.clone())));
+    }
+
+    async fn run(self: Rc<Self>, changes: Subscription) {
+        let mut end = self.end.subscribe();
+        let failure = tokio::select! {
+            biased;
+            () = async { drop(end.wait_for(Option::is_some).await) } => Ok(()),
+            ended = self.store_logs() => ended,
+            ended = self.follow_records(changes) => ended,
+            () = self.keep_time() => Ok(()),
+            () = self.keep_linked() => Ok(()),
+            () = self.ask_witness() => Ok(()),
+            () = self.report_progress() => Ok(()),
+        };
+        if let Err(error) = failure {
+            tracing::warn!("volume {} is no longer the primary in this client: {error}", self.pair.name);
+        }
+        self.finish(BlockError::Fenced);
+        let _ = self.volume.clone().close().await;
+        while leave(&self.site, &self.keys, self.term).await.is_err_and(|error| error.is_unavailable()) {
+            self.is_closed.send_replace(true);
+            sleep(CHECK_EVERY).await;
+        }
+        self.is_closed.send_replace(true);
+    }
+
+    async fn keep_time(self: &Rc<Self>) {
+        loop {
+            self.follow_size();
+            self.apply(Mirror::tick);
+            sleep(TICK).await;
+        }
+    }
+
+    async fn store_logs(self: &Rc<Self>) -> Result<()> {
+        loop {
+            let Some(log) = self.log.take() else {
+                self.has_log.notified().await;
+                continue;
+            };
+            let batch = Batch::new().expect(&self.keys.holder, self.term).put(&self.keys.log, &StoredLog(log));
+            while !self.is_deleted.get() {
+                match self.site.store.commit(batch.clone()).await {
+                    Ok(_) => break,
+                    Err(cairn_service::Error::Conflict { .. }) => self.check(false).await?,
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
+            }
+            self.apply(Mirror::saved);
+        }
+    }
+
+    /// Fails when this client no longer holds the primary. With `is_changed` it also reads the other records.
+    async fn check(self: &Rc<Self>, is_changed: bool) -> Result<()> {
+        let (store, begun) = (&self.site.store, monotonic());
+        let read = async {
+            let is_held = store.get::<Holder>(&self.keys.holder).await?.is_some_and(|it| it.revision == self.term);
+            if is_held && !is_changed {
+                return Ok(None);
+            }
+            let pair = Pair::read(store, self.pair.volume()).await?;
+            Ok::<_, Error>(Some((is_held, pair, Registration::witness(store).await?)))
+        };
+        let Ok(read) = read.await else { return Ok(()) };
+        self.checked.set(begun.max(self.checked.get()));
+        let Some((is_held, pair, witness)) = read else { return Ok(()) };
+        let Some(pair) = pair else {
+            self.is_deleted.set(true);
+            self.is_recalled.send_replace(true);
+            self.apply(|core, now| core.unlink(now, "the mirror was deleted"));
+            return Ok(());
+        };
+        if !is_held {
+            return Err(unavailable("its role has changed, or its session has ended"));
+        }
+        self.is_recalled.send_replace(pair.is_switching);
+        if self.witness.replace(witness.clone()) != witness {
+            self.apply(|core, now| core.unlink(now, "the witness has changed"));
+        }
+        pair.released.into_iter().for_each(|round| self.apply(|core, now| core.revoked(now, round)));
+        Ok(())
+    }
+
+    async fn follow_records(self: &Rc<Self>, mut changes: Subscription) -> Result<()> {
+        // A change that could not be read is read with the next check.
+        let mut is_changed = true;
+        loop {
+            let before = self.checked.get();
+            self.check(is_changed).await?;
+            is_changed &= self.checked.get() == before;
+            let changed = async {
+                loop {
+                    let next = changes.next().await?;
+                    if next.touches(&self.keys.pair) || next.touches(manager::REGISTRATION) {
+                        return Ok::<_, Error>(());
+                    }
+                }
+            };
+            is_changed |= timeout(CHECK_EVERY, changed).await.ok().transpose()?.is_some();
+        }
+    }
+
+    async fn keep_linked(self: &Rc<Self>) {
+        loop {
+            let is_wanted = !self.core.borrow().is_linked() && self.is_checked() && !self.is_deleted.get();
+            if is_wanted && let Err(error) = self.link().await {
+                self.error.replace(Some(error.to_string()));
+                sleep(RETRY_PAUSE).await;
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    async fn link(self: &Rc<Self>) -> Result<()> {
+        let (site, peer) = (&self.site, self.site.peer(&self.pair.peer).await?);
+        let mut link = site.connect(&peer).await?;
+        let (size, has_dirty) = (self.core.borrow().size(), self.core.borrow().pending_size() > 0);
+        let hello = Hello { term: self.term, size, has_dirty };
+        let (dirty, theirs) = match link.call(&self.pair.request(Action::Link(hello))).await? {
+            Reply::Mirror(MirrorReply::Linked { dirty, witness }) => (dirty, witness),
+            Reply::Mirror(MirrorReply::Generation(generation)) => {
+                site.adopt(&site.pair(self.pair.volume()).await?, generation, "the other side has taken over").await?;
+                return Err(unavailable("the other side has taken over"));
+            }
+            _ => return Err(Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
+        };
+        let is_outdated = |core: &Mirror| core.size() != size || (core.pending_size() > 0 && !has_dirty);
+        if is_outdated(&self.core.borrow()) || self.is_deleted.get() {
+            return Ok(());
+        }
+        let weak = Rc::downgrade(self);
+        let lost =
+            move || weak.upgrade().iter().for_each(|it| it.apply(|core, now| core.unlink(now, "the link failed")));
+        self.remote.replace(Some(Rc::new(Remote::over(link, peer.name, size, lost))));
+        self.error.take();
+        let witness = theirs.filter(|theirs| self.witness.borrow().as_ref() == Some(theirs));
+        self.apply(|core, now| core.linked(now, &dirty, witness));
+        Ok(())
+    }
+
+    /// Has the round revoked when the link is down. A new link usually does that first.
+    async fn ask_witness(self: &Rc<Self>) {
+        let mut link = WitnessLink::default();
+        loop {
+            sleep(RETRY_PAUSE).await;
+            let wanted = self.core.borrow().wanted_revocation().map(|(round, witness)| (round, witness.to_owned()));
+            let Some((round, witness)) = wanted.filter(|_| !self.is_deleted.get()) else {
+                link = WitnessLink::default();
+                let round = self.core.borrow().wanted_revocation().map(|(round, _)| round);
+                round.into_iter().for_each(|round| self.apply(|core, now| core.revoked(now, round)));
+                continue;
+            };
+            let stance = Stance::Primary { revoked: round };
+            let report = Report { generation: self.pair.side.generation, token: None, stance };
+            match link.ask(&self.site, vec![manager::PairReport::of(&self.pair, report)], false).await {
+                Ok((judge, verdicts)) if judge == witness && verdicts[0].is_granted => {
+                    tracing::info!("volume {}: the witness lets it go on without its secondary", self.pair.name);
+                    self.apply(|core, now| core.revoked(now, round));
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!("volume {}: the witness was not asked: {error}", self.pair.name),
+            }
+        }
+    }
+
+    async fn report_progress(&self) {
+        let mut reported = None;
+        loop {
+            let progress = {
+                let core = self.core.borrow();
+                Progress {
+                    is_linked: core.is_linked(),
+                    is_in_sync: core.is_in_sync(),
+                    is_blocked: core.standing() == Standing::Leaving,
+                    pending_bytes: core.pending_size(),
+                    copied_bytes: core.copied_size(),
+                    error: self.error.borrow().clone(),
+                }
+            };
+            let batch = Batch::new().expect(&self.keys.holder, self.term).put_ephemeral(&self.keys.progress, &progress);
+            if reported.as_ref() != Some(&progress) && self.site.store.commit(batch).await.is_ok() {
+                reported = Some(progress);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! A cluster's connections to the witness.
+
+use super::{Connection, ManagerReply, ManagerRequest, PairReport, Registration};
+use crate::mirror::records::Pair;
+use crate::site::{Site, unavailable};
+use cairn_admin::{Error, Result};
+use cairn_mirror::{Report, Verdict};
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+const CALL_TIME_MAX: Duration = Duration::from_secs(5);
+/// A bridge without mirrors reports this often, so that the witness shows it as connected.
+const IDLE_EVERY: Duration = Duration::from_secs(2);
+const BATCH_MAX: usize = 256;
+
+impl PairReport {
+    pub(crate) fn of(pair: &Pair, report: Report) -> Self {
+        Self { pair: pair.id.clone(), volume: pair.name.clone(), peer: pair.peer.clone(), report }
+    }
+}
+
+/// A connection that is opened when it is needed.
+#[derive(Default)]
+pub(crate) struct WitnessLink {
+    open: Option<(Registration, Connection)>,
+    round_trip_us: Option<u64>,
+}
+
+impl WitnessLink {
+    /// Returns the fingerprint of the witness and one verdict for each report.
+    pub(crate) async fn ask(
+        &mut self,
+        site: &Site,
+        reports: Vec<PairReport>,
+        is_bridge: bool,
+    ) -> Result<(String, Vec<Verdict>)> {
+        let (registration, count) = (Registration::require(&site.store).await?, reports.len());
+        let mut connection = match self.open.take() {
+            Some((known, connection)) if known == registration => connection,
+            _ => registration.connect(site).await?,
+        };
+        let (begun, request) =
+            (Instant::now(), ManagerRequest::Witness { reports, is_bridge, round_trip_us: self.round_trip_us });
+        match connection.call(&request, CALL_TIME_MAX).await? {
+            ManagerReply::Verdicts(verdicts) if verdicts.len() == count => {
+                self.round_trip_us = Some(begun.elapsed().as_micros() as u64);
+                Ok((self.open.insert((registration, connection)).0.fingerprint.clone(), verdicts))
+            }
+            _ => Err(super::unexpected()),
+        }
+    }
+}
+
+type Answer = oneshot::Sender<Result<(String, Verdict), String>>;
+
+/// Sends the reports of all mirrors of a bridge over one connection.
+#[derive(Default)]
+pub(crate) struct WitnessQueue {
+    queued: RefCell<Vec<(PairReport, Answer)>>,
+    wake: Notify,
+}
+
+impl WitnessQueue {
+    /// The verdict of the witness with this fingerprint.
+    pub(crate) async fn ask(&self, witness: &str, report: PairReport) -> Result<Verdict> {
+        let (sender, answer) = oneshot::channel();
+        self.queued.borrow_mut().push((report, sender));
+        self.wake.notify_one();
+        match answer.await.map_err(|_| unavailable("the bridge has paused"))?.map_err(unavailable)? {
+            (judge, verdict) if judge == witness => Ok(verdict),
+            _ => Err(Error::Refused("the witness has changed".to_owned())),
+        }
+    }
+
+    /// It never returns.
+    pub(crate) async fn run(&self, site: &Site) {
+        let mut link = WitnessLink::default();
+        loop {
+            if self.queued.borrow().is_empty() {
+                let is_idle = tokio::time::timeout(IDLE_EVERY, self.wake.notified()).await.is_err();
+                if !is_idle {
+                    continue;
+                }
+                if !Registration::witness(&site.store).await.is_ok_and(|it| it.is_some()) {
+                    link = WitnessLink::default();
+                    continue;
+                }
+            }
+            let count = self.queued.borrow().len().min(BATCH_MAX);
+            let (reports, answers): (Vec<_>, Vec<_>) = self.queued.borrow_mut().drain(..count).unzip();
+            let outcome = link.ask(site, reports, true).await.map_err(|error| error.to_string());
+            for (index, answer) in answers.into_iter().enumerate() {
+                let _ = answer
+                    .send(outcome.as_ref().map(|(judge, all)| (judge.clone(), all[index])).map_err(String::clone));
+            }
+        }
+    }
+}

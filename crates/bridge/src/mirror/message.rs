@@ -1,0 +1,52 @@
+//! What bridges and front ends say to the other side of a mirror.
+
+use crate::net::message::Description;
+use cairn_mirror::DirtyMap;
+use serde::{Deserialize, Serialize};
+
+/// A request about one mirror.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct MirrorRequest {
+    pub global_id: String,
+    /// The id of the pair.
+    pub pair: String,
+    /// The sender's generation. The side that is behind adopts the other's.
+    pub generation: u64,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Action {
+    /// Creates the secondary. `identity` is the global id of its LUNs.
+    Create { volume: Box<Description>, identity: String },
+    /// Only exchanges the generations.
+    Compare,
+    /// The link then carries block operations.
+    Link(Hello),
+    /// Asks the primary to hand over.
+    Switch,
+    /// Ends the mirror on the secondary.
+    End,
+}
+
+/// What the holder of the primary says when it connects.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    /// Rises with each holder.
+    pub term: u64,
+    pub size: u64,
+    /// Regions will be copied, so the secondary keeps a snapshot.
+    pub has_dirty: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum MirrorReply {
+    Generation(u64),
+    /// The secondary's own dirty regions, and the witness that it has enabled.
+    Linked {
+        dirty: DirtyMap,
+        witness: Option<String>,
+    },
+}

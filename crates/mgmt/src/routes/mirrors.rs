@@ -1,0 +1,104 @@
+//! Synchronous replication, the multi-system manager and its witness.
+
+use super::peers::PeerNotes;
+use crate::prelude::*;
+use cairn_bridge::Site;
+use cairn_bridge::manager::{self, ManagerStatus, NewRegistration, WitnessEvent};
+use cairn_bridge::mirror::{self, Mirror, NewMirror};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_mirrors, create_mirror))
+        .routes(routes!(delete_mirror))
+        .routes(routes!(switch_mirror_over))
+        .routes(routes!(force_mirror))
+        .routes(routes!(get_manager, register_with_manager, unregister_from_manager))
+        .routes(routes!(set_witness))
+        .routes(routes!(list_witness_events))
+}
+
+/// Lists the synchronously replicated volumes.
+#[utoipa::path(get, path = "/mirrors", tag = "replication", params(PageQuery),
+    responses((status = 200, body = Page<Mirror>)))]
+async fn list_mirrors(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Mirror>>> {
+    page.of(mirror::list(&app.store).await?, |it| (it.volume.clone(), it.volume_id)).map(Json)
+}
+
+/// Replicates a volume synchronously. The first copy runs in the background.
+#[utoipa::path(post, path = "/mirrors", tag = "replication", request_body = NewMirror,
+    responses((status = 201, body = Mirror)))]
+async fn create_mirror(_: Operator, app: App, Json(new): Json<NewMirror>) -> ApiResult<(StatusCode, Json<Mirror>)> {
+    let created = app.run(async move |local| mirror::create(&Site::new(&local), new).await).await?;
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Ends a mirror. The secondary stays as a stopped replica.
+#[utoipa::path(delete, path = "/mirrors/{volume}", tag = "replication", params(("volume" = String, Path)),
+    responses((status = 200, body = PeerNotes)))]
+async fn delete_mirror(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<PeerNotes>> {
+    Ok(Json(PeerNotes { notes: app.run(async move |local| mirror::delete(&Site::new(&local), &volume).await).await? }))
+}
+
+/// Makes the secondary the primary, with nothing lost.
+#[utoipa::path(post, path = "/mirrors/{volume}/switchover", tag = "replication", params(("volume" = String, Path)),
+    responses((status = 200, body = Mirror)))]
+async fn switch_mirror_over(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<Mirror>> {
+    app.run(async move |local| mirror::switchover(&Site::new(&local), &volume).await).await.map(Json)
+}
+
+/// Makes this side serve without the other side and the witness. It is refused while the other side is alive.
+#[utoipa::path(post, path = "/mirrors/{volume}/force", tag = "replication", params(("volume" = String, Path)),
+    responses((status = 200, body = Mirror)))]
+async fn force_mirror(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<Mirror>> {
+    app.run(async move |local| mirror::force(&Site::new(&local), &volume).await).await.map(Json)
+}
+
+/// Shows the multi-system manager of this cluster, and its other clusters.
+#[utoipa::path(get, path = "/msm", tag = "msm", responses((status = 200, body = ManagerStatus)))]
+async fn get_manager(_: Viewer, app: App) -> ApiResult<Json<ManagerStatus>> {
+    app.run(async |local| manager::status(&Site::new(&local)).await).await.map(Json)
+}
+
+/// Registers this cluster with a manager, whose users can then manage it.
+#[utoipa::path(put, path = "/msm", tag = "msm", request_body = NewRegistration,
+    responses((status = 200, body = ManagerStatus)))]
+async fn register_with_manager(_: Admin, app: App, Json(new): Json<NewRegistration>) -> ApiResult<Json<ManagerStatus>> {
+    app.run(async move |local| manager::register(&Site::new(&local), new).await).await.map(Json)
+}
+
+/// Ends the registration, and with it automatic failover.
+#[utoipa::path(delete, path = "/msm", tag = "msm", responses((status = 200, body = PeerNotes)))]
+async fn unregister_from_manager(_: Admin, app: App) -> ApiResult<Json<PeerNotes>> {
+    let note = app.run(async |local| manager::unregister(&Site::new(&local)).await).await?;
+    Ok(Json(PeerNotes { notes: note.into_iter().collect() }))
+}
+
+/// The settings of the witness.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct WitnessSettings {
+    /// A mirror fails over by itself when both of its clusters have enabled the same witness.
+    enabled: bool,
+}
+
+/// Enables or disables the witness.
+#[utoipa::path(put, path = "/witness", tag = "msm", request_body = WitnessSettings,
+    responses((status = 200, body = ManagerStatus)))]
+async fn set_witness(_: Admin, app: App, Json(it): Json<WitnessSettings>) -> ApiResult<Json<ManagerStatus>> {
+    app.run(async move |local| manager::set_witness(&Site::new(&local), it.enabled).await).await.map(Json)
+}
+
+/// Lists the log of the witness, newest first. It is empty in a cluster without a manager.
+#[utoipa::path(get, path = "/witness/log", tag = "msm", params(PageQuery),
+    responses((status = 200, body = Page<WitnessEvent>)))]
+async fn list_witness_events(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<WitnessEvent>>> {
+    let log = match manager::Registration::read(&app.store).await? {
+        Some(_) => app.run(async |local| manager::witness_log(&Site::new(&local)).await).await?,
+        None => Vec::new(),
+    };
+    page.of(log, |it| std::cmp::Reverse(it.id)).map(Json)
+}

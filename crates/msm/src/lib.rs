@@ -1,0 +1,86 @@
+//! The multi-system manager: one view of many clusters, and the witness of their mirrors. Design:
+//! `docs/design/mirror.md`.
+//!
+//! It needs no cluster and connects to none: clusters connect to it. One port serves both their links and HTTPS, told
+//! apart by the application protocol of the TLS handshake. Start at [`serve`].
+
+mod directory;
+mod http;
+mod links;
+mod manager;
+mod tunnel;
+
+pub use directory::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, OpenError};
+pub use manager::Manager;
+
+use cairn_bridge::manager::{ALPN, Connection};
+use cairn_mgmt::http::server::Tls;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// Further connections wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 900;
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+const HEADER_SIZE_MAX: usize = 32 << 10;
+const UPKEEP_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+struct Server {
+    manager: Arc<Manager>,
+    router: axum::Router,
+    for_clusters: Arc<rustls::ServerConfig>,
+    for_browsers: Arc<rustls::ServerConfig>,
+}
+
+/// Serves until it is dropped. Call it inside a `LocalSet`.
+pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
+    let manager = Arc::new(manager);
+    let (for_clusters, for_browsers) = (manager.key.server_config(), Arc::clone(tls.into_acceptor().config()));
+    let server = Server { router: http::router(Arc::clone(&manager)), manager, for_clusters, for_browsers };
+    let (mut connections, mut upkeep) = (JoinSet::new(), tokio::time::interval(UPKEEP_EVERY));
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            _ = upkeep.tick() => server.manager.upkeep(),
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((socket, from)) => {
+                    let server = server.clone();
+                    connections.spawn_local(async move {
+                        if let Err(error) = server.connection(socket).await {
+                            tracing::debug!("the connection of {from} ended: {error}");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!("could not accept a connection: {error}");
+                    tokio::time::sleep(UPKEEP_EVERY).await;
+                }
+            },
+        }
+    }
+}
+
+impl Server {
+    async fn connection(self, socket: TcpStream) -> Result<(), Box<dyn std::error::Error>> {
+        socket.set_nodelay(true)?;
+        let handshake = async {
+            let start = tokio_rustls::LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket).await?;
+            let is_link = start.client_hello().alpn().is_some_and(|mut offered| offered.any(|it| it == ALPN));
+            let config = Arc::clone(if is_link { &self.for_clusters } else { &self.for_browsers });
+            start.into_stream(config).await.map(|stream| (stream, is_link))
+        };
+        let (stream, is_link) = timeout(HANDSHAKE_TIME_MAX, handshake).await??;
+        if is_link {
+            let (connection, fingerprint) = Connection::accepted(stream)?;
+            return Ok(links::serve(&self.manager, connection, &fingerprint).await?);
+        }
+        let mut builder = hyper::server::conn::http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIME_MAX).max_buf_size(HEADER_SIZE_MAX);
+        Ok(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(self.router)).await?)
+    }
+}

@@ -1,0 +1,45 @@
+//! The pair simulator: mirrors and their witness.
+
+use cairn_sim::pair::{self, PLANTED};
+use cairn_stdx::planted;
+
+fn run_seeds(seeds: std::ops::Range<u64>) {
+    let (mut answered, mut failovers) = (0, 0);
+    for seed in seeds.clone() {
+        let outcome = pair::run(seed);
+        assert_eq!(outcome.broken, None, "cairn sim --pair --seed {seed}");
+        (answered, failovers) = (answered + outcome.answered, failovers + outcome.failovers);
+    }
+    println!("{answered} operations, {failovers} failovers");
+    assert!(answered > 100 * (seeds.end - seeds.start) && failovers > (seeds.end - seeds.start) / 4);
+}
+
+#[test]
+fn a_pair_never_has_two_primaries_and_loses_no_acknowledged_write() {
+    run_seeds(0..150);
+    assert_eq!(pair::run(7), pair::run(7));
+}
+
+#[test]
+#[ignore = "soak"]
+fn many_pairs_hold_the_invariant() {
+    run_seeds(150..10_000);
+}
+
+#[test]
+fn the_secondary_serves_within_15_seconds_with_a_round_trip_of_a_second_to_the_witness() {
+    let slowest = (0..30).map(|seed| pair::failover_time_ms(seed).expect("I14")).max();
+    println!("{slowest:?} ms");
+    assert!(slowest < Some(15_000), "{slowest:?} ms");
+}
+
+#[test]
+fn every_planted_bug_of_the_mirror_and_the_witness_is_found() {
+    for name in PLANTED {
+        planted::activate(Some(name));
+        let found = (0..2000).find_map(|seed| Some((seed, pair::run(seed).broken?)));
+        planted::activate(None);
+        println!("{name}: {found:?}");
+        assert!(found.is_some(), "{name} is not found");
+    }
+}

@@ -1,0 +1,146 @@
+// Synchronous replication.
+
+import { useQuery } from "@tanstack/react-query";
+import { Link } from "wouter";
+import { type Schemas, api, call, everything, live } from "../../api/client";
+import { volumeUrl } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { bytes, capitalize } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Status, type Tone } from "../../ui/display";
+import { Checkbox, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { POLLED, PeerField, usePeerField, withNotes } from "./shared";
+
+type Row = Schemas["Mirror"];
+
+const TONES: Record<string, Tone> = {
+  "in-sync": "ok",
+  ok: "ok",
+  copying: "busy",
+  initial: "busy",
+  switching: "busy",
+  disconnected: "warn",
+  stopped: "idle",
+  unknown: "idle",
+};
+
+export function PairState({ state }: { state: string }) {
+  return <Status tone={TONES[state] ?? "bad"}>{state === "ok" ? "OK" : capitalize(state.replace("-", " "))}</Status>;
+}
+
+const path = (row: Row) => ({ params: { path: { volume: String(row.volume_id) } } });
+
+const COLUMNS: Columns<Row> = [
+  { title: "Volume", cell: (row) => <Link href={volumeUrl(row.volume_id)}>{row.volume}</Link> },
+  { title: "Direction", cell: ({ role, peer }) => (role === "primary" ? `To ${peer}` : `From ${peer}`) },
+  {
+    title: "State",
+    kind: "wrap",
+    cell: ({ state, error, pending_bytes }) => (
+      <>
+        <PairState state={state} />
+        {pending_bytes > 0 && <p className="muted">{bytes(pending_bytes)} to copy</p>}
+        {error && <p className="muted">{error}</p>}
+      </>
+    ),
+  },
+  {
+    title: "Failover",
+    kind: "wrap",
+    cell: ({ failover_obstacle }) => (failover_obstacle ? `Manual: ${failover_obstacle}` : "Automatic"),
+  },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 200,
+    cell: (row) => (
+      <>
+        <Action needs="operator" label={`Switch over ${row.volume}`} dialog={<Switch row={row} />}>
+          Switch over
+        </Action>
+        <Action needs="operator" danger label={`End the mirror of ${row.volume}`} dialog={<End row={row} />}>
+          End
+        </Action>
+      </>
+    ),
+  },
+];
+
+export function Mirrors() {
+  const read = () => everything((page) => api.GET("/mirrors", page));
+  const create = (
+    <Action needs="operator" dialog={<Create />}>
+      Mirror a volume
+    </Action>
+  );
+  const empty = <Empty title="No mirrors">A mirror acknowledges a write when both clusters have it.</Empty>;
+  return (
+    <Panel title="Synchronous replication" aside={create}>
+      <Loaded query={useQuery(live(["mirrors"], [], read, POLLED))}>
+        {(rows) => (
+          <Table label="Mirrors" columns={COLUMNS} rows={rows} rowKey={(row) => row.volume_id} empty={empty} />
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Create() {
+  const volume = useField("");
+  const peer = usePeerField();
+  return (
+    <ActionDialog
+      title="Mirror a volume to a peer"
+      submit="Mirror"
+      blocked={(!peer.value && "Add a peer first.") || (!volume.value && "Enter a volume.")}
+      command={cairn("replication create", [volume.value], { to: peer.value, mode: "sync" })}
+      run={async () => {
+        await call(api.POST("/mirrors", { body: { volume: volume.value, to: peer.value } }));
+        return `The first copy to ${peer.value} has started.`;
+      }}
+    >
+      <p>The volume may be in use. Each write then takes a round trip to the peer.</p>
+      <TextField label="Volume" {...volume} />
+      <PeerField {...peer} />
+    </ActionDialog>
+  );
+}
+
+function Switch({ row }: { row: Row }) {
+  const force = useField(false);
+  return (
+    <ActionDialog
+      title={`Switch over ${row.volume}`}
+      submit={force.value ? "Force" : "Switch over"}
+      loses={force.value && `What only ${row.peer} has will be missing here. If it still serves, the sides diverge.`}
+      confirmWord={force.value ? row.volume : undefined}
+      command={cairn(force.value ? "replication failover" : "replication switchover", [row.volume], {
+        force: force.value,
+      })}
+      run={async () => {
+        const route = force.value ? "/mirrors/{volume}/force" : "/mirrors/{volume}/switchover";
+        const { role } = await call(api.POST(route, path(row)));
+        return `This cluster has the ${role} of ${row.volume}.`;
+      }}
+    >
+      <p>The secondary becomes the primary. Clients of the old primary lose the volume.</p>
+      {row.state !== "in-sync" && (
+        <Checkbox label={`Force this side to serve, because ${row.peer} is lost`} {...force} />
+      )}
+    </ActionDialog>
+  );
+}
+
+function End({ row }: { row: Row }) {
+  return (
+    <ActionDialog
+      title={`End the mirror of ${row.volume}`}
+      submit="End"
+      loses="The secondary gets no more writes. It stays as a stopped replica."
+      command={cairn("replication delete", [row.volume])}
+      run={async () => withNotes("Ended the mirror.", await call(api.DELETE("/mirrors/{volume}", path(row))))}
+    />
+  );
+}
