@@ -5,11 +5,12 @@
 
 mod app;
 pub mod cache;
-mod console;
+pub mod console;
 pub mod exports;
 pub mod http;
 mod member_api;
 mod routes;
+mod tunnel;
 
 pub use app::{App, AppState, Core, ServeError, serve};
 pub use member_api::MemberApi;

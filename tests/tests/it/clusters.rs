@@ -2,6 +2,7 @@
 
 mod internal;
 mod members;
+mod mirrors;
 mod moves;
 mod peers;
 mod policies;

@@ -39,6 +39,7 @@ mod nbd;
 mod nfs;
 mod nvme;
 mod old_copy;
+mod pair;
 mod postgres;
 mod quickstart;
 mod replaced;

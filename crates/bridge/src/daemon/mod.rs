@@ -2,6 +2,7 @@
 
 mod claims;
 mod inbound;
+mod mirrors;
 mod mover;
 mod promote;
 mod rounds;
@@ -50,6 +51,7 @@ pub(crate) struct Bridge {
     site: Site,
     attachments: crate::attach::Server,
     claims: claims::Claims,
+    mirrors: mirrors::Mirrors,
     runner: Runner,
     router: Router,
     /// Told when a peer may have been removed.
@@ -86,6 +88,7 @@ async fn run(options: Options) -> Result<()> {
         site,
         attachments: crate::attach::Server::new(Site::new(&options.attachments)),
         claims: claims::Claims::default(),
+        mirrors: mirrors::Mirrors::default(),
         runner: options.runner,
         router: options.router,
         peers_changed: watch::Sender::new(()),
@@ -99,6 +102,7 @@ async fn run(options: Options) -> Result<()> {
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
                 () = server::accept(&bridge, &options.listener, &acceptor) => Ok(()),
                 outcome = scheduler::run(&bridge) => outcome,
+                outcome = mirrors::run(&bridge) => outcome,
             }
         };
         if let Err(error) = active.await {

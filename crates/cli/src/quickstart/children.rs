@@ -255,7 +255,7 @@ impl<'a> Children<'a> {
     pub fn stop_all(&mut self) -> Result<()> {
         let mut failed = Vec::new();
         for roles in
-            [&["agent", "mgmt", "s3"][..], &["nbd", "iscsi", "nvme", "nfs"], &["mount", "bridge"], &["cs"], &["mds"]]
+            [&["agent", "mgmt", "s3", "msm"][..], &["nbd", "iscsi", "nvme", "nfs"], &["mount", "bridge"], &["cs"], &["mds"]]
         {
             let has_role = |running: &Running| roles.iter().any(|role| running.label.starts_with(role));
             let (mut group, rest): (Vec<Running>, Vec<Running>) =

@@ -10,6 +10,7 @@ pub(crate) mod iscsi;
 mod jobs;
 mod keys;
 pub(crate) mod metrics;
+mod mirrors;
 mod nfs;
 mod nodes;
 pub(crate) mod nvme;
@@ -53,6 +54,7 @@ fn api() -> OpenApiRouter<App> {
         policies::routes(),
         peers::routes(),
         replication::routes(),
+        mirrors::routes(),
         jobs::routes(),
         ha::routes(),
         events::routes(),
