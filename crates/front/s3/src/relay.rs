@@ -1,10 +1,11 @@
-//! Requests with a stored header that `s3s` cannot parse: a file name that is not ASCII, or `Expires: 0`.
+//! Requests with a stored header that `s3s` cannot parse: a file name that is not ASCII, or `Expires: 0`. It also
+//! refuses the source of a copy if the name of its bucket has an underscore.
 //!
 //! `s3s` verifies the signature and then hands such a request to [`Relay`], which passes it through `s3s` again without
 //! those headers and without the signature. The operation gets the sender and the original headers from [`Verified`].
 
 use crate::attributes::STANDARD_HEADERS;
-use crate::call::{header, parameters};
+use crate::call::{header, parameters, set};
 use hyper::header::AUTHORIZATION;
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri};
@@ -12,6 +13,8 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, S3Request, S3Response, S3Result};
+
+const COPY_SOURCE: &str = "x-amz-copy-source";
 
 /// The request as it was when its signature, if it has one, was verified.
 #[derive(Clone)]
@@ -27,6 +30,13 @@ fn is_unparsable(name: &str, value: &[u8]) -> bool {
 
 fn is_unparsable_override(name: &str, value: &str) -> bool {
     name.strip_prefix("response-").is_some_and(|name| is_unparsable(name, value.as_bytes()))
+}
+
+/// The bucket that a copy reads from, if `s3s` has been given another name for it.
+pub fn renamed_source(headers: &HeaderMap) -> Option<String> {
+    let source = percent_encoding::percent_decode_str(header(headers, COPY_SOURCE)?).decode_utf8().ok()?;
+    let (bucket, _) = source.strip_prefix('/').unwrap_or(&source).split_once('/')?;
+    bucket.contains('_').then(|| bucket.to_owned())
 }
 
 /// The target without the signature and the parameters that `s3s` would refuse.
@@ -50,6 +60,7 @@ impl S3Route for Relay {
         }
         headers.iter().any(|(name, value)| is_unparsable(name.as_str(), value.as_bytes()))
             || parameters(uri).any(|(name, value)| is_unparsable_override(&name, &value))
+            || renamed_source(headers).is_some()
     }
 
     /// Each operation checks permissions itself.
@@ -67,6 +78,9 @@ impl S3Route for Relay {
             if name != AUTHORIZATION && !is_unparsable(name.as_str(), value.as_bytes()) {
                 plain.headers_mut().append(name, value.clone());
             }
+        }
+        if let Some((bucket, source)) = renamed_source(&verified.headers).zip(header(&verified.headers, COPY_SOURCE)) {
+            set(plain.headers_mut(), COPY_SOURCE, source.replacen(&bucket, &bucket.replace('_', "-"), 1));
         }
         plain.extensions_mut().insert(Verified(verified));
         let response = self.0.call(plain).await.map_err(|error| fail!(InternalError, "{error:?}").0)?;

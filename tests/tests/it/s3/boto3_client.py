@@ -98,6 +98,8 @@ def file_names(s3):
 
     s3.put_object(**key, Body=b"named", ContentDisposition=name)
     assert header(url("get_object")) == name
+    # The name of the bucket has an underscore.
+    assert error_of(s3.copy_object, Key="named", CopySource=key) == "InvalidRequest"
     s3.copy_object(**key, CopySource=key, MetadataDirective="REPLACE", ContentDisposition=name + "; é")
     assert header(url("get_object")) == name + "; é"
     renamed = url("get_object", ResponseContentDisposition="inline; filename=ö")

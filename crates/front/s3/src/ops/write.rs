@@ -134,12 +134,17 @@ pub async fn put_object(call: &mut Call, input: PutObjectInput) -> Result<PutObj
     Ok(PutObjectOutput { e_tag: etag(&object.etag), ..Default::default() })
 }
 
+fn source_bucket(call: &Call, parsed: &str) -> String {
+    crate::relay::renamed_source(&call.headers).unwrap_or_else(|| parsed.to_owned())
+}
+
 /// The source of a copy, if the caller may read it and the request's conditions hold.
 pub async fn copy_source(call: &mut Call, source: &CopySource) -> Result<Found> {
     let CopySource::Bucket { bucket, key, version_id } = source else {
         return Err(fail!(NotImplemented, "the source of a copy must be a bucket"));
     };
-    let bucket = call.find_bucket(bucket).await?;
+    let name = source_bucket(call, bucket);
+    let bucket = call.find_bucket(&name).await?;
     if call.header("x-amz-source-expected-bucket-owner").is_some_and(|owner| owner != bucket.owner) {
         return Err(Failure::denied());
     }
@@ -168,7 +173,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let bucket = call.writable(&input.bucket, &input.key, "PutObject").await?;
     let found = copy_source(call, &input.copy_source).await?;
     let is_onto_itself = matches!(&input.copy_source,
-        CopySource::Bucket { bucket, key, version_id: None } if **bucket == input.bucket && **key == input.key);
+        CopySource::Bucket { bucket, key, version_id: None } if source_bucket(call, bucket) == input.bucket && **key == input.key);
     if is_onto_itself && !replaces_headers && input.storage_class.is_none() && input.checksum_algorithm.is_none() {
         return Err(fail!(InvalidRequest, "a copy of an object onto itself must change its metadata"));
     }
