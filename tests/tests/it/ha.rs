@@ -126,6 +126,8 @@ fn groups_start_in_order_move_together_and_are_removed() {
     node.done(&["ha", "leave"]);
     let status = node.json(&["ha", "status"]);
     assert_eq!((&status["groups"], status["nodes"].as_array().map(Vec::len)), (&json!([]), Some(2)));
+    let joined = node.cairn(&["ha", "join", "--name", "again", "--interface", "lo", "--interface", "nosuch0"]);
+    assert!(joined.stderr.contains("no interface nosuch0") && !joined.stderr.contains("no interface lo"), "{joined:?}");
     let names: Vec<_> = std::fs::read_dir(site.path("")).expect("list").flatten().map(|it| it.file_name()).collect();
     assert!(!names.iter().any(|name| name.to_string_lossy().contains(".on.")), "{names:?}");
     site.assert_never_two_owners();
@@ -199,12 +201,14 @@ fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     assert!(site.done("get-config").contains("offline_tout=300\n"));
 
     site.run("cluster stop").must_fail("without confirmation", 2, "--yes");
-    site.done("cluster stop --yes");
+    let stopped = site.run("cluster stop --yes");
+    assert!(stopped.code == 0 && stopped.stderr.contains("  waiting for "), "{}", stopped.text());
     let count = |start: &str| site.lines("history").iter().filter(|line| line.starts_with(start)).count();
     wait("the servers are stopped", || (count("stop-servers") == 3).then_some(()));
     (0..3).rev().for_each(|index| site.kill_node(index));
     site.nodes[0].run("mds", "mds1");
     (0..3).for_each(|index| site.start_agent(index));
+    assert!(site.run("ha start web").stderr.contains("starts only after `cairn cluster start`"));
     site.done("cluster start");
     assert_eq!(["vm", "web"].map(|name| site.runs(name, None)), places);
     let history = site.lines("history");

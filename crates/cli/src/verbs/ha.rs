@@ -123,7 +123,11 @@ fn run_ha(context: &Context, command: &Ha) -> Result<()> {
             conclude(context, store, name, *wait, |group| unless_blocked(group, !is_removing(group))).await
         }),
         Ha::Start(Subject { name, wait }) => with_store(context, async |store| {
-            conclude(context, store, &operations::set_enabled(store, name, true).await?, *wait, has_started).await
+            let group = operations::set_enabled(store, name, true).await?;
+            if Status::read(store).await?.stage.is_some() {
+                eprintln!("note: the cluster is stopped, so {group} starts only after `cairn cluster start`");
+            }
+            conclude(context, store, &group, *wait, has_started).await
         }),
         Ha::Stop(Subject { name, wait }) => with_store(context, async |store| {
             let group = operations::set_enabled(store, name, false).await?;

@@ -48,7 +48,7 @@ impl Patience {
     /// Waits until `look` lists nothing.
     async fn wait(&self, step: &str, look: impl AsyncFn() -> cairn_ha::Result<Vec<String>>) -> Result<()> {
         eprintln!("{step}");
-        let deadline = self.deadline();
+        let (deadline, mut named) = (self.deadline(), String::new());
         loop {
             let left = match look().await {
                 Err(cairn_ha::Error::Refused(why)) if self.force => {
@@ -64,8 +64,11 @@ impl Patience {
                     return Ok(());
                 }
                 true => bail!("still waiting for {left}; run the command again, or with --force"),
-                false => tokio::time::sleep(LOOK_PERIOD).await,
+                false if left != named => eprintln!("  waiting for {left}"),
+                false => {}
             }
+            named = left;
+            tokio::time::sleep(LOOK_PERIOD).await;
         }
     }
 

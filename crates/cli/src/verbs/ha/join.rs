@@ -90,6 +90,13 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
     eprintln!("joined as {}; `cairn agent` runs its resources", settings.node);
     eprintln!("with systemd, enable cairn-ha-agent@{} in place of cairn-agent@", context.name()?);
     eprintln!("scripts belong in {}", host.path("scripts").display());
+    // Unlike /sys, this file follows the network namespace.
+    if let Ok(devices) = std::fs::read_to_string("/proc/self/net/dev") {
+        let exists = |name: &str| devices.lines().any(|line| line.split(':').next().map(str::trim) == Some(name));
+        for name in args.interfaces.iter().filter(|name| !exists(name)) {
+            eprintln!("warning: this host has no interface {}", crate::quote::escape(name));
+        }
+    }
     if member.watchdog == "none" {
         eprintln!("warning: without --watchdog, a resource that cannot be stopped here may also start elsewhere");
     }

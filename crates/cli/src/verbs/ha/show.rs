@@ -15,7 +15,8 @@ pub fn json(value: &impl serde::Serialize) -> Result<()> {
 fn groups(groups: &[GroupStatus]) {
     println!("{}", resources(groups).lines(2).join("\n"));
     for (group, error) in groups.iter().filter_map(|group| Some((group, group.error.as_ref()?))) {
-        println!("{}: {}", escape(&group.name), escape(error));
+        let past = if group.state == "running" { "runs, after this error: " } else { "" };
+        println!("{}: {past}{}", escape(&group.name), escape(error));
     }
 }
 
