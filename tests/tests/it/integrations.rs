@@ -106,3 +106,53 @@ fn libvirt_accepts_the_disk_elements() {
     print(&[name, "--target", "hda"]).must_fail("an unknown bus", 2, "such as vda");
     print(&[name, "--nbd", "0.0.0.0"]).must_fail("a wildcard", 2, "address of the server");
 }
+
+/// A boot sector that has the BIOS write it to the next sector of its disk, and halts.
+fn boot_sector() -> [u8; 512] {
+    // xor ax,ax; mov es,ax; mov ax,0x0301; mov cx,2; mov dh,0; mov bx,0x7c00; int 0x13; hlt; jmp back to hlt
+    let code = b"\x31\xc0\x8e\xc0\xb8\x01\x03\xb9\x02\x00\xb6\x00\xbb\x00\x7c\xcd\x13\xf4\xeb\xfd";
+    let mut sector = [0; 512];
+    sector[..code.len()].copy_from_slice(code);
+    sector[510..].copy_from_slice(&[0x55, 0xaa]);
+    sector
+}
+
+#[test]
+#[ignore = "soak"]
+fn an_emulated_domain_boots_from_the_disk_element() {
+    needs!("virsh", "qemu-system-x86_64", "libvirtd", "setpriv");
+    if !process::is_root() {
+        return process::skip("only root can run libvirt as nobody");
+    }
+    let cluster = Cluster::start_sized(4 * HANGS, "512M");
+    let mut nbd = cluster.nbd();
+    nbd.write_durable_at(&boot_sector(), 0).expect("write the boot sector");
+    let port = cluster.nbd_port().to_string();
+    let disk = cluster.cairn(&["volume", "libvirt-xml", "demo", "--nbd", &port]).must_succeed("print");
+    let domain = format!(
+        "<domain type='qemu'><name>guest</name><memory>65536</memory><os><type arch='x86_64'>hvm</type></os>\
+         <devices>{disk}</devices></domain>"
+    );
+    // The embedded driver needs no daemon. As root it would need the user `libvirt-qemu`.
+    let root = cluster.beside("libvirt");
+    std::fs::create_dir_all(root.join("etc")).expect("make a directory");
+    std::fs::write(root.join("etc/qemu.conf"), "stdio_handler = \"file\"\n").expect("write the configuration");
+    std::fs::write(root.join("domain.xml"), domain).expect("write the domain");
+    let root = root.display().to_string();
+    cluster.tool("chown", &["-R", "nobody", &root], HANGS);
+    let mut command = cluster.command("setpriv");
+    command.args(["--reuid=nobody", "--regid=nogroup", "--clear-groups", "virsh", "--connect"]);
+    command.arg(format!("qemu:///embed?root={root}")).env("HOME", &root).stdin(std::process::Stdio::piped());
+    let mut virsh = command.spawn().expect("start virsh");
+    let mut input = virsh.stdin.take().expect("it is a pipe");
+    let line = format!("create --validate --autodestroy {root}/domain.xml\n");
+    std::io::Write::write_all(&mut input, line.as_bytes()).expect("write to virsh");
+    poll("the guest has written to its disk", HANGS, || {
+        let mut sector = [0; 512];
+        nbd.read_at(&mut sector, 512).expect("read the second sector");
+        (sector == boot_sector()).then_some(())
+    });
+    std::io::Write::write_all(&mut input, b"destroy guest\n").expect("write to virsh");
+    drop(input);
+    assert!(virsh.wait().expect("wait for virsh").success());
+}
