@@ -44,7 +44,7 @@ const USAGE: &str = "usage: cargo xtask TASK
   traces              compare the traces of two simulator processes
   fuzz [--coverage] [OPTIONS]
                       run fuzz targets
-  package [OPTIONS]   build the Debian package
+  package [OPTIONS]   build the Debian package and the RPM
   schema              add new types and variants to the schema lock
   tidy                check file lengths, headers and line widths
   requirements        check docs/requirements.md against the tests";

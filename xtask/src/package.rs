@@ -1,46 +1,96 @@
-//! `cargo xtask package`: builds a Debian package for the architecture and C library of this machine.
+//! `cargo xtask package`: builds a Debian package and an RPM for the architecture and C library of this machine.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-const USAGE: &str = "usage: cargo xtask package [--binary FILE] [--out DIR]
-  --binary FILE  package this executable instead of building the release profile
-  --out DIR      where the .deb goes; TARGET/debian by default";
+const USAGE: &str = "usage: cargo xtask package [--format deb|rpm] [--binary FILE] [--out DIR]
+  --format FORMAT  build only this package; by default, each whose tool (dpkg-deb, rpmbuild) is installed
+  --binary FILE    package this executable instead of building the release profile
+  --out DIR        where the packages go; TARGET/debian and TARGET/rpm by default";
 
-/// Each shell, and where Debian looks for its completion script.
-const COMPLETIONS: [(&str, &str); 3] = [
-    ("bash", "usr/share/bash-completion/completions/cairn"),
-    ("zsh", "usr/share/zsh/vendor-completions/_cairn"),
-    ("fish", "usr/share/fish/vendor_completions.d/cairn.fish"),
+/// What differs between the kinds of package.
+struct Format {
+    name: &'static str,
+    tool: &'static str,
+    /// The default output directory, below the target directory.
+    out: &'static str,
+    license: &'static str,
+    zsh_completion: &'static str,
+    pack: fn(&Staged<'_>, &Path) -> Result<PathBuf>,
+}
+
+static FORMATS: [Format; 2] = [
+    Format {
+        name: "deb",
+        tool: "dpkg-deb",
+        out: "debian",
+        license: "usr/share/doc/cairn/copyright",
+        zsh_completion: "usr/share/zsh/vendor-completions/_cairn",
+        pack: pack_deb,
+    },
+    Format {
+        name: "rpm",
+        tool: "rpmbuild",
+        out: "rpm",
+        license: "usr/share/licenses/cairn/LICENSE",
+        zsh_completion: "usr/share/zsh/site-functions/_cairn",
+        pack: pack_rpm,
+    },
 ];
+
+/// The files of a package, in their places below `tree`.
+struct Staged<'a> {
+    root: &'a Path,
+    work: &'a Path,
+    tree: PathBuf,
+    version: String,
+}
 
 type Result<T> = std::result::Result<T, String>;
 
-/// Builds the package and prints its path.
+/// Builds the packages and prints their paths.
 pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
-    let (mut binary, mut out) = (None, target_dir().join("debian"));
+    let (mut binary, mut out, mut only) = (None, None, None);
     for option in arguments.chunks(2) {
         match option {
             [flag, path] if flag == "--binary" => binary = Some(PathBuf::from(path)),
-            [flag, path] if flag == "--out" => out = PathBuf::from(path),
+            [flag, path] if flag == "--out" => out = Some(PathBuf::from(path)),
+            [flag, name] if flag == "--format" && FORMATS.iter().any(|format| format.name == name) => {
+                only = Some(name.as_str());
+            }
             _ => {
                 eprintln!("{USAGE}");
                 return ExitCode::from(2);
             }
         }
     }
-    match binary.map_or_else(|| build_release(root), Ok).and_then(|binary| package(root, &binary, &out)) {
-        Ok(deb) => {
-            println!("{}", deb.display());
-            ExitCode::SUCCESS
-        }
+    match package_all(root, only, binary, out.as_deref()) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("{why}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn package_all(root: &Path, only: Option<&str>, binary: Option<PathBuf>, out: Option<&Path>) -> Result<()> {
+    let wanted = FORMATS.iter().filter(|format| only.is_none_or(|name| name == format.name));
+    let (formats, skipped): (Vec<&Format>, Vec<&Format>) =
+        wanted.partition(|format| Command::new(format.tool).arg("--version").output().is_ok());
+    for format in skipped {
+        eprintln!("no .{} is built, because {} is not installed", format.name, format.tool);
+    }
+    if formats.is_empty() {
+        return Err("no package was built".to_owned());
+    }
+    let binary = binary.map_or_else(|| build_release(root), Ok)?;
+    for format in formats {
+        let out = out.map_or_else(|| target_dir().join(format.out), Path::to_owned);
+        println!("{}", package(root, format, &binary, &out)?.display());
+    }
+    Ok(())
 }
 
 fn target_dir() -> PathBuf {
@@ -55,33 +105,59 @@ fn build_release(root: &Path) -> Result<PathBuf> {
     Ok(target_dir().join("release/cairn"))
 }
 
-fn package(root: &Path, binary: &Path, out: &Path) -> Result<PathBuf> {
+fn package(root: &Path, format: &Format, binary: &Path, out: &Path) -> Result<PathBuf> {
     let out = std::path::absolute(out).map_err(failed("resolve", out))?;
     let work = out.join(format!(".cairn-package-{}", std::process::id()));
-    let built = build_in(root, binary, &work, &out);
+    let built = stage(root, format, binary, &work).and_then(|staged| (format.pack)(&staged, &out));
     let _ = fs::remove_dir_all(&work);
     built
 }
 
-fn build_in(root: &Path, binary: &Path, work: &Path, out: &Path) -> Result<PathBuf> {
+fn stage<'a>(root: &'a Path, format: &Format, binary: &Path, work: &'a Path) -> Result<Staged<'a>> {
     let tree = work.join("debian/cairn");
     let cairn = tree.join("usr/bin/cairn");
     install(binary, &cairn, 0o755)?;
     output(Command::new("strip").arg(&cairn))?;
     let reported = output(Command::new(&cairn).arg("--version"))?;
     let version = reported.strip_prefix("cairn ").ok_or_else(|| format!("{} is not cairn", binary.display()))?;
-    // Debian sorts a pre-release before its release only with a tilde.
+    // Both formats sort a pre-release before its release only with a tilde.
     let version = version.replace('-', "~");
     install_files(root, &tree)?;
-    install_help(&cairn, &tree)?;
+    install(&root.join("LICENSE"), &tree.join(format.license), 0o644)?;
+    install_help(format, &cairn, &tree)?;
+    Ok(Staged { root, work, tree, version })
+}
+
+/// The builder's umask must not show in the package.
+fn reset_modes(tree: &Path) -> Result<()> {
+    output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(tree)).map(drop)
+}
+
+fn pack_deb(Staged { root, work, tree, version }: &Staged<'_>, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
-    let fields = format!("Version: {version}\nArchitecture: {architecture}\nDepends: {}\n", libraries(work, &cairn)?);
-    install_control(root, &tree, &fields)?;
-    // The builder's umask must not show in the package.
-    output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&tree))?;
+    let depends = libraries(work, &tree.join("usr/bin/cairn"))?;
+    install_control(root, tree, &format!("Version: {version}\nArchitecture: {architecture}\nDepends: {depends}\n"))?;
+    reset_modes(tree)?;
     let deb = out.join(format!("cairn_{version}_{architecture}.deb"));
-    output(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).arg(&tree).arg(&deb))?;
+    output(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).arg(tree).arg(&deb))?;
     Ok(deb)
+}
+
+/// rpmbuild finds the shared libraries that the executable needs by itself.
+fn pack_rpm(Staged { root, work, tree, version }: &Staged<'_>, out: &Path) -> Result<PathBuf> {
+    reset_modes(tree)?;
+    let architecture = output(Command::new("rpmbuild").args(["--eval", "%{_target_cpu}"]))?;
+    let name = format!("cairn-{version}-1.{architecture}.rpm");
+    let database = work.join("database");
+    let mut rpmbuild = Command::new("rpmbuild");
+    for (key, value) in [("_topdir", *work), ("_rpmdir", *work), ("_dbpath", &database), ("cairn_tree", tree)] {
+        rpmbuild.arg("--define").arg(format!("{key} {}", value.display()));
+    }
+    rpmbuild.args(["--define", &format!("cairn_version {version}"), "--define", &format!("_rpmfilename {name}")]);
+    output(rpmbuild.args(["-bb", "--quiet"]).arg(root.join("packaging/rpm/cairn.spec")))?;
+    let rpm = out.join(&name);
+    fs::rename(work.join(name), &rpm).map_err(failed("create", &rpm))?;
+    Ok(rpm)
 }
 
 /// The units, the mount helper, the guide and the directories that the units expect.
@@ -92,17 +168,20 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     for (from, to) in [("packaging/systemd", "usr/lib/systemd/system"), ("docs/guide", "usr/share/doc/cairn/guide")] {
         output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
     }
-    install(&root.join("LICENSE"), &tree.join("usr/share/doc/cairn/copyright"), 0o644)?;
     let helper = tree.join("usr/sbin/mount.fuse.cairn");
     symlink("../bin/cairn", &helper).map_err(failed("create", &helper))
 }
 
 /// Man pages and completion scripts, as the packaged executable generates them.
-fn install_help(cairn: &Path, tree: &Path) -> Result<()> {
+fn install_help(format: &Format, cairn: &Path, tree: &Path) -> Result<()> {
     let pages = tree.join("usr/share/man/man1");
     output(Command::new(cairn).arg("man-pages").arg(&pages))?;
     output(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&pages))?;
-    for (shell, path) in COMPLETIONS {
+    for (shell, path) in [
+        ("bash", "usr/share/bash-completion/completions/cairn"),
+        ("zsh", format.zsh_completion),
+        ("fish", "usr/share/fish/vendor_completions.d/cairn.fish"),
+    ] {
         write(&tree.join(path), &(output(Command::new(cairn).args(["completions", shell]))? + "\n"))?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What is installed works outside the checkout: man pages, completion scripts and the Debian package.
+//! What is installed works outside the checkout: man pages, completion scripts and the packages.
 
 use super::workspace;
 use crate::by_hand::Node;
@@ -58,7 +58,7 @@ fn the_debian_package_has_everything_and_runs_quickstart() {
     needs!("dpkg-deb", "dpkg-shlibdeps", "strip", "zsh", "fish");
     needs_fuse!();
     let scratch = scratch();
-    let mut package = cargo(&["xtask", "package", "--binary"]);
+    let mut package = cargo(&["xtask", "package", "--format", "deb", "--binary"]);
     let deb = process::run(package.arg(process::binary()).arg("--out").arg(scratch.path()), HANGS);
     let (deb, root) = (deb.must_succeed("cargo xtask package"), scratch.path().join("root"));
     process::run(Command::new("dpkg-deb").args(["--extract", deb.trim()]).arg(&root), HANGS).must_succeed("dpkg-deb");
@@ -78,4 +78,37 @@ fn the_debian_package_has_everything_and_runs_quickstart() {
     cairn.args(quickstart(&scratch.path().join("cluster"), "512M").get_args()).current_dir(scratch.path());
     cairn.args(["--", "sh", "-c", r#"echo installed >"$CAIRN_MOUNT/file" && cat "$CAIRN_MOUNT/file""#]);
     assert!(process::run(&mut cairn, HANGS).must_succeed("quickstart").lines().any(|line| line == "installed"));
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_rpm_installs_and_its_removal_keeps_the_data() {
+    needs!("rpmbuild", "rpm", "strip");
+    if !process::is_root() {
+        return process::skip("only root can install into another root directory");
+    }
+    let scratch = scratch();
+    let mut package = cargo(&["xtask", "package", "--format", "rpm", "--binary"]);
+    let file = process::run(package.arg(process::binary()).arg("--out").arg(scratch.path()), HANGS);
+    let (file, root) = (file.must_succeed("cargo xtask package"), scratch.path().join("root"));
+    let rpm = |words: &[&str]| {
+        process::run(Command::new("rpm").arg("--root").arg(&root).args(words), HANGS).must_succeed("rpm")
+    };
+    assert!(rpm(&["--query", "--requires", "--package", file.trim()]).contains("libc.so.6"));
+    // The directory has no C library and no shell.
+    rpm(&["--install", "--nodeps", "--noscripts", file.trim()]);
+    for unit in fs::read_dir(workspace().join("packaging/systemd")).expect("list the units") {
+        assert!(root.join("usr/lib/systemd/system").join(unit.expect("a unit").file_name()).is_file());
+    }
+    for file in
+        ["man/man1/cairn.1.gz", "zsh/site-functions/_cairn", "doc/cairn/guide/mount.md", "licenses/cairn/LICENSE"]
+    {
+        assert!(root.join("usr/share").join(file).is_file(), "{file}");
+    }
+    let helper = process::run(&mut Command::new(root.join("usr/sbin/mount.fuse.cairn")), HANGS);
+    helper.must_fail("the mount helper without arguments", 2, "mount.fuse.cairn: ");
+    let kept = ["etc/cairn/host_id", "var/lib/cairn/data"].map(|file| root.join(file));
+    kept.iter().for_each(|file| fs::write(file, "kept").expect("write a file"));
+    rpm(&["--erase", "--noscripts", "cairn"]);
+    assert!(kept.iter().all(|file| file.is_file()) && !root.join("usr/bin/cairn").exists());
 }

@@ -1,0 +1,41 @@
+# `cargo xtask package` defines cairn_version, and cairn_tree: a directory with the files in their places.
+# They are stripped and compressed already.
+%global debug_package %{nil}
+%global __os_install_post %{nil}
+%global _build_id_links none
+
+Name: cairn
+Version: %{cairn_version}
+Release: 1
+Summary: Software-defined storage for block volumes and files
+License: Apache-2.0
+Recommends: fuse3
+
+%description
+Cairn joins the disks of ordinary servers into one replicated pool. This
+package has the servers, the command line, the FUSE mount, the gateways
+and their systemd units. It enables and starts nothing.
+
+%install
+cp -a "%{cairn_tree}/." "%{buildroot}"
+
+# Nothing is restarted: an operator upgrades one server at a time.
+%post
+if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
+
+%postun
+if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
+
+%files
+%defattr(-,root,root,-)
+%dir /etc/cairn
+%dir /var/lib/cairn
+/usr/bin/cairn
+/usr/sbin/mount.fuse.cairn
+/usr/lib/systemd/system/cairn-*
+/usr/share/bash-completion/completions/cairn
+/usr/share/fish/vendor_completions.d/cairn.fish
+/usr/share/zsh/site-functions/_cairn
+%doc /usr/share/doc/cairn
+%doc /usr/share/man/man1/cairn*
+%license /usr/share/licenses/cairn
