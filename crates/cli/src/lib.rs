@@ -145,6 +145,9 @@ pub enum Verb {
     /// Serves S3 object storage, and manages its users and buckets.
     #[command(subcommand)]
     S3(verbs::s3::S3Command),
+    /// Runs the processes of the Kubernetes CSI driver.
+    #[command(subcommand)]
+    Csi(verbs::csi::CsiCommand),
     /// Commands for high availability.
     #[command(flatten)]
     Ha(verbs::ha::HaCommand),
@@ -235,6 +238,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Iscsi(command) => verbs::iscsi::run(&context, command)?,
         Verb::Nvme(command) => verbs::nvme::run(&context, command)?,
         Verb::S3(command) => verbs::s3::run(&context, command)?,
+        Verb::Csi(command) => verbs::csi::run(&context, command)?,
         Verb::Ha(command) => verbs::ha::run(&context, command)?,
         Verb::Bench(args) => bench::run(&context, args)?,
         Verb::Completions(args) => verbs::manual::completions(args),

@@ -11,6 +11,7 @@ mod clusters;
 mod compat;
 mod console;
 mod crash;
+mod csi;
 mod disaster;
 mod ending;
 mod events;

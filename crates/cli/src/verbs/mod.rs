@@ -7,6 +7,7 @@ pub mod backup;
 pub mod cluster;
 pub mod clusters;
 pub mod cs;
+pub mod csi;
 pub mod diagnose;
 pub mod doctor;
 mod events;

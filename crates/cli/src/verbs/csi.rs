@@ -1,0 +1,154 @@
+//! `cairn csi`: the processes of the Kubernetes driver.
+
+use crate::context::{Context, block_on_config};
+use crate::exit::usage;
+use anyhow::{Context as _, Result};
+use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_csi::{controller, devices, node};
+use cairn_service::Handle;
+use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::{MdsError, SessionKind};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const REVOKED_POLL_PERIOD: Duration = Duration::from_secs(1);
+/// Leaves space for the names of the sockets within the 107 bytes of a socket's path.
+const STATE_DIR_SIZE_MAX: usize = 80;
+const TAG_PREFIX_SIZE_MAX: usize = 32;
+
+/// The processes of the Kubernetes driver.
+#[derive(Subcommand, Debug)]
+pub enum CsiCommand {
+    /// Serves the CSI Controller service: volumes, snapshots and fencing.
+    Controller {
+        /// The Unix socket to serve gRPC on.
+        #[arg(long, value_name = "PATH")]
+        socket: PathBuf,
+    },
+    /// Serves the CSI Node service: formatting and mounting. Volumes keep working while it restarts.
+    Node {
+        /// The Unix socket to serve gRPC on.
+        #[arg(long, value_name = "PATH")]
+        socket: PathBuf,
+        /// The options that `csi devices` has too.
+        #[command(flatten)]
+        node: NodeArgs,
+    },
+    /// Serves the block devices of a node. When it stops, they fail.
+    Devices {
+        /// The options that `csi node` has too.
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Volumes get the tag vm=PREFIX/NAMESPACE/POD. Give each Kubernetes cluster its own prefix.
+        #[arg(long, value_name = "PREFIX", default_value = "k8s", value_parser = tag_prefix)]
+        tag_prefix: String,
+    },
+}
+
+/// The options in which the two processes of a node must agree.
+#[derive(Args, Debug)]
+pub struct NodeArgs {
+    /// The name of this node in Kubernetes.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    node_name: String,
+    /// The directory in which `csi devices` has its sockets.
+    #[arg(long, value_name = "DIR", default_value = "/run/cairn-csi")]
+    state_dir: PathBuf,
+}
+
+fn tag_prefix(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    if text.is_empty() || text.len() > TAG_PREFIX_SIZE_MAX || !text.chars().all(is_allowed) {
+        return Err(format!("expected 1 to {TAG_PREFIX_SIZE_MAX} letters, digits and `_-.`"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Runs one of them until it is stopped.
+pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
+    match command {
+        CsiCommand::Controller { socket } => serve_controller(context, socket),
+        CsiCommand::Node { socket, node } => block_on(async {
+            let (stop, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
+            eprintln!("serving the CSI node plug-in on {}", socket.display());
+            Ok(node::serve(&node.node_name, &node.state_dir, listener, stop).await?)
+        }),
+        CsiCommand::Devices { node, tag_prefix } => serve_devices(context, node, tag_prefix),
+    }
+}
+
+fn serve_controller(context: &Context, socket: &Path) -> Result<()> {
+    let mut config = context.client_config(SessionKind::Client, "csi controller")?;
+    config.patience = PATIENCE_MAX;
+    block_on_config(config, async |client| {
+        let cluster = upgraded(&client).await?;
+        let (signal, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
+        eprintln!("serving the CSI controller on {}", socket.display());
+        let revoked = async {
+            while client.revoked().is_none() {
+                tokio::time::sleep(REVOKED_POLL_PERIOD).await;
+            }
+        };
+        let stop = async {
+            tokio::select! {
+                biased;
+                () = signal => {}
+                () = revoked => {}
+            }
+        };
+        controller::serve(Handle::attach(&client, &cluster), parse_settings, listener, stop).await?;
+        client.revoked().map_or(Ok(()), |session| Err(MdsError::SessionRevoked(session).into()))
+    })
+}
+
+fn parse_settings(words: &[String]) -> Result<VolumeChange, String> {
+    super::volume::settings::parse(words).map_err(|error| error.to_string())
+}
+
+fn serve_devices(context: &Context, node: &NodeArgs, tag_prefix: &str) -> Result<()> {
+    let state_dir = node.state_dir.clone();
+    if state_dir.as_os_str().len() > STATE_DIR_SIZE_MAX {
+        return Err(usage(format!("--state-dir holds Unix sockets, so it has at most {STATE_DIR_SIZE_MAX} bytes")));
+    }
+    let mut config = context.client_config(SessionKind::Client, "csi devices")?;
+    config.patience = PATIENCE_MAX;
+    // A wrong key or address shows now, and not when the first pod starts.
+    block_on_config(config.clone(), async |client| upgraded(&client).await.map(drop))?;
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir);
+    created.with_context(|| format!("create {}", state_dir.display()))?;
+    block_on(async {
+        let socket = devices::socket_in(&state_dir);
+        let (stop, listener) = (stop_signal()?, cairn_csi::listen(&socket)?);
+        eprintln!("serving the devices of node {} on {}", node.node_name, socket.display());
+        let (node, tag_prefix) = (node.node_name.clone(), tag_prefix.to_owned());
+        devices::serve(devices::Options { config, node, state_dir, tag_prefix }, listener, stop).await;
+        Ok(())
+    })
+}
+
+async fn upgraded(client: &LocalClient) -> Result<cairn_export::Cluster> {
+    let cluster = cairn_export::attach(client);
+    if !cluster.has_layers().await? {
+        return Err(cairn_export::Error::NeedsUpgrade.into());
+    }
+    Ok(cluster)
+}
+
+fn block_on(work: impl Future<Output = Result<()>>) -> Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?.block_on(work)
+}
+
+/// Installs the handlers of SIGTERM and SIGINT at once, and returns a future that waits for either.
+fn stop_signal() -> Result<impl Future<Output = ()>> {
+    use futures::FutureExt;
+    let mut stop = Box::pin(super::nbd::stop_signal());
+    let early = (&mut stop).now_or_never().transpose()?;
+    Ok(async move {
+        if early.is_none() {
+            let _ = stop.await;
+        }
+    })
+}

@@ -1,0 +1,45 @@
+//! The parameters of storage classes and volume attributes classes. They are the settings of `cairn volume set`.
+
+use super::Controller;
+use crate::error::if_found;
+use crate::proto::Map;
+use crate::{Error, Result, names};
+use cairn_wire::mds::catalog::VolumeChange;
+
+/// Reads `key=value` words as the command line does, or says what is wrong with them.
+pub type ParseSettings = fn(&[String]) -> Result<VolumeChange, String>;
+
+/// The start of the keys that Kubernetes adds.
+const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+
+/// The user's parameters as `key=value` words.
+pub(super) fn words(parameters: &Map) -> Vec<String> {
+    let own = parameters.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX));
+    own.map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+/// The tags that name the claim of a new volume.
+pub(super) fn claim_tags(parameters: &Map) -> Vec<(String, Option<String>)> {
+    let tag = |(parameter, tag): (&str, &str)| {
+        let value = parameters.get(&format!("{KUBERNETES_PREFIX}{parameter}"))?;
+        Some((tag.to_owned(), Some(names::tag_value(value))))
+    };
+    [("pvc/namespace", "csi.namespace"), ("pvc/name", "csi.claim")].into_iter().filter_map(tag).collect()
+}
+
+impl Controller {
+    /// The change that the words ask for.
+    pub(super) async fn change(&self, words: &[String]) -> Result<VolumeChange> {
+        let change = (self.parse_settings)(words).map_err(Error::invalid)?;
+        if let Some((key, _)) = change.tags.iter().find(|(key, _)| key.starts_with(names::TAG_PREFIX)) {
+            return Err(Error::invalid(format!("the tag {key} is reserved for the driver")));
+        }
+        // In CSI, `NOT_FOUND` would mean that the volume or its source is missing.
+        if let Some(name) = &change.template
+            && if_found(cairn_admin::templates::get(&self.local.cluster, name).await)?.is_none()
+        {
+            return Err(Error::invalid(format!("the template `{name}` does not exist")));
+        }
+        Ok(change)
+    }
+}

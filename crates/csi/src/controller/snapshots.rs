@@ -1,0 +1,102 @@
+//! `CreateSnapshot` and `DeleteSnapshot`. The id of a snapshot is `VOLUME_ID@NAME`.
+
+use super::{Controller, parameters};
+use crate::error::if_found;
+use crate::names::{self, required};
+use crate::proto::{CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, Snapshot, Timestamp};
+use crate::{Error, Result};
+use cairn_admin::access::Scope;
+use cairn_admin::snapshots;
+use cairn_service::{Batch, Record};
+use cairn_types::VolumeId;
+use cairn_wire::mds::layers::SnapshotInfo;
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+/// The volume that has the snapshot of a name. In CSI a name is unique among all volumes, in Cairn only within one.
+#[derive(Serialize, Deserialize)]
+struct Owner {
+    volume: String,
+}
+
+impl Record for Owner {}
+
+fn owner_key(name: &str) -> String {
+    format!("csi/snapshot/{name}")
+}
+
+impl Controller {
+    pub(super) async fn create_snapshot(&self, request: CreateSnapshotRequest) -> Result<CreateSnapshotResponse> {
+        let name = names::in_cairn(required("the name", &request.name)?);
+        let volume = required("the source volume id", &request.source_volume_id)?;
+        if let Some(word) = parameters::words(&request.parameters).first() {
+            return Err(Error::invalid(format!("a snapshot takes no parameters, but got `{word}`")));
+        }
+        let _claim = self.busy.claim("snapshot", &name)?;
+        let owner = self.store.get::<Owner>(&owner_key(&name)).await?.map(|stored| stored.value.volume);
+        if let Some(other) = owner.filter(|owner| owner != volume)
+            && if_found(self.snapshot(&format!("{other}@{name}")).await)?.is_some()
+        {
+            return Err(Error::new(Code::AlreadyExists, format!("snapshot {name} exists for volume {other}")));
+        }
+        let taken = self.take_snapshot(self.volume(volume).await?.volume, &name).await?;
+        self.store.commit(Batch::new().put(owner_key(&name), &Owner { volume: volume.to_owned() })).await?;
+        let created = std::time::Duration::from_nanos(taken.label.created_ns);
+        let snapshot = Snapshot {
+            size_bytes: taken.size as i64,
+            snapshot_id: format!("{volume}@{name}"),
+            source_volume_id: volume.to_owned(),
+            creation_time: Some(Timestamp { seconds: created.as_secs() as i64, nanos: created.subsec_nanos() as i32 }),
+            ready_to_use: taken.frozen,
+        };
+        Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })
+    }
+
+    pub(super) async fn delete_snapshot(&self, request: DeleteSnapshotRequest) -> Result<()> {
+        let Some((volume, name)) = required("the snapshot id", &request.snapshot_id)?.rsplit_once('@') else {
+            return Ok(());
+        };
+        let _claim = self.busy.claim("snapshot", name)?;
+        self.remove_snapshot(volume, name).await?;
+        let forget = |owner: Option<Owner>| -> Result<_> { Ok(owner.filter(|owner| owner.volume != volume)) };
+        self.store.update(&owner_key(name), forget).await.map(drop)
+    }
+
+    /// The snapshot with this id.
+    pub(super) async fn snapshot(&self, id: &str) -> Result<SnapshotInfo> {
+        if !id.contains('@') {
+            return Err(Error::new(Code::NotFound, format!("snapshot `{id}` does not exist")));
+        }
+        Ok(self.local.cluster.snapshot(id).await?)
+    }
+
+    /// Takes a snapshot, unless the volume has one of that name.
+    pub(super) async fn take_snapshot(&self, volume: VolumeId, name: &str) -> Result<SnapshotInfo> {
+        let cluster = &self.local.cluster;
+        match if_found(cluster.snapshot_of(volume, name).await)? {
+            Some(existing) => snapshots::finish(cluster, &existing).await?,
+            None => {
+                snapshots::create(cluster, &Scope::ALL, &[volume.0.to_string()], name).await?;
+                tracing::info!("took snapshot {name} of {volume}");
+            }
+        }
+        Ok(cluster.snapshot_of(volume, name).await?)
+    }
+
+    /// Deletes a snapshot, if it exists.
+    pub(super) async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<()> {
+        if let Some(snapshot) = if_found(self.snapshot(&format!("{volume}@{name}")).await)? {
+            if_found(self.local.cluster.delete_snapshot(snapshot.layer).await)?;
+            tracing::info!("deleted snapshot {name} of volume {}", snapshot.volume_name);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_stored_owner_is_read() {
+        assert_eq!(serde_json::from_str::<super::Owner>(r#"{"volume":"db"}"#).unwrap().volume, "db");
+    }
+}

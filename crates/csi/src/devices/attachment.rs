@@ -1,0 +1,219 @@
+//! One open volume: a thread with a client session and an NBD server of its own.
+//!
+//! Fencing revokes a session, so volumes do not share one. A lease that is lost is never taken again, because the
+//! volume may have been written elsewhere and the kernel's caches would not know.
+
+use super::Options;
+use crate::{Error, Result, names, publication};
+use cairn_admin::volumes;
+use cairn_client::LocalClient;
+use cairn_env::block::BlockDevice;
+use cairn_export::Volume;
+use cairn_nbd::{ExportOptions, Exports, NbdServer};
+use cairn_service::{Handle, Local};
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::VolumeChange;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tonic::Code;
+
+/// The name of the only export.
+pub(super) const EXPORT: &str = "volume";
+/// How long requests in progress may take when the volume is closed.
+const CLOSE_GRACE: Duration = Duration::from_secs(2);
+/// The tag by which policies and failover group volumes.
+const GROUP_TAG: &str = "vm";
+
+/// Work for the thread. Each is answered with the size of the volume.
+pub(super) enum Command {
+    Refresh,
+    SetFormatting(bool),
+    SetPod(String),
+}
+
+type Job = (Command, oneshot::Sender<Result<u64>>);
+
+#[derive(Default)]
+struct Shared {
+    is_alive: AtomicBool,
+    read_only: AtomicBool,
+    is_formatting: AtomicBool,
+    close: Notify,
+}
+
+/// The handle of the thread. Its methods block.
+pub(super) struct Attachment {
+    shared: Arc<Shared>,
+    jobs: mpsc::UnboundedSender<Job>,
+    thread: Mutex<Option<JoinHandle<Result<()>>>>,
+}
+
+impl Attachment {
+    /// Opens a volume that is published to this node, and serves it on `socket`.
+    pub(super) fn open(options: &Options, volume: &str, socket: &Path) -> Result<Self> {
+        let (shared, (jobs, queue)) = (Arc::new(Shared::default()), mpsc::unbounded_channel());
+        let (options, id, socket) = (options.clone(), volume.to_owned(), socket.to_owned());
+        let worker = Worker { options, id, socket, shared: Arc::clone(&shared) };
+        let (opened, is_open) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("csi-volume".to_owned());
+        let thread = thread.spawn(move || worker.run(opened, queue)).map_err(Error::io("start a thread"))?;
+        if is_open.blocking_recv().is_err() {
+            let failure = thread.join().ok().and_then(Result::err);
+            return Err(failure.unwrap_or_else(|| Error::new(Code::Internal, "the thread of the volume has failed")));
+        }
+        Ok(Self { shared, jobs, thread: Mutex::new(Some(thread)) })
+    }
+
+    pub(super) fn is_alive(&self) -> bool {
+        self.shared.is_alive.load(Ordering::SeqCst) && !self.jobs.is_closed()
+    }
+
+    pub(super) fn read_only(&self) -> bool {
+        self.shared.read_only.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn is_formatting(&self) -> bool {
+        self.shared.is_formatting.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn run(&self, command: Command) -> Result<u64> {
+        let (sender, reply) = oneshot::channel();
+        let _ = self.jobs.send((command, sender));
+        reply
+            .blocking_recv()
+            .map_err(|_| Error::new(Code::Unavailable, "this node has lost the lease of the volume"))?
+    }
+
+    /// Flushes the volume and ends the session.
+    pub(super) fn close(&self) {
+        self.shared.close.notify_one();
+        let thread = self.thread.lock().expect("no panic holds it").take();
+        if let Some(thread) = thread {
+            let _ = thread.join();
+        }
+    }
+}
+
+struct Worker {
+    options: Options,
+    id: String,
+    socket: PathBuf,
+    shared: Arc<Shared>,
+}
+
+impl Worker {
+    fn run(&self, opened: oneshot::Sender<()>, queue: mpsc::UnboundedReceiver<Job>) -> Result<()> {
+        mark_as_io_flusher();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(Error::io("start a runtime"))?;
+        tokio::task::LocalSet::new().block_on(&runtime, async {
+            let mut config = self.options.config.clone();
+            config.purpose = format!("csi {}", self.id);
+            config.host_name.clone_from(&self.options.node);
+            // A file system handles a stall better than a failed write.
+            config.on_no_space = cairn_client::OnNoSpace::Wait;
+            let connected = LocalClient::connect(config).await;
+            let client = connected.map_err(|error| Error::new(Code::Unavailable, error.to_string()))?;
+            let served = self.serve(&client, opened, queue).await;
+            if let Err(error) = client.close().await {
+                tracing::warn!("volume {}: {error}", self.id);
+            }
+            served
+        })
+    }
+
+    async fn serve(
+        &self,
+        client: &LocalClient,
+        opened: oneshot::Sender<()>,
+        mut queue: mpsc::UnboundedReceiver<Job>,
+    ) -> Result<()> {
+        let local = Local { client: client.clone(), cluster: cairn_bridge::attach::attach(client).await? };
+        let (id, volume) = self.open(&local).await?;
+        let exports = Exports::new();
+        let inserted = exports.insert(EXPORT, Rc::new(volume.clone()), ExportOptions::default());
+        inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let (server, listener) = (NbdServer::new(exports.clone()), crate::listen(&self.socket)?);
+        self.shared.is_alive.store(true, Ordering::SeqCst);
+        let (shared, name) = (Arc::clone(&self.shared), self.id.clone());
+        volume.on_lost(move || {
+            tracing::error!("the lease of volume {name} is lost; its device fails until it is staged again");
+            shared.is_alive.store(false, Ordering::SeqCst);
+            exports.remove(EXPORT);
+            shared.close.notify_one();
+        });
+        let _ = opened.send(());
+        let commands = async {
+            while let Some((command, reply)) = queue.recv().await {
+                let _ = reply.send(self.carry_out(&local, id, &volume, command).await.map(|()| volume.size()));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.shared.close.notified() => {}
+            () = commands => {}
+            () = server.serve_unix(listener) => {}
+        }
+        server.shutdown(CLOSE_GRACE).await;
+        Ok(())
+    }
+
+    async fn open(&self, local: &Local) -> Result<(VolumeId, Volume)> {
+        let (store, node) = (Handle::attach(&local.client, &local.cluster).store(), &self.options.node);
+        let id = local.cluster.volume(&self.id).await?.volume;
+        let read_only = publication::is_read_only(&store, &self.id, node).await?;
+        let volume = volumes::open(local, id, read_only).await?;
+        // With its lease intact, the volume is open in the present session.
+        let session = local.client.session().filter(|_| !volume.is_lost());
+        let session =
+            session.ok_or_else(|| Error::new(Code::Unavailable, "the session ended while it opened the volume"))?;
+        publication::enter(&store, &self.id, node, read_only, session).await?;
+        let is_formatting = volumes::get(local, id).await?.tags.contains_key(names::FORMATTING_TAG);
+        self.shared.is_formatting.store(is_formatting, Ordering::SeqCst);
+        self.shared.read_only.store(read_only, Ordering::SeqCst);
+        Ok((id, volume))
+    }
+
+    async fn carry_out(&self, local: &Local, id: VolumeId, volume: &Volume, command: Command) -> Result<()> {
+        let set_tag = async |key: &str, value: Option<String>| {
+            let change = VolumeChange { tags: vec![(key.to_owned(), value)], ..VolumeChange::default() };
+            volumes::set(&local.cluster, id, change).await
+        };
+        match command {
+            Command::Refresh => volume.refresh().await?,
+            Command::SetFormatting(is_formatting) => {
+                // It counts as set until it is known to be removed: no data may be written while the tag exists.
+                self.shared.is_formatting.store(true, Ordering::SeqCst);
+                set_tag(names::FORMATTING_TAG, is_formatting.then(|| "yes".to_owned())).await?;
+                self.shared.is_formatting.store(is_formatting, Ordering::SeqCst);
+            }
+            Command::SetPod(pod) => {
+                let prefix = format!("{}/", self.options.tag_prefix);
+                let group = names::tag_value(&format!("{prefix}{pod}"));
+                // A group that the user chose stays.
+                let old = volumes::get(local, id).await?.tags.remove(GROUP_TAG);
+                if old.is_none_or(|old| old != group && old.starts_with(&prefix)) {
+                    set_tag(GROUP_TAG, Some(group)).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the kernel from reclaiming memory for this thread by writing to the device that the thread serves.
+#[expect(unsafe_code, reason = "prctl(2)")]
+fn mark_as_io_flusher() {
+    const PR_SET_IO_FLUSHER: libc::c_int = 57;
+    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: the call takes no pointers.
+    if unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) } != 0 {
+        let error = std::io::Error::last_os_error();
+        tracing::warn!("PR_SET_IO_FLUSHER failed, so I/O may stall when memory is short: {error}");
+    }
+}

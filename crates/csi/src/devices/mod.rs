@@ -1,0 +1,97 @@
+//! The device service of a node, and the messages by which the node plug-in asks it.
+//!
+//! The service outlives the plug-in, so the two may be of different releases. Format: `docs/formats/csi.md`.
+
+mod attachment;
+mod kernel;
+mod netlink;
+mod service;
+
+pub use service::{Options, serve};
+
+use crate::{Error, Result};
+use serde::{Deserialize, Serialize};
+use std::io::Write;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use tonic::Code;
+
+/// The socket of the service, in the directory that it shares with the node plug-in.
+pub fn socket_in(state_dir: &Path) -> PathBuf {
+    state_dir.join("devices.sock")
+}
+
+/// A request. It is answered by a [`Reply`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    /// The CSI id of a volume.
+    pub volume: String,
+    /// What to do with it.
+    pub action: Action,
+}
+
+/// The device that the volume has after the action, if any.
+pub type Reply = Result<Option<Device>>;
+
+/// What the service can do. Each action is idempotent.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    /// Nothing.
+    Find,
+    /// Creates the device unless there is one. The volume must be published to this node.
+    Attach,
+    /// Removes the device, which must not be mounted.
+    Detach,
+    /// Gives the device the present size of the volume.
+    Resize,
+    /// Records in the cluster that the creation of a file system begins or has ended.
+    SetFormatting(bool),
+    /// Puts the volume in the group of the pod `NAMESPACE/NAME`.
+    SetPod(String),
+}
+
+/// The block device of a volume.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Device {
+    /// Its path.
+    pub path: PathBuf,
+    /// False once the lease is lost or the service has restarted. All I/O fails until it is attached again.
+    pub is_alive: bool,
+    /// True when it rejects writes.
+    pub read_only: bool,
+    /// True when the creation of a file system began and did not end.
+    pub is_formatting: bool,
+}
+
+/// Sends one request to the service, and blocks until it is answered.
+pub(crate) fn ask(state_dir: &Path, volume: &str, action: Action) -> Reply {
+    let socket = socket_in(state_dir);
+    let exchange = || -> std::io::Result<Reply> {
+        let mut stream = UnixStream::connect(&socket)?;
+        stream.write_all(&serde_json::to_vec(&Request { volume: volume.to_owned(), action })?)?;
+        stream.shutdown(Shutdown::Write)?;
+        Ok(serde_json::from_str(&std::io::read_to_string(stream)?)?)
+    };
+    exchange().map_err(|error| {
+        let text = format!("`cairn csi devices` does not answer on {}: {error}", socket.display());
+        Error::new(Code::Unavailable, text)
+    })?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_messages_of_this_release_are_read() {
+        let actions = r#"["find","attach","detach","resize",{"set_formatting":true},{"set_pod":"shop/db-0"}]"#;
+        assert_eq!(serde_json::from_str::<Vec<Action>>(actions).unwrap()[5], Action::SetPod("shop/db-0".into()));
+        assert_eq!(serde_json::from_str::<Request>(r#"{"volume":"v","action":"find"}"#).unwrap().action, Action::Find);
+        let reply = |text: &str| serde_json::from_str::<Reply>(text).unwrap();
+        let found = reply(r#"{"Ok":{"path":"/dev/nbd0","is_alive":true,"read_only":false,"is_formatting":false}}"#);
+        assert_eq!(found.unwrap().unwrap().path, Path::new("/dev/nbd0"));
+        assert_eq!(reply(r#"{"Err":{"code":5,"message":"no"}}"#).unwrap_err().code(), Code::NotFound);
+    }
+}

@@ -1,0 +1,79 @@
+//! Names, ids and tags. They are stored on both sides, so they must not change: `docs/formats/csi.md`.
+
+use crate::{Error, Result};
+use cairn_wire::mds::catalog::TAG_SIZE_MAX;
+use sha2::{Digest, Sha256};
+
+/// Longest name or id in a request, in bytes.
+const NAME_SIZE_MAX: usize = 256;
+/// Longest name that is used as it is, in bytes.
+const PLAIN_SIZE_MAX: usize = 64;
+
+/// The start of the keys of the driver's own tags.
+pub(crate) const TAG_PREFIX: &str = "csi.";
+/// The digest of the request that created a volume. It also marks the volume as the driver's.
+pub(crate) const REQUEST_TAG: &str = "csi.request";
+/// Present while a file system is being created.
+pub(crate) const FORMATTING_TAG: &str = "csi.formatting";
+/// The start of the name of the snapshot through which a volume is cloned.
+pub(crate) const CLONE_PREFIX: &str = "csi-clone-";
+/// The start of the names of the snapshots that policies take.
+pub(crate) const POLICY_PREFIX: &str = "auto-";
+
+/// Checks a name or an id that a request must have.
+pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
+    match text.len() {
+        0 => Err(Error::invalid(format!("{what} is missing"))),
+        1..=NAME_SIZE_MAX => Ok(text),
+        _ => Err(Error::invalid(format!("{what} is longer than {NAME_SIZE_MAX} bytes"))),
+    }
+}
+
+/// 32 hexadecimal digits that identify a list of texts.
+pub(crate) fn digest(parts: &[&str]) -> String {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(part.as_bytes());
+    }
+    hex_simd::encode_to_string(&hasher.finalize()[..16], hex_simd::AsciiCase::Lower)
+}
+
+/// The name in Cairn of a volume or a snapshot. CSI allows almost any text, so unusual names become a digest.
+pub(crate) fn in_cairn(name: &str) -> String {
+    let is_plain = name.len() <= PLAIN_SIZE_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
+        && !name.starts_with("csi-")
+        && !name.starts_with(POLICY_PREFIX);
+    if is_plain { name.to_owned() } else { format!("csi-{}", digest(&[name])) }
+}
+
+/// A text as the value of a tag. One that is too long ends in a digest, so that different texts stay different.
+pub(crate) fn tag_value(text: &str) -> String {
+    if text.len() <= TAG_SIZE_MAX {
+        return text.to_owned();
+    }
+    let digest = digest(&[text]);
+    format!("{}-{digest}", &text[..text.floor_char_boundary(TAG_SIZE_MAX - digest.len() - 1)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unusual_names_become_a_digest_that_never_changes() {
+        assert_eq!(in_cairn("pvc-0b7e_1"), "pvc-0b7e_1");
+        assert_eq!(in_cairn("a/b"), "csi-97bcb3547eec1c7dc447a0646b9a08bf");
+        for name in ["17", ".cairn-s3-0", "a@b", "auto-gold", "csi-clone-1", " a", &"a".repeat(65)] {
+            assert_eq!(in_cairn(name), format!("csi-{}", digest(&[name])));
+        }
+    }
+
+    #[test]
+    fn long_tag_values_stay_different() {
+        let [first, second] = ["1", "2"].map(|end| tag_value(&("é".repeat(100) + end)));
+        assert!(first != second && first.len() <= TAG_SIZE_MAX, "{first}");
+    }
+}

@@ -1,0 +1,126 @@
+//! Which nodes may use a volume, and the fencing of a node that no longer may. Format: `docs/formats/csi.md`.
+//!
+//! A node enters its session in the record before it does any I/O, and only while it is not being fenced. So the
+//! session that [`unpublish`] finds after it has set `fencing` is the last one that the node can have.
+
+use crate::error::if_found;
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_service::{Record, Store};
+use cairn_types::ClientId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tonic::Code;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Publication {
+    nodes: BTreeMap<String, Grant>,
+}
+
+impl Record for Publication {}
+
+/// The access of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Grant {
+    read_only: bool,
+    /// Other nodes may read the volume at the same time.
+    shared: bool,
+    /// The session with which the node last opened the volume.
+    session: Option<u64>,
+    fencing: bool,
+}
+
+fn key(volume: &str) -> String {
+    format!("csi/publication/{volume}")
+}
+
+/// Lets a node use a volume.
+pub(crate) async fn publish(store: &Store, volume: &str, node: &str, read_only: bool, shared: bool) -> Result<()> {
+    let change = |old: Option<Publication>| -> Result<Option<Publication>> {
+        let mut record = old.unwrap_or_default();
+        if let Some((other, _)) = record.nodes.iter().find(|(other, grant)| *other != node && !(shared && grant.shared))
+        {
+            return Err(Error::refused(format!("volume {volume} is published to node {other}")));
+        }
+        let new = Grant { read_only, shared, session: None, fencing: false };
+        let grant = record.nodes.entry(node.to_owned()).or_insert(new);
+        if (grant.read_only, grant.shared) != (read_only, shared) {
+            let text = format!("volume {volume} is published to node {node} with another access mode");
+            return Err(Error::new(Code::AlreadyExists, text));
+        }
+        grant.fencing = false;
+        Ok(Some(record))
+    };
+    store.update(&key(volume), change).await.map(drop)
+}
+
+/// Takes a volume from a node, or from all nodes. When it returns, the chunk servers refuse the node.
+pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str, node: Option<&str>) -> Result<()> {
+    let is_meant = |name: &str| node.is_none_or(|node| node == name);
+    let mark = |mut record: Option<Publication>| -> Result<Option<Publication>> {
+        for (name, grant) in record.iter_mut().flat_map(|record| &mut record.nodes) {
+            grant.fencing |= is_meant(name);
+        }
+        Ok(record)
+    };
+    let Some(marked) = store.update(&key(volume), mark).await? else { return Ok(()) };
+    for (name, grant) in marked.nodes.iter().filter(|(name, _)| is_meant(name)) {
+        let Some(session) = grant.session.map(ClientId) else { continue };
+        // A session that is not found has ended and holds no lease.
+        if if_found(cairn_admin::clients::revoke(client, session, || ()).await)?.is_some() {
+            tracing::warn!("node {name} still had volume {volume} open, so its session {session} was revoked");
+        }
+    }
+    let remove = |record: Option<Publication>| -> Result<Option<Publication>> {
+        let mut record = record.unwrap_or_default();
+        // If another controller has published the volume again meanwhile, that grant stays.
+        record
+            .nodes
+            .retain(|name, grant| !(is_meant(name) && grant.fencing && marked.nodes.get(name) == Some(&*grant)));
+        Ok(Some(record).filter(|record| !record.nodes.is_empty()))
+    };
+    store.update(&key(volume), remove).await.map(drop)
+}
+
+/// A node to which the volume is published, if there is one.
+pub(crate) async fn any_node(store: &Store, volume: &str) -> Result<Option<String>> {
+    Ok(store.get::<Publication>(&key(volume)).await?.and_then(|record| record.value.nodes.into_keys().next()))
+}
+
+fn grant_of<'a>(record: &'a mut Option<Publication>, volume: &str, node: &str) -> Result<&'a mut Grant> {
+    let grant = record.as_mut().and_then(|record| record.nodes.get_mut(node)).filter(|grant| !grant.fencing);
+    grant.ok_or_else(|| Error::refused(format!("volume {volume} is not published to node {node}")))
+}
+
+/// Whether a node may only read a volume. Fails if it may not use the volume at all.
+pub(crate) async fn is_read_only(store: &Store, volume: &str, node: &str) -> Result<bool> {
+    let mut record = store.get::<Publication>(&key(volume)).await?.map(|stored| stored.value);
+    Ok(grant_of(&mut record, volume, node)?.read_only)
+}
+
+/// Records the session in which a node has opened a volume. Fails if the node has lost that access meanwhile.
+pub(crate) async fn enter(store: &Store, volume: &str, node: &str, read_only: bool, session: ClientId) -> Result<()> {
+    let change = |mut record: Option<Publication>| -> Result<Option<Publication>> {
+        let grant = grant_of(&mut record, volume, node)?;
+        if grant.read_only != read_only {
+            return Err(Error::new(Code::Aborted, format!("the access mode of volume {volume} has just changed")));
+        }
+        grant.session = Some(session.0);
+        Ok(record)
+    };
+    store.update(&key(volume), change).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_publication_is_read() {
+        let stored = r#"{"nodes":{"worker1":{"read_only":false,"shared":false,"session":17,"fencing":true}}}"#;
+        let grant = Grant { read_only: false, shared: false, session: Some(17), fencing: true };
+        let mut record = Some(serde_json::from_str::<Publication>(stored).unwrap());
+        assert_eq!(record, Some(Publication { nodes: [("worker1".to_owned(), grant)].into() }));
+        assert!(grant_of(&mut record, "v", "worker1").is_err(), "a node that is being fenced has no access");
+    }
+}

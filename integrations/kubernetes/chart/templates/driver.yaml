@@ -1,0 +1,41 @@
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.cairn
+spec:
+  # Detaching is what fences a node.
+  attachRequired: true
+  # The pod's name becomes the tag `vm`.
+  podInfoOnMount: true
+  fsGroupPolicy: File
+  volumeLifecycleModes: [Persistent]
+{{- with .Values.storageClass }}
+{{- if .create }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ .name | quote }}
+  annotations:
+    storageclass.kubernetes.io/is-default-class: {{ .default | quote }}
+provisioner: csi.cairn
+allowVolumeExpansion: true
+reclaimPolicy: {{ .reclaimPolicy }}
+mountOptions: {{ toJson .mountOptions }}
+parameters:
+  csi.storage.k8s.io/fstype: {{ .fsType | quote }}
+  {{- range $key, $value := .parameters }}
+  {{- /* Unlike `quote`, `toJson` does not give a large number an exponent. */}}
+  {{ $key | quote }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+  {{- end }}
+{{- end }}
+{{- end }}
+{{- if .Values.snapshots }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ .Values.storageClass.name | quote }}
+driver: csi.cairn
+deletionPolicy: Delete
+{{- end }}
