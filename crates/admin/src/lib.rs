@@ -5,6 +5,7 @@
 //! a [`cairn_service::Store`] run anywhere. All fail with [`Error`].
 
 pub mod access;
+pub mod attachments;
 pub mod clients;
 pub mod cluster;
 pub mod config;

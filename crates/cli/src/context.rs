@@ -138,6 +138,17 @@ impl Context {
         Ok(socket.local_addr()?.ip())
     }
 
+    /// This executable, as a command that uses the same cluster from any directory.
+    pub fn command(&self) -> Result<std::process::Command> {
+        // After an upgrade, the path leads to the new executable.
+        let own = std::env::current_exe()?;
+        let path = own.to_str().and_then(|text| text.strip_suffix(" (deleted)")).map_or(own.as_path(), Path::new);
+        let mut command = std::process::Command::new(path);
+        command.env("CAIRN_CONFIG_DIR", std::path::absolute(&self.root)?).arg(format!("--cluster={}", self.name()?));
+        command.args(self.mds_addr.iter().map(|addr| format!("--mds-addr={addr}")));
+        Ok(command)
+    }
+
     /// Identity of this host.
     pub fn host(&self) -> Result<HostId> {
         Ok(cluster::host_id_under(&self.root)?)

@@ -127,6 +127,9 @@ pub enum Verb {
     /// Serves volumes over NBD.
     #[command(subcommand)]
     Nbd(verbs::nbd::NbdVerb),
+    /// Serves volumes to virtual machines on this host over vhost-user-blk.
+    #[command(subcommand)]
+    Vhost(verbs::vhost::VhostVerb),
     /// Commands for the management service, its users and its tokens.
     #[command(flatten)]
     Manage(verbs::manage::ManageCommand),
@@ -229,6 +232,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Agent => verbs::job::agent(&context)?,
         Verb::Kv(verb) => verbs::kv::run(&context, verb)?,
         Verb::Nbd(verb) => verbs::nbd::run(&context, verb)?,
+        Verb::Vhost(verb) => verbs::vhost::run(&context, verb)?,
         Verb::Manage(command) => verbs::manage::run(&context, command)?,
         Verb::Monitor(command) => verbs::monitor::run(&context, command)?,
         Verb::Diagnose(command) => verbs::diagnose::run(&context, command)?,

@@ -24,6 +24,7 @@ mod link;
 pub mod log;
 pub mod metrics;
 pub mod offline;
+mod polling;
 pub mod reactor;
 mod ring;
 mod socket;

@@ -269,6 +269,7 @@ impl<P: Process + 'static> Reactor<P> {
         }
         reactor.0.spawn(Rc::clone(&reactor.0).run_turns());
         reactor.0.spawn(Rc::clone(&reactor.0).run_timer(timer));
+        crate::polling::start(&reactor);
         reactor.0.state().step(clock::now(), Event::Start);
         reactor.0.schedule_turn();
         Ok(reactor)
@@ -402,6 +403,13 @@ impl<P: Process + 'static> Inner<P> {
             && let Some(waker) = self.turn_waker.borrow().as_ref()
         {
             waker.wake_by_ref();
+        }
+    }
+
+    /// Asks for a turn if a disk has answered, without waiting for epoll to say so.
+    pub(crate) fn poll_disks(&self) {
+        if self.state().ring.as_mut().is_some_and(Ring::poll_completions) {
+            self.schedule_turn();
         }
     }
 

@@ -5,6 +5,8 @@
 
 mod alerts;
 mod api;
+mod attach;
+mod bench;
 mod by_hand;
 mod chaos;
 mod clusters;
@@ -32,6 +34,7 @@ mod multipath;
 mod nbd;
 mod nvme;
 mod old_copy;
+mod polling;
 mod postgres;
 mod quickstart;
 mod replaced;
@@ -46,6 +49,7 @@ mod stopped;
 mod tools;
 mod units;
 mod upgrade;
+mod vhost;
 mod virtual_machine;
 
 /// Ends the test, as passed, with a word why when a tool is not installed.

@@ -23,6 +23,7 @@ import { Peers } from "../pages/protection/Peers";
 import { Policies } from "../pages/protection/Policies";
 import { Replication } from "../pages/protection/Replication";
 import { Settings } from "../pages/Settings";
+import { Attachments } from "../pages/volumes/Attachments";
 import { Templates } from "../pages/volumes/Templates";
 import { VolumePage } from "../pages/volumes/VolumePage";
 import { Volumes } from "../pages/volumes/Volumes";
@@ -43,7 +44,7 @@ export const SECTIONS: Section[][] = [
   [
     { href: "/", title: "Overview", key: "o" },
     { href: "/hosts", title: "Hosts and disks", key: "h", also: ["/disks"] },
-    { href: "/volumes", title: "Volumes", key: "v", also: ["/templates"], audience: "anyone" },
+    { href: "/volumes", title: "Volumes", key: "v", also: ["/templates", "/attachments"], audience: "anyone" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
     { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers"] },
@@ -82,6 +83,7 @@ export function Routes() {
       <Route path="/volumes" component={Volumes} />
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
       <Route path="/templates" component={Templates} />
+      <Route path="/attachments" component={Attachments} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />
       </Route>

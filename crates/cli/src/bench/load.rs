@@ -131,6 +131,24 @@ pub async fn drive_until(
     span: u64,
     over: &Rc<Cell<bool>>,
 ) -> Result<Figures> {
+    let Samples { latency, operations, elapsed } = sample(volume, shape, span, over).await?;
+    Ok(Figures::new(&latency, operations, elapsed, shape.block_size))
+}
+
+/// What one run recorded, in a form that can be added to that of others.
+pub(super) struct Samples {
+    /// In nanoseconds.
+    pub latency: hdrhistogram::Histogram<u64>,
+    pub operations: u64,
+    pub elapsed: Duration,
+}
+
+pub(super) async fn sample(
+    volume: &(impl BlockDevice + Clone + 'static),
+    shape: &Shape,
+    span: u64,
+    over: &Rc<Cell<bool>>,
+) -> Result<Samples> {
     let mut data = BufMut::zeroed(shape.block_size);
     Rng::new(3).fill(&mut data);
     let finished = Rc::new(Notify::new());
@@ -156,7 +174,7 @@ pub async fn drive_until(
     if let Some(error) = &run.error {
         return Err(error.clone()).context("an operation of the benchmark failed");
     }
-    Ok(Figures::new(&run.latency, run.done, run.begun.elapsed(), shape.block_size))
+    Ok(Samples { latency: run.latency.clone(), operations: run.done, elapsed: run.begun.elapsed() })
 }
 
 fn start_one(run: &Rc<RefCell<Run>>) {

@@ -8,11 +8,13 @@
 mod awake;
 pub mod baseline;
 mod bridge;
+mod clients;
 pub mod cpu;
 mod growth;
 pub mod load;
 mod management;
 mod overhead;
+mod paths;
 mod recovery;
 pub mod report;
 mod s3;
@@ -63,6 +65,12 @@ pub struct BenchArgs {
     /// Number of jobs. Each uses its own part of the volume, through the same client.
     #[arg(long, default_value_t = 1)]
     jobs: u32,
+    /// The way to the volume.
+    #[arg(long, value_enum, default_value = "library", conflicts_with = "suite")]
+    path: paths::Path,
+    /// Number of threads. Each runs the jobs on a temporary volume of its own, through a client of its own.
+    #[arg(long, default_value_t = 1, conflicts_with = "suite", value_parser = clap::value_parser!(u8).range(1..=64))]
+    threads: u8,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
     /// With `--suite targets`: size of each volume (default 256M).
     #[arg(long, value_parser = crate::size)]
@@ -91,6 +99,8 @@ pub struct BenchArgs {
 #[derive(Serialize)]
 struct Outcome {
     shape: String,
+    path: paths::Path,
+    threads: u8,
     cairn: Figures,
     raw: Figures,
     loopback: Figures,
@@ -152,23 +162,19 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         };
     }
     let shape = args.shape()?;
+    paths::check(args, &shape)?;
     let size = args.size.unwrap_or(SIZE_DEFAULT);
     let keep_awake = awake::hold();
     let loopback = baseline::loopback_round_trip(Duration::from_secs(1))?;
     let raw = RawFile::create(&raw_dir(args), size.clamp(64 << 20, 1 << 30))?.run(&shape)?;
-    let cairn = cluster.block_on(async |client| {
-        let made = args.volume.is_none();
-        let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}", std::process::id()));
-        if made {
-            suite::create_volume(&client, &name, size).await?;
-        }
-        let figures = run_volume(&client, &name, &shape, size).await;
-        let deleted = if made { suite::delete_volume(&client, &name).await } else { Ok(()) };
-        // What went wrong first is told first.
-        figures.and_then(|figures| deleted.map(|()| figures))
-    })?;
+    let cairn = match (args.path, args.threads) {
+        (paths::Path::Library, 1) => run_here(cluster, args, &shape, size)?,
+        _ => paths::run(cluster, args, &shape, size)?,
+    };
     let outcome = Outcome {
         shape: format!("{} {} bytes depth {}", args.rw, shape.block_size, shape.depth),
+        path: args.path,
+        threads: args.threads,
         latency_ratio: cairn.mean_us / (raw.mean_us + loopback.mean_us),
         iops_ratio: cairn.iops / raw.iops,
         cairn,
@@ -190,6 +196,21 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         outcome.iops_ratio * 100.0
     );
     Ok(())
+}
+
+/// Measures one volume through the library, on this thread.
+fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
+    cluster.block_on(async |client| {
+        let made = args.volume.is_none();
+        let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}", std::process::id()));
+        if made {
+            suite::create_volume(&client, &name, size).await?;
+        }
+        let figures = run_volume(&client, &name, shape, size).await;
+        let deleted = if made { suite::delete_volume(&client, &name).await } else { Ok(()) };
+        // What went wrong first is told first.
+        figures.and_then(|figures| deleted.map(|()| figures))
+    })
 }
 
 /// Fills what is to be read, warms up, measures with CPU.

@@ -7,7 +7,7 @@
 //! command's status.
 
 mod api;
-mod children;
+pub(crate) mod children;
 mod layout;
 mod members;
 mod s3;

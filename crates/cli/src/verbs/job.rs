@@ -226,6 +226,7 @@ pub fn agent(context: &Context) -> Result<()> {
             biased;
             stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
+            never = super::volume::attach::agent::run(context, &local) => match never {},
             () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
             () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),
         }

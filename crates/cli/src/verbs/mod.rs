@@ -29,12 +29,14 @@ pub mod policy;
 mod preflight;
 pub mod recover;
 pub mod removal;
+mod reopening;
 pub mod s3;
 pub mod sim;
 pub mod snapshot;
 mod stat;
 pub mod template;
 pub mod upgrade;
+pub mod vhost;
 pub mod volume;
 mod waits;
 

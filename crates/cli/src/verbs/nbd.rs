@@ -333,7 +333,7 @@ fn reopened(lost: Option<(VolumeId, Epoch)>, now: Option<(VolumeId, Epoch)>) -> 
 }
 
 /// Binds a unix socket; a leftover of a server that died is replaced, a living one is not, and nothing else is either.
-fn bind_unix(path: &Path, access: SocketAccess) -> Result<tokio::net::UnixListener> {
+pub(super) fn bind_unix(path: &Path, access: SocketAccess) -> Result<tokio::net::UnixListener> {
     if path.symlink_metadata().is_ok() {
         if !is_socket(path) {
             bail!("--unix {}: what is there is no socket, so it is left alone; give another path", path.display());
@@ -346,12 +346,12 @@ fn bind_unix(path: &Path, access: SocketAccess) -> Result<tokio::net::UnixListen
     access.listen(path).with_context(|| format!("listen on {}", path.display()))
 }
 
-fn socket_mode(text: &str) -> Result<u32, String> {
+pub(super) fn socket_mode(text: &str) -> Result<u32, String> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
     mode.ok_or_else(|| "expected permission bits in octal, such as 660".to_owned())
 }
 
-fn group_id(text: &str) -> Result<u32, String> {
+pub(super) fn group_id(text: &str) -> Result<u32, String> {
     match nix::unistd::Group::from_name(text) {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
         // chown(2) reads the largest id as "do not change".
@@ -360,7 +360,7 @@ fn group_id(text: &str) -> Result<u32, String> {
 }
 
 /// True for a socket; a link to one is none.
-fn is_socket(path: &Path) -> bool {
+pub(super) fn is_socket(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|there| there.file_type().is_socket())
 }
 

@@ -1,5 +1,6 @@
 //! `cairn volume …`: block volumes.
 
+pub(crate) mod attach;
 mod libvirt;
 pub(crate) mod settings;
 pub(crate) mod show;
@@ -126,7 +127,10 @@ pub enum VolumeVerb {
         #[arg(long)]
         wait: bool,
     },
-    /// Prints the `<disk>` element with which a libvirt domain uses a volume, over NBD or iSCSI.
+    /// Commands for local block devices.
+    #[command(flatten)]
+    Device(attach::AttachCommand),
+    /// Prints the `<disk>` element with which a libvirt domain uses a volume, over NBD, iSCSI or vhost-user.
     LibvirtXml(libvirt::DiskArgs),
     /// Moves a volume to another cluster, with its snapshots and its global id, also while it is in use.
     Move(super::clusters::moves::MoveArgs),
@@ -147,6 +151,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
         VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
         VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
+        VolumeVerb::Device(command) => return attach::run(context, command),
         VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
         VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
         VolumeVerb::Moves => return super::clusters::moves::list(context),

@@ -27,8 +27,14 @@ pub const TOPICS: [&str; 12] = [
 ];
 
 /// The topic of each prefix of the services' table. Other keys are not announced.
-const KEY_TOPICS: [(&str, &str); 5] =
-    [("alerts/", "alerts"), ("users/", "users"), ("tokens/", "users"), ("iscsi/", "exports"), ("nvme/", "exports")];
+const KEY_TOPICS: [(&str, &str); 6] = [
+    ("alerts/", "alerts"),
+    ("users/", "users"),
+    ("tokens/", "users"),
+    ("iscsi/", "exports"),
+    ("nvme/", "exports"),
+    ("attachments/", "exports"),
+];
 
 /// Requests to the metadata servers in flight while changes are looked up.
 pub(super) const LOOKUPS_MAX: usize = 64;

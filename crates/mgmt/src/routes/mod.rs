@@ -1,6 +1,7 @@
 //! The handlers, one file for each area, and the router made of them.
 
 pub(crate) mod alerts;
+mod attachments;
 mod cluster;
 mod config;
 mod events;
@@ -43,6 +44,7 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        attachments::routes(),
         policies::routes(),
         peers::routes(),
         replication::routes(),

@@ -21,7 +21,10 @@ import { tagText } from "./settings";
 export function VolumeTabs() {
   return (
     useSeesCluster() && (
-      <Tabs label="Volumes and templates" tabs={{ "/volumes": "Volumes", "/templates": "Templates" }} />
+      <Tabs
+        label="Volumes and templates"
+        tabs={{ "/volumes": "Volumes", "/templates": "Templates", "/attachments": "Attachments" }}
+      />
     )
   );
 }

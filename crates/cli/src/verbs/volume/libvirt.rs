@@ -27,6 +27,10 @@ pub struct DiskArgs {
     /// Uses the iSCSI target that has the volume as a LUN.
     #[arg(long)]
     iscsi: bool,
+    /// Uses this socket of `cairn vhost serve`. The domain needs shared memory.
+    #[arg(long, value_name = "PATH", value_parser = socket_path)]
+    #[arg(conflicts_with_all = ["nbd", "unix", "iscsi", "read_only"])]
+    vhost_user: Option<String>,
     /// Name of the disk in the domain: vdX for virtio-blk, or sdX for SCSI.
     #[arg(long, value_name = "DEVICE", default_value = "vda", value_parser = device_name)]
     target: String,
@@ -43,6 +47,31 @@ struct Source {
 
 /// Prints the element.
 pub(super) fn run(context: &Context, args: &DiskArgs) -> Result<()> {
+    let xml = match &args.vhost_user {
+        Some(socket) => vhost_user_disk(context, args, socket)?,
+        None => network_disk(context, args)?,
+    };
+    println!("{}", if context.json() { serde_json::json!({ "xml": xml }).to_string() } else { xml });
+    Ok(())
+}
+
+/// The server sets the serial number and read-only access, and libvirt refuses them here.
+fn vhost_user_disk(context: &Context, args: &DiskArgs, socket: &str) -> Result<String> {
+    if !args.target.starts_with("vd") {
+        return Err(usage("a vhost-user disk is a virtio disk; use a --target such as vda"));
+    }
+    context.with_cluster(async |_, cluster| Ok(cluster.resolve(&args.name).await?))?;
+    let lines = [
+        "<driver name='qemu' type='raw'/>",
+        &format!("<source type='unix' path='{}'>", escape(socket)),
+        "  <reconnect enabled='yes' timeout='1'/>",
+        "</source>",
+        &format!("<target dev='{}' bus='virtio'/>", args.target),
+    ];
+    Ok(format!("<disk type='vhostuser' device='disk' snapshot='no'>\n  {}\n</disk>", lines.join("\n  ")))
+}
+
+fn network_disk(context: &Context, args: &DiskArgs) -> Result<String> {
     let nbd_host = match &args.unix {
         Some(path) => format!("<host transport='unix' socket='{}'/>", escape(path)),
         None => tcp_host(address::listen(&args.nbd, NBD_PORT)?)?,
@@ -66,9 +95,7 @@ pub(super) fn run(context: &Context, args: &DiskArgs) -> Result<()> {
     lines.push(format!("<target dev='{}' bus='{bus}'/>", args.target));
     lines.push(format!("<serial>{serial}</serial>"));
     lines.extend((args.read_only || source.read_only).then(|| "<readonly/>".to_owned()));
-    let xml = format!("<disk type='network' device='disk'>\n  {}\n</disk>", lines.join("\n  "));
-    println!("{}", if context.json() { serde_json::json!({ "xml": xml }).to_string() } else { xml });
-    Ok(())
+    Ok(format!("<disk type='network' device='disk'>\n  {}\n</disk>", lines.join("\n  ")))
 }
 
 fn nbd_source(export: &str, host: &str, read_only: bool) -> Source {

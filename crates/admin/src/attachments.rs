@@ -1,0 +1,197 @@
+//! Volumes that are local block devices of hosts, and requests to the agents that attach them.
+//!
+//! All records are ephemeral. Format: `docs/formats/devices.md`.
+
+use crate::{Error, Local, Result, cluster};
+use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use utoipa::ToSchema;
+
+const ATTACHMENTS: &str = "attachments/";
+const REQUESTS: &str = "attach-requests/";
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// An agent must accept a request within this many periods: 30 s.
+const ACCEPT_POLLS_MAX: u32 = 300;
+/// It must finish within this many: 5 minutes.
+const FINISH_POLLS_MAX: u32 = 3000;
+/// An agent deletes a result after this time, in case the requester has not.
+const RESULT_KEPT: Duration = Duration::from_secs(60);
+
+/// A volume or snapshot that is a block device of a host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Attachment {
+    /// Name of the volume when it was attached, or a snapshot as `VOLUME@NAME`.
+    pub volume: String,
+    /// Id of the volume.
+    pub volume_id: u64,
+    /// Name of the host.
+    pub host: String,
+    /// The link to the device by name: `/dev/cairn/NAME`.
+    pub device: String,
+    /// The link to the device by global id.
+    pub by_id: String,
+    /// The device of the kernel, such as `/dev/nbd0`.
+    pub kernel_device: String,
+    /// `ublk` or `nbd`.
+    pub driver: String,
+    /// Whether writes are refused.
+    pub read_only: bool,
+}
+
+impl Record for Attachment {}
+
+/// The key of the attachment with the id `id` on the host with the id `host`.
+pub fn key(id: &str, host: &str) -> String {
+    format!("{ATTACHMENTS}{id}/{host}")
+}
+
+/// The attachments of all hosts, by volume and host.
+pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
+    let mut all: Vec<Attachment> = store.list(ATTACHMENTS).await?.into_iter().map(|it| it.value).collect();
+    all.sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
+    Ok(all)
+}
+
+/// Refuses to attach `id` while another host has it, unless both only read. `host` is the id of this host.
+pub async fn check_free(store: &Store, id: &str, host: &str, read_only: bool) -> Result<()> {
+    let all = store.list::<Attachment>(&key(id, "")).await?;
+    match all.iter().find(|it| it.key != key(id, host) && !(read_only && it.value.read_only)) {
+        Some(Stored { value: Attachment { volume, host, .. }, .. }) => {
+            Err(Error::Refused(format!("volume {volume} is attached on the host {host}; detach it there first")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// What an agent is asked to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    /// `cairn volume attach`.
+    Attach,
+    /// `cairn volume attach --read-only`.
+    AttachReadOnly,
+    /// `cairn volume detach`.
+    Detach,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Progress {
+    Waiting,
+    Accepted,
+    Done(Option<Attachment>),
+    Failed(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Request {
+    action: Action,
+    volume: String,
+    progress: Progress,
+}
+
+impl Record for Request {}
+
+fn requests_of(host: &str) -> String {
+    format!("{REQUESTS}{host}/")
+}
+
+/// Has the agent of `host` attach a volume or snapshot.
+pub async fn attach(local: &Local, host: &str, volume: &str, read_only: bool) -> Result<Attachment> {
+    local.cluster.resolve(volume).await?;
+    let action = if read_only { Action::AttachReadOnly } else { Action::Attach };
+    ask(local, host, action, volume).await?.ok_or_else(|| Error::Refused(format!("{host} did not name the device")))
+}
+
+/// Has the agent of `host` detach a volume or snapshot, if it is attached there.
+pub async fn detach(local: &Local, host: &str, volume: &str) -> Result<()> {
+    ask(local, host, Action::Detach, volume).await.map(drop)
+}
+
+async fn ask(local: &Local, host: &str, action: Action, volume: &str) -> Result<Option<Attachment>> {
+    if volume.is_empty() || volume.contains('\0') {
+        return Err(Error::Invalid("that is not the name of a volume".to_owned()));
+    }
+    let clients = cluster::stat(&local.client).await?.clients;
+    if !clients.iter().any(|it| it.purpose == AGENT_PURPOSE && it.host_name == host) {
+        return Err(Error::Refused(format!("no agent runs on a host named {host}; start `cairn agent` there")));
+    }
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    let key = format!("{}{:016x}", requests_of(host), u64::from_le_bytes(cairn_env_real::random_bytes()));
+    let request = Request { action, volume: volume.to_owned(), progress: Progress::Waiting };
+    store.commit(Batch::new().put_ephemeral(&key, &request)).await?;
+    let outcome = result_of(&store, &key, host).await;
+    // It is ephemeral, so a failure leaves nothing behind for long.
+    let _ = store.commit(Batch::new().delete(key)).await;
+    outcome
+}
+
+async fn result_of(store: &Store, key: &str, host: &str) -> Result<Option<Attachment>> {
+    let unknown = |error: Error| Error::Partial(Box::new(error));
+    for poll in 0..FINISH_POLLS_MAX {
+        tokio::time::sleep(POLL_PERIOD).await;
+        let Some(stored) = store.get::<Request>(key).await.map_err(|error| unknown(error.into()))? else { break };
+        match stored.value.progress {
+            Progress::Done(attachment) => return Ok(attachment),
+            Progress::Failed(reason) => return Err(Error::Refused(format!("{host}: {reason}"))),
+            Progress::Waiting if poll >= ACCEPT_POLLS_MAX => {
+                if store.commit(Batch::new().expect(key, stored.revision).delete(key)).await.is_ok() {
+                    return Err(Error::Refused(format!("the agent of {host} does not answer; nothing was changed")));
+                }
+            }
+            Progress::Waiting | Progress::Accepted => {}
+        }
+    }
+    Err(unknown(Error::Refused(format!("the agent of {host} did not finish; see `cairn volume attachments`"))))
+}
+
+/// The agent's part: accepts the requests for `host`, and runs `execute` for each in a task of its own. Returns only
+/// with an error. It needs a `tokio::task::LocalSet`.
+pub async fn serve<F>(handle: &Handle, host: &str, execute: impl Fn(Action, String) -> F) -> Result<()>
+where
+    F: Future<Output = Result<Option<Attachment>, String>> + 'static,
+{
+    let (store, prefix) = (handle.store(), requests_of(host));
+    let mut changes = handle.subscribe().await?;
+    loop {
+        for Stored { key, value, revision, .. } in store.list::<Request>(&prefix).await? {
+            if value.progress != Progress::Waiting {
+                continue;
+            }
+            let request = Request { progress: Progress::Accepted, ..value };
+            let revision = match store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await {
+                Err(cairn_service::Error::Conflict { .. }) => continue,
+                other => other?,
+            };
+            let (store, work) = (store.clone(), execute(request.action, request.volume.clone()));
+            tokio::task::spawn_local(async move {
+                let request = Request { progress: work.await.map_or_else(Progress::Failed, Progress::Done), ..request };
+                if store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await.is_ok() {
+                    tokio::time::sleep(RESULT_KEPT).await;
+                }
+                if !matches!(store.get::<Request>(&key).await, Ok(None)) {
+                    let _ = store.commit(Batch::new().delete(key)).await;
+                }
+            });
+        }
+        changes.key_changed(&prefix).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_records_are_read_in_their_documented_form() {
+        let stored = r#"{"action":"attach_read_only","volume":"vm1","progress":{"done":{"volume":"vm1","volume_id":7,
+            "host":"node1","device":"/dev/cairn/vm1","by_id":"/dev/cairn/by-id/00c0ffee.7","kernel_device":"/dev/nbd0",
+            "driver":"nbd","read_only":true}}}"#;
+        let Request { action, progress, .. } = serde_json::from_str(stored).unwrap();
+        assert_eq!(action, Action::AttachReadOnly);
+        assert!(matches!(progress, Progress::Done(Some(Attachment { volume_id: 7, read_only: true, .. }))));
+    }
+}

@@ -1,0 +1,176 @@
+//! `cairn vhost serve`: volumes as vhost-user-blk disks of virtual machines on this host.
+
+use super::nbd::{UNIX_PATH_MAX, bind_unix, group_id, is_socket, socket_mode, stop_signal};
+use super::reopening::{self, Reopening};
+use crate::context::{Context, block_on_config};
+use crate::exit::usage;
+use anyhow::{Context as _, Result};
+use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_layers::admin::Target;
+use cairn_nbd::SocketAccess;
+use cairn_service::Local;
+use cairn_wire::mds::SessionKind;
+use clap::{ArgGroup, Args, Subcommand};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Commands for vhost-user-blk.
+#[derive(Subcommand, Debug)]
+pub enum VhostVerb {
+    /// Serves volumes until it is stopped, each on a Unix socket of its own.
+    Serve(ServeArgs),
+}
+
+/// The arguments of `vhost serve`.
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("socket").required(true)))]
+pub struct ServeArgs {
+    /// Names or ids of the volumes, or snapshots as VOLUME@NAME, which are read-only.
+    #[arg(required = true)]
+    pub volumes: Vec<String>,
+    /// Path of the socket, for a single volume.
+    #[arg(long, value_name = "PATH", group = "socket")]
+    unix: Option<PathBuf>,
+    /// Directory of the sockets. That of a volume is VOLUME.sock.
+    #[arg(long, value_name = "DIR", group = "socket")]
+    unix_dir: Option<PathBuf>,
+    /// Permission bits of the sockets, in octal. Default: 660 with --unix-group, otherwise set by the umask.
+    #[arg(long, value_name = "MODE", value_parser = socket_mode)]
+    unix_mode: Option<u32>,
+    /// Group of the sockets, by name or id. Its members can read and write the volumes.
+    #[arg(long, value_name = "GROUP", value_parser = group_id)]
+    unix_group: Option<u32>,
+    /// Serves the volumes read-only.
+    #[arg(long)]
+    read_only: bool,
+    /// Spreads the volumes over this many threads. Each volume is served by one.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    threads: u8,
+}
+
+/// A volume as it was named, and its socket.
+type Export<'a> = (&'a str, PathBuf);
+
+impl ServeArgs {
+    fn exports(&self) -> Result<Vec<Export<'_>>> {
+        if self.unix.is_some() && self.volumes.len() > 1 {
+            return Err(usage("--unix is for one volume; use --unix-dir for several"));
+        }
+        let (mut exports, mut seen) = (Vec::new(), BTreeSet::new());
+        for name in &self.volumes {
+            if !seen.insert(name) {
+                return Err(usage(format!("volume {name} is named twice")));
+            }
+            let in_dir = self.unix_dir.as_ref().map(|dir| dir.join(format!("{name}.sock")));
+            let path = in_dir.or_else(|| self.unix.clone()).unwrap_or_default();
+            if path.as_os_str().len() > UNIX_PATH_MAX {
+                let path = path.display();
+                return Err(usage(format!("{path} is too long; Unix sockets take {UNIX_PATH_MAX} bytes at most")));
+            }
+            exports.push((name.as_str(), path));
+        }
+        Ok(exports)
+    }
+}
+
+/// Runs the command.
+pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
+    let VhostVerb::Serve(args) = verb;
+    let exports = args.exports()?;
+    let thread_count = usize::from(args.threads).min(exports.len());
+    let stop = watch::Sender::new(false);
+    // Each thread has a client of its own, and the first that ends stops the others.
+    let run_thread = |index: usize| {
+        let own: Vec<&Export<'_>> = exports.iter().skip(index).step_by(thread_count).collect();
+        let names: Vec<&str> = own.iter().map(|(name, _)| *name).collect();
+        let config = context.client_config(SessionKind::Client, &format!("vhost {}", names.join(" ")));
+        let outcome = config.and_then(|mut config| {
+            // As a service it may start together with the whole cluster.
+            config.patience = PATIENCE_MAX;
+            block_on_config(config, async |client| serve(client, args, &own, &stop).await)
+        });
+        stop.send_replace(true);
+        outcome
+    };
+    std::thread::scope(|scope| {
+        let run_thread = &run_thread;
+        let others: Vec<_> = (1..thread_count).map(|index| scope.spawn(move || run_thread(index))).collect();
+        let first = run_thread(0);
+        let others = others.into_iter().map(|other| other.join().unwrap_or_else(|it| std::panic::resume_unwind(it)));
+        others.fold(first, Result::and)
+    })
+}
+
+/// What one thread serves. Dropping it removes the sockets, and leaves requests in flight to the next server.
+#[derive(Default)]
+struct Served {
+    devices: Vec<Reopening>,
+    sockets: Vec<PathBuf>,
+    tasks: JoinSet<anyhow::Error>,
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.devices.iter().for_each(Reopening::suspend);
+        for path in self.sockets.iter().filter(|path| is_socket(path)) {
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}
+
+async fn serve(
+    client: LocalClient,
+    args: &ServeArgs,
+    exports: &[&Export<'_>],
+    stop: &watch::Sender<bool>,
+) -> Result<()> {
+    let (mut served, mut stopped) = (Served::default(), stop.subscribe());
+    let work = async {
+        let local = Local { cluster: cairn_bridge::attach::attach(&client).await?, client: client.clone() };
+        for export in exports {
+            start(&local, args, export, &mut served).await?;
+        }
+        Err::<(), _>(served.tasks.join_next().await.context("no volume is served")??)
+    };
+    tokio::select! {
+        biased;
+        signal = stop_signal() => signal,
+        _ = stopped.wait_for(|stop| *stop) => Ok(()),
+        failure = work => failure,
+    }
+}
+
+async fn start(local: &Local, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
+    let opening = || format!("open volume {name}");
+    let target = local.cluster.resolve(name).await.with_context(opening)?;
+    let device = Reopening::new(reopening::open(local, &target, args.read_only).await.with_context(opening)?);
+    let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
+    served.sockets.push(path.clone());
+    served.devices.push(device.clone());
+    eprintln!("serving {name} on {}", path.display());
+    let serial = match &target {
+        Target::Volume(info) => format!("cairn-{}", info.volume.0),
+        Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
+    };
+    let (local, name) = (local.clone(), name.to_string());
+    let disk = cairn_vhost::Disk { name: name.clone(), serial, device: Rc::new(device.clone()) };
+    served.tasks.spawn_local(async move {
+        let keep = async {
+            let error = device.keep(&local, target.chain_of(), &name).await;
+            if local.client.revoked().is_none() {
+                // The other volumes are not affected.
+                tracing::error!("{name}: all requests fail until this server is restarted: {error:#}");
+                std::future::pending::<()>().await;
+            }
+            error
+        };
+        tokio::select! {
+            error = keep => error,
+            never = cairn_vhost::serve(listener, disk) => match never {},
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! Presents a block device to the kernel of this host, by ublk or NBD. Design: `docs/design/devices.md`.
+//!
+//! [`Server`] creates a kernel device, or takes over one whose server has ended. [`state`] keeps what the processes of
+//! a host must know about it.
+//!
+//! Invariants:
+//! - A kernel device outlives its server: requests wait, and those in flight are repeated.
+//! - A kernel device is taken over or removed only if it carries the id of the attachment. Numbers are reused.
+//! - No call that may wait for the device's own requests runs on the thread that serves them.
+
+mod nbd;
+pub mod state;
+mod ublk;
+
+pub use nbd::negotiate as negotiate_nbd;
+
+use cairn_env::block::BlockDevice;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::rc::Rc;
+use tokio::task::JoinHandle;
+
+/// A block driver of the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Driver {
+    /// `ublk_drv`, from Linux 6.5.
+    Ublk,
+    /// `nbd`, from Linux 5.14.
+    Nbd,
+}
+
+impl Driver {
+    /// Its name in commands and records.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ublk => "ublk",
+            Self::Nbd => "nbd",
+        }
+    }
+
+    /// Loads and checks the wanted driver. Without a wish it prefers ublk, unless only NBD can follow a resize.
+    ///
+    /// # Errors
+    /// When no suitable driver is there.
+    pub fn choose(wanted: Option<Self>) -> io::Result<Self> {
+        let ublk = || load("ublk_drv", ublk::can_resize).map_err(failed("ublk is not available"));
+        let nbd = || load("nbd", nbd::probe).map(|()| Self::Nbd).map_err(failed("NBD is not available"));
+        match wanted {
+            Some(Self::Ublk) => ublk().map(|_| Self::Ublk),
+            Some(Self::Nbd) => nbd(),
+            None => match ublk() {
+                Ok(true) => Ok(Self::Ublk),
+                Ok(false) => Ok(nbd().unwrap_or(Self::Ublk)),
+                Err(first) => nbd().map_err(|second| io::Error::other(format!("{first}; {second}"))),
+            },
+        }
+    }
+
+    /// The device file of the kernel's device with this number.
+    pub fn node(self, index: u32) -> PathBuf {
+        match self {
+            Self::Ublk => format!("/dev/ublkb{index}").into(),
+            Self::Nbd => format!("/dev/nbd{index}").into(),
+        }
+    }
+
+    /// True if the kernel's device with this number exists and belongs to the attachment `id`.
+    pub fn owns(self, index: u32, id: &str) -> bool {
+        match self {
+            Self::Ublk => ublk::owns(index, id),
+            Self::Nbd => nbd::owns(index, id),
+        }
+    }
+
+    /// Removes a device that has no server, if it belongs to the attachment `id`. Requests that wait fail.
+    ///
+    /// # Errors
+    /// Those of the kernel.
+    pub fn remove(self, index: u32, id: &str) -> io::Result<()> {
+        let removed = match self {
+            _ if !self.owns(index, id) => Ok(()),
+            Self::Ublk => ublk::remove(index),
+            Self::Nbd => nbd::remove(index),
+        };
+        removed.map_err(failed(&format!("remove {}", self.node(index).display())))
+    }
+}
+
+/// The server of one kernel device. It needs a `tokio::task::LocalSet`.
+pub struct Server {
+    driver: Driver,
+    id: String,
+    index: u32,
+    task: JoinHandle<io::Error>,
+}
+
+impl Server {
+    /// Serves `device` as a new kernel device, or as the one with the number `existing`. `dir` is a private directory.
+    ///
+    /// # Errors
+    /// Those of the kernel.
+    pub async fn start(
+        driver: Driver,
+        id: &str,
+        existing: Option<u32>,
+        device: Rc<dyn BlockDevice>,
+        dir: &Path,
+    ) -> io::Result<Self> {
+        let (index, task) = match driver {
+            Driver::Ublk => ublk::start(id, existing, device).await?,
+            Driver::Nbd => nbd::start(id, existing, device, dir).await?,
+        };
+        Ok(Self { driver, id: id.to_owned(), index, task })
+    }
+
+    /// The number of the kernel's device.
+    pub fn index(&self) -> u32 {
+        self.index
+    }
+
+    /// Tells the kernel the size in bytes.
+    ///
+    /// # Errors
+    /// Those of the kernel. Before Linux 6.16 ublk cannot change the size.
+    pub async fn resize(&self, size: u64) -> io::Result<()> {
+        let (driver, index, id) = (self.driver, self.index, self.id.clone());
+        off_thread(move || match driver {
+            Driver::Ublk => ublk::resize(index, size),
+            Driver::Nbd => nbd::resize(index, &id, size),
+        })
+        .await
+    }
+
+    /// Waits until the kernel no longer sends requests to this server. It is safe to cancel.
+    pub async fn ended(&mut self) -> io::Error {
+        (&mut self.task).await.unwrap_or_else(io::Error::other)
+    }
+}
+
+/// Keeps memory pressure from stalling or killing this process, on which writing back the page cache depends. Both
+/// settings need `CAP_SYS_RESOURCE`, and threads that start later inherit them.
+#[expect(unsafe_code, reason = "prctl(2)")]
+pub fn protect_from_memory_pressure() {
+    const PR_SET_IO_FLUSHER: libc::c_int = 57;
+    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: the call takes no pointers.
+    if unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) } != 0 {
+        tracing::warn!("the device may stall when memory is short: PR_SET_IO_FLUSHER: {}", io::Error::last_os_error());
+    }
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
+        tracing::warn!("this process may be killed when memory is short: oom_score_adj: {error}");
+    }
+}
+
+/// Runs `probe`, and if it fails, once more after loading the kernel module.
+fn load<T>(module: &str, probe: fn() -> io::Result<T>) -> io::Result<T> {
+    probe().or_else(|_| {
+        let _ = Command::new("modprobe").arg(module).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        probe()
+    })
+}
+
+/// Puts what was tried in front of an error.
+fn failed(what: &str) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

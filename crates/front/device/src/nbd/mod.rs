@@ -1,0 +1,129 @@
+//! The NBD driver. The kernel gets one end of a Unix socket, and an NBD server on this thread has the other.
+
+mod netlink;
+
+use crate::{failed, off_thread};
+use cairn_env::block::BlockDevice;
+use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};
+use netlink::{Attributes, Family};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::rc::Rc;
+use tokio::task::JoinHandle;
+
+// From `include/uapi/linux/nbd-netlink.h`.
+const FAMILY: &str = "nbd";
+const CMD_CONNECT: u8 = 1;
+const CMD_DISCONNECT: u8 = 2;
+const CMD_RECONFIGURE: u8 = 3;
+const ATTR_INDEX: u16 = 1;
+const ATTR_SIZE_BYTES: u16 = 2;
+const ATTR_BLOCK_SIZE_BYTES: u16 = 3;
+const ATTR_TIMEOUT: u16 = 4;
+const ATTR_SERVER_FLAGS: u16 = 5;
+const ATTR_SOCKETS: u16 = 7;
+const ATTR_DEAD_CONN_TIMEOUT: u16 = 8;
+const ATTR_BACKEND_IDENTIFIER: u16 = 10;
+const SOCK_ITEM: u16 = 1;
+const SOCK_FD: u16 = 1;
+
+const SECTOR_SIZE: u64 = 512;
+/// How long requests wait for a new server: a week.
+const RECONNECT_WAIT_SECONDS: u64 = 7 * 24 * 3600;
+const EXPORT: &str = "device";
+
+fn backend(id: &str) -> String {
+    format!("cairn-{id}")
+}
+
+fn identify(id: &str) -> Attributes {
+    Attributes::default().text(ATTR_BACKEND_IDENTIFIER, &backend(id))
+}
+
+pub(crate) fn probe() -> io::Result<()> {
+    Family::open(FAMILY).map(drop)
+}
+
+pub(crate) fn owns(index: u32, id: &str) -> bool {
+    std::fs::read_to_string(format!("/sys/block/nbd{index}/backend")).is_ok_and(|text| text.trim() == backend(id))
+}
+
+pub(crate) fn remove(index: u32) -> io::Result<()> {
+    Family::open(FAMILY)?.call(CMD_DISCONNECT, &Attributes::default().u32(ATTR_INDEX, index)).map(drop)
+}
+
+/// The kernel waits for the requests in flight, so the device must have a server.
+pub(crate) fn resize(index: u32, id: &str, size: u64) -> io::Result<()> {
+    let attributes = identify(id).u32(ATTR_INDEX, index).u64(ATTR_SIZE_BYTES, size);
+    Family::open(FAMILY)?.call(CMD_RECONFIGURE, &attributes).map(drop)
+}
+
+pub(crate) async fn start(
+    id: &str,
+    existing: Option<u32>,
+    device: Rc<dyn BlockDevice>,
+    dir: &Path,
+) -> io::Result<(u32, JoinHandle<io::Error>)> {
+    let exports = Exports::new();
+    exports.insert(EXPORT, device, ExportOptions::default()).map_err(io::Error::other)?;
+    let (sender, mut endings) = tokio::sync::mpsc::unbounded_channel();
+    let notices = Rc::new(move |notice: &Notice| {
+        if let Notice::Ended { ending, .. } = notice {
+            let _ = sender.send(ending.to_string());
+        }
+    });
+    let server = NbdServer::with_config(exports, ServerConfig { notices, ..ServerConfig::default() });
+    let path = dir.join("nbd.sock");
+    let _ = std::fs::remove_file(&path);
+    let listener = tokio::net::UnixListener::bind(&path)?;
+    let stream = UnixStream::connect(&path)?;
+    std::fs::remove_file(&path)?;
+    let task = tokio::task::spawn_local(async move {
+        let ending = tokio::select! {
+            ending = endings.recv() => ending,
+            () = server.serve_unix(listener) => None,
+        };
+        io::Error::other(format!("the kernel's NBD connection ended: {}", ending.unwrap_or_default()))
+    });
+    let id = id.to_owned();
+    let index = off_thread(move || connect(stream, &id, existing)).await.map_err(failed("connect the NBD device"))?;
+    Ok((index, task))
+}
+
+/// Negotiates the export, and hands the socket to the kernel. Returns the number of the device.
+fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Result<u32> {
+    let (size, flags) = negotiate(&mut stream, EXPORT)?;
+    let socket = Attributes::default().u32(SOCK_FD, stream.as_raw_fd() as u32);
+    let attributes = identify(id).nested(ATTR_SOCKETS, &Attributes::default().nested(SOCK_ITEM, &socket));
+    let mut family = Family::open(FAMILY)?;
+    if let Some(index) = existing {
+        return family.call(CMD_RECONFIGURE, &attributes.u32(ATTR_INDEX, index)).map(|_| index);
+    }
+    // With one connection and no timeout, the kernel waits out a stall of any length.
+    let attributes = attributes
+        .u64(ATTR_SIZE_BYTES, size)
+        .u64(ATTR_BLOCK_SIZE_BYTES, SECTOR_SIZE)
+        .u64(ATTR_SERVER_FLAGS, flags.into())
+        .u64(ATTR_TIMEOUT, 0)
+        .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_SECONDS);
+    family.call(CMD_CONNECT, &attributes)?.get(ATTR_INDEX).map(u32::from_ne_bytes)
+}
+
+/// Chooses an export of an NBD server ("Fixed newstyle negotiation"), and returns its size and transmission flags.
+///
+/// # Errors
+/// Those of the socket, which the server closes if it has no such export.
+pub fn negotiate(stream: &mut UnixStream, export: &str) -> io::Result<(u64, u16)> {
+    const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
+    const OPT_EXPORT_NAME: u32 = 1;
+    let (mut greeting, mut size, mut flags) = ([0; 18], [0; 8], [0; 2]);
+    stream.read_exact(&mut greeting)?;
+    let option = [OPT_EXPORT_NAME, export.len() as u32].map(u32::to_be_bytes).concat();
+    stream
+        .write_all(&[&FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes()[..], b"IHAVEOPT", &option, export.as_bytes()].concat())?;
+    stream.read_exact(&mut size)?;
+    stream.read_exact(&mut flags)?;
+    Ok((u64::from_be_bytes(size), u16::from_be_bytes(flags)))
+}

@@ -1,0 +1,187 @@
+//! The device's side of a split virtqueue (virtio 1.2, section 2.7).
+//!
+//! The `virtio-queue` crate cannot walk a chain from a given head, which repeating a request after a restart needs.
+
+use crate::error::{Error, Result, require};
+use crate::inflight::Inflight;
+use crate::memory::Memory;
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::fence;
+use virtio_bindings::virtio_ring::{
+    VRING_AVAIL_F_NO_INTERRUPT, VRING_DESC_F_INDIRECT, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
+};
+use vm_memory::{Bytes, GuestAddress};
+
+const DESCRIPTOR_SIZE: u64 = 16;
+/// Both rings begin with flags and an index, of 16 bits each.
+const INDEX_AT: u64 = 2;
+const ENTRIES_AT: u64 = 4;
+/// Most descriptors in a request. It also ends a chain that loops.
+const CHAIN_MAX: usize = 1024;
+
+/// Where a virtqueue is, in guest addresses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Layout {
+    pub size: u16,
+    pub descriptors: u64,
+    pub available: u64,
+    pub used: u64,
+}
+
+/// One buffer of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Segment {
+    pub address: u64,
+    pub len: u32,
+}
+
+/// The buffers of a request.
+#[derive(Debug, Default)]
+pub(crate) struct Chain {
+    pub readable: Vec<Segment>,
+    pub writable: Vec<Segment>,
+}
+
+pub(crate) struct Ring {
+    /// As it was at the start: the rings stay mapped while the front end replaces regions one by one.
+    memory: Memory,
+    layout: Layout,
+    has_event_index: bool,
+    inflight: Option<Inflight>,
+    /// Heads that an earlier server took and did not complete.
+    repeated: VecDeque<u16>,
+    next_available: u16,
+    next_used: u16,
+    /// `next_used` when the need for an interrupt was last checked.
+    checked_used: u16,
+}
+
+fn at(start: u64, offset: u64) -> Result<GuestAddress> {
+    start.checked_add(offset).map(GuestAddress).ok_or(Error::Protocol("a ring ends beyond the address space"))
+}
+
+impl Ring {
+    /// Starts at index `base` of the available ring, or where the inflight records say.
+    pub fn new(
+        memory: Memory,
+        layout: Layout,
+        base: u16,
+        has_event_index: bool,
+        mut inflight: Option<Inflight>,
+    ) -> Result<Self> {
+        require(layout.size.is_power_of_two(), "the size of a queue is not a power of two")?;
+        let next_used = u16::from_le(memory.load(at(layout.used, INDEX_AT)?, Acquire)?);
+        let (repeated, next_available) = match &mut inflight {
+            Some(inflight) => {
+                let left = inflight.recover(next_used)?;
+                let count = left.len() as u16;
+                (left.into(), next_used.wrapping_add(count))
+            }
+            None => (VecDeque::new(), base),
+        };
+        let checked_used = next_used;
+        Ok(Self { memory, layout, has_event_index, inflight, repeated, next_available, next_used, checked_used })
+    }
+
+    fn load(&self, ring: u64, offset: u64) -> Result<u16> {
+        Ok(u16::from_le(self.memory.load(at(ring, offset)?, Acquire)?))
+    }
+
+    fn slot(&self, index: u16) -> u64 {
+        u64::from(index & (self.layout.size - 1))
+    }
+
+    pub fn next_available(&self) -> u16 {
+        self.next_available
+    }
+
+    pub fn has_repeated(&self) -> bool {
+        !self.repeated.is_empty()
+    }
+
+    /// Takes the head of the next request. If there is none, the guest will kick for the next.
+    pub fn take(&mut self) -> Result<Option<u16>> {
+        if let Some(head) = self.repeated.pop_front() {
+            return Ok(Some(head));
+        }
+        let Layout { size, available, used, .. } = self.layout;
+        let mut end = self.load(available, INDEX_AT)?;
+        if end == self.next_available && self.has_event_index {
+            self.memory.store(end.to_le(), at(used, ENTRIES_AT + 8 * u64::from(size))?, Relaxed)?;
+            // A request that was added before the guest saw that store comes without a kick.
+            fence(SeqCst);
+            end = self.load(available, INDEX_AT)?;
+        }
+        if end == self.next_available {
+            return Ok(None);
+        }
+        let is_possible =
+            end.wrapping_sub(self.next_available) <= size && self.next_available.wrapping_sub(self.next_used) < size;
+        require(is_possible, "the guest offers more requests than the queue holds")?;
+        let head = self.load(available, ENTRIES_AT + 2 * self.slot(self.next_available))?;
+        require(head < size, "a request begins outside the descriptor table")?;
+        if let Some(inflight) = &mut self.inflight {
+            inflight.taken(head)?;
+        }
+        self.next_available = self.next_available.wrapping_add(1);
+        Ok(Some(head))
+    }
+
+    /// Reads the descriptors of a request into `chain`. An indirect table is looked up in `memory`.
+    pub fn walk(&self, head: u16, memory: &Memory, chain: &mut Chain) -> Result<()> {
+        chain.readable.clear();
+        chain.writable.clear();
+        let (mut table, mut count) = (self.layout.descriptors, u64::from(self.layout.size));
+        let (mut index, mut is_indirect) = (u64::from(head), false);
+        for _ in 0..=CHAIN_MAX {
+            require(index < count, "a chain leaves its descriptor table")?;
+            let source = if is_indirect { memory } else { &self.memory };
+            let [address, rest] = source.read_obj::<[u64; 2]>(at(table, index * DESCRIPTOR_SIZE)?)?.map(u64::from_le);
+            let (len, flags, next) = (rest as u32, u32::from((rest >> 32) as u16), rest >> 48);
+            if flags & VRING_DESC_F_INDIRECT != 0 {
+                require(!is_indirect, "an indirect table refers to another")?;
+                (table, count, index, is_indirect) = (address, u64::from(len) / DESCRIPTOR_SIZE, 0, true);
+                continue;
+            }
+            require(address.checked_add(len.into()).is_some(), "a buffer ends beyond the address space")?;
+            let segments = if flags & VRING_DESC_F_WRITE != 0 { &mut chain.writable } else { &mut chain.readable };
+            if len > 0 {
+                segments.push(Segment { address, len });
+            }
+            if flags & VRING_DESC_F_NEXT == 0 {
+                return Ok(());
+            }
+            index = next;
+        }
+        Err(Error::Protocol("a chain of descriptors is too long"))
+    }
+
+    /// Completes a request, of whose buffers `written` bytes were filled.
+    pub fn complete(&mut self, head: u16, written: u32) -> Result<()> {
+        let used = self.layout.used;
+        let entry = at(used, ENTRIES_AT + 8 * self.slot(self.next_used))?;
+        self.memory.write_obj([u32::from(head).to_le(), written.to_le()], entry)?;
+        self.next_used = self.next_used.wrapping_add(1);
+        if let Some(inflight) = &self.inflight {
+            inflight.completing(head)?;
+        }
+        self.memory.store(self.next_used.to_le(), at(used, INDEX_AT)?, Release)?;
+        self.inflight.as_ref().map_or(Ok(()), |inflight| inflight.completed(head, self.next_used))
+    }
+
+    /// True if the guest wants an interrupt for the completions since the last call (section 2.7.7).
+    pub fn needs_interrupt(&mut self) -> Result<bool> {
+        let (old, new) = (std::mem::replace(&mut self.checked_used, self.next_used), self.next_used);
+        if old == new {
+            return Ok(false);
+        }
+        fence(SeqCst);
+        let Layout { size, available, .. } = self.layout;
+        if !self.has_event_index {
+            return Ok(u32::from(self.load(available, 0)?) & VRING_AVAIL_F_NO_INTERRUPT == 0);
+        }
+        let event = self.load(available, ENTRIES_AT + 2 * u64::from(size))?;
+        Ok(new.wrapping_sub(event).wrapping_sub(1) < new.wrapping_sub(old))
+    }
+}

@@ -1,0 +1,63 @@
+//! The socket of one disk, which serves one front end at a time.
+
+use crate::disk::Disk;
+use crate::session::Session;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::net::{UnixListener, UnixStream};
+
+/// Pause after a failed accept. The usual cause is a lack of file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// How long a new front end waits for the present one to disconnect.
+const HANDOVER_MAX: Duration = Duration::from_secs(1);
+
+/// Serves `disk` until the future is dropped. Requests in flight at that time are left for the next server to repeat.
+pub async fn serve(listener: UnixListener, disk: Disk) -> Infallible {
+    let mut next = None;
+    loop {
+        let stream = match next.take() {
+            Some(stream) => stream,
+            None => accept(&listener).await,
+        };
+        let who = peer(&stream);
+        tracing::info!("{}: {who} connected", disk.name);
+        let mut session = Session::new(disk.clone());
+        let outcome = {
+            let mut running = pin!(session.run(&stream));
+            loop {
+                let other = tokio::select! {
+                    biased;
+                    outcome = &mut running => break outcome,
+                    other = accept(&listener) => other,
+                };
+                if let Ok(outcome) = tokio::time::timeout(HANDOVER_MAX, &mut running).await {
+                    next = Some(other);
+                    break outcome;
+                }
+                tracing::warn!("{}: {} was refused, because {who} uses the disk", disk.name, peer(&other));
+            }
+        };
+        match outcome {
+            Ok(()) => tracing::info!("{}: {who} disconnected", disk.name),
+            Err(error) => tracing::warn!("{}: {who} was disconnected: {error}", disk.name),
+        }
+        drop(stream);
+        session.end().await;
+    }
+}
+
+async fn accept(listener: &UnixListener) -> UnixStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => tracing::warn!("accept a vhost-user connection: {error}"),
+        }
+        tokio::time::sleep(ACCEPT_RETRY).await;
+    }
+}
+
+fn peer(stream: &UnixStream) -> String {
+    let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
+    pid.map_or_else(|| "a front end".to_owned(), |pid| format!("process {pid}"))
+}

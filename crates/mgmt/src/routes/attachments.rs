@@ -1,0 +1,48 @@
+//! Volumes as local block devices of hosts.
+
+use crate::prelude::*;
+use cairn_admin::attachments::{self, Attachment};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new().routes(routes!(list_attachments, attach_volume)).routes(routes!(detach_volume))
+}
+
+/// A volume to attach.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewAttachment {
+    /// Name or id of the volume, or a snapshot as `VOLUME@NAME`.
+    volume: String,
+    /// Name of a host that runs an agent.
+    host: String,
+    /// Refuses writes. A snapshot is always read-only.
+    #[serde(default)]
+    read_only: bool,
+}
+
+/// Lists the volumes that are block devices of hosts.
+#[utoipa::path(get, path = "/attachments", tag = "attachments", params(PageQuery),
+    responses((status = 200, body = Page<Attachment>)))]
+async fn list_attachments(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Attachment>>> {
+    page.of(attachments::list(&app.store).await?, |it| format!("{} {} {}", it.volume, it.host, it.by_id)).map(Json)
+}
+
+/// Makes a volume a block device of a host. It answers when the device exists, also if it existed before.
+#[utoipa::path(post, path = "/attachments", tag = "attachments", request_body = NewAttachment,
+    responses((status = 201, body = Attachment)))]
+async fn attach_volume(
+    _: Operator,
+    app: App,
+    Json(new): Json<NewAttachment>,
+) -> ApiResult<(StatusCode, Json<Attachment>)> {
+    let attached = app.run(async move |local| attachments::attach(&local, &new.host, &new.volume, new.read_only).await);
+    Ok((StatusCode::CREATED, Json(attached.await?)))
+}
+
+/// Removes the block device of a volume from a host, if it has one. A mounted device is refused.
+#[utoipa::path(delete, path = "/attachments/{host}/{volume}", tag = "attachments",
+    params(("host" = String, Path), ("volume" = String, Path)), responses((status = 204)))]
+async fn detach_volume(_: Operator, app: App, Path((host, volume)): Path<(String, String)>) -> ApiResult<StatusCode> {
+    app.run(async move |local| attachments::detach(&local, &host, &volume).await).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

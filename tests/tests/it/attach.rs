@@ -1,0 +1,59 @@
+//! `cairn volume attach`, `detach` and `attachments`. Kernel devices are made only in a virtual machine.
+
+use crate::virtual_machine;
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS};
+use serde_json::json;
+
+#[test]
+fn a_detach_is_idempotent_also_through_the_agent_and_an_attach_names_what_is_missing() {
+    let cluster = Cluster::shared();
+    let (api, host) = (Api::of(&cluster), cairn_client::cluster::host_name());
+    process::poll("the agent runs", HANGS, || api.list("/clients").into_iter().find(|it| it["purpose"] == "agent"));
+    assert_eq!(cluster.json(&["volume", "attachments"]), Some(json!([])));
+    assert!(api.list("/attachments").is_empty());
+    cluster.cairn(&["volume", "detach", "demo"]).must_succeed("not attached");
+    cluster.cairn(&["volume", "detach", "--host", &host, "--", "-gone"]).must_succeed("no such volume");
+    api.delete(&format!("/attachments/{host}/demo")).expect(204);
+
+    cluster.cairn(&["volume", "attach", "attach-none"]).must_fail("no such volume", 1, "attach-none");
+    api.post("/attachments", json!({"volume": "attach-none", "host": host})).expect(404);
+    let refused = api.post("/attachments", json!({"volume": "demo", "host": "no-such-host"}));
+    assert!(refused.expect_problem(409, "refused").contains("no agent runs on a host named no-such-host"));
+    // It is refused on the host, before a driver is loaded.
+    cluster.cairn(&["volume", "create", "by-id", "4M"]).must_succeed("create");
+    let refused = api.post("/attachments", json!({"volume": "by-id", "host": host}));
+    assert!(refused.expect_problem(409, "refused").contains("cannot be named by-id"));
+    cluster.cairn(&["volume", "delete", "by-id", "--yes"]).must_succeed("delete");
+}
+
+/// The guest tries each driver that its kernel has.
+#[test]
+#[ignore = "soak"]
+fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api() {
+    let Some(program) = virtual_machine::find_program() else { return };
+    let cluster = Cluster::start(HANGS);
+    let (api, share) = (Api::of(&cluster), cluster.beside("share"));
+    std::fs::create_dir(&share).expect("make a directory");
+    std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
+    for name in ["bs.list", "auth_digest.key"] {
+        std::fs::copy(cluster.dir().join("etc/clusters/quickstart").join(name), share.join(name)).expect("copy");
+    }
+    std::thread::scope(|scope| {
+        let guest = scope.spawn(|| virtual_machine::guest(&program, &share, include_str!("attach.sh")));
+        let is_ready = || (share.join("agent").exists() || guest.is_finished()).then_some(());
+        process::poll("the guest runs its agent", HANGS, is_ready);
+        if !guest.is_finished() {
+            let attached = api.post("/attachments", json!({"volume": "of-nbd", "host": "guest"})).expect(201);
+            assert_eq!(attached["device"], "/dev/cairn/of-nbd");
+            assert_eq!(api.list("/attachments"), [attached.clone()]);
+            assert_eq!(cluster.json(&["volume", "attachments"]), Some(json!([attached])));
+            cluster.cairn(&["volume", "attach", "of-nbd"]).must_fail("elsewhere", 1, "attached on the host guest");
+            api.delete("/attachments/guest/of-nbd").expect(204);
+            assert!(api.list("/attachments").is_empty());
+            std::fs::write(share.join("done"), "").expect("write a file");
+        }
+        eprintln!("{}", guest.join().expect("the guest has ended").must_succeed("the guest"));
+    });
+}
