@@ -34,6 +34,7 @@ const KEY_TOPICS: [(&str, &str); 6] = [
     ("iscsi/", "exports"),
     ("nvme/", "exports"),
     ("nfs/", "exports"),
+    ("attachments/", "exports"),
 ];
 
 /// Requests to the metadata servers in flight while changes are looked up.

@@ -1,6 +1,7 @@
 //! The handlers, one file for each area, and the router made of them.
 
 pub(crate) mod alerts;
+mod attachments;
 mod cluster;
 mod config;
 mod drives;
@@ -51,6 +52,7 @@ fn api() -> OpenApiRouter<App> {
         templates::routes(),
         keys::routes(),
         nodes::routes(),
+        attachments::routes(),
         policies::routes(),
         peers::routes(),
         replication::routes(),
