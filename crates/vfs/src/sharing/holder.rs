@@ -100,7 +100,7 @@ impl Core {
         data: Buf,
     ) -> Result<(u64, Buf), Errno> {
         let (inode, caller, len) = (file.inode, Caller::Thread(0), data.len() as u64);
-        let write = |offset, flags| {
+        let write = |offset: u64, flags: i32| {
             let flags = flags | libc::O_DSYNC;
             let write = WriteArgs { offset, data, flags, from_cache: false, caller, kill_privileges: false };
             completion(move |done| self.write(handle, write, done))

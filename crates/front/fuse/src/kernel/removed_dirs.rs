@@ -1,7 +1,8 @@
 //! Caches the attributes of directories that were removed through this mount while the kernel still references them.
 //!
 //! A process can stat its working directory, or an open directory, after the metadata servers have deleted it. Unlinked
-//! files need no such cache, because the metadata servers keep them while they are open (see [`cairn_vfs::file::table`]).
+//! files need no such cache, because the metadata servers keep them while they are open (see
+//! [`cairn_vfs::file::table`]).
 
 use cairn_stdx::FixedMap;
 use fuser::{FileAttr, INodeNo};
