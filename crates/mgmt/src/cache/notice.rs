@@ -27,7 +27,7 @@ pub const TOPICS: [&str; 12] = [
 ];
 
 /// The topic of each prefix of the services' table. Other keys are not announced.
-const KEY_TOPICS: [(&str, &str); 6] = [
+const KEY_TOPICS: [(&str, &str); 7] = [
     ("alerts/", "alerts"),
     ("users/", "users"),
     ("tokens/", "users"),
