@@ -24,12 +24,13 @@ app.kubernetes.io/component: {{ index . 1 }}
     - {name: password, mountPath: /secret, readOnly: true}
 {{- end }}
 
+{{/* The configuration stays on the node, so that a new pod is not a new host of the Cairn cluster. */}}
 {{- define "cairn.authorizeVolumes" -}}
 - name: config
-  emptyDir: {medium: Memory}
+  hostPath: {path: /var/lib/cairn-csi/{{ index . 1 }}, type: DirectoryOrCreate}
 - name: password
   secret:
-    secretName: {{ .Values.cluster.passwordSecret | quote }}
+    secretName: {{ (index . 0).Values.cluster.passwordSecret | quote }}
     defaultMode: 256
 {{- end }}
 

@@ -46,4 +46,4 @@ spec:
       volumes:
         - name: socket
           emptyDir: {}
-        {{- include "cairn.authorizeVolumes" . | nindent 8 }}
+        {{- include "cairn.authorizeVolumes" (list . "controller") | nindent 8 }}

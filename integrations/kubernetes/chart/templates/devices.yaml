@@ -26,4 +26,4 @@ spec:
             - {name: dev, mountPath: /dev}
       volumes:
         {{- include "cairn.nodeVolumes" . | nindent 8 }}
-        {{- include "cairn.authorizeVolumes" . | nindent 8 }}
+        {{- include "cairn.authorizeVolumes" (list . "devices") | nindent 8 }}
