@@ -93,10 +93,16 @@ pub(crate) struct Queue {
     ended: Notify,
 }
 
+#[expect(unsafe_code, reason = "tokio cannot know that the descriptor is owned")]
+fn watch(file: File) -> std::io::Result<AsyncFd<File>> {
+    // SAFETY: a `File` keeps one open descriptor until the `AsyncFd` drops it.
+    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?)
+}
+
 impl Queue {
     /// Serves the ring until it is stopped or abandoned.
     pub fn start(shared: Rc<Shared>, ring: Ring, kick: &File, call: Option<Rc<File>>) -> Result<Rc<Self>> {
-        let kick = AsyncFd::with_interest(kick.try_clone()?, Interest::READABLE)?;
+        let kick = watch(kick.try_clone()?)?;
         let queue = Rc::new(Self {
             shared,
             ring: RefCell::new(ring),

@@ -79,6 +79,9 @@ pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
         Verb::Volume(VolumeVerb::List { .. }) | Verb::Snapshot(SnapshotVerb::List { volume: None, .. }) => {
             return list_everywhere(context);
         }
+        Verb::Vhost(crate::verbs::vhost::VhostVerb::Serve(args)) => {
+            return args.volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
+        }
         Verb::Nbd(NbdVerb::Serve { volumes, .. }) => {
             return volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
         }

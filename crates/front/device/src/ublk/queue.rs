@@ -91,6 +91,7 @@ fn data_offset(tag: u16) -> u64 {
 
 impl Queue {
     /// Fetches requests for all tags. The kernel ties the device to this thread.
+    #[expect(unsafe_code, reason = "tokio watches a descriptor that it does not own")]
     pub fn start(index: u32, device: Rc<dyn BlockDevice>) -> io::Result<JoinHandle<io::Error>> {
         let path = format!("/dev/ublkc{index}");
         let file = File::options().read(true).write(true).open(&path).map_err(failed(&format!("open {path}")))?;
@@ -105,9 +106,10 @@ impl Queue {
         (0..DEPTH).for_each(|tag| queue.push(FETCH_REQ, tag, 0));
         Ok(tokio::task::spawn_local(async move {
             let descriptor = queue.ring.borrow().as_raw_fd();
-            let ready = match AsyncFd::with_interest(descriptor, Interest::READABLE) {
+            // SAFETY: `queue` owns the ring, and is dropped after `ready`.
+            let ready = match unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) } {
                 Ok(ready) => ready,
-                Err(error) => return error,
+                Err(error) => return io::Error::from(error),
             };
             let mut arrived = Vec::new();
             poll_fn(|cx| queue.turn(cx, &ready, &mut arrived).err().map_or(Poll::Pending, Poll::Ready)).await
