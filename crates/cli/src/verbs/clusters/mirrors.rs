@@ -43,7 +43,7 @@ pub(crate) fn print(context: &Context, all: &[Mirror]) -> Result<()> {
             it.role.to_owned(),
             it.peer.clone(),
             it.state.to_owned(),
-            if it.role == "primary" { format_size(it.pending_bytes) } else { "-".to_owned() },
+            if it.role == "primary" { format_size(it.pending_bytes).to_string() } else { "-".to_owned() },
             if it.automatic_failover { "automatic" } else { "manual" }.to_owned(),
         ]
     };
