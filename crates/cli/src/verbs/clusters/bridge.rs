@@ -132,7 +132,9 @@ fn only_reads(verb: &Verb) -> bool {
         Verb::Clusters(ClustersCommand::Replication(command)) => matches!(command, R::List | R::Rules),
         Verb::Clusters(ClustersCommand::Export(command)) => matches!(command, ExportCommand::List),
         Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
-        verb => matches!(verb, Verb::Stat | Verb::GetConfig | Verb::Msm(MsmCommand::Witness(WitnessCommand::Status))),
+        verb => {
+            matches!(verb, Verb::Stat { .. } | Verb::GetConfig | Verb::Msm(MsmCommand::Witness(WitnessCommand::Status)))
+        }
     }
 }
 
