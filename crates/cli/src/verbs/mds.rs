@@ -335,11 +335,11 @@ pub fn run(verb: &MdsVerb) -> Result<()> {
     let key = key_of(&cairn_client::cluster::ClusterFiles::new(&identity.cluster_name)?)?;
     let name = identity.cluster_name.clone();
     let id = identity.id;
+    let _announcement = super::discover::announce(&identity.cluster_name, identity.addr);
     super::nodes::follow(&name, key.clone(), move || identity.servers().iter().map(|it| it.addr).collect())?;
     let on_ready = Box::new(move |addr| eprintln!("metadata server {id} of cluster {name} listens on {addr}"));
     // What the cluster shows as its place must mean the same everywhere.
     let dir = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;
-    let _announcement = super::discover::announce(&identity.cluster_name, identity.addr);
     run_daemon(RunConfig { dir, key, on_ready })?;
     Ok(())
 }
