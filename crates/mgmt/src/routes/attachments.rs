@@ -35,7 +35,15 @@ async fn attach_volume(
     app: App,
     Json(new): Json<NewAttachment>,
 ) -> ApiResult<(StatusCode, Json<Attachment>)> {
-    let attached = app.run(async move |local| attachments::attach(&local, &new.host, &new.volume, new.read_only).await);
+    let attached = app.run(async move |local| {
+        // Whatever is not a volume is a snapshot, and internal volumes have none.
+        match local.cluster.volume(&new.volume).await {
+            Ok(info) => cairn_admin::volumes::check_not_internal(&info.name, "attached")?,
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error.into()),
+        }
+        attachments::attach(&local, &new.host, &new.volume, new.read_only).await
+    });
     Ok((StatusCode::CREATED, Json(attached.await?)))
 }
 

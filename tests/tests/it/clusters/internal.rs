@@ -39,6 +39,7 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
             operator.delete(&path),
             operator.post("/iscsi/targets/t/luns", json!({"volume": id})),
             operator.post("/nvme/subsystems/s/namespaces", json!({"volume": id})),
+            operator.post("/attachments", json!({"volume": id, "host": "none"})),
             operator.post("/peer-exports", json!({"name": id, "to": b.name})),
             operator.post("/moves", json!({"volume": id, "to": b.name})),
             operator.post("/replications", json!({"volume": id, "to": b.name, "every_seconds": 60})),

@@ -102,6 +102,9 @@ pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
             })?;
             return bring_here(context, volume).map(|()| None);
         }
+        Verb::Volume(VolumeVerb::Device(crate::verbs::volume::attach::AttachCommand::Attach(args))) => {
+            return bring_here(context, &args.name).map(|()| None);
+        }
         _ => {}
     }
     let Some((names, needs_consent)) = subjects(verb) else { return Ok(None) };
