@@ -56,7 +56,7 @@ enum DriverArg {
 #[derive(Args, Debug)]
 pub struct AttachArgs {
     /// Name or id of the volume, or a snapshot as VOLUME@NAME, which is read-only.
-    name: String,
+    pub name: String,
     /// Refuses writes. Several hosts can attach a volume read-only.
     #[arg(long)]
     read_only: bool,
