@@ -13,6 +13,8 @@ mod error;
 pub mod format;
 mod journal;
 mod recovery;
+#[cfg(test)]
+mod tests;
 
 pub use blocking::Blocking;
 pub use error::JournalError;

@@ -1,6 +1,6 @@
 //! The unchanged chunk store on top of the journal.
 
-use crate::rig::{BLOCK, Rig, apply};
+use super::rig::{BLOCK, Rig, apply};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
 use cairn_store::{Store, StoreConfig, StoreOptions, StoreOutput, StoreReply, StoreRequest};

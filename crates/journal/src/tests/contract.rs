@@ -1,6 +1,6 @@
 //! Random requests, kills, power cuts and device errors, checked against the contract of `cairn_env::disk`.
 
-use crate::rig::{BLOCK, Rig};
+use super::rig::{BLOCK, Rig};
 use cairn_env::{Buf, DiskOp};
 use cairn_env_sim::{Fault, OpKind};
 use cairn_stdx::planted;

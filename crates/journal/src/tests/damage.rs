@@ -1,9 +1,9 @@
 //! Damaged and foreign journals are refused, and the stored format stays readable.
 
-use crate::rig::{BLOCK, Rig, apply};
+use super::rig::{BLOCK, Rig, apply};
+use crate::{JournalError, format};
 use cairn_env::DiskOp;
 use cairn_env_sim::SimDisk;
-use cairn_journal::{JournalError, format};
 
 /// Block 9 is on the main disk. Blocks 0 to 3 are in four flushed records, at blocks 4, 6, 8 and 10 of the log.
 fn with_records() -> Rig {
@@ -70,17 +70,17 @@ fn an_empty_foreign_or_resized_journal_is_refused() {
     assert_eq!(with(None, 100), Err(JournalError::NoHeader));
     assert_eq!(with(Some([1; 16]), 100), Err(JournalError::Foreign));
     for blocks in [2, 99, 101] {
-        assert_eq!(with(Some(crate::rig::ID), blocks), Err(JournalError::Size));
+        assert_eq!(with(Some(super::rig::ID), blocks), Err(JournalError::Size));
     }
 }
 
-/// The fixture is the first 12 blocks of the log of [`with_records`]. `CAIRN_WRITE_FIXTURE=1` writes it if it is missing.
+/// The fixture is the first 12 blocks of the log of [`with_records`]. `CAIRN_WRITE_FIXTURE=PATH` saves them.
 #[test]
 fn the_fixture_of_format_1_opens_and_is_what_is_written() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/journal-v1.bin");
     let written = with_records().log.peek(0, 12 * 4096);
-    if std::env::var_os("CAIRN_WRITE_FIXTURE").is_some() && !std::path::Path::new(path).exists() {
-        std::fs::write(path, &*written).unwrap();
+    if let Some(copy) = std::env::var_os("CAIRN_WRITE_FIXTURE") {
+        std::fs::write(copy, &*written).unwrap();
     }
     let (fixture, mut log) = (std::fs::read(path).unwrap(), SimDisk::new(64 * 4096));
     log.poke(0, &fixture);

@@ -1,8 +1,8 @@
 //! A journal over two simulated disks that complete requests in a random order.
 
+use crate::{Config, Device, Journal, Output, format};
 use cairn_env::{Buf, DiskDone, DiskOp, DiskRequest, IoId};
 use cairn_env_sim::SimDisk;
-use cairn_journal::{Config, Device, Journal, Output, format};
 use cairn_stdx::Rng;
 
 pub const BLOCK: usize = 4096;
