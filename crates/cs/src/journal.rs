@@ -90,8 +90,8 @@ impl NewJournal {
         if size > free {
             return Err(JournalFileError::NoSpace { dir, free });
         }
-        // The name does not reveal the id.
-        let path = dir.join(format!("{:016x}.journal", u64::from_le_bytes(cairn_env_real::random_bytes())));
+        // The name does not reveal the id. Its ending marks what an interrupted command leaves behind.
+        let path = dir.join(format!("{:016x}.unused", u64::from_le_bytes(cairn_env_real::random_bytes())));
         let size = size / DISK_ALIGNMENT * DISK_ALIGNMENT;
         let options = DiskOptions { create_size: Some(size), fill_ahead: 0, ..DiskOptions::default() };
         Disk::open_file(&path, options).map_err(RepositoryError::from)?;
@@ -102,17 +102,16 @@ impl NewJournal {
         Ok(new)
     }
 
-    /// Its file.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Makes it the journal of a server, after that server's present journal was drained and removed.
     ///
     /// # Errors
     /// [`JournalFileError`]. The server then has its old journal or none, and no data is lost.
     pub fn attach(mut self, repository: &mut Repository) -> Result<(), JournalFileError> {
         remove(repository)?;
+        let path = self.path.with_extension("journal");
+        std::fs::rename(&self.path, &path).map_err(system("rename", &self.path))?;
+        self.path = path;
+        cairn_env_real::sync_parent(&self.path).map_err(system("sync the directory of", &self.path))?;
         let link = repository.dir().join(LINK);
         std::os::unix::fs::symlink(&self.path, &link).map_err(system("link", &link))?;
         cairn_env_real::sync_parent(&link).map_err(system("sync the directory of", &link))?;
@@ -248,7 +247,7 @@ impl OfflineStore {
 /// When the file cannot be locked. If another process asks the same, this one waits for it.
 pub fn pause(dir: &Path) -> Result<File, RepositoryError> {
     let path = dir.join(PAUSE_FILE);
-    let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(&path);
+    let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = opened.map_err(system("open", &path))?;
     file.lock().map_err(system("lock", &path))?;
     Ok(file)

@@ -132,10 +132,11 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     }
     let disk = open_disk(&repository.store_path()).await?;
     let log = match identity.journal {
-        Some(_) => {
-            let opened = open_disk(&config.dir.join(journal::LINK)).await;
-            Some(opened.map_err(|error| JournalFileError::lost(&config.dir, journal::cause(&error)))?)
-        }
+        Some(_) => match open_disk(&config.dir.join(journal::LINK)).await {
+            Ok(log) => Some(log),
+            Err(error @ OpenDiskError::InUse { .. }) => return Err(error.into()),
+            Err(error) => return Err(JournalFileError::lost(&config.dir, journal::cause(&error)).into()),
+        },
         None => None,
     };
     let journal = identity.journal.zip(log.as_ref()).map(|(id, log)| journal::config(id, log.size(), disk.size()));
@@ -330,6 +331,16 @@ impl RunningCs {
     }
 }
 
+/// Starts again after a pause. A sandbox admits a new journal only when the process starts, so that is no loss yet.
+async fn resume(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
+    start(config).await.map_err(|error| match error {
+        CsRunError::Journal(JournalFileError::Lost { reason, .. }) => {
+            CsRunError::Fatal(format!("this process cannot open the new journal ({reason}); exiting to be restarted"))
+        }
+        other => other,
+    })
+}
+
 async fn wait_for_pause(dir: &Path, wanted: bool, period: Duration) {
     loop {
         tokio::time::sleep(period).await;
@@ -376,7 +387,7 @@ pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
             log("the store is closed while `cairn configure-cs` changes the journal");
             tokio::select! {
                 () = &mut asked_to_stop => return Ok(()),
-                () = wait_for_pause(&config.dir, false, RESUME_POLL) => running = start(config).await?,
+                () = wait_for_pause(&config.dir, false, RESUME_POLL) => running = resume(config).await?,
             }
         }
     });

@@ -105,7 +105,7 @@ impl Edges {
 ///
 /// # Errors
 /// When the device cannot be read.
-pub(crate) fn find(device: &File) -> io::Result<Option<String>> {
+pub fn find(device: &File) -> io::Result<Option<String>> {
     let edges = Edges::read(device)?;
     if let Some(store) = edges.cairn_store() {
         return Ok(Some(store));

@@ -100,8 +100,8 @@ pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
     let mut repository = open_when_released(dir, &identity.cluster_name)?;
     match new {
         Some((new, size)) => {
-            let path = new.path().to_owned();
             new.attach(&mut repository)?;
+            let path = journal::path(dir).unwrap_or_default();
             eprintln!(
                 "the chunk server in {} has a journal of {}: {}",
                 dir.display(),
