@@ -49,7 +49,9 @@ fn unmarked(path: &Path) -> Vec<Device> {
 fn sys_dir(path: &Path) -> Option<PathBuf> {
     let of =
         |number: u64| std::fs::canonicalize(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
-    let metadata = std::fs::metadata(path).ok()?;
+    let Ok(metadata) = std::fs::metadata(path) else {
+        return hidden_device(&std::fs::read_link(path).ok()?, Path::new("/run/udev/data"), Path::new("/sys"));
+    };
     if let Ok(sys) = of(if metadata.file_type().is_block_device() { metadata.rdev() } else { metadata.dev() }) {
         return Some(sys);
     }
@@ -58,6 +60,18 @@ fn sys_dir(path: &Path) -> Option<PathBuf> {
     let mounts = mounts.lines().filter_map(|line| line.split(' ').next().zip(line.split(' ').nth(1)));
     let (source, _) = mounts.filter(|(_, place)| path.starts_with(place)).max_by_key(|(_, place)| place.len())?;
     of(std::fs::metadata(source).ok().filter(|it| it.file_type().is_block_device())?.rdev()).ok()
+}
+
+/// As [`sys_dir`], for a name in `/dev` that a sandbox hides. udev lists the links of a device in `bMAJOR:MINOR`.
+fn hidden_device(node: &Path, udev: &Path, sys: &Path) -> Option<PathBuf> {
+    let name = node.strip_prefix("/dev").ok()?.to_str()?;
+    let has_link = |file: &PathBuf| {
+        read_value(file).is_some_and(|text| text.lines().any(|line| line.strip_prefix("S:") == Some(name)))
+    };
+    let number =
+        entries(udev).into_iter().filter(has_link).find_map(|it| file_name(&it).strip_prefix('b').map(str::to_owned));
+    let dir = number.map_or_else(|| format!("class/block/{name}"), |number| format!("dev/block/{number}"));
+    std::fs::canonicalize(sys.join(dir)).ok()
 }
 
 fn leaves(sys: &Path, array_level: Option<String>, depth: u32) -> Vec<Device> {
@@ -123,5 +137,18 @@ mod tests {
             Device { is_rotational: true, has_write_cache: true, enclosure: Some("0x5000".into()), ..base("sda") };
         let sdb = Device { model: "DELL PERC H730".into(), is_controller_volume: true, ..base("sdb") };
         assert_eq!(leaves(&at("dm-0"), None, DEPTH_MAX), [sda, sdb]);
+    }
+
+    #[test]
+    fn a_device_is_found_by_its_name_or_link_without_dev() {
+        let scratch = tempfile::tempdir().unwrap();
+        let root = std::fs::canonicalize(scratch.path()).unwrap();
+        for dir in ["udev", "dev/block/8:16", "class/block/sdc"] {
+            std::fs::create_dir_all(root.join(dir)).unwrap();
+        }
+        std::fs::write(root.join("udev/b8:16"), "S:disk/by-id/wwn-1\nE:ID_BUS=ata\n").unwrap();
+        let find = |node: &str| hidden_device(Path::new(node), &root.join("udev"), &root);
+        assert_eq!(find("/dev/disk/by-id/wwn-1"), Some(root.join("dev/block/8:16")));
+        assert_eq!((find("/dev/sdc"), find("/dev/sdd")), (Some(root.join("class/block/sdc")), None));
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 const SFDISK: Tool = Tool { program: "sfdisk", package: "fdisk", seconds_max: 120 };
 const MKFS: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs", seconds_max: 3600 };
+const PARTX: Tool = Tool { program: "partx", package: "util-linux", seconds_max: 60 };
 const BLKID: Tool = Tool { program: "blkid", package: "util-linux", seconds_max: 60 };
 /// Bytes that are zeroed at each end. They hold partition tables and the labels of RAID, LVM and stores.
 const WIPE_SIZE: u64 = 4 << 20;
@@ -45,6 +46,8 @@ pub struct Candidate {
     claim: Disk,
     /// What was found on it, one line for the drive and for each partition.
     pub contents: Vec<String>,
+    /// The device nodes of the drive and its partitions.
+    pub nodes: Vec<PathBuf>,
 }
 
 /// The result of a preparation.
@@ -120,7 +123,7 @@ impl Candidate {
             let found = [probe(node, "TYPE")?, probe(node, "PTTYPE")?].into_iter().find(|it| !it.is_empty());
             contents.push(format!("{}: {}", node.display(), found.as_deref().unwrap_or("no known signature")));
         }
-        Ok(Self { device, sys, claim, contents })
+        Ok(Self { device, sys, claim, contents, nodes })
     }
 
     /// Its size in bytes.
@@ -148,6 +151,10 @@ impl Candidate {
         SFDISK
             .run(&[&"--quiet", &"--lock", &"--wipe=always", &"--wipe-partitions=always", &device], "label: gpt\n,\n")?;
         progress("Waiting for the kernel...");
+        if partitions(&sys).is_empty() {
+            // A kernel that cannot read a GPT must be told of the partition.
+            PARTX.run(&[&"--update", &device], "")?;
+        }
         let partition = wait_for_partition(&sys).ok_or_else(|| SFDISK.failed("the kernel shows no new partition"))?;
         progress(&format!("Formatting {}...", partition.display()));
         let discard = if is_ssd { "discard" } else { "nodiscard" };

@@ -1,6 +1,6 @@
 //! `prepare-drive` on a loop device, the flush check, and SMART health from a stand-in for smartctl.
 
-use crate::by_hand::{Node, free_addrs};
+use crate::by_hand::{Node, first_mds, free_addrs};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::{Cluster, scratch};
 use cairn_tests::process::{self, HANGS, Outcome, poll};
@@ -28,9 +28,10 @@ impl Drop for Loop {
 
 #[test]
 fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
-    crate::needs!("losetup", "sfdisk", "mkfs.ext4", "blkid", "mount", "umount");
+    crate::needs!("losetup", "sfdisk", "partx", "mkfs.ext4", "blkid", "mount", "umount");
     let scratch = scratch();
-    let (node, image) = (Node::new(scratch.path(), "etc"), scratch.path().join("drive"));
+    let (mut node, image) = (Node::new(scratch.path(), "etc"), scratch.path().join("drive"));
+    first_mds(&mut node, &free_addrs(1)[0]);
     std::fs::File::create(&image).and_then(|file| file.set_len(128 << 20)).expect("make an image");
     let image = image.to_str().expect("UTF-8");
     node.cairn(&["prepare-drive", "-y", image]).must_fail("a file", 1, "is not a block device");
@@ -49,7 +50,7 @@ fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
     let partition = format!("{device}p1");
     let uuid =
         || tool("blkid", &["-p", "-o", "value", "-s", "UUID", &partition]).must_succeed("blkid").trim().to_owned();
-    assert_eq!(fstab, format!("UUID={} /srv/hand-cs0 ext4 defaults,nofail,lazytime,noatime 0 0\n", uuid()));
+    assert_eq!(fstab, format!("UUID={0} /srv/hand-cs-{0:.8} ext4 defaults,nofail,lazytime,noatime 0 0\n", uuid()));
 
     node.cairn(&["prepare-drive", "-y", &partition]).must_fail("a partition", 1, "name the whole drive");
     std::fs::create_dir(mount).expect("make a mount point");
@@ -62,8 +63,12 @@ fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
     assert!(fstab.contains(&uuid()), "a refusal changes nothing");
 
     let again = when_free(&["prepare-drive", device, "--ssd", "-y"]);
-    assert!(again.stderr.contains("p1: ext4") && again.stdout.contains("/srv/hand-ssd0"), "{again:?}");
+    assert!(again.stderr.contains("p1: ext4") && again.stdout.contains("/srv/hand-ssd-"), "{again:?}");
     assert!(!fstab.contains(&uuid()));
+
+    when_free(&["make-cs", "-r", "cs1", "--device", &partition, "--force"]).must_succeed("make-cs");
+    when_free(&["prepare-drive", device, "-y"]).must_fail("the store of a stopped server", 1, "--force erases it");
+    when_free(&["prepare-drive", device, "-y", "--force"]).must_succeed("prepare-drive --force");
 }
 
 /// Starts the server of the flush check, and returns its address.

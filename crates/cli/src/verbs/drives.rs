@@ -41,6 +41,9 @@ pub struct PrepareArgs {
     /// Accepted for compatibility. No boot loader is ever installed.
     #[arg(long)]
     noboot: bool,
+    /// Erases the drive even if it holds the store of a chunk server.
+    #[arg(long)]
+    force: bool,
     /// Does not ask for confirmation.
     #[arg(short = 'y', long)]
     yes: bool,
@@ -87,6 +90,14 @@ pub fn run(context: &Context, command: &DrivesCommand) -> Result<()> {
 
 fn prepare(context: &Context, args: &PrepareArgs) -> Result<()> {
     let (candidate, device) = (Candidate::examine(&args.device)?, args.device.display());
+    // blkid does not know a store, and a stopped server does not hold its device.
+    for node in candidate.nodes.iter().filter(|_| !args.force) {
+        let found = std::fs::File::open(node).and_then(|file| cairn_cs::find_signature(&file));
+        let found = found.with_context(|| format!("read {}", node.display()))?;
+        if let Some(store) = found.filter(|what| what.contains("Cairn")) {
+            bail!("{} holds {store}; if its server was removed from the cluster, --force erases it", node.display());
+        }
+    }
     eprintln!("{device} has {} and is not in use. It holds:", cairn_types::format_size(candidate.size()));
     candidate.contents.iter().for_each(|line| eprintln!("  {line}"));
     if !args.yes {
@@ -98,8 +109,7 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<()> {
     }
     let prepared = candidate.prepare(args.ssd, |step| eprintln!("{step}"))?;
     let (cluster, kind) = (context.name().unwrap_or("cairn"), if args.ssd { "ssd" } else { "cs" });
-    let mut places = (0..).map(|number: u32| format!("{MOUNT_PARENT}/{cluster}-{kind}{number}"));
-    let place = places.find(|place| !Path::new(place).exists()).context("find a mount point")?;
+    let place = format!("{MOUNT_PARENT}/{cluster}-{kind}-{:.8}", prepared.uuid);
     let fstab = format!("UUID={} {place} ext4 {MOUNT_OPTIONS} 0 0", prepared.uuid);
     eprintln!("Done. Add this line to /etc/fstab, then run `mkdir {place} && mount {place}`:");
     match context.json() {
