@@ -33,7 +33,7 @@ impl Site {
     }
 
     fn export(&self, options: &[&str]) {
-        let words = [&["nfs", "export", "add", self.path.as_str(), "--replace"][..], options].concat();
+        let words = [&["nfs", "export", "add", self.path.as_str(), "--replace", "--any-port"][..], options].concat();
         self.cluster.cairn(&words).must_succeed("nfs export add");
     }
 
@@ -199,11 +199,19 @@ fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     until("it is read-only", NFS3ERR_ROFS);
     site.export(&["--no-root-squash", "--network", "192.0.2.0/24"]);
     until("the client is not admitted", NFS3ERR_ACCES);
-    assert_eq!(Client::connect(site.port, 0, &[]).mount(&site.path), Err(13));
-
     let api = Api::of(&site.cluster);
+    // A cluster that exports its root still offers the directory through that export.
+    let has_root = api.list("/nfs/exports").iter().any(|it| it["path"] == "/");
+    let is_refused = || match Client::connect(site.port, 0, &[]).mount(&site.path) {
+        Ok(handle) => has_root && handle != root,
+        Err(status) => status == 13,
+    };
+    assert!(is_refused());
+    site.cluster.cairn(&["nfs", "export", "add", &site.path, "--replace"]).must_succeed("nfs export add");
+    assert!(is_refused(), "by default, calls must come from a privileged port");
+
     let listed = api.list("/nfs/exports").into_iter().find(|it| it["path"] == site.path.as_str()).expect("listed");
-    assert_eq!(listed["networks"], json!(["192.0.2.0/24"]));
+    assert!(listed["networks"] == json!([]) && listed["root_squash"] == true, "{listed}");
     api.post("/nfs/exports", json!({"path": site.path})).expect(409);
     api.post("/nfs/exports", json!({"path": format!("{}/missing", site.path)})).expect(404);
     api.delete(&format!("/nfs/exports/{}", listed["id"].as_str().expect("an id"))).expect(204);

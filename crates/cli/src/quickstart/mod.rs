@@ -127,7 +127,7 @@ fn start_and_serve(
     let peer = members.start(layout, context, children, stop)?;
     let mut targets = if has_targets { targets::start(layout, context, children)? } else { Vec::new() };
     if has_targets {
-        targets.push(nfs::start(layout, context, children)?);
+        targets.push(nfs::start(layout, context, children, fresh)?);
     }
     targets.extend(peer);
     let mounted = start_front_ends(layout, children, mount)?;

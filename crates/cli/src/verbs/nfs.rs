@@ -45,9 +45,9 @@ pub enum ExportCommand {
         /// Lets root on a client act as root. By default it is mapped to user and group 65534.
         #[arg(long)]
         no_root_squash: bool,
-        /// Accepts calls only from ports below 1024, which ordinary users of a client cannot use.
+        /// Accepts calls from ports above 1023 too. Any user of a client can then act as any other.
         #[arg(long)]
-        privileged_ports: bool,
+        any_port: bool,
         /// Replaces the settings if the directory is already exported. Clients stay mounted.
         #[arg(long)]
         replace: bool,
@@ -82,13 +82,13 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
 
 async fn configure(context: &Context, handle: &Handle, command: &ExportCommand) -> Result<()> {
     match command {
-        ExportCommand::Add { path, networks, read_only, no_root_squash, privileged_ports, replace } => {
+        ExportCommand::Add { path, networks, read_only, no_root_squash, any_port, replace } => {
             let new = NewExport {
                 path: path.clone(),
                 networks: networks.clone(),
                 read_only: *read_only,
                 root_squash: Some(!no_root_squash),
-                privileged_ports: *privileged_ports,
+                privileged_ports: Some(!any_port),
                 replace: *replace,
             };
             match config::add(handle, &new).await? {

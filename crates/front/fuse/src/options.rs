@@ -218,8 +218,10 @@ impl MountOptions {
             "shared" => self.shared = true,
             "local-locks" | "local_locks" => self.local_locks = true,
             "dev" => self.dev = true,
-            // mount(8) takes `dev` and `suid` for its defaults and does not pass them to a helper.
+            // mount(8) takes `dev` and `suid` for its defaults, and `shared` for a propagation flag. It passes none of
+            // them to a helper.
             "allow-dev" => return self.apply_one("dev"),
+            "allow-shared" => return self.apply_one("shared"),
             "allow-suid" => return self.apply_one("suid"),
             "nodev" => self.dev = false,
             "suid" => self.suid = true,
@@ -364,7 +366,8 @@ mod tests {
             .unwrap();
         let options = args.options;
         assert!(options.read_only && options.fail_on_no_space && options.writeback && options.dev && options.suid);
-        assert!(!options.exec);
+        assert!(!options.exec && !options.shared);
+        assert!(parse("cairn://a /m -o allow-shared").unwrap().options.shared);
         assert_eq!(options.log_file, Some(PathBuf::from("/var/log/m.log")));
         assert_eq!(options.threads, 3);
         assert!(!parse("cairn://a /m -o ro,rw").unwrap().options.read_only, "the last one counts");

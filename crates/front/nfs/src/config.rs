@@ -47,9 +47,8 @@ pub struct NewExport {
     pub read_only: bool,
     /// Maps user and group 0 to 65534. The default is true.
     pub root_squash: Option<bool>,
-    /// Accepts calls only from ports below 1024.
-    #[serde(default)]
-    pub privileged_ports: bool,
+    /// Accepts calls only from ports below 1024. The default is true.
+    pub privileged_ports: Option<bool>,
     /// Replaces the settings if the path is already exported. Clients stay mounted.
     #[serde(default)]
     pub replace: bool,
@@ -111,7 +110,7 @@ pub async fn add(handle: &Handle, new: &NewExport) -> Result<Export, Error> {
     let kept = old.filter(|old| old.value.root == root).map(|old| (old.value.id, old.value.secret));
     let random = || (u64::from_le_bytes(cairn_env_real::random_bytes()), cairn_env_real::random_bytes());
     let (id, secret) = kept.unwrap_or_else(random);
-    let (read_only, privileged_ports) = (new.read_only, new.privileged_ports);
+    let (read_only, privileged_ports) = (new.read_only, new.privileged_ports.unwrap_or(true));
     let root_squash = new.root_squash.unwrap_or(true);
     let record = ExportRecord { id, path, root, secret, networks, read_only, root_squash, privileged_ports };
     store.commit(batch.put(key, &record)).await?;

@@ -4,6 +4,7 @@
 
 use crate::convert::of_inode;
 use crate::core::{Core, Done, Stat};
+use crate::file::table::File;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::Opened;
 use crate::{Errno, completion};
@@ -19,10 +20,11 @@ pub const APPEND_ONLY: u32 = 0x20;
 pub(crate) const FLAGS_ATTRIBUTE: &[u8] = b"system.cairn.flags";
 
 impl Core {
-    /// The flags of an inode. A file keeps them for as long as its exclusive lease.
+    /// The flags of an inode. A file keeps them under its exclusive lease, until another mount opens it.
     pub fn flags(self: &Rc<Self>, inode: InodeId, done: Done<u32>) {
         let file = self.file_if_known(inode);
-        if let Some(file) = file.as_ref().filter(|file| file.knows_flags.get() && file.is_exclusive()) {
+        let is_alone = |file: &File| file.is_exclusive() && !file.recalled.get();
+        if let Some(file) = file.as_ref().filter(|file| file.knows_flags.get() && is_alone(file)) {
             return done(Ok(file.flags.get()));
         }
         let asked_at = file.as_ref().map(|file| file.attr_changes());

@@ -72,6 +72,12 @@ for flag in "ia":
             log.write(b" more")
     run("chattr", f"-{flag}", f"{B}/p/f")
 assert get(f"{A}/p/f") == b"keep more"
+writer = os.open(f"{A}/p/f", os.O_WRONLY)
+run("chattr", "+i", f"{B}/p/f")
+fails(errno.EPERM, os.truncate, f"{A}/p/f", 1)
+os.close(writer)
+run("chattr", "-i", f"{B}/p/f")
+assert get(f"{B}/p/f") == b"keep more"
 run("chattr", "+i", f"{A}/p")
 fails(errno.EPERM, put, f"{B}/p/new")
 fails(errno.EPERM, os.unlink, f"{B}/p/f")

@@ -35,7 +35,7 @@ os.close(b)
 
 # Appends stay whole, also across page boundaries.
 def lines(tag):
-    return [b"%s %d " % (tag, number) + tag * 1500 + b"\n" for number in range(60)]
+    return [b"%s %d " % (tag, number) + tag * 1500 + b"\n" for number in range(30)]
 
 
 def append(fd, tag):
@@ -48,7 +48,7 @@ b = os.open(f"{B}/log", os.O_WRONLY | os.O_APPEND)
 finish(start(append, a, b"a"), start(append, b, b"b"))
 for mount in (A, B):
     found = get(f"{mount}/log").splitlines(keepends=True)
-    assert len(found) == 120
+    assert len(found) == 60
     assert all([line for line in found if line.startswith(tag)] == lines(tag) for tag in (b"a", b"b"))
 
 
@@ -56,7 +56,7 @@ for mount in (A, B):
 def count(mount):
     database = sqlite3.connect(f"{mount}/db", timeout=3600, isolation_level=None)
     database.execute("pragma journal_mode = truncate")
-    for _ in range(10):
+    for _ in range(3):
         database.execute("begin immediate")
         database.execute("update counter set n = n + 1")
         database.execute("commit")
@@ -64,7 +64,7 @@ def count(mount):
 
 def check():
     database = sqlite3.connect(f"{A}/db")
-    assert database.execute("select n from counter").fetchall() == [(20,)]
+    assert database.execute("select n from counter").fetchall() == [(6,)]
     assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
 
 

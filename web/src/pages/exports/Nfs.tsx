@@ -17,7 +17,7 @@ function EditExport({ existing }: { existing?: Export }) {
   const networks = useField(existing?.networks.join(", ") ?? "");
   const readOnly = useField(existing?.read_only ?? false);
   const squash = useField(existing?.root_squash ?? true);
-  const privileged = useField(existing?.privileged_ports ?? false);
+  const privileged = useField(existing?.privileged_ports ?? true);
   const body = {
     path: path.value,
     networks: parseList(networks.value),
@@ -37,7 +37,7 @@ function EditExport({ existing }: { existing?: Export }) {
         network: body.networks,
         "read-only": body.read_only,
         "no-root-squash": !body.root_squash,
-        "privileged-ports": body.privileged_ports,
+        "any-port": !body.privileged_ports,
         replace: body.replace,
       })}
       run={async () => {
