@@ -17,8 +17,13 @@ pub(crate) const REQUEST_TAG: &str = "csi.request";
 pub(crate) const FORMATTING_TAG: &str = "csi.formatting";
 /// The start of the name of the snapshot through which a volume is cloned.
 pub(crate) const CLONE_PREFIX: &str = "csi-clone-";
-/// The start of the names of the snapshots that policies take.
-pub(crate) const POLICY_PREFIX: &str = "auto-";
+/// How the names of snapshots start that Cairn takes by itself: for policies, replication and moves.
+const AUTOMATIC_PREFIXES: [&str; 3] = ["auto-", "rp-", "move-"];
+
+/// True for a snapshot that no user took, and that is therefore deleted with its volume.
+pub(crate) fn is_automatic(snapshot: &str) -> bool {
+    snapshot.starts_with(CLONE_PREFIX) || AUTOMATIC_PREFIXES.iter().any(|prefix| snapshot.starts_with(prefix))
+}
 
 /// Checks a name or an id that a request must have.
 pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
@@ -45,7 +50,7 @@ pub(crate) fn in_cairn(name: &str) -> String {
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
         && !name.starts_with("csi-")
-        && !name.starts_with(POLICY_PREFIX);
+        && !is_automatic(name);
     if is_plain { name.to_owned() } else { format!("csi-{}", digest(&[name])) }
 }
 
@@ -66,7 +71,7 @@ mod tests {
     fn unusual_names_become_a_digest_that_never_changes() {
         assert_eq!(in_cairn("pvc-0b7e_1"), "pvc-0b7e_1");
         assert_eq!(in_cairn("a/b"), "csi-97bcb3547eec1c7dc447a0646b9a08bf");
-        for name in ["17", ".cairn-s3-0", "a@b", "auto-gold", "csi-clone-1", " a", &"a".repeat(65)] {
+        for name in ["17", ".cairn-s3-0", "a@b", "auto-gold", "rp-1", "csi-clone-1", " a", &"a".repeat(65)] {
             assert_eq!(in_cairn(name), format!("csi-{}", digest(&[name])));
         }
     }

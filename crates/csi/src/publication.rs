@@ -87,21 +87,37 @@ pub(crate) async fn any_node(store: &Store, volume: &str) -> Result<Option<Strin
     Ok(store.get::<Publication>(&key(volume)).await?.and_then(|record| record.value.nodes.into_keys().next()))
 }
 
-fn grant_of<'a>(record: &'a mut Option<Publication>, volume: &str, node: &str) -> Result<&'a mut Grant> {
-    let grant = record.as_mut().and_then(|record| record.nodes.get_mut(node)).filter(|grant| !grant.fencing);
+/// The grant of a node. With `earlier` sessions, it must be the same grant under which one of them was entered.
+fn grant_of<'a>(
+    record: &'a mut Option<Publication>,
+    volume: &str,
+    node: &str,
+    earlier: &[ClientId],
+) -> Result<&'a mut Grant> {
+    let is_same = |grant: &Grant| earlier.is_empty() || earlier.iter().any(|session| Some(session.0) == grant.session);
+    let grant = record.as_mut().and_then(|record| record.nodes.get_mut(node));
+    let grant = grant.filter(|grant| !grant.fencing && is_same(grant));
     grant.ok_or_else(|| Error::refused(format!("volume {volume} is not published to node {node}")))
 }
 
-/// Whether a node may only read a volume. Fails if it may not use the volume at all.
-pub(crate) async fn is_read_only(store: &Store, volume: &str, node: &str) -> Result<bool> {
+/// Whether a node may only read a volume. Fails if it may not use the volume at all, or if it has been without it since
+/// its `earlier` sessions.
+pub(crate) async fn is_read_only(store: &Store, volume: &str, node: &str, earlier: &[ClientId]) -> Result<bool> {
     let mut record = store.get::<Publication>(&key(volume)).await?.map(|stored| stored.value);
-    Ok(grant_of(&mut record, volume, node)?.read_only)
+    Ok(grant_of(&mut record, volume, node, earlier)?.read_only)
 }
 
-/// Records the session in which a node has opened a volume. Fails if the node has lost that access meanwhile.
-pub(crate) async fn enter(store: &Store, volume: &str, node: &str, read_only: bool, session: ClientId) -> Result<()> {
+/// Records the session in which a node has opened a volume. Fails as [`is_read_only`] does.
+pub(crate) async fn enter(
+    store: &Store,
+    volume: &str,
+    node: &str,
+    read_only: bool,
+    session: ClientId,
+    earlier: &[ClientId],
+) -> Result<()> {
     let change = |mut record: Option<Publication>| -> Result<Option<Publication>> {
-        let grant = grant_of(&mut record, volume, node)?;
+        let grant = grant_of(&mut record, volume, node, earlier)?;
         if grant.read_only != read_only {
             return Err(Error::new(Code::Aborted, format!("the access mode of volume {volume} has just changed")));
         }
@@ -121,6 +137,6 @@ mod tests {
         let grant = Grant { read_only: false, shared: false, session: Some(17), fencing: true };
         let mut record = Some(serde_json::from_str::<Publication>(stored).unwrap());
         assert_eq!(record, Some(Publication { nodes: [("worker1".to_owned(), grant)].into() }));
-        assert!(grant_of(&mut record, "v", "worker1").is_err(), "a node that is being fenced has no access");
+        assert!(grant_of(&mut record, "v", "worker1", &[]).is_err(), "a node that is being fenced has no access");
     }
 }

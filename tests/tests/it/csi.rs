@@ -2,6 +2,7 @@
 
 mod controller;
 mod helm;
+mod lease;
 mod linux;
 mod node;
 

@@ -108,9 +108,9 @@ impl Controller {
             return Err(Error::refused(format!("volume {name} is published to node {node}")));
         }
         let snapshots = volumes::plan_delete(&self.local.cluster, &info, true, "").await?;
-        let is_kept =
-            |name: &&String| !name.starts_with(names::POLICY_PREFIX) && !name.starts_with(names::CLONE_PREFIX);
-        if let Some(kept) = snapshots.iter().map(|snapshot| &snapshot.label.name).find(is_kept) {
+        if let Some(kept) =
+            snapshots.iter().map(|snapshot| &snapshot.label.name).find(|name| !names::is_automatic(name))
+        {
             return Err(Error::refused(format!("volume {name} has the snapshot {kept}, which must be deleted first")));
         }
         if_found(volumes::delete(&self.local, &info, &snapshots).await)?;

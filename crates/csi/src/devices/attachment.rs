@@ -1,16 +1,17 @@
 //! One open volume: a thread with a client session and an NBD server of its own.
 //!
-//! Fencing revokes a session, so volumes do not share one. A lease that is lost is never taken again, because the
-//! volume may have been written elsewhere and the kernel's caches would not know.
+//! Fencing revokes a session, so volumes do not share one.
 
 use super::Options;
-use crate::{Error, Result, names, publication};
+use super::lease::Lease;
+use super::resumable::Resumable;
+use crate::{Error, Result, names};
 use cairn_admin::volumes;
 use cairn_client::LocalClient;
 use cairn_env::block::BlockDevice;
 use cairn_export::Volume;
 use cairn_nbd::{ExportOptions, Exports, NbdServer};
-use cairn_service::{Handle, Local};
+use cairn_service::Local;
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeChange;
 use std::path::{Path, PathBuf};
@@ -46,8 +47,8 @@ struct Shared {
     close: Notify,
 }
 
-/// The handle of the thread. Its methods block.
-pub(super) struct Attachment {
+/// A volume that a thread serves over NBD, under the export name `volume`. Its methods block.
+pub struct Attachment {
     shared: Arc<Shared>,
     jobs: mpsc::UnboundedSender<Job>,
     thread: Mutex<Option<JoinHandle<Result<()>>>>,
@@ -55,7 +56,10 @@ pub(super) struct Attachment {
 
 impl Attachment {
     /// Opens a volume that is published to this node, and serves it on `socket`.
-    pub(super) fn open(options: &Options, volume: &str, socket: &Path) -> Result<Self> {
+    ///
+    /// # Errors
+    /// When the volume is missing, not published to this node or in use, or the cluster does not answer.
+    pub fn open(options: &Options, volume: &str, socket: &Path) -> Result<Self> {
         let (shared, (jobs, queue)) = (Arc::new(Shared::default()), mpsc::unbounded_channel());
         let (options, id, socket) = (options.clone(), volume.to_owned(), socket.to_owned());
         let worker = Worker { options, id, socket, shared: Arc::clone(&shared) };
@@ -69,7 +73,8 @@ impl Attachment {
         Ok(Self { shared, jobs, thread: Mutex::new(Some(thread)) })
     }
 
-    pub(super) fn is_alive(&self) -> bool {
+    /// False once the volume is lost for good.
+    pub fn is_alive(&self) -> bool {
         self.shared.is_alive.load(Ordering::SeqCst) && !self.jobs.is_closed()
     }
 
@@ -90,7 +95,7 @@ impl Attachment {
     }
 
     /// Flushes the volume and ends the session.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         self.shared.close.notify_one();
         let thread = self.thread.lock().expect("no panic holds it").take();
         if let Some(thread) = thread {
@@ -134,49 +139,37 @@ impl Worker {
         mut queue: mpsc::UnboundedReceiver<Job>,
     ) -> Result<()> {
         let local = Local { client: client.clone(), cluster: cairn_bridge::attach::attach(client).await? };
-        let (id, volume) = self.open(&local).await?;
-        let exports = Exports::new();
-        let inserted = exports.insert(EXPORT, Rc::new(volume.clone()), ExportOptions::default());
+        let mut lease = Lease::acquire(&local, &self.id, &self.options.node).await?;
+        let (id, current) = (lease.id, lease.current());
+        let is_formatting = volumes::get(&local, id).await?.tags.contains_key(names::FORMATTING_TAG);
+        let (device, exports) = (Resumable::new(Rc::new(current.borrow().clone())), Exports::new());
+        let inserted = exports.insert(EXPORT, Rc::new(device.clone()), ExportOptions::default());
         inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        let (server, listener) = (NbdServer::new(exports.clone()), crate::listen(&self.socket)?);
+        let (server, listener) = (NbdServer::new(exports), crate::listen(&self.socket)?);
+        self.shared.is_formatting.store(is_formatting, Ordering::SeqCst);
+        self.shared.read_only.store(device.read_only(), Ordering::SeqCst);
         self.shared.is_alive.store(true, Ordering::SeqCst);
-        let (shared, name) = (Arc::clone(&self.shared), self.id.clone());
-        volume.on_lost(move || {
-            tracing::error!("the lease of volume {name} is lost; its device fails until it is staged again");
-            shared.is_alive.store(false, Ordering::SeqCst);
-            exports.remove(EXPORT);
-            shared.close.notify_one();
-        });
         let _ = opened.send(());
         let commands = async {
             while let Some((command, reply)) = queue.recv().await {
+                let volume = current.borrow().clone();
                 let _ = reply.send(self.carry_out(&local, id, &volume, command).await.map(|()| volume.size()));
             }
         };
         tokio::select! {
             biased;
+            error = lease.keep(&device) => {
+                tracing::error!("volume {} is lost, and its device fails until it is staged again: {error}", self.id);
+                self.shared.is_alive.store(false, Ordering::SeqCst);
+                device.fail();
+            }
             () = self.shared.close.notified() => {}
             () = commands => {}
             () = server.serve_unix(listener) => {}
         }
         server.shutdown(CLOSE_GRACE).await;
+        device.fail();
         Ok(())
-    }
-
-    async fn open(&self, local: &Local) -> Result<(VolumeId, Volume)> {
-        let (store, node) = (Handle::attach(&local.client, &local.cluster).store(), &self.options.node);
-        let id = local.cluster.volume(&self.id).await?.volume;
-        let read_only = publication::is_read_only(&store, &self.id, node).await?;
-        let volume = volumes::open(local, id, read_only).await?;
-        // With its lease intact, the volume is open in the present session.
-        let session = local.client.session().filter(|_| !volume.is_lost());
-        let session =
-            session.ok_or_else(|| Error::new(Code::Unavailable, "the session ended while it opened the volume"))?;
-        publication::enter(&store, &self.id, node, read_only, session).await?;
-        let is_formatting = volumes::get(local, id).await?.tags.contains_key(names::FORMATTING_TAG);
-        self.shared.is_formatting.store(is_formatting, Ordering::SeqCst);
-        self.shared.read_only.store(read_only, Ordering::SeqCst);
-        Ok((id, volume))
     }
 
     async fn carry_out(&self, local: &Local, id: VolumeId, volume: &Volume, command: Command) -> Result<()> {

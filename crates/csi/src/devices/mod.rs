@@ -4,9 +4,12 @@
 
 mod attachment;
 mod kernel;
+mod lease;
 mod netlink;
+mod resumable;
 mod service;
 
+pub use attachment::Attachment;
 pub use service::{Options, serve};
 
 use crate::{Error, Result};
@@ -57,7 +60,7 @@ pub enum Action {
 pub struct Device {
     /// Its path.
     pub path: PathBuf,
-    /// False once the lease is lost or the service has restarted. All I/O fails until it is attached again.
+    /// False once the volume is lost for good or the service has restarted. All I/O fails until it is attached again.
     pub is_alive: bool,
     /// True when it rejects writes.
     pub read_only: bool,

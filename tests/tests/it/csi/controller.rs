@@ -126,6 +126,7 @@ fn snapshots_and_clones_have_the_data_of_a_volume_in_use() {
     controller.must_fail(DELETE, &delete, Code::FailedPrecondition, "must be deleted first");
     controller.twice::<()>("Controller/DeleteSnapshot", &DeleteSnapshotRequest { snapshot_id: snapshot.snapshot_id });
     run(&cluster, "snapshot create pvc-copy-origin auto-gold-20260101T000000.000Z");
+    run(&cluster, "snapshot create pvc-copy-origin rp-20260101T000000.000-1");
     controller.must_fail(DELETE, &delete, Code::FailedPrecondition, "in use");
     process::signal(server.child.id(), libc::SIGTERM);
     server.wait();

@@ -1,0 +1,77 @@
+//! A node that is paused for longer than its lease. It serves the volume as `csi devices` does, but to no kernel.
+
+use super::*;
+use crate::needs;
+use cairn_csi::devices::{Attachment, Options};
+use cairn_csi::proto::access_mode::SINGLE_NODE_WRITER;
+use cairn_tests::cluster::Cluster;
+
+/// Set in the process that plays the node: the directory for its socket.
+const NODE_DIR: &str = "CAIRN_TEST_NODE_DIR";
+const TEST: &str = "csi::lease::a_paused_node_resumes_unless_it_was_unpublished_meanwhile";
+
+fn play_the_node(state_dir: PathBuf) {
+    let files = cairn_client::cluster::ClusterFiles::new("quickstart").expect("the files of the cluster");
+    let config = cairn_client::ClientConfig {
+        cluster_name: "quickstart".to_owned(),
+        key: files.key().expect("the key"),
+        cluster: None,
+        mds: files.all_servers().expect("the addresses"),
+        host: cairn_client::cluster::host_id().expect("the host id"),
+        host_name: String::new(),
+        purpose: String::new(),
+        kind: cairn_wire::mds::SessionKind::Client,
+        on_no_space: cairn_client::OnNoSpace::Wait,
+        patience: cairn_client::PATIENCE_MAX,
+        keep_servers: Some(files),
+    };
+    cairn_env_real::log::init();
+    let socket = state_dir.join("nbd.sock");
+    let options = Options { config, node: "worker1".into(), state_dir, tag_prefix: "k8s".into() };
+    let attachment = Attachment::open(&options, "pvc-paused", &socket).expect("open the volume");
+    poll("the volume is lost", 2 * HANGS, || (!attachment.is_alive()).then_some(()));
+    attachment.close();
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_paused_node_resumes_unless_it_was_unpublished_meanwhile() {
+    if let Some(dir) = std::env::var_os(NODE_DIR) {
+        return play_the_node(dir.into());
+    }
+    needs!("qemu-io");
+    let cluster = Cluster::start_sized(HANGS, "512M");
+    let (dir, socket) = (cluster.beside(""), cluster.beside("nbd.sock"));
+    let controller = Plugin::start(cluster.command(process::binary()), "controller", &dir);
+    controller.create(&create_request("pvc-paused", 8 * MIB));
+    controller.publish("pvc-paused", "worker1", SINGLE_NODE_WRITER);
+    let mut command = cluster.command(std::env::current_exe().expect("this test"));
+    command.args(["--ignored", "--nocapture", "--exact", TEST]).env(NODE_DIR, &dir);
+    let mut node = Daemon::start(&mut command, cluster.beside("node.log"));
+    node.wait_until("the node serves", || UnixStream::connect(&socket).is_ok());
+    let uri = format!("nbd+unix:///volume?socket={}", socket.display());
+    let io = |line: &str| cluster.tool("qemu-io", &["-f", "raw", "-c", line, &uri], HANGS);
+    let pid = node.child.id();
+    let pause = || {
+        process::signal(pid, libc::SIGSTOP);
+        poll("the lease has expired", HANGS, || {
+            let volumes = cluster.json(&["volume", "list"])?;
+            let volume = volumes.as_array()?.iter().find(|volume| volume["name"] == "pvc-paused")?;
+            volume["holder"].is_null().then_some(())
+        });
+    };
+
+    io("write -P 1 0 4k");
+    pause();
+    process::signal(pid, libc::SIGCONT);
+    io("write -P 2 4k 4k");
+    io("read -P 1 0 4k");
+    poll("the node has logged the outage", HANGS, || node.log().contains("pvc-paused is open again").then_some(()));
+
+    // The volume may have been on another node, although the record ends as it began.
+    pause();
+    controller.unpublish("pvc-paused", "worker1");
+    controller.publish("pvc-paused", "worker1", SINGLE_NODE_WRITER);
+    process::signal(pid, libc::SIGCONT);
+    assert_eq!(node.wait(), Some(0), "the node gives the volume up");
+}
