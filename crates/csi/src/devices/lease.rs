@@ -90,11 +90,9 @@ impl<'a> Lease<'a> {
             }
             other => other?,
         };
-        // Each exclusive lease has the next epoch. A shared one has the epoch of the last writer.
-        let step = u64::from(!self.read_only);
-        let follows = |((old, before), (new, now)): ((VolumeId, Epoch), (VolumeId, Epoch))| {
-            old == new && now.0 <= before.0 + step
-        };
+        // A writer in between would have used up an epoch.
+        let follows =
+            |((old, before), (new, now)): ((VolumeId, Epoch), (VolumeId, Epoch))| old == new && now.0 <= before.0 + 1;
         if !self.last.zip(volume.lease()).is_some_and(follows) {
             return Err(Error::refused("another client may have written to the volume in between"));
         }
