@@ -9,8 +9,9 @@ import time
 from dataclasses import dataclass
 
 from . import volumes
-from .connection import CairnError, ignoring, unwrap
+from .connection import CairnError, ignoring, pages, unwrap
 from .generated import AuthenticatedClient as Client
+from .generated.api.clients import list_clients
 from .generated.api.iscsi import (
     create_iscsi_lun,
     create_iscsi_target,
@@ -90,8 +91,17 @@ def withdraw(client: Client, volume: str, *, force: bool = False) -> None:
         delete_iscsi_target.sync(volume, client=client, force=force)
         # The gateways close the volume in the background. Until then it can be neither deleted nor rolled back.
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
-        while volumes.get(client, volume).holder and time.monotonic() < deadline:
+        while _is_open(client, volume) and time.monotonic() < deadline:
             time.sleep(0.1)
+
+
+def _is_open(client: Client, volume: str) -> bool:
+    """The bridge does not count: it holds every idle mirrored volume, and gives it up when asked."""
+    holder = volumes.get(client, volume).holder
+    if not holder:
+        return False
+    sessions = pages(lambda cursor: list_clients.sync(client=client, cursor=cursor))
+    return not any(session.id == holder.client and session.purpose == "bridge" for session in sessions)
 
 
 def _checked(initiator: str) -> str:
