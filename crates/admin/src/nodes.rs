@@ -138,6 +138,21 @@ fn require_tls(roster: &Roster) -> Result<()> {
     roster.tls.then_some(()).ok_or_else(refusal)
 }
 
+fn retired_hash(key: &ClusterKey) -> String {
+    key.bound_to(b"retired").to_hex()
+}
+
+/// Every host has had the key of the outgoing password, so it must never become valid again.
+fn replace_password(local: &Local, roster: &mut Roster, new: Password) {
+    let old = match std::mem::replace(&mut roster.password, new) {
+        Password::Initial => Some(local.client.trust().cluster_key().clone()),
+        Password::Changed(key) => ClusterKey::from_hex(&key),
+        Password::Disabled => None,
+    };
+    roster.retired.extend(old.as_ref().map(retired_hash));
+    roster.generation += 1;
+}
+
 /// Sets the password with which new hosts get in. Hosts that have joined are not affected.
 pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurity> {
     let name = cluster::stat(&local.client).await?.name;
@@ -145,16 +160,16 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
     let key = key.map_err(|_| cairn_service::Error::Stopped)?.map_err(|error| Error::Invalid(error.to_string()))?;
     check_password_may_end(local, false).await?;
     let roster = current(local).await?;
-    if roster.password == Password::Disabled && key == *local.client.trust().cluster_key() {
-        return Err(Error::Refused("the expelled host knows that password; choose a new one".to_owned()));
-    }
     // A host that was just expelled must be disconnected before the roster holds the new key.
     let expelled_ns = roster.nodes.values().filter_map(|node| node.expelled_ns).max().unwrap_or(0);
     let since = Duration::from_nanos(clock::wall_ns().saturating_sub(expelled_ns));
     tokio::time::sleep((roster::PERIOD * 3 / 2).saturating_sub(since)).await;
     let change = |roster: &mut Roster| {
         require_tls(roster)?;
-        (roster.password, roster.generation) = (Password::Changed(key.to_hex()), roster.generation + 1);
+        replace_password(local, roster, Password::Changed(key.to_hex()));
+        if roster.retired.contains(&retired_hash(&key)) {
+            return Err(Error::Refused("the cluster has had that password; choose a new one".to_owned()));
+        }
         Ok::<_, Error>(event(Severity::Info, "SEC-1003", "the cluster password was changed"))
     };
     Ok(describe(local, roster::update(&local.client, change).await?))
@@ -203,7 +218,7 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     let change = |roster: &mut Roster| {
         require_tls(roster)?;
         roster.nodes.entry(node.key.clone()).and_modify(|it| it.expelled_ns = Some(clock::wall_ns()));
-        (roster.password, roster.generation) = (Password::Disabled, roster.generation + 1);
+        replace_password(local, roster, Password::Disabled);
         roster.invitations.clear();
         let text = format!("host {} with key {:.16} was expelled, and the password is disabled", node.name, node.key);
         Ok::<_, Error>(event(Severity::Warning, "SEC-1002", text))

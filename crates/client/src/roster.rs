@@ -74,9 +74,11 @@ async fn learn(client: &LocalClient, roster: &Roster) {
         && let Some(dir) = trust.dir().filter(|_| trust.host_key().is_some())
     {
         let (dir, roster) = (dir.to_owned(), trust.roster());
-        let written = tokio::task::spawn_blocking(move || files::write_roster(&dir, &roster)).await;
+        let written = tokio::task::spawn_blocking(move || files::write_roster(&dir, &roster));
+        // A disk that hangs must not keep this process from learning of the next change.
+        let written = tokio::time::timeout(PERIOD, written).await;
         // A client may have read-only cluster files.
-        if let (Ok(Err(error)), true) = (written, client.serves_roster()) {
+        if let (Ok(Ok(Err(error))), true) = (written, client.serves_roster()) {
             log::write_line(&format!("could not save the keys of the cluster's hosts: {error}"));
         }
     }

@@ -96,6 +96,8 @@ fn an_expelled_host_is_locked_out_until_it_is_given_the_new_password() {
     first.cairn(&["node", "expel", &old_key, "-y"]).must_fail("with a server", 1, "runs CS#");
     lost.cairn(&["node", "expel", &first_key, "-y", "-f"]).must_fail("the only voter", 1, "majority");
 
+    let dir = std::fs::File::open(scratch.path().join("a/clusters/hand")).expect("open the cluster files");
+    dir.lock().expect("any user can lock this directory, which must not stall the servers");
     first.done(&["node", "expel", &old_key[..8], "-y", "--force"]);
     wait_until_refused(&lost);
     first.wait_for("the open links of its chunk server are cut", |stat| active(stat) == 1);
@@ -111,6 +113,9 @@ fn an_expelled_host_is_locked_out_until_it_is_given_the_new_password() {
     first.with_password(&["node", "password"], "short\n").must_fail("a short password", 2, "at least 8");
 
     first.with_password(&["node", "password"], NEW_PASSWORD).must_succeed("node password");
+    for used in [PASSWORD, NEW_PASSWORD] {
+        first.with_password(&["node", "password"], used).must_fail("a password that hosts know", 1, "choose a new one");
+    }
     first.stop("mds1");
     first.run("mds", "mds1");
     away.wait_for("a host that missed both changes is served", |stat| voters(stat) == 1);

@@ -10,7 +10,12 @@ use crate::trust::{Admission, Trust};
 use cairn_wire::auth::{AuthError, Challenge, ClusterKey, Proven, Responder};
 use cairn_wire::{LinkError, Process};
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::io::AsyncReadExt;
+
+/// How long a link lasts that was opened with an invitation, and how often that is checked.
+const INVITED_FOR: Duration = Duration::from_secs(30);
+const CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The answer to a peer that comes without TLS. Release 0.1.0 can decode it, and later ones try again with TLS.
 pub(super) fn tls_required() -> AuthError {
@@ -84,7 +89,7 @@ pub(super) async fn admit_initiator(
         } else if roster.is_member(key) {
             Some(Ok(Admission::Member(key.clone())))
         } else if roster.invitations.get(key).is_some_and(|it| crate::clock::wall_ns() < it.expires_ns) {
-            Some(Ok(Admission::Invited(roster.generation)))
+            Some(Ok(Admission::Invited(roster.generation, crate::clock::monotonic() + INVITED_FOR)))
         } else {
             password.filter(|_| responder.is_proven_by(proof)).map(|it| Ok(Admission::Password(key.clone(), it)))
         }
@@ -125,12 +130,13 @@ impl<P: Process + 'static> Inner<P> {
                 match &entry.admission {
                     Some(admission) if self.trust.still_admits(admission) => {}
                     Some(Admission::Plain) => ended.push((*link, "the cluster has switched to TLS")),
+                    Some(Admission::Invited(..)) => ended.push((*link, "its invitation has ended")),
                     Some(_) => ended.push((*link, "the peer was expelled, or its password was changed")),
                     None => {}
                 }
             }
             ended.into_iter().for_each(|(link, reason)| self.link_down(link, reason.into()));
-            if changes.changed().await.is_err() {
+            if matches!(tokio::time::timeout(CHECK_PERIOD, changes.changed()).await, Ok(Err(_))) {
                 return;
             }
         }

@@ -4,11 +4,12 @@ use super::{NodeKey, Roster};
 use cairn_wire::hex;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 const NODE_KEY: &str = "node.key";
 const ROSTER: &str = "nodes.json";
+const LOCK: &str = "nodes.lock";
 
 /// Reads a file; `None` if it is missing or closed to this user.
 fn read<T>(dir: &Path, name: &str, parse: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<Option<T>> {
@@ -16,7 +17,8 @@ fn read<T>(dir: &Path, name: &str, parse: impl FnOnce(&[u8]) -> io::Result<T>) -
     match fs::read(&path).and_then(|bytes| parse(&bytes)) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
         read => read.map(Some).map_err(|error| {
-            io::Error::other(format!("{} is damaged ({error}); run `cairn auth-node` again", path.display()))
+            let advice = "run `cairn auth-node` again, or remove the file and run `cairn node join`";
+            io::Error::other(format!("{} is damaged ({error}); {advice}", path.display()))
         }),
     }
 }
@@ -33,9 +35,9 @@ fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps the other processes of this host from changing the files.
+/// Keeps the other processes of this host from changing the files. Other users cannot open the lock, and so not hold it.
 fn lock(dir: &Path) -> io::Result<File> {
-    let file = File::open(dir)?;
+    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(dir.join(LOCK))?;
     file.lock()?;
     Ok(file)
 }

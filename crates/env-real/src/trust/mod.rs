@@ -31,8 +31,8 @@ pub(crate) enum Admission {
     Member(Fingerprint),
     /// It proved the key of this password.
     Password(Fingerprint, ClusterKey),
-    /// Its key was an invitation in this generation of the roster.
-    Invited(u64),
+    /// Its key was an invitation in this generation of the roster. It has until this time to join.
+    Invited(u64, cairn_types::Instant),
 }
 
 /// See the module.
@@ -150,7 +150,9 @@ impl Trust {
             Admission::Password(key, password) => {
                 roster.is_member(key) || (!roster.is_expelled(key) && self.password().as_ref() == Some(password))
             }
-            Admission::Invited(generation) => *generation == roster.generation,
+            Admission::Invited(generation, until) => {
+                *generation == roster.generation && crate::clock::monotonic() < *until
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 //! `docs/formats/security.md`.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 const VERSION: u32 = 1;
@@ -60,6 +60,9 @@ pub struct Roster {
     pub nodes: BTreeMap<Fingerprint, Node>,
     /// Invitations that were not used yet.
     pub invitations: BTreeMap<Fingerprint, Invitation>,
+    /// Hashes of the keys of earlier passwords, which an expelled host may know.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired: BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -106,6 +109,7 @@ impl Roster {
             (self.generation, self.tls, self.password) = (copy.generation, copy.tls, copy.password.clone());
             self.invitations.clear();
         }
+        self.retired.extend(copy.retired.iter().cloned());
         for (key, known) in &copy.nodes {
             let node = self.nodes.entry(key.clone()).or_insert_with(|| known.clone());
             node.expelled_ns = node.expelled_ns.or(known.expelled_ns);
@@ -121,7 +125,7 @@ mod tests {
     const STORED: &str = r#"{"version":1,"data":{"cluster":"07","generation":3,"tls":true,"password":{"changed":"5a"},
         "nodes":{"aa":{"name":"a","host":"01","joined_ns":1,"expelled_ns":null},
                  "bb":{"name":"b","host":"02","joined_ns":2,"expelled_ns":9}},
-        "invitations":{"cc":{"expires_ns":10,"sealed_key":"00"}}}}"#;
+        "invitations":{"cc":{"expires_ns":10,"sealed_key":"00"}},"retired":["dd"]}}"#;
 
     #[test]
     fn a_stored_roster_is_read_and_written_alike() {
@@ -135,6 +139,7 @@ mod tests {
     fn a_restored_roster_takes_back_no_expulsion_and_no_password() {
         let copy = Roster::decode(STORED.as_bytes()).unwrap();
         let mut restored = Roster { generation: 1, password: Password::Initial, ..copy.clone() };
+        restored.retired.clear();
         restored.nodes.remove("aa");
         restored.nodes.get_mut("bb").unwrap().expelled_ns = None;
         let merged = restored.clone().merged_with(&copy);
