@@ -27,10 +27,12 @@ pub struct SecretArgs {
 
 impl SecretArgs {
     fn source(&self) -> Result<SecretSource> {
-        Ok(match &self.file {
-            Some(file) => SecretSource::File(std::path::absolute(file).context("resolve --file")?),
-            None => SecretSource::Command(self.command.clone().unwrap_or_default()),
-        })
+        let Some(file) = &self.file else { return Ok(SecretSource::Command(self.command.clone().unwrap_or_default())) };
+        let file = std::path::absolute(file).context("resolve --file")?;
+        if ["/run", "/tmp", "/dev/shm"].iter().any(|dir| file.starts_with(dir)) {
+            eprintln!("warning: {} may not survive a reboot, and Cairn keeps no copy of the secret", file.display());
+        }
+        Ok(SecretSource::File(file))
     }
 }
 
