@@ -35,7 +35,7 @@ fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps the other processes of this host from changing the files. Other users cannot open the lock, and so not hold it.
+/// Keeps the other processes of this host from changing the files. Other users cannot open the lock.
 fn lock(dir: &Path) -> io::Result<File> {
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(dir.join(LOCK))?;
     file.lock()?;
