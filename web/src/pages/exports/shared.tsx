@@ -11,7 +11,9 @@ export const POLLED = { refetchInterval: 10_000 };
 export const OPEN_TO_ALL = "Whoever can reach a gateway can read and overwrite the volumes.";
 
 export function ExportTabs() {
-  return <Tabs label="Protocols" tabs={{ "/exports/iscsi": "iSCSI", "/exports/nvme": "NVMe/TCP", "/exports/nfs": "NFS" }} />;
+  return (
+    <Tabs label="Protocols" tabs={{ "/exports/iscsi": "iSCSI", "/exports/nvme": "NVMe/TCP", "/exports/nfs": "NFS" }} />
+  );
 }
 
 export function VolumeLink({ volume, volume_id: id }: { volume?: string | null; volume_id: number }) {
