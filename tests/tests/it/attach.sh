@@ -26,6 +26,7 @@ try() {
   node=$(readlink "$device")
   [[ $node = /dev/$driver* && $(readlink /dev/cairn/by-id/*) = "$node" ]]
   fails_with "attached for writing" cairn volume attach "$name" --read-only
+  { fails_with "has the device" cairn volume detach "$name"; } 3< "$device"
   mkfs.ext4 -q -b 4096 "$device"
   mount "$device" /mnt
   put one

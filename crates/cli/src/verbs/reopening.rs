@@ -3,12 +3,12 @@
 //! When the lease is lost, requests wait and the volume is opened again. They go on only if no other client has
 //! written to it in between, because the user's caches would no longer match it.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use cairn_client::OpenError;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_export::{Error, Volume};
 use cairn_layers::admin::Target;
-use cairn_service::Local;
+use cairn_service::{Change, Handle, Local};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
@@ -31,6 +31,8 @@ enum Phase {
 
 struct Inner {
     volume: RefCell<Volume>,
+    /// The lease, if `volume` does not know it: see [`hidden_lease`].
+    hidden: Cell<Option<Lease>>,
     phase: Cell<Phase>,
     waiting: RefCell<Vec<(BlockOp, BlockDone)>>,
 }
@@ -44,14 +46,38 @@ fn lease_of(volume: &Volume) -> Option<Lease> {
 }
 
 impl Reopening {
-    pub fn new(volume: Volume) -> Self {
+    pub async fn new(local: &Local, of: ChainOf, volume: Volume) -> Self {
+        let hidden = Cell::new(hidden_lease(local, of, &volume).await);
         let (volume, phase) = (RefCell::new(volume), Cell::new(Phase::Serving));
-        Self(Rc::new(Inner { volume, phase, waiting: RefCell::default() }))
+        Self(Rc::new(Inner { volume, hidden, phase, waiting: RefCell::default() }))
     }
 
     /// None for a reader.
     pub fn lease(&self) -> Option<Lease> {
-        lease_of(&self.0.volume.borrow())
+        self.0.hidden.get().or_else(|| lease_of(&self.0.volume.borrow()))
+    }
+
+    /// Keeps a hidden lease up to date, because each snapshot makes a new head. Never returns.
+    async fn follow_hidden_lease(&self, local: &Local, handle: &Handle, of: ChainOf) {
+        let (ChainOf::Volume(id), Some(_)) = (of, self.0.hidden.get()) else { return std::future::pending().await };
+        let volume = self.0.volume.borrow().clone();
+        let is_ours = |change: &Change| matches!(change, Change::Volume(it) | Change::Snapshots(it) if *it == id);
+        loop {
+            if let Ok(mut feed) = handle.subscribe().await {
+                let mut is_stale = true;
+                loop {
+                    if is_stale
+                        && let Some(lease) = recorded_lease(local, of, &volume).await
+                        && self.0.hidden.replace(Some(lease)) != Some(lease)
+                    {
+                        tracing::info!("{id} has a new head");
+                    }
+                    let Ok(next) = feed.next().await else { break };
+                    is_stale = next.missed || next.changes.iter().any(|(_, change)| is_ours(change));
+                }
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Leaves every request unanswered from now on.
@@ -61,16 +87,24 @@ impl Reopening {
 
     /// Opens the volume again after each loss of its lease. Returns why that is no longer possible.
     pub async fn keep(&self, local: &Local, of: ChainOf, name: &str) -> anyhow::Error {
+        let handle = Handle::attach(&local.client, &local.cluster);
         loop {
             let (sender, lost) = tokio::sync::oneshot::channel();
             self.0.volume.borrow().on_lost(move || sender.send(()).unwrap_or(()));
-            if lost.await.is_err() {
+            let is_lost = tokio::select! {
+                lost = lost => lost.is_ok(),
+                () = self.follow_hidden_lease(local, &handle, of) => false,
+            };
+            if !is_lost {
                 std::future::pending::<()>().await; // The client is closing.
             }
             tracing::warn!("{name}: the lease is lost; requests wait until the volume is open again");
             let opened = open_again(local, of, self.read_only(), self.lease()).await;
             match &opened {
-                Ok(volume) => drop(self.0.volume.replace(volume.clone())),
+                Ok(volume) => {
+                    self.0.hidden.set(hidden_lease(local, of, volume).await);
+                    self.0.volume.replace(volume.clone());
+                }
                 Err(_) => self.0.phase.set(Phase::Failed),
             }
             self.0.waiting.take().into_iter().for_each(|(op, done)| self.submit(op, done));
@@ -116,8 +150,11 @@ pub(super) async fn open_again(local: &Local, of: ChainOf, read_only: bool, prev
     let mut logged = String::new();
     loop {
         let error = match local.cluster.open(of, read_only).await {
-            Ok(volume) if follows(previous, lease_of(&volume)) => return Ok(volume),
-            Ok(_) => bail!("another client has had the volume in between, and may have written to it"),
+            Ok(volume) => {
+                let now = hidden_lease(local, of, &volume).await.or_else(|| lease_of(&volume));
+                ensure!(follows(previous, now), "another client has had the volume, and may have written to it");
+                return Ok(volume);
+            }
             Err(error) => error,
         };
         if let Some(session) = local.client.revoked() {
@@ -135,9 +172,38 @@ pub(super) async fn open_again(local: &Local, of: ChainOf, read_only: bool, prev
     }
 }
 
+/// This client's lease as the metadata has it, unless that is the one that `volume` reports. In a cluster with a
+/// bridge, a volume reports an epoch that never follows another, because its data may be in another cluster.
+async fn hidden_lease(local: &Local, of: ChainOf, volume: &Volume) -> Option<Lease> {
+    recorded_lease(local, of, volume).await.filter(|lease| lease_of(volume) != Some(*lease))
+}
+
+/// None unless this client holds the exclusive lease.
+async fn recorded_lease(local: &Local, of: ChainOf, volume: &Volume) -> Option<Lease> {
+    let (ChainOf::Volume(id), false) = (of, volume.read_only()) else { return None };
+    // `local.cluster` would hide the head.
+    let cluster = cairn_export::attach(&local.client);
+    while !volume.is_lost() {
+        let read = async {
+            let head = cluster.chain(of).await?.layers[0].data;
+            Ok::<_, cairn_service::Error>((head, cluster.volume(&id.0.to_string()).await?.holder))
+        };
+        match read.await {
+            Ok((head, Some((holder, epoch)))) if local.client.session() == Some(holder) => {
+                return Some((head.0, epoch.0));
+            }
+            Err(error) if error.is_unavailable() => tokio::time::sleep(RETRY_PAUSE).await,
+            _ => break,
+        }
+    }
+    None
+}
+
 /// Each exclusive lease has the next epoch.
 fn follows(previous: Option<Lease>, now: Option<Lease>) -> bool {
-    previous.zip(now).is_none_or(|(previous, now)| previous.0 == now.0 && now.1 <= previous.1 + 1)
+    previous
+        .zip(now)
+        .is_none_or(|(previous, now)| previous.0 == now.0 && (previous.1..=previous.1 + 1).contains(&now.1))
 }
 
 /// Our own earlier session may still be the holder.

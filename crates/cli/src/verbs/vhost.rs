@@ -146,7 +146,8 @@ async fn serve(
 async fn start(local: &Local, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
     let target = local.cluster.resolve(name).await.with_context(opening)?;
-    let device = Reopening::new(reopening::open(local, &target, args.read_only).await.with_context(opening)?);
+    let volume = reopening::open(local, &target, args.read_only).await.with_context(opening)?;
+    let device = Reopening::new(local, target.chain_of(), volume).await;
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
     served.sockets.push(path.clone());
     served.devices.push(device.clone());

@@ -88,6 +88,7 @@ fn check(words: &[String]) -> Result<(), Error> {
         Verb::Snapshot(verb) => !matches!(verb, SnapshotVerb::Send { .. } | SnapshotVerb::Receive { .. }),
         Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
         Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
+        Verb::Volume(crate::verbs::volume::VolumeVerb::Device(_)) => false,
         verb => matches!(
             verb,
             Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat | Verb::GetConfig
@@ -132,5 +133,6 @@ mod tests {
         for line in refused.into_iter().chain(["stat -c other", "-M volume list", "stat --mds-addr a", "volume"]) {
             assert!(!check(line), "{line}");
         }
+        assert!(!check("volume attach a") && !check("volume detach a --force") && !check("volume serve-device a"));
     }
 }

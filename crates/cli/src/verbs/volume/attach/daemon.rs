@@ -116,7 +116,7 @@ async fn run(client: LocalClient, slot: &Slot, state: &mut State, key: &str) -> 
     let device = tokio::select! {
         biased;
         stopped = &mut stop => return stopped,
-        volume = open(&local, state) => Reopening::new(volume?),
+        volume = open(&local, state) => Reopening::new(&local, chain_of(state), volume?).await,
     };
     state.lease = device.lease();
     slot.write(state)?;

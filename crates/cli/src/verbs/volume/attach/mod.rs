@@ -15,20 +15,22 @@ use cairn_layers::admin::Target;
 use cairn_service::Handle;
 use clap::{Args, Subcommand, ValueEnum};
 use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The processes of a device must start or end within this many periods: 3 minutes.
 const POLLS_MAX: u32 = 3600;
+/// udev opens a device briefly after each change, so another process may keep it open for this many periods.
+const OPENER_POLLS_MAX: u32 = 40;
 
 /// The commands for local block devices.
 #[derive(Subcommand, Debug)]
 pub enum AttachCommand {
     /// Makes a volume the block device /dev/cairn/NAME. A background process serves it until `detach`.
     Attach(AttachArgs),
-    /// Removes the block device of a volume, if it has one. A mounted device is refused.
+    /// Removes the block device of a volume, if it has one. A device that is mounted or open is refused.
     Detach(DetachArgs),
     /// Lists the attached volumes of all hosts.
     Attachments,
@@ -73,7 +75,7 @@ pub struct AttachArgs {
 pub struct DetachArgs {
     /// Name or id of the volume, or a snapshot as VOLUME@NAME.
     name: String,
-    /// Removes the device even if it is mounted. Data that the kernel has not written yet is lost.
+    /// Removes the device even if it is in use. Data that the kernel has not written yet is lost.
     #[arg(long, conflicts_with = "host")]
     force: bool,
     /// Detaches it from this host, through its agent.
@@ -290,7 +292,30 @@ fn detach(context: &Context, name: &str, force: bool) -> Result<()> {
     Ok(slot.remove()?)
 }
 
+/// A process that has the device or one of its partitions open, as far as this PID namespace shows it.
+fn opener(node: &Path) -> Option<u32> {
+    let (number, partitions) = (node.metadata().ok()?.rdev(), format!("{}p", node.display()));
+    let is_device = |descriptor: &Path| {
+        // Files elsewhere are not examined, because their file system may hang.
+        let target = descriptor.read_link().unwrap_or_default();
+        let is_same = || descriptor.metadata().is_ok_and(|it| it.file_type().is_block_device() && it.rdev() == number);
+        target.starts_with("/dev") && (target.to_string_lossy().starts_with(&partitions) || is_same())
+    };
+    let has_it_open = |pid: &u32| {
+        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd"));
+        descriptors.into_iter().flatten().flatten().any(|entry| is_device(&entry.path()))
+    };
+    let processes = std::fs::read_dir("/proc").ok()?.flatten();
+    processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()).find(has_it_open)
+}
+
+/// Opens a device that nothing else uses. `O_EXCL` alone would miss a virtual machine or a database.
 fn claim(node: &Path, name: &str) -> Result<File> {
+    for poll in 0..=OPENER_POLLS_MAX {
+        let Some(pid) = opener(node) else { break };
+        ensure!(poll < OPENER_POLLS_MAX, "process {pid} has the device of volume {} open", shell(name));
+        pause(POLL_PERIOD);
+    }
     match File::options().read(true).custom_flags(libc::O_EXCL).open(node) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
             bail!("the device of volume {} is mounted or otherwise in use; release it first", shell(name))
