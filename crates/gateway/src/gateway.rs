@@ -234,12 +234,12 @@ impl Gateway {
         let size = self.shared.local.cluster.volume(&volume.0.to_string()).await?.size;
         let identity = crate::mirrors::identity(&self.shared.store, self.shared.cluster, volume).await?;
         let start = || {
-            let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size));
+            let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity));
             tokio::task::spawn_local(crate::roles::run(Rc::clone(&path)));
             path
         };
         let path = Rc::clone(self.shared.paths.borrow_mut().entry(volume).or_insert_with(start));
-        Ok(Rc::new(PathUnit::new(path, read_only, identity)))
+        Ok(Rc::new(PathUnit::new(path, read_only)))
     }
 
     /// Flushes and hands the leases over to the other gateways. It takes five seconds at most.

@@ -29,6 +29,7 @@ pub(crate) enum Route {
 pub(crate) struct Path {
     pub gateway: Rc<Shared>,
     pub volume: VolumeId,
+    pub identity: [u8; 16],
     pub route: RefCell<Option<Route>>,
     /// Why there is no route.
     pub obstacle: RefCell<String>,
@@ -44,10 +45,11 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    pub fn new(gateway: Rc<Shared>, volume: VolumeId, size: u64) -> Self {
+    pub fn new(gateway: Rc<Shared>, volume: VolumeId, size: u64, identity: [u8; 16]) -> Self {
         Self {
             gateway,
             volume,
+            identity,
             route: RefCell::default(),
             obstacle: RefCell::default(),
             wake: Notify::new(),
@@ -202,13 +204,12 @@ impl HolderEvents for Path {
 pub(crate) struct PathUnit {
     path: Rc<Path>,
     read_only: bool,
-    identity: [u8; 16],
 }
 
 impl PathUnit {
-    pub fn new(path: Rc<Path>, read_only: bool, identity: [u8; 16]) -> Self {
+    pub fn new(path: Rc<Path>, read_only: bool) -> Self {
         path.users.set(path.users.get() + 1);
-        Self { path, read_only, identity }
+        Self { path, read_only }
     }
 
     fn ask(&self, nexus: &Rc<Nexus>, action: Action) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
@@ -235,7 +236,7 @@ impl Unit for PathUnit {
     }
 
     fn identity(&self) -> [u8; 16] {
-        self.identity
+        self.path.identity
     }
 
     fn optimized_port(&self) -> Option<u16> {

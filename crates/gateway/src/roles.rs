@@ -65,6 +65,12 @@ async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
 async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     let (gateway, key) = (&path.gateway, holder_key(path.volume));
     let info = read_volume(path).await?;
+    // Initiators would take a former secondary for a path to its primary.
+    if gateway.protocol != "nbd"
+        && crate::mirrors::identity(&gateway.store, gateway.cluster, path.volume).await? != path.identity
+    {
+        return Err(failed("its identity has changed with its mirror; restart this gateway".to_owned()));
+    }
     let held = gateway.store.get::<HolderRecord>(&key).await?;
     let revision = match held {
         Some(held) if held.value.gateway != gateway.id => return forward(path, &held).await,

@@ -8,6 +8,8 @@ mod directory;
 mod http;
 mod links;
 mod manager;
+#[cfg(test)]
+mod tests;
 mod tunnel;
 
 pub use directory::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, OpenError};

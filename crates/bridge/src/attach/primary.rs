@@ -425,7 +425,8 @@ impl Session {
         let (site, peer) = (&self.site, self.site.peer(&self.pair.peer).await?);
         let mut link = site.connect(&peer).await?;
         let (size, has_dirty) = (self.core.borrow().size(), self.core.borrow().pending_size() > 0);
-        let hello = Hello { term: self.term, size, has_dirty };
+        let is_forced = self.pair.forced == Some(self.pair.side.generation);
+        let hello = Hello { term: self.term, size, has_dirty, is_forced };
         let (dirty, theirs) = match link.call(&self.pair.request(Action::Link(hello))).await? {
             Reply::Mirror(MirrorReply::Linked { dirty, witness }) => (dirty, witness),
             Reply::Mirror(MirrorReply::Generation(generation)) => {

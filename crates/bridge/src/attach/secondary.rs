@@ -59,12 +59,13 @@ impl Site {
     }
 
     /// Keeps the consistent state of a secondary before regions are copied over it.
-    async fn preserve(&self, pair: &Pair) -> Result<()> {
+    async fn preserve(&self, pair: &Pair, is_forced: bool) -> Result<()> {
         let volume = pair.volume();
         if matches!(pair.content, Content::Partial | Content::Resyncing) {
             return Ok(());
         }
-        if pair.content == Content::Diverged {
+        // The term is zero until the first link of a generation.
+        if pair.content == Content::Diverged || (is_forced && pair.side.term == 0) {
             self.cluster.create_snapshots(&[volume], &format!("diverged-{}", cairn_policy::stamp(wall_ns()))).await?;
         }
         self.delete_resync_snapshot(volume).await?;
@@ -101,7 +102,7 @@ impl Secondary {
         }
         let (dirty, now) = (pair.log(&site.store).await?.0.dirty, site.pair(id).await?);
         if hello.has_dirty || !dirty.is_empty() {
-            site.preserve(&now).await?;
+            site.preserve(&now, hello.is_forced).await?;
         }
         let (volume, witness) =
             (volumes::open(&site.local, id, false).await?, Registration::witness(&site.store).await?);

@@ -18,7 +18,7 @@ use cairn_admin::{Error, Result};
 use cairn_env_real::clock::{monotonic, wall_ns};
 use cairn_mirror::{DirtyMap, Log, Report, Side, Stance, Standing, Step, Verdict, Watch};
 use cairn_service::{Batch, Change};
-use cairn_types::VolumeId;
+use cairn_types::{ClusterId, GlobalId, VolumeId};
 use cairn_wire::mds::Severity;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -329,6 +329,7 @@ impl Bridge {
             content: Content::Partial,
             is_switching: false,
             released: None,
+            forced: None,
             revision: 0,
         };
         tracked.role = Role::Mirrored;
@@ -351,7 +352,10 @@ impl Bridge {
         let (mut tracked, keys) = (site.tracked_by_id(volume).await?, pair.keys());
         (tracked.role, tracked.home) = (Role::Replica { peer: pair.peer.clone() }, Some(pair.peer.clone()));
         tracked.schedule = Schedule::default();
-        let batch = keys.delete(Batch::new().expect(&keys.pair, pair.revision)).delete(&keys.identity);
+        // An initiator must no longer take it for a path to the primary, whichever side had the identity first.
+        let global_id = GlobalId { cluster: ClusterId(cairn_env_real::random_bytes()), id: volume.0 }.to_string();
+        let batch = keys.delete(Batch::new().expect(&keys.pair, pair.revision));
+        let batch = batch.put(&keys.identity, &LunIdentity { global_id });
         let text = format!("the mirror of volume {} has ended", pair.name);
         site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await
     }
@@ -395,7 +399,8 @@ impl Bridge {
             }
             Content::Consistent | Content::Diverged => {}
         }
-        site.adopt(&now, now.side.generation + 1, "an operator has forced it").await?;
+        let generation = now.side.generation + 1;
+        site.adopt(&Pair { forced: Some(generation), ..now }, generation, "an operator has forced it").await?;
         site.store.commit(event("took over by force")).await?;
         site.delete_resync_snapshot(volume).await
     }

@@ -38,6 +38,8 @@ pub(crate) struct Hello {
     pub size: u64,
     /// Regions will be copied, so the secondary keeps a snapshot.
     pub has_dirty: bool,
+    /// An operator has promoted the primary, so it may lack writes that the secondary has.
+    pub is_forced: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

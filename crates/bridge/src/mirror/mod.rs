@@ -111,6 +111,7 @@ pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
         content: Content::Consistent,
         is_switching: false,
         released: None,
+        forced: None,
         revision: 0,
     };
     let keys = pair.keys();

@@ -46,6 +46,8 @@ pub(crate) struct Pair {
     pub is_switching: bool,
     /// The round that an operator has revoked.
     pub released: Option<u64>,
+    /// The last generation in which an operator has promoted this side.
+    pub forced: Option<u64>,
     #[serde(skip)]
     pub revision: u64,
 }

@@ -319,18 +319,21 @@ fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_
     a.done("volume create vm 8M");
     a.done("replication create vm --to quickstart2 --mode sync");
     let export = |site: &Site<'_>| {
-        let (iqn, port) = (site.done("iscsi create -n vm").trim().to_owned(), cairn_testkit::reserve_port());
+        let iqn = site.done("iscsi create -n vm").trim().to_owned();
         site.done("iscsi lun-add -t vm --volume vm");
         site.done("iscsi start -t vm");
-        let (gateway, url) = (
-            site.start(&format!("iscsi serve --listen 127.0.0.1:{port}")),
-            format!("iscsi://127.0.0.1:{port}/{iqn}/1"),
-        );
+        iqn
+    };
+    let serve = |site: &Site<'_>, iqn: &str| {
+        let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+        let (gateway, url) =
+            (site.start(&format!("iscsi serve --listen {address}")), format!("iscsi://{address}/{iqn}/1"));
         let inquire = || process::run(Command::new("iscsi-inq").args(["-e", "1", "-c", "128", &url]), HANGS);
         let serial = poll("the gateway serves", HANGS, || Some(inquire()).filter(|it| it.code == 0)).stdout;
         (gateway, url, serial)
     };
-    let ((_first, on_a, serial), (_second, on_b, other)) = (export(&a), export(&b));
+    let (a_name, b_name) = (export(&a), export(&b));
+    let ((_first, on_a, serial), (second, on_b, other)) = (serve(&a, &a_name), serve(&b, &b_name));
     assert!(serial.contains("Serial Number") && serial == other, "{serial} {other}");
     let io = |url: &str, line: &str| {
         process::run(Command::new("qemu-io").args(["-f", "raw", "-c", line, url]), HANGS).must_succeed(line)
@@ -342,4 +345,12 @@ fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_
         io(url, &format!("read -P {pattern} 0 1M"));
         io(url, &format!("write -P {} 0 1M", pattern + 1));
     }
+
+    // The former secondary must not pass for a path to the primary.
+    a.wait_for_mirror("primary", "in-sync", true);
+    a.done("replication delete vm");
+    b.done("replication failover vm --force");
+    poll("the gateway withholds it", HANGS, || read(&second.1).contains("its identity has changed").then_some(()));
+    drop(second);
+    assert_ne!(serve(&b, &b_name).2, serial);
 }
