@@ -202,8 +202,15 @@ impl Mirror {
         let is_free = state.messages[own] == Message::None;
         let revoked = side.round - u8::from(side.stored == Standing::Mirrored);
         state.step(out, "the primary reports", is_free, |next| next.messages[own] = report(revoked, side.token));
-        state.step(out, "ask early", is_free && is_leaving && self.mistake == Mistake::AskBeforeStoring, |next| {
+        // The holder asks over a connection of its own, and so can overtake a report of its bridge.
+        let may_ask = is_leaving && (side.stored == Standing::Leaving || self.mistake == Mistake::AskBeforeStoring);
+        state.step(out, "the holder asks", may_ask, |next| {
             next.messages[own] = report(side.round, Token::OtherStart);
+            self.judge(next, own);
+            if matches!(next.messages[own], Message::Verdict { is_granted: true, .. }) {
+                next.sides[own].standing = Standing::Alone;
+            }
+            next.messages[own] = state.messages[own];
         });
         if let Message::Verdict { round, is_granted, token } = state.messages[own] {
             state.step(out, "the primary is judged", true, |next| {
@@ -322,7 +329,17 @@ mod tests {
 
     #[test]
     fn there_are_never_two_primaries_and_no_acknowledged_write_is_lost() {
-        let verdict = explore(&Mirror { mistake: Mistake::None, generations_max: 3, rounds_max: 2 }, 20_000_000);
+        assert_holds(2, 1);
+    }
+
+    #[test]
+    #[ignore = "soak"]
+    fn that_holds_through_a_failback_and_repeated_rounds() {
+        assert_holds(3, 2);
+    }
+
+    fn assert_holds(generations_max: u8, rounds_max: u8) {
+        let verdict = explore(&Mirror { mistake: Mistake::None, generations_max, rounds_max }, 20_000_000);
         println!("{verdict:?}");
         assert!(matches!(verdict, Verdict::Holds(count) if count > 10_000), "{verdict:?}");
     }

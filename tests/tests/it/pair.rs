@@ -16,14 +16,14 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_pair_never_has_two_primaries_and_loses_no_acknowledged_write() {
-    run_seeds(0..150);
+    run_seeds(0..100);
     assert_eq!(pair::run(7), pair::run(7));
 }
 
 #[test]
 #[ignore = "soak"]
 fn many_pairs_hold_the_invariant() {
-    run_seeds(150..10_000);
+    run_seeds(100..10_000);
 }
 
 #[test]

@@ -38,12 +38,12 @@ export function Manager() {
           {({ address, group, error }) =>
             address ? (
               <Facts>
-                {[
-                  ["Manager", address],
-                  ["Group", group],
-                  ["Connection", error ?? <Status tone="ok">Connected</Status>],
-                  ["Witness", isEnabled ? "Enabled" : "Disabled"],
-                ]}
+                {{
+                  Manager: address,
+                  Group: group,
+                  Connection: error ?? <Status tone="ok">Connected</Status>,
+                  Witness: isEnabled ? "Enabled" : "Disabled",
+                }}
               </Facts>
             ) : (
               <Empty title="No manager">A manager shows all clusters, and is the witness for automatic failover.</Empty>
