@@ -39,7 +39,7 @@ impl Bridge {
     }
 
     /// A replica would be useless without its key, and a move serves the volume from here at once.
-    async fn check_key(&self, id: KeyId, purpose: Purpose) -> Result<()> {
+    pub(super) async fn check_key(&self, id: KeyId, purpose: Purpose) -> Result<()> {
         if matches!(purpose, Purpose::Export { .. }) {
             return Ok(());
         }

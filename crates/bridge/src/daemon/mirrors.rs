@@ -316,6 +316,10 @@ impl Bridge {
         if id.len() != 16 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Error::Invalid("the id of a mirror is malformed".to_owned()));
         }
+        if let Some(encryption) = volume.encryption {
+            // As after a move, this bridge opens the volume with its key.
+            self.check_key(encryption.key, Purpose::Move).await?;
+        }
         self.prepare(peer, volume, Purpose::Replica(Schedule::default())).await?;
         let tracked = site.find(&volume.global_id).await?.filter(|it| it.is_replica_of(&peer.fingerprint));
         let mut tracked = tracked.ok_or_else(not_shared)?;
