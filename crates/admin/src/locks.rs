@@ -70,9 +70,16 @@ pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cair
     Ok(!entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?.0.is_empty())
 }
 
+/// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.
+async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
+    let (sides, _) = entries(cluster, ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).await?;
+    let side = sides.first().and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
+    Ok(side.is_some_and(|side| side["data"]["is_primary"] == true))
+}
+
 /// Refuses to resize a locked volume for a user. It takes the size of its original.
 pub async fn check_resizable(cluster: &Cluster, info: &VolumeInfo) -> Result<(), cairn_export::Error> {
-    if is_locked(cluster, info.volume).await? {
+    if is_locked(cluster, info.volume).await? && !is_mirror_primary(cluster, info.volume).await? {
         let why = format!("volume {} is a replica, a copy or a stand-in; resize its original", info.name);
         return Err(MdsError::Refused(why).into());
     }
