@@ -1,6 +1,6 @@
 //! The command sequences of chapters 2, 3, 5 and 7 of Virtuozzo Storage's administrator's guide, with `cairn` in place
-//! of `vstorage`. Addresses and paths are those of this machine, stores are small, and the test starts the servers where
-//! the guide uses systemd. `prepare-drive` and `discover` have tests of their own, because they need devices and DNS.
+//! of `vstorage`. Addresses and paths are those of this machine, stores are small, and the test starts the servers
+//! where the guide uses systemd. `prepare-drive` and `discover` need devices and DNS, so they have their own tests.
 
 use crate::by_hand::{Node, PASSWORD, active, free_addrs, voters};
 use cairn_tests::cluster::scratch;
