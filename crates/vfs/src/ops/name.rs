@@ -35,7 +35,7 @@ impl Core {
             return done(Err(errno));
         }
         let found: Done<Stat> = Box::new(|result| match result {
-            Err(errno) if errno == Errno::ENOENT => done(Ok(None)),
+            Err(Errno::ENOENT) => done(Ok(None)),
             result => done(result.map(Some)),
         });
         let request = match name.as_slice() {
