@@ -33,7 +33,7 @@ pub(super) fn option<T: Pack + Unpack>(value: Nfs3Option<T>) -> Option<T> {
 
 /// A device number as Linux encodes it in 32 bits.
 pub(super) fn device_number(&specdata3 { specdata1: major, specdata2: minor }: &specdata3) -> Option<u32> {
-    (major < 1 << 12 && minor < 1 << 20).then(|| (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12))
+    (major < 1 << 12 && minor < 1 << 20).then_some((minor & 0xff) | (major << 8) | ((minor & !0xff) << 12))
 }
 
 impl Session<'_> {
