@@ -47,7 +47,7 @@ fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api
         if !guest.is_finished() {
             let attached = api.post("/attachments", json!({"volume": "of-nbd", "host": "guest"})).expect(201);
             assert_eq!(attached["device"], "/dev/cairn/of-nbd");
-            assert_eq!(api.list("/attachments"), [attached.clone()]);
+            assert_eq!(api.list("/attachments"), std::slice::from_ref(&attached));
             assert_eq!(cluster.json(&["volume", "attachments"]), Some(json!([attached])));
             cluster.cairn(&["volume", "attach", "of-nbd"]).must_fail("elsewhere", 1, "attached on the host guest");
             api.delete("/attachments/guest/of-nbd").expect(204);

@@ -1,8 +1,8 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
 mod data;
-mod gateways;
 mod drives;
+mod gateways;
 mod ha;
 mod mirrors;
 mod performance;

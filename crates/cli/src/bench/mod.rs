@@ -76,7 +76,8 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 1, conflicts_with = "suite", value_parser = clap::value_parser!(u8).range(1..=64))]
     threads: u8,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
-    /// With `--suite targets`: size of each volume (default 256M). With `--suite encoding`: data in each (default 512M).
+    /// With `--suite targets`: size of each volume (default 256M). With `--suite encoding`: data in each (default
+    /// 512M).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).

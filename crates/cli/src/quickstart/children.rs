@@ -254,9 +254,13 @@ impl<'a> Children<'a> {
     /// Stops everything: front ends first, then chunk servers, then metadata servers.
     pub fn stop_all(&mut self) -> Result<()> {
         let mut failed = Vec::new();
-        for roles in
-            [&["agent", "mgmt", "s3", "msm"][..], &["nbd", "iscsi", "nvme", "nfs"], &["mount", "bridge"], &["cs"], &["mds"]]
-        {
+        for roles in [
+            &["agent", "mgmt", "s3", "msm"][..],
+            &["nbd", "iscsi", "nvme", "nfs"],
+            &["mount", "bridge"],
+            &["cs"],
+            &["mds"],
+        ] {
             let has_role = |running: &Running| roles.iter().any(|role| running.label.starts_with(role));
             let (mut group, rest): (Vec<Running>, Vec<Running>) =
                 std::mem::take(&mut self.running).into_iter().partition(has_role);

@@ -1,4 +1,5 @@
-//! Enforces the immutable and append-only flags of chattr(1) on names and attributes. Format: `docs/formats/shared-files.md`.
+//! Enforces the immutable and append-only flags of chattr(1) on names and attributes. Format:
+//! `docs/formats/shared-files.md`.
 
 use crate::state::{Meta, errno, posix};
 use crate::storage::keys;

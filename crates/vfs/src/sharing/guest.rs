@@ -88,8 +88,8 @@ impl Core {
         self.clean_pages(file);
     }
 
-    /// Wraps the completion of an operation. If that ends with [`FORWARD`], the holder carries out `action` and `finish`
-    /// gets its answer. If the holder has gone, `again` starts the operation over.
+    /// Wraps the completion of an operation. If that ends with [`FORWARD`], the holder carries out `action` and
+    /// `finish` gets its answer. If the holder has gone, `again` starts the operation over.
     pub(crate) fn or_forward<T: 'static>(
         self: &Rc<Self>,
         file: &Rc<File>,

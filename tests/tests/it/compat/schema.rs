@@ -31,6 +31,7 @@ const NOT_POSTCARD: &[&str] = &[
 const JSON_FILES: &[&str] = &[
     "objects/src/admin.rs",
     "objects/src/catalog.rs",
+    "objects/src/scheme.rs",
     "vfs/src/locks/cluster.rs",
     "vfs/src/locks/table.rs",
     "vfs/src/sharing/record.rs",

@@ -62,8 +62,21 @@ fn troubled() -> View {
                     ..Default::default()
                 })
                 .to_vec(),
+            mirrors: ["blocked", "in-sync"]
+                .map(|state| cairn_bridge::mirror::Mirror {
+                    volume: "vm 1".into(),
+                    state,
+                    failover_obstacle: Some("why".into()),
+                    ..Default::default()
+                })
+                .to_vec(),
             unreachable_peers: vec![("b".into(), "why".into())],
             failing_policies: vec![("gold".into(), "why".into())],
+        },
+        unserved: cairn_alerts::Unserved {
+            s3: true,
+            iscsi_targets: vec!["db".into()],
+            nvme_subsystems: vec!["db".into()],
         },
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
