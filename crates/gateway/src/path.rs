@@ -2,7 +2,7 @@
 
 use crate::forwarder::Forwarder;
 use crate::gateway::Shared;
-use crate::holder::{Holder, HolderEvents, TRANSIT_MAX};
+use crate::holder::{Holder, HolderEvents, TRANSIT_MAX, reservations_key};
 use crate::message::Action;
 use crate::pending::{Pending, Waiter};
 use crate::reservations::{Attention, Command, Reservations};
@@ -31,6 +31,8 @@ pub(crate) struct Path {
     pub volume: VolumeId,
     pub identity: [u8; 16],
     pub route: RefCell<Option<Route>>,
+    /// The volume is the secondary of a mirror, and has no holder in this cluster.
+    pub is_standby: Cell<bool>,
     /// Why there is no route.
     pub obstacle: RefCell<String>,
     /// Wakes the task that finds the route.
@@ -51,6 +53,7 @@ impl Path {
             volume,
             identity,
             route: RefCell::default(),
+            is_standby: Cell::new(false),
             obstacle: RefCell::default(),
             wake: Notify::new(),
             size: Cell::new(size),
@@ -259,6 +262,16 @@ impl Unit for PathUnit {
     }
 
     fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
+        // Initiators must be able to find and probe a path before a failover makes it serve.
+        if self.path.is_standby.get() {
+            let (store, key) = (self.path.gateway.store.clone(), reservations_key(self.path.volume));
+            return Box::pin(async move {
+                match store.get::<Reservations>(&key).await {
+                    Ok(stored) => Ok(stored.map(|it| it.value).unwrap_or_default()),
+                    Err(error) => Err(UnitError::Unavailable(error.to_string())),
+                }
+            });
+        }
         self.ask(&Rc::new(Nexus { initiator: String::new(), port: 0 }), Action::ReadReservations)
     }
 

@@ -69,6 +69,7 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     if gateway.protocol != "nbd"
         && crate::mirrors::identity(&gateway.store, gateway.cluster, path.volume).await? != path.identity
     {
+        path.is_standby.set(false);
         return Err(failed("its identity has changed with its mirror; restart this gateway".to_owned()));
     }
     let held = gateway.store.get::<HolderRecord>(&key).await?;
@@ -77,7 +78,9 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         held => held.map_or(0, |held| held.revision),
     };
     // The bridge holds an idle mirror, and gives its primary up to whoever opens it.
-    let holder = match crate::mirrors::is_primary(&gateway.store, path.volume).await? {
+    let is_primary = crate::mirrors::is_primary(&gateway.store, path.volume).await?;
+    path.is_standby.set(is_primary == Some(false));
+    let holder = match is_primary {
         Some(false) => return Err(failed("it is the secondary of a mirror, so this path stands by".to_owned())),
         Some(true) => None,
         None => info.holder,
