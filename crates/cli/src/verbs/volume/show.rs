@@ -101,7 +101,7 @@ pub(super) async fn one(
     }
     let mut user = info.holder.map(|(client, epoch)| format!("{client} ({epoch})"));
     if locks::is_locked(cluster, volume).await? {
-        row("locked", &"it is a replica, a copy, or a stand-in for a volume of a peer");
+        row("locked", &"it is a replica, a copy, a side of a mirror, or a stand-in for a volume of a peer");
         user = user.or(locks::forwarders(cluster).await?.get(&volume).map(|it| format!("{it}, through the peer")));
     }
     row("in use by", &user.unwrap_or("nobody".to_owned()));
