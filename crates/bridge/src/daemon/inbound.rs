@@ -124,14 +124,18 @@ impl Bridge {
 
     /// Creates or updates this side of a volume.
     pub(super) async fn prepare(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<VolumeState> {
+        // The request of an interrupted round may still be creating the same volume.
+        let placing = self.placing.lock().await;
         let id = match self.place(peer, volume, purpose).await? {
             Place::Existing(tracked) if tracked.source().is_none() => {
+                drop(placing);
                 self.recheck(&tracked, peer).await?;
                 return self.state(&tracked).await;
             }
             Place::Existing(tracked) => tracked.id(),
             Place::New(name) => self.create(peer, volume, purpose, name).await?,
         };
+        drop(placing);
         // A transfer that still has the volume belongs to a connection that its sender has given up.
         let _claim = self.claims.seize([id]).await;
         let Place::Existing(old) = self.place(peer, volume, purpose).await? else { return Err(not_shared()) };

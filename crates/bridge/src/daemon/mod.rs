@@ -51,6 +51,8 @@ pub(crate) struct Bridge {
     site: Site,
     attachments: crate::attach::Server,
     claims: claims::Claims,
+    /// Held while an incoming volume is looked up and created.
+    placing: tokio::sync::Mutex<()>,
     mirrors: mirrors::Mirrors,
     runner: Runner,
     router: Router,
@@ -88,6 +90,7 @@ async fn run(options: Options) -> Result<()> {
         site,
         attachments: crate::attach::Server::new(Site::new(&options.attachments)),
         claims: claims::Claims::default(),
+        placing: tokio::sync::Mutex::default(),
         mirrors: mirrors::Mirrors::default(),
         runner: options.runner,
         router: options.router,
