@@ -131,7 +131,8 @@ fn every_suggested_command_is_quoted_for_the_shell_and_accepted_by_the_parser() 
     let lines = split(&commands);
     assert_eq!(lines.len(), commands.len());
     for words in lines {
-        assert!(words.iter().all(|word| !word.contains("/srv") || word.ends_with(DIRECTORY)), "{words:?}");
+        let is_whole = |word: &str| word.strip_suffix("/journal").unwrap_or(word).ends_with(DIRECTORY);
+        assert!(words.iter().all(|word| !word.contains("/srv") || is_whole(word)), "{words:?}");
         match crate::Cli::try_parse_from(&words) {
             Err(error) if words[0] == "cairn" && error.use_stderr() => panic!("{words:?}: {error}"),
             _ => {}
