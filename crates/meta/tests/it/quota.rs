@@ -18,6 +18,9 @@ fn open_session(purpose: &str) -> MdsRequest {
 fn a_used_up_quota_refuses_new_chunks_of_users_and_never_a_repair_or_a_job() {
     let mut world = World::new();
     let user = world.session();
+    for level in [Level::BUSY, Level::SERVICES] {
+        world.call(user, MdsRequest::LevelRaise { level }).unwrap();
+    }
     let Ok(MdsReply::Session { client: agent, .. }) = world.call(ClientId(0), open_session(AGENT_PURPOSE)) else {
         panic!()
     };
