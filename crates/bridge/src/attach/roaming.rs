@@ -141,7 +141,15 @@ impl Roaming {
                 Ok(Backing::Mirrored(Rc::new(Primary::open(&self.site, self.volume, false, lost).await?)))
             }
             Some((Role::Remote { peer, .. }, global_id)) => {
-                let remote = Remote::attach(&self.site, (&peer, global_id), self.read_only, lost).await?;
+                let attached = Remote::attach(&self.site, (&peer, global_id), self.read_only, lost).await;
+                // The peer no longer knows a volume whose move here has ended since its role was read.
+                if attached.is_err()
+                    && let Some(tracked) = tracked::get(&self.site.store, self.volume).await?
+                    && !matches!(tracked.role, Role::Remote { .. })
+                {
+                    return Err(unavailable("the volume has just moved here"));
+                }
+                let remote = attached?;
                 self.follow_size(remote.state.size.get()).await;
                 Ok(Backing::Remote(Rc::new(remote)))
             }
