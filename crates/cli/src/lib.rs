@@ -113,6 +113,8 @@ pub enum Verb {
     GetAttr(verbs::attr::GetAttrArgs),
     /// Sets attributes of a file or directory, such as `replicas=3:2` or `failure-domain=host`.
     SetAttr(verbs::attr::SetAttrArgs),
+    /// Copies a file instantly, also while it is in use; the two share their data until they are written.
+    Clone(verbs::clone::CloneArgs),
     /// Shows the configuration parameters.
     GetConfig,
     /// Sets configuration parameters, such as `mds.wd.offline_tout=5m`.
@@ -263,6 +265,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Upgrade(args) => verbs::upgrade::run(&context, args)?,
         Verb::GetAttr(args) => verbs::attr::get(&context, args)?,
         Verb::SetAttr(args) => verbs::attr::set(&context, args)?,
+        Verb::Clone(args) => verbs::clone::run(&context, args)?,
         Verb::GetConfig => verbs::cluster::get_config(&context)?,
         Verb::SetConfig(args) => verbs::cluster::set_config(&context, args)?,
         Verb::GetEvent(args) => verbs::cluster::get_event(&context, args)?,

@@ -417,7 +417,9 @@ impl ClientCore {
             // Only the metadata servers can tell a plain open whether the volume has got layers meanwhile.
             let is_alike = is_layer || !volume.is_layer;
             let enough = is_alike && (volume.mode == mode || volume.mode == LeaseMode::Exclusive);
-            let going = volume.is_releasing() || volume.release_wanted;
+            // A mount goes on with an open file through its layers, and closes the plain open only afterwards.
+            let takes_over = is_layer && !volume.is_layer && volume.refs > 0;
+            let going = volume.is_releasing() || (volume.release_wanted && !takes_over);
             if !going && enough {
                 let (mut ctx, volumes) = self.ctx(now, out);
                 let volume = volumes.get_mut(key).expect("just seen");

@@ -65,7 +65,7 @@ impl<K: Kv> Meta<K> {
                 _ => assert_eq!(inode.nlink, found, "links of {id}"),
             }
             assert!(inode.kind == InodeKind::Directory || all == 0, "{id} is no directory and has entries");
-            let freeable = inode.is_gone();
+            let freeable = inode.is_gone() && !self.is_layered_file(*id, inode);
             assert!(!freeable || garbage, "{id} is gone and not being freed");
         }
         assert_eq!(in_tree, self.globals.inodes, "I8: inodes");

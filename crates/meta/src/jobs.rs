@@ -161,7 +161,7 @@ impl<K: Kv> Meta<K> {
             JobKind::Merge { layer, .. } => self.queue_merge_of(layer).into_iter().collect(),
             JobKind::Flatten { volume } => self.flatten(volume)?,
             JobKind::Seal { volume, effort } => {
-                self.block_volume(volume)?;
+                self.layer_owner(volume)?;
                 vec![self.queue_seal(volume, effort, true)]
             }
             JobKind::Repair { data } => self.queue_repair(data).into_iter().collect(),

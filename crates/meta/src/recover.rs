@@ -12,6 +12,7 @@
 
 mod damaged;
 mod disks;
+mod files;
 mod freed;
 mod gone;
 mod layers;
@@ -740,7 +741,7 @@ impl Recovery<'_> {
         for (id, inode) in std::mem::take(&mut self.inodes) {
             self.meta.put_inode(id, &inode);
             let going = self.meta.kv.get(&keys::one(keys::GARBAGE, id.0)).is_some();
-            if !going && inode.is_gone() {
+            if !going && inode.is_gone() && !self.heads.contains_key(&VolumeId::of_inode(id)) {
                 self.meta.free_if_orphan(id, inode);
             }
         }

@@ -25,6 +25,7 @@ pub(crate) mod errno {
     pub const EPERM: i32 = 1;
     pub const ENOENT: i32 = 2;
     pub const EEXIST: i32 = 17;
+    pub const EXDEV: i32 = 18;
     pub const ENOTDIR: i32 = 20;
     pub const EISDIR: i32 = 21;
     pub const EINVAL: i32 = 22;
@@ -279,6 +280,7 @@ impl<K: Kv> Meta<K> {
             return Err(refused);
         }
         self.refuse_if_protected(&request)?;
+        self.refuse_if_unencrypted(&request)?;
         let writes = self.writes;
         let answer = self.execute_inner(client, now_ns, request);
         if let Err(refusal) = &answer
@@ -368,7 +370,11 @@ impl<K: Kv> Meta<K> {
             Resolve { path } => self.resolve(path),
             Lookup { parent, name } => self.lookup(*parent, name),
             CsExamine { cs, volume, index } => self.cs_examine(*cs, *volume, *index),
-            GetAttr { inode } => Ok(MdsReply::Attr(self.inode(*inode)?.attr(*inode))),
+            GetAttr { inode } => match self.inode(*inode)? {
+                // A deleted file may live on as the data volume of a layer.
+                record if record.is_hidden() => Err(posix(errno::ENOENT)),
+                record => Ok(MdsReply::Attr(record.attr(*inode))),
+            },
             Readlink { inode } => self.readlink(*inode),
             ReadDir { inode, cookie, limit, attributes } => self.read_dir(*inode, *cookie, *limit, *attributes),
             Parent { inode } => self.parent(*inode),
@@ -519,7 +525,7 @@ impl<K: Kv> Meta<K> {
     /// An inode that somebody can still reach: by a name, a handle or a lease. Others are being freed.
     pub(crate) fn inode(&self, inode: InodeId) -> Result<Inode, MdsError> {
         let record: Option<Inode> = self.record(&keys::inode(inode));
-        record.filter(|inode| !inode.is_gone()).ok_or(posix(errno::ENOENT))
+        record.filter(|it| !it.is_gone() || self.is_layered_file(inode, it)).ok_or(posix(errno::ENOENT))
     }
 
     pub(crate) fn put_inode(&mut self, inode: InodeId, record: &Inode) {

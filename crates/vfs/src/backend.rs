@@ -29,6 +29,9 @@ pub enum OpenFailure {
     /// The metadata servers refused.
     #[error("metadata: {0}")]
     Mds(#[from] MdsError),
+    /// The file is encrypted, and this host cannot get its key.
+    #[error("it is encrypted, and {0}")]
+    NoKey(String),
     /// Anything else, in words.
     #[error("{0}")]
     Other(String),
@@ -56,6 +59,12 @@ pub trait Volume {
 
     /// Calls `notify` once when the lease is lost, before operations fail for it; at once when it is lost already.
     fn on_lost(&self, notify: Box<dyn FnOnce()>);
+
+    /// Calls `report` before the content is frozen for a clone. It reports the size, and then calls its argument.
+    fn on_cut(&self, _report: Rc<dyn Fn(CloseDone)>) {}
+
+    /// The lease was recalled, and stays for a writer. The recall may be a request to freeze the content.
+    fn keep_despite_recall(&self) {}
 
     /// Flushes and settles; the lease goes back when convenient, together with others.
     fn close(&self, done: CloseDone);
@@ -98,6 +107,11 @@ pub trait Backend {
     /// True when this client can exchange requests with other mounts.
     fn can_listen(&self) -> bool {
         false
+    }
+
+    /// Tells whether another mount may read and write a file for this one: not if this host lacks its key.
+    fn may_forward(&self, _volume: VolumeId, done: Box<dyn FnOnce(bool)>) {
+        done(true);
     }
 
     /// Listens for other mounts, under the name `mount`.

@@ -1,8 +1,8 @@
 //! The real client as a [`Backend`].
 
-use crate::backend::{Backend, CallDone, CloseDone, Job, OpenDone, OpenFailure, Runner, Volume};
-use cairn_client::{Client, ClientConfig, CloseError, LocalClient, LocalVolume, OpenError, SizeRule};
-use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
+use crate::backend::{Backend, CallDone, Job, OpenDone, Runner, Volume};
+use crate::layered::{FileContent, Files};
+use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
 use cairn_service::{Handle, Store};
 use cairn_target::Links;
 use cairn_types::VolumeId;
@@ -57,6 +57,7 @@ impl Runner for SharingRunner {
 /// The client on its own thread.
 pub struct ClientBackend {
     client: LocalClient,
+    files: Rc<Files>,
     store: OnceCell<Store>,
     sharing: Option<(ClientConfig, IpAddr)>,
 }
@@ -64,7 +65,7 @@ pub struct ClientBackend {
 impl ClientBackend {
     /// The backend of `client`.
     pub fn new(client: LocalClient) -> Self {
-        Self { client, store: OnceCell::new(), sharing: None }
+        Self { files: Files::new(client.clone()), client, store: OnceCell::new(), sharing: None }
     }
 
     /// The same, sharing open files with other mounts. They reach this host at `ip`.
@@ -80,11 +81,7 @@ impl Backend for ClientBackend {
     }
 
     fn store(&self) -> Option<Store> {
-        Some(
-            self.store
-                .get_or_init(|| Handle::attach(&self.client, &cairn_export::attach(&self.client)).store())
-                .clone(),
-        )
+        Some(self.store.get_or_init(|| Handle::attach(&self.client, self.files.cluster()).store()).clone())
     }
 
     fn can_listen(&self) -> bool {
@@ -102,7 +99,7 @@ impl Backend for ClientBackend {
     }
 
     fn is_doubtful(&self, volume: VolumeId) -> bool {
-        self.client.is_doubtful(volume)
+        self.client.is_doubtful(volume) || self.files.is_doubtful(volume)
     }
 
     fn on_session_end(&self, notify: Box<dyn Fn()>) {
@@ -110,59 +107,15 @@ impl Backend for ClientBackend {
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
-        self.client.open_with(volume, mode, SizeRule::File, move |result| {
-            done(match result {
-                Ok(volume) => Ok(Rc::new(ClientVolume(volume))),
-                Err(error @ (OpenError::Held { .. } | OpenError::InUse(_))) => {
-                    Err(OpenFailure::Held(error.to_string()))
-                }
-                Err(OpenError::Mds(error)) => Err(OpenFailure::Mds(error)),
-                Err(error) => Err(OpenFailure::Other(error.to_string())),
-            });
-        });
+        self.files.open(volume, mode, done);
+    }
+
+    fn may_forward(&self, volume: VolumeId, done: Box<dyn FnOnce(bool)>) {
+        let files = Rc::clone(&self.files);
+        tokio::task::spawn_local(async move { done(files.may_forward(volume).await) });
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {
-        Rc::new(ClientVolume(self.client.adopt(grant, SizeRule::File)))
-    }
-}
-
-struct ClientVolume(LocalVolume);
-
-impl Volume for ClientVolume {
-    fn size(&self) -> u64 {
-        BlockDevice::size(&self.0)
-    }
-
-    fn set_size(&self, size: u64) {
-        self.0.set_size(size);
-    }
-
-    fn mode(&self) -> LeaseMode {
-        if BlockDevice::read_only(&self.0) { LeaseMode::Shared } else { LeaseMode::Exclusive }
-    }
-
-    fn has_remains(&self) -> bool {
-        self.0.has_remains()
-    }
-
-    fn submit(&self, op: BlockOp, done: BlockDone) {
-        BlockDevice::submit(&self.0, op, done);
-    }
-
-    fn on_recall(&self, notify: Box<dyn FnMut(LeaseMode)>) {
-        self.0.on_recall(notify);
-    }
-
-    fn on_lost(&self, notify: Box<dyn FnOnce()>) {
-        self.0.on_lost(notify);
-    }
-
-    fn close(&self, done: CloseDone) {
-        self.0.clone().close_with(done);
-    }
-
-    fn release(&self, done: CloseDone) {
-        self.0.clone().release_with(done);
+        FileContent::plain(&self.files, self.client.adopt(grant, SizeRule::File))
     }
 }

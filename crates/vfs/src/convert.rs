@@ -76,6 +76,7 @@ pub fn open_errno(error: &OpenFailure) -> Errno {
     match error {
         OpenFailure::Held(_) => Errno::EBUSY,
         OpenFailure::Mds(error) => mds_errno(error),
+        OpenFailure::NoKey(_) => Errno::ENOKEY,
         OpenFailure::Other(_) => Errno::EIO,
     }
 }

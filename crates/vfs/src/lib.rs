@@ -13,6 +13,7 @@ pub mod convert;
 pub mod core;
 pub mod file;
 pub mod kernel;
+mod layered;
 pub mod locks;
 pub mod log;
 pub mod ops;

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 pub mod catalog;
 pub mod encryption;
 mod error;
+pub mod file_layers;
 pub mod jobs;
 pub mod layers;
 mod reply;

@@ -1,4 +1,4 @@
-//! `get-attr` and `set-attr`: replication and placement of files and directories. Of block volumes: `volume set`.
+//! `get-attr` and `set-attr`: replication, placement, encoding and encryption of files and directories. Of block volumes: `volume set`.
 
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_client::LocalClient;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
-use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use clap::Args;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,8 @@ pub struct SetAttrArgs {
     in_cluster: bool,
     /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
-    /// `replicas=N[:M]`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `chunk-size=SIZE`.
+    /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `chunk-size=SIZE`;
+    /// on an empty directory, `encryption=KEY|none`.
     #[arg(required = true)]
     pairs: Vec<String>,
 }
@@ -53,14 +54,14 @@ pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
 }
 
 /// The cluster and inode that a path argument refers to.
-struct Target {
-    context: Context,
+pub(super) struct Target {
+    pub context: Context,
     /// None with `-p`: the metadata servers resolve the path.
-    inode: Option<InodeId>,
+    pub inode: Option<InodeId>,
 }
 
 /// A path on a mount belongs to that mount's cluster, and its inode number is the cluster's.
-fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Result<Target> {
+pub(super) fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Result<Target> {
     if in_cluster {
         return Ok(Target { context: context.clone(), inode: None });
     }
@@ -81,7 +82,7 @@ fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Result<Target>
     Ok(Target { context, inode: Some(InodeId(meta.ino())) })
 }
 
-async fn inode_of(client: &LocalClient, known: Option<InodeId>, path: &Path) -> Result<InodeId> {
+pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path: &Path) -> Result<InodeId> {
     if let Some(inode) = known {
         return Ok(inode);
     }
@@ -99,7 +100,7 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
     let pairs = context.block_on(async |client| {
         let inode = inode_of(&client, inode, &args.path).await?;
         match client.call(MdsRequest::AttributesGet { inode }).await? {
-            MdsReply::Pairs(pairs) => Ok(pairs),
+            MdsReply::Pairs(pairs) => Ok(with_key_names(&client, pairs).await),
             other => Err(unexpected(&other)),
         }
     })?;
@@ -113,11 +114,23 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
     Ok(())
 }
 
+/// Replaces the id of a key by its name, if the cluster has that key.
+async fn with_key_names(client: &LocalClient, mut pairs: Vec<(String, String)>) -> Vec<(String, String)> {
+    for (_, value) in pairs.iter_mut().filter(|(key, _)| key == "encryption") {
+        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        if let Ok(key) = cairn_admin::keys::find(&local, value).await {
+            *value = key.name;
+        }
+    }
+    pairs
+}
+
 /// Runs `set-attr`.
 pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
     let pairs = parse(&args.pairs)?;
     let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let changed = context.block_on(async |client| {
+        let pairs = with_key_ids(&client, pairs, &args.pairs).await?;
         let mut queue = vec![inode_of(&client, inode, &args.path).await?];
         let mut changed = 0u64;
         while let Some(inode) = queue.pop() {
@@ -149,14 +162,34 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
     Ok(())
 }
 
+/// Replaces the name of a key by its id. `typed` has the name in its own case.
+async fn with_key_ids(
+    client: &LocalClient,
+    mut pairs: Vec<(String, String)>,
+    typed: &[String],
+) -> Result<Vec<(String, String)>> {
+    for ((_, value), word) in
+        pairs.iter_mut().zip(typed).filter(|((key, value), _)| key == "encryption" && value != "none")
+    {
+        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        let name = word.split_once('=').map_or("", |(_, name)| name.trim());
+        *value = cairn_admin::keys::id_of(&local, name).await?.to_string();
+    }
+    Ok(pairs)
+}
+
 async fn children(client: &LocalClient, inode: InodeId) -> Result<Vec<InodeId>> {
+    let kinds = [InodeKind::File, InodeKind::Directory];
+    Ok(entries(client, inode, false).await?.iter().filter(|it| kinds.contains(&it.kind)).map(|it| it.inode).collect())
+}
+
+pub(super) async fn entries(client: &LocalClient, inode: InodeId, attributes: bool) -> Result<Vec<DirEntry>> {
     let (mut found, mut cookie) = (Vec::new(), 0);
     loop {
-        match client.call(MdsRequest::ReadDir { inode, cookie, limit: 1000, attributes: false }).await {
+        match client.call(MdsRequest::ReadDir { inode, cookie, limit: 1000, attributes }).await {
             Ok(MdsReply::Entries { entries, end }) => {
                 cookie = entries.last().map_or(cookie, |entry| entry.cookie);
-                let kinds = [InodeKind::File, InodeKind::Directory];
-                found.extend(entries.iter().filter(|entry| kinds.contains(&entry.kind)).map(|entry| entry.inode));
+                found.extend(entries);
                 if end {
                     return Ok(found);
                 }

@@ -40,7 +40,7 @@ impl From<Errno> for Failure {
         Self::Status(match errno {
             Errno::EPERM => nfsstat3::NFS3ERR_PERM,
             Errno::ENOENT => nfsstat3::NFS3ERR_NOENT,
-            Errno::EACCES => nfsstat3::NFS3ERR_ACCES,
+            Errno::EACCES | Errno::ENOKEY => nfsstat3::NFS3ERR_ACCES,
             Errno::EEXIST => nfsstat3::NFS3ERR_EXIST,
             Errno::EXDEV => nfsstat3::NFS3ERR_XDEV,
             Errno::ENOTDIR => nfsstat3::NFS3ERR_NOTDIR,

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod diff;
+mod files;
 mod snapshots;
 mod space;
 mod stripes;

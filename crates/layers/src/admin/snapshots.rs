@@ -84,16 +84,29 @@ impl Cluster {
 
     /// Freezes the heads of volumes, and returns when they are frozen.
     pub(crate) async fn cut(&self, members: Vec<(VolumeId, Option<String>)>) -> Result<(), Error> {
+        self.cut_and(members, None).await.map(drop)
+    }
+
+    /// As [`Cluster::cut`]. `then` makes a request from the first frozen layer; it is sent before the cut ends.
+    pub(super) async fn cut_and(
+        &self,
+        members: Vec<(VolumeId, Option<String>)>,
+        then: Option<&dyn Fn(LayerId) -> MdsRequest>,
+    ) -> Result<MdsReply, Error> {
         let (mut stand_ins, mut waiting, mut refusal) = (StandIns::default(), Vec::new(), String::new());
         let attempts = async {
             for _ in 0..CUT_ATTEMPTS_MAX {
                 let cut = self.begin_cut(&members).await?;
                 let end = CallOnDrop(self.clone(), Some(LayerRequest::CutEnd { cut }));
-                let aborted = self.await_cut(cut, &mut stand_ins, &mut waiting).await?;
+                let frozen = self.await_cut(cut, &mut stand_ins, &mut waiting).await?;
+                let reply = match then.zip(frozen.as_ref().ok().and_then(|layers| layers.first())) {
+                    Some((request, layer)) => self.call(request(*layer)).await,
+                    None => Ok(MdsReply::Done),
+                };
                 end.finish().await;
-                match aborted {
-                    Some(reason) => refusal = reason,
-                    None => return Ok(()),
+                match frozen {
+                    Err(reason) => refusal = reason,
+                    Ok(_) => return reply,
                 }
                 // A reader that stepped aside waits for its lease.
                 std::mem::take(&mut stand_ins).close().await;
@@ -132,19 +145,19 @@ impl Cluster {
         }
     }
 
-    /// Returns the reason if the cut was aborted. `waiting` says in words whom it waits for.
+    /// Returns the frozen layers, or why the cut was aborted. `waiting` says in words whom it waits for.
     async fn await_cut(
         &self,
         cut: u64,
         stand_ins: &mut StandIns,
         waiting: &mut Vec<String>,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Result<Vec<LayerId>, String>, Error> {
         let mut backoff = Backoff::up_to(Duration::from_millis(100));
         loop {
             let pick = |reply| if let LayerReply::Cut(status) = reply { Ok(status) } else { Err(reply) };
             let members = match self.ask(LayerRequest::CutPoll { cut }, pick).await? {
-                CutStatus::Done(_) => return Ok(None),
-                CutStatus::Aborted(reason) => return Ok(Some(reason)),
+                CutStatus::Done(layers) => return Ok(Ok(layers)),
+                CutStatus::Aborted(reason) => return Ok(Err(reason)),
                 CutStatus::Waiting(members) => members,
             };
             waiting.clear();

@@ -18,6 +18,7 @@ use crate::blocks::{self, BlockSet, Blocks, PIECE};
 use crate::{Cluster, Error};
 use cairn_types::Duration;
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest, JobState};
+use cairn_wire::mds::layers::Chain;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -60,6 +61,11 @@ impl Progress {
         let pieces = set.iter().flat_map(|run| blocks::split(run.clone(), PIECE));
         futures::stream::iter(pieces).map(counted).buffer_unordered(PIECES_IN_FLIGHT_MAX).try_collect().await
     }
+}
+
+/// The bytes in which the first layer of a chain differs from its parent.
+pub(crate) async fn touched(cluster: &Cluster, chain: &Chain) -> Result<u64, Error> {
+    rewrite::Sources::new(cluster, &chain.layers[..1], chain.chunk_size).touched().await
 }
 
 /// Runs jobs for as long as it is polled.

@@ -68,7 +68,7 @@ async fn freeze_head(cluster: &Cluster, volume: VolumeId) -> Result<(), Error> {
         cluster.settle(volume).await?;
         return Err(Error::Stale);
     }
-    if Sources::new(cluster, &chain.layers[..1], chain.chunk_size).touched().await? > 0 {
+    if super::touched(cluster, &chain).await? > 0 {
         cluster.cut(vec![(volume, None)]).await?;
     }
     Ok(())

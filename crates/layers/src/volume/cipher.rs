@@ -21,7 +21,11 @@ impl Cluster {
     /// [`Error::Open`] when the lease is not granted, [`Error::Mds`] when there is no such volume or snapshot, or when
     /// it is encrypted and this host does not have its key.
     pub async fn open(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
-        let volume = self.open_without_io(of, read_only).await?;
+        self.unlock(self.open_without_io(of, read_only).await?).await
+    }
+
+    /// Gives an encrypted volume its cipher.
+    pub(super) async fn unlock(&self, volume: Volume) -> Result<Volume, Error> {
         let Some(encryption) = volume.encryption() else { return Ok(volume) };
         match self.backend().cipher(encryption).await {
             Ok(cipher) => volume.with_cipher(Some(cipher)),

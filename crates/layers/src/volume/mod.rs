@@ -5,12 +5,14 @@
 //! the metadata and carries out cuts ([`upkeep`]).
 
 mod cipher;
+mod file;
 mod gate;
 mod limits;
 mod opening;
 mod ops;
 mod upkeep;
 
+pub use file::FileHolder;
 pub(crate) use opening::OpenVolumes;
 
 use crate::read::{Cancel, View};
@@ -35,6 +37,8 @@ pub(crate) struct Shared {
     view: RefCell<Rc<View>>,
     /// Set for an encrypted volume by the first open that does I/O; to none if that open copies ciphertext.
     cipher: OnceCell<Option<Rc<crate::Xts>>>,
+    /// Set when a mount has opened it as a file.
+    file: OnceCell<Box<dyn FileHolder>>,
     /// Size in bytes of a layered volume.
     size: Cell<u64>,
     limiter: limits::Limiter,
@@ -202,7 +206,7 @@ impl BlockDevice for Volume {
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let shared = &self.0.shared;
         let volume = if let ChainOf::Volume(volume) = shared.of { Some(volume) } else { None };
-        let done = shared.cluster.backend().measure(volume, &op, done);
+        let done = shared.cluster.backend().measure(volume.filter(|_| shared.file.get().is_none()), &op, done);
         match op {
             _ if self.0.is_closed.get() => done(Err(BlockError::Closed)),
             BlockOp::Flush if self.0.read_only => done(shared.ended().map(|()| BlockReply::Done).map_err(Into::into)),

@@ -63,6 +63,7 @@ impl Cluster {
             mode,
             view: RefCell::new(Rc::new(View { open: Vec::new(), frozen: FrozenStack::empty(), marker: None })),
             cipher: Default::default(),
+            file: Default::default(),
             size: Cell::new(0),
             limiter: Default::default(),
             gate: Default::default(),
@@ -130,7 +131,7 @@ impl Shared {
     /// Follows the lease of a layer.
     pub(super) fn watch(self: &Rc<Self>, layer: OpenLayer) -> Rc<OpenLayer> {
         let (recalled, lost) = (Rc::downgrade(self), Rc::downgrade(self));
-        layer.lease.on_recall(Box::new(move || recalled.upgrade().iter().for_each(|shared| shared.wake_upkeep())));
+        layer.lease.on_recall(Box::new(move || recalled.upgrade().iter().for_each(|shared| shared.recalled())));
         layer
             .lease
             .on_lost(Box::new(move || lost.upgrade().iter().for_each(|shared| shared.finish(BlockError::Fenced))));
@@ -143,7 +144,8 @@ impl Shared {
         let below = &chain.layers[lowest.map_or(0, |position| position + 1)..];
         let old = self.view();
         let frozen = old.frozen.updated(&self.cluster, below, chain.chunk_size, &self.cancel);
-        self.size.set(chain.layers[0].size);
+        // The capacity of a file may have been raised since the chain was read.
+        self.size.set(chain.layers[0].size.max(self.file.get().map_or(0, |_| self.size.get())));
         self.limiter.set(chain.limits);
         let is_same = |a: &[Rc<OpenLayer>]| a.len() == open.len() && a.iter().zip(&open).all(|(a, b)| Rc::ptr_eq(a, b));
         if !(Rc::ptr_eq(&frozen, &old.frozen) && is_same(&old.open)) {

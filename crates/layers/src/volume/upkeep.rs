@@ -56,7 +56,8 @@ impl Shared {
             match (&view.open[..], &chain.cut, chain.marker) {
                 ([_, old], _, Some(marker)) => self.freeze(old, LayerHeader::of(&chain.layers[1], marker)).await?,
                 ([head], Some(cut), _) if is_writer => self.cut(head, &chain, cut).await?,
-                ([_], Some(cut), _) => self.step_aside(cut).await?,
+                // A mount gives the lease back by itself, and must know that it did.
+                ([_], Some(cut), _) if self.file.get().is_none() => self.step_aside(cut).await?,
                 ([head], None, Some(marker)) if is_writer && chain.layers[0].state == LayerState::Head => {
                     return head.write_header(LayerHeader::of(&chain.layers[0], marker)).await;
                 }
@@ -124,6 +125,10 @@ impl Shared {
         let next = OpenLayer::open(&self.cluster, cut.next, LeaseMode::Exclusive).await?;
         next.join_chain(Some(&marker_block(&cut.marker)));
         next.write_header(LayerHeader { layer: LayerId(cut.next.0), parent: Some(cut.layer), ..header }).await?;
+        if let Some(holder) = self.file.get() {
+            let late = || Error::Failed("the size of the file was not reported in time".to_owned());
+            self.cluster.within(PAUSE_MAX, holder.report_size()).await.ok_or_else(late)?;
+        }
         if cut.is_preparing {
             self.await_group(chain.layers[0].volume, cut).await?;
         }

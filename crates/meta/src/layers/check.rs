@@ -18,13 +18,17 @@ impl<K: Kv> Meta<K> {
             layers += 1;
             children += usize::from(layer.parent.is_some());
             snapshots += usize::from(layer.snapshot.is_some());
-            assert!(inodes[&InodeId(layer.data.0)].nlink > 0, "I13: the data of {id} are being freed");
+            let data = &inodes[&InodeId(layer.data.0)];
+            assert!(data.nlink > 0 || !data.is_hidden(), "I13: the data of {id} are being freed");
             assert!(layer.size <= layer.span, "{id} is larger than its span");
             let has_children = !self.children(id, 1).is_empty();
             match layer.state {
                 LayerState::Head => assert_eq!(self.extras(layer.volume).head, Some(id), "{id} is a stray head"),
                 LayerState::Receiving => assert!(self.receiver(id).is_some(), "nobody receives {id}"),
-                _ => assert!(has_children || layer.snapshot.is_some(), "nothing needs {id}"),
+                _ => assert!(
+                    has_children || layer.snapshot.is_some() || self.pinned_size(id).is_some(),
+                    "nothing needs {id}"
+                ),
             }
             let is_writable = matches!(layer.state, LayerState::Head | LayerState::Receiving);
             assert!(!(is_writable && has_children), "I13: {id} is writable and has children");

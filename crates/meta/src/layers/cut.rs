@@ -3,7 +3,7 @@
 //! The requester names the volumes. Each holder prepares the next head, drains its writes and says that it is ready.
 //! The command that makes the last one ready switches all heads. The old heads are frozen when their leases come back.
 
-use super::reply;
+use super::{reply, whole_blocks};
 use crate::command::Answer;
 use crate::state::{Meta, short};
 use crate::storage::keys;
@@ -14,7 +14,7 @@ use cairn_types::{ClientId, Epoch, LayerId, VolumeId};
 use cairn_wire::mds::layers::{
     CUT_MEMBERS_MAX, CutStatus, LAYERED_SIZE_MAX, LayerReply, LayerState, Marker, PendingCut, SnapshotLabel,
 };
-use cairn_wire::mds::{MdsError, MdsReply, Severity};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, Severity};
 
 /// Cuts looked at by one tick.
 const STEP_CUTS: usize = 256;
@@ -48,7 +48,14 @@ impl<K: Kv> Meta<K> {
         }
         super::receive::check_marker(&marker)?;
         for (position, (volume, name)) in wanted.iter().enumerate() {
-            if self.block_volume(*volume)?.size > LAYERED_SIZE_MAX {
+            // Files have no snapshots.
+            let inode = if name.is_some() { self.block_volume(*volume)? } else { self.layer_owner(*volume)? };
+            if inode.kind == InodeKind::File {
+                if self.extras(*volume).head.is_none() {
+                    self.file_layers(*volume)?;
+                    self.plain_file_end(*volume, &inode)?;
+                }
+            } else if inode.size > LAYERED_SIZE_MAX {
                 return Err(MdsError::Refused(format!("{volume} is larger than 1 PiB, the limit for snapshots")));
             }
             if !self.is_mirrored(*volume) {
@@ -72,7 +79,7 @@ impl<K: Kv> Meta<K> {
                 Some((id, head)) => (id, head.marker),
                 None => (LayerId(self.fresh_id()), marker_of(marker, volume)),
             };
-            let next = self.create_data(self.block_volume(volume)?.policy);
+            let next = self.create_data(self.layer_owner(volume)?.policy);
             self.put_row(&keys::one(keys::DATA_ROLE, next.0), &DataRole::NextHead(volume));
             self.change_extras(volume, |extras| extras.cut = Some(id));
             self.notify_holders(volume);
@@ -95,7 +102,7 @@ impl<K: Kv> Meta<K> {
             CutStage::Pending => !self.is_ready(member) || self.exclusive_holder(member.volume).is_none(),
             _ => self.layer(member.layer).is_ok_and(|layer| layer.state == LayerState::Closing),
         };
-        let open = cut.members.iter().filter(is_open).filter(|member| self.block_volume(member.volume).is_ok());
+        let open = cut.members.iter().filter(is_open).filter(|member| self.layer_owner(member.volume).is_ok());
         let waiting: Vec<_> = open.map(|member| (member.volume, self.exclusive_holder(member.volume))).collect();
         let status = match cut.stage {
             CutStage::Aborted(reason) => CutStatus::Aborted(reason),
@@ -125,7 +132,7 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn cut_ready(&mut self, client: ClientId, volume: VolumeId, next: VolumeId, epoch: Epoch) -> Answer {
-        self.block_volume(volume)?;
+        let is_file = self.layer_owner(volume)?.kind == InodeKind::File;
         if self.head_data(volume) == next {
             return reply(LayerReply::Cut(CutStatus::Done(Vec::new())));
         }
@@ -133,7 +140,9 @@ impl<K: Kv> Meta<K> {
         let Some((id, _)) = self.cut_member(volume).filter(|(_, member)| member.next == next) else {
             return reply(LayerReply::Cut(CutStatus::Aborted("the cut has ended".into())));
         };
-        if self.data_inode(next).lease.exclusive != Some(client) || self.closing_layer(volume).is_some() {
+        let lacks_layer = is_file && self.extras(volume).head.is_none();
+        if lacks_layer || self.data_inode(next).lease.exclusive != Some(client) || self.closing_layer(volume).is_some()
+        {
             return Err(MdsError::Refused(format!("the holder of {volume} is not prepared for the cut")));
         }
         let mut cut = self.cut(id).expect("found above");
@@ -155,7 +164,7 @@ impl<K: Kv> Meta<K> {
 
     fn switch_head(&mut self, member: &CutMember) {
         let CutMember { volume, layer: id, next, marker, .. } = *member;
-        let inode = self.block_volume(volume).expect("a volume with a pending cut cannot be deleted");
+        let inode = self.layer_owner(volume).expect("a volume with a pending cut cannot be deleted");
         let (size, state) = (inode.size, LayerState::Closing);
         let root =
             Layer { data: volume, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None };
@@ -165,8 +174,14 @@ impl<K: Kv> Meta<K> {
         }
         let (global, created_ns) = (self.global_id(id.0), self.globals.wall_ns);
         old.snapshot = member.name.clone().map(|name| SnapshotLabel { name, id: global, created_ns });
+        let head = old.child(id, next, volume);
+        if inode.kind == InodeKind::File {
+            // Its header tells a recovery how long the file was.
+            old.size = whole_blocks(size).min(old.span);
+            self.pin(id, size);
+        }
         self.set_layer(id, Some(&old));
-        self.set_layer(LayerId(next.0), Some(&old.child(id, next, volume)));
+        self.set_layer(LayerId(next.0), Some(&head));
         self.set_data_policy(next, inode.policy);
         self.change_extras(volume, |extras| (extras.head, extras.cut) = (Some(LayerId(next.0)), None));
         if old.snapshot.is_some() {
@@ -190,6 +205,9 @@ impl<K: Kv> Meta<K> {
 
     pub(super) fn cut_end(&mut self, id: u64) -> Answer {
         self.cut_abort(id, "")?;
+        for member in self.cut(id).filter(|cut| cut.stage == CutStage::Switched).map_or(Vec::new(), |cut| cut.members) {
+            self.unpin(member.layer);
+        }
         self.delete(&keys::one(keys::CUT, id));
         Ok(MdsReply::Done)
     }

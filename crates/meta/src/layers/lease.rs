@@ -14,6 +14,7 @@ impl<K: Kv> Meta<K> {
     /// Refuses a caller that would see only one layer of a volume.
     pub(crate) fn refuse_if_layered(&self, volume: VolumeId) -> Result<(), MdsError> {
         let inode = self.volume_inode(volume)?;
+        self.refuse_if_layered_file(volume, &inode)?;
         if inode.kind == InodeKind::Volume && self.extras(volume).encoding.is_some() {
             return Err(MdsError::Refused(format!(
                 "{volume} is erasure-coded, and this program cannot read layers: open it through cairn-export, or with \
@@ -40,9 +41,14 @@ impl<K: Kv> Meta<K> {
     pub(super) fn layer_acquire(&mut self, client: ClientId, data: VolumeId, mode: LeaseMode) -> Answer {
         let holds_head = |volume: VolumeId| {
             let is_held = || self.data_inode(self.head_data(volume)).lease.holders().any(|holder| holder == client);
-            self.block_volume(volume).is_ok() && is_held()
+            self.layer_owner(volume).is_ok() && is_held()
         };
+        let is_plain_file =
+            self.role(data).is_none() && self.extras(data).head.is_none() && self.file_inode(data).is_ok();
+        let first_layer =
+            (is_plain_file && mode == LeaseMode::Exclusive).then(|| self.first_layer(data)).transpose()?;
         let (allowed, is_frozen) = match self.role(data) {
+            None if first_layer.is_some() => (true, false),
             None => (self.block_volume(data).is_ok() && self.extras(data).head.is_none(), false),
             Some(DataRole::NextHead(volume)) => (holds_head(volume), false),
             Some(role @ (DataRole::Draft | DataRole::Shard(..))) => {
@@ -60,6 +66,8 @@ impl<K: Kv> Meta<K> {
             return Err(MdsError::NotFound(format!("{data} as a writable layer")));
         }
         let mut answer = self.lease_acquire(client, data, mode)?;
+        first_layer.into_iter().for_each(|head| self.set_head(head));
+        self.pass_remains_on(data);
         if let (true, MdsReply::Lease(grant)) = (is_frozen, &mut answer) {
             // Readers allow for one epoch more than they know, which the revocation of an agent fences.
             let mut inode = self.data_inode(data);
@@ -72,7 +80,7 @@ impl<K: Kv> Meta<K> {
 
     /// A lease on `data` was given back.
     pub(crate) fn layer_released(&mut self, data: VolumeId, inode: &Inode) {
-        let Some(DataRole::Layer(id)) = (inode.kind == InodeKind::Volume).then(|| self.role(data)).flatten() else {
+        let Some(DataRole::Layer(id)) = self.role(data) else {
             return;
         };
         let mut layer = self.layer(id).expect("a role names a layer that exists");
@@ -84,6 +92,7 @@ impl<K: Kv> Meta<K> {
                 self.reconsider(Some(id), false);
                 self.reconsider(layer.parent, false);
             }
+            LayerState::Head if layer.parent.is_none() => self.thaw_if_uncut(id, &layer),
             LayerState::Head => self.reconsider(layer.parent, false),
             _ => {}
         }

@@ -66,6 +66,7 @@ impl<K: Kv> Meta<K> {
     fn merge_source(&self, id: LayerId, layer: &Layer) -> Option<LayerId> {
         let children = self.children(id, 2);
         let is_only = children.len() == 1 || planted!("merge_ignores_second_child");
+        let is_only = is_only && self.pinned_size(id).is_none();
         children.first().copied().filter(|_| is_only && layer.snapshot.is_none() && layer.state == LayerState::Frozen)
     }
 
@@ -123,7 +124,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A head has taken over a frozen data volume. If that is the volume's own, the volume is plain again.
-    fn thaw(&mut self, id: LayerId, head: &Layer) {
+    pub(super) fn thaw(&mut self, id: LayerId, head: &Layer) {
         let mut inode = self.data_inode(head.data);
         // The next writer must be above what readers of the frozen layer allow for.
         inode.lease.epoch = Epoch(inode.lease.epoch.0 + 1);

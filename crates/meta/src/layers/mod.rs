@@ -6,12 +6,14 @@
 
 mod check;
 mod cut;
+mod files;
 mod lease;
 mod merge;
 mod query;
 mod receive;
 mod snapshots;
 
+pub(crate) use files::{capacity_for, whole_blocks};
 pub(crate) use merge::changed;
 
 use crate::command::Answer;
@@ -64,6 +66,7 @@ impl<K: Kv> Meta<K> {
             ReceiveCommit { layer, size, label, volume_name, head } => {
                 self.receive_commit(client, layer, size, label, volume_name, head)
             }
+            File(request) => self.file_layer_call(client, request),
             ReceiveAbort { layer } => self.receive_abort(client, layer),
             Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. } => {
                 self.layer_query(&request)
@@ -185,8 +188,11 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn new_head(&mut self, volume: VolumeId, parent: LayerId) {
         let mut inode = self.inode(InodeId(volume.0)).expect("found by the caller");
         let data = self.create_data(inode.policy);
-        let head = self.layer(parent).expect("found by the caller").child(parent, data, volume);
-        inode.size = head.size;
+        let mut head = self.layer(parent).expect("found by the caller").child(parent, data, volume);
+        match inode.kind {
+            InodeKind::File => head.size = head.span,
+            _ => inode.size = head.size,
+        }
         self.put_inode(InodeId(volume.0), &inode);
         self.set_layer(LayerId(data.0), Some(&head));
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
@@ -203,10 +209,7 @@ impl<K: Kv> Meta<K> {
 
     /// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
     pub(crate) fn layer_name(&self, layer: &Layer) -> String {
-        let volume = match self.block_volume(layer.volume) {
-            Ok(inode) => String::from_utf8_lossy(&inode.text).into_owned(),
-            Err(_) => layer.volume.to_string(),
-        };
+        let volume = self.owner_name(layer.volume);
         layer.snapshot.as_ref().map_or(volume.clone(), |label| format!("{volume}@{}", label.name))
     }
 

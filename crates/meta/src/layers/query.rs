@@ -7,8 +7,9 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{Layer, decode_row};
 use cairn_types::{Epoch, LayerId, VolumeId};
+use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LayerState, SnapshotInfo};
-use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
+use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply};
 
 /// Children in one answer.
 const CHILDREN_MAX: usize = 256;
@@ -31,6 +32,7 @@ impl<K: Kv> Meta<K> {
                 reply(LayerReply::Snapshots(vec![self.snapshot_info(id)], true))
             }
             LayerRequest::SnapshotList { volume, after, limit } => self.snapshot_list(*volume, after.as_ref(), *limit),
+            LayerRequest::File(FileLayerRequest::Get { file }) => self.file_layers(*file),
             other => Err(MdsError::Invalid(format!("not a query: {other:?}"))),
         }
     }
@@ -60,10 +62,12 @@ impl<K: Kv> Meta<K> {
         let (top, limits, cut, encoding) = match of {
             ChainOf::Layer(id) => (id, Default::default(), None, None),
             ChainOf::Volume(volume) => {
-                let (inode, extras) = (self.block_volume(volume)?, self.extras(volume));
+                let (inode, extras) = (self.layer_owner(volume)?, self.extras(volume));
                 let (limits, cut, encoding) = (extras.limits, self.pending_cut(volume), extras.encoding);
                 let Some(head) = extras.head else {
-                    let layers = vec![self.implicit_layer(volume, inode.size)];
+                    let size =
+                        if inode.kind == InodeKind::File { self.plain_file_end(volume, &inode)? } else { inode.size };
+                    let layers = vec![self.implicit_layer(volume, size)];
                     let chunk_size = inode.policy.chunk_size();
                     return Ok(Chain { layers, marker: None, chunk_size, limits, cut, encoding });
                 };
@@ -83,7 +87,10 @@ impl<K: Kv> Meta<K> {
     }
 
     fn frozen_map(&self, data: VolumeId, epoch: Epoch, index: u64, limit: u32) -> Answer {
-        if !self.volume_inode(data).is_ok_and(|inode| inode.nlink > 0 && inode.lease.epoch == epoch) {
+        if !self
+            .volume_inode(data)
+            .is_ok_and(|inode| (inode.nlink > 0 || inode.kind == InodeKind::File) && inode.lease.epoch == epoch)
+        {
             return reply(LayerReply::Map(None));
         }
         match self.chunk_map(data, index, limit)? {

@@ -105,7 +105,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Removes a layer without children and returns its parent.
-    pub(super) fn drop_layer(&mut self, id: LayerId) -> Option<LayerId> {
+    pub(crate) fn drop_layer(&mut self, id: LayerId) -> Option<LayerId> {
         let layer = self.layer(id).expect("found by the caller");
         self.set_layer(id, None);
         self.free_replaced(layer.data);
@@ -116,7 +116,8 @@ impl<K: Kv> Meta<K> {
     /// when it has one. `may_freeze` allows the job to freeze the head of a volume in use.
     pub(crate) fn reconsider(&mut self, mut next: Option<LayerId>, may_freeze: bool) {
         while let Some((id, layer)) = next.and_then(|id| Some((id, self.layer(id).ok()?))) {
-            if layer.snapshot.is_some() || matches!(layer.state, LayerState::Head | LayerState::Receiving) {
+            let is_kept = layer.snapshot.is_some() || self.pinned_size(id).is_some();
+            if is_kept || matches!(layer.state, LayerState::Head | LayerState::Receiving) {
                 return;
             }
             match self.children(id, 2)[..] {

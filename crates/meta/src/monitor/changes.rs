@@ -17,6 +17,12 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn note(&mut self, change: Change) {
+        // Files and directories have extras and layers too.
+        if let Change::Volume(volume) = &change
+            && self.record::<Inode>(&keys::inode(InodeId(volume.0))).is_some_and(|it| it.kind != InodeKind::Volume)
+        {
+            return;
+        }
         self.changes.insert(change);
     }
 

@@ -5,9 +5,11 @@ use crate::state::{Meta, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use cairn_types::{InodeId, Level};
+use cairn_wire::mds::file_layers::FileLayerRequest;
+use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 
-const ATTRIBUTE: &[u8] = b"system.cairn.flags";
+pub(super) const ATTRIBUTE: &[u8] = b"system.cairn.flags";
 const IMMUTABLE: u8 = 0x10;
 const APPEND_ONLY: u8 = 0x20;
 
@@ -31,6 +33,7 @@ impl<K: Kv> Meta<K> {
         let is_refused = match request {
             _ if self.level() < Level::SERVICES => false,
             Create { parent, .. } | Symlink { parent, .. } => self.has_flag(*parent, IMMUTABLE),
+            Layer(LayerRequest::File(FileLayerRequest::Clone { parent, .. })) => self.has_flag(*parent, IMMUTABLE),
             Link { inode, parent, .. } => self.has_flag(*parent, IMMUTABLE) || self.has_flag(*inode, any),
             Unlink { parent, name } | Rmdir { parent, name } => self.is_pinned(*parent, name),
             Rename { parent, name, new_parent, new_name, .. } => {

@@ -36,7 +36,7 @@ impl<K: Kv> Meta<K> {
         }
         let volume = VolumeId::of_inode(inode);
         if let Some(size) = set.size {
-            if size < record.size {
+            if size < record.size && !self.shrinks_in_layers(client, inode, &record)? {
                 // Chunks must not vanish under a holder that still writes to them.
                 self.refuse_if_held(Some(client), volume, &record.lease)?;
                 self.drop_past(volume, &mut record, size)?;
@@ -47,7 +47,7 @@ impl<K: Kv> Meta<K> {
         if let Some(size) = set.grow_to.filter(|size| *size > record.size) {
             self.resize(client, volume, &mut record, size);
         }
-        record.lease.remains &= !(set.remains_zeroed && record.lease.exclusive == Some(client));
+        record.lease.remains &= !(set.remains_zeroed && self.holds_head(client, volume));
         record.mode = set.mode.map_or(record.mode, |mode| mode & 0o7777);
         record.uid = set.uid.unwrap_or(record.uid);
         record.gid = set.gid.unwrap_or(record.gid);
@@ -70,7 +70,10 @@ impl<K: Kv> Meta<K> {
         }
         record.size = size;
         for holder in record.lease.holders().filter(|holder| *holder != client).collect::<Vec<_>>() {
-            self.push(Recipient::Session(holder), Push::Resized { volume, size });
+            // Whoever holds the inode of a file with layers holds only one of them.
+            if !self.is_layered_file(InodeId(volume.0), record) {
+                self.push(Recipient::Session(holder), Push::Resized { volume, size });
+            }
         }
     }
 
@@ -208,6 +211,9 @@ impl<K: Kv> Meta<K> {
 
     /// Frees an inode without names unless somebody has it open. Who holds a lease is asked to give it back.
     pub(crate) fn free_if_orphan(&mut self, inode: InodeId, mut record: Inode) {
+        if record.is_hidden() {
+            self.free_file_of_head(VolumeId::of_inode(inode));
+        }
         if record.nlink > 0 || record.handles > 0 {
             return;
         }
@@ -217,6 +223,9 @@ impl<K: Kv> Meta<K> {
             for holder in record.lease.holders() {
                 self.push(Recipient::Session(holder), Push::LeaseRecall { volume, wanted: LeaseMode::Exclusive });
             }
+            return;
+        }
+        if record.kind != InodeKind::Volume && self.free_layers(inode, &record) {
             return;
         }
         match record.kind {

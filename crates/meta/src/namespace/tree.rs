@@ -231,6 +231,8 @@ impl<K: Kv> Meta<K> {
             record.parent = parent;
             directory.nlink += 1;
         }
+        // The lease of a file with layers is that of its head.
+        let lease = !self.inherit_storage(parent, inode, &record) && lease;
         let grant =
             lease.then(|| self.lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));
         directory.size += 1;

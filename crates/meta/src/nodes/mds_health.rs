@@ -11,6 +11,7 @@ use crate::storage::kv::Kv;
 use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
+use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::stripes::StripeRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
@@ -61,7 +62,7 @@ impl<K: Kv> Meta<K> {
             VolumeCreate { name, .. } => self.volume_get(name).is_err(),
             ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
             KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
-            SetXattr { .. } => true,
+            SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
             Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
             Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
             Stripe(StripeRequest::DraftBegin { .. } | StripeRequest::DraftGroup { .. }) => true,

@@ -43,8 +43,7 @@ pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerH
 impl Recovery<'_> {
     /// Drops the headers that cannot be of a layer in use, and sets the next ids above the others.
     pub(super) fn admit_headers(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
-        let is_file =
-            |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind != InodeKind::Volume);
+        self.drop_forged_headers();
         // A volume whose root was moved to another data volume is never plain again, whatever is left in its own.
         let roots = self.headers.iter().filter(|(data, header)| header.parent.is_none() && **data != header.volume);
         // A discarded draft can have left its header on a server that was down.
@@ -58,7 +57,7 @@ impl Recovery<'_> {
                 && copies.peek().is_some()
                 && !copies.any(|(_, copy)| is_header_chunk(copy.index, copy.block_count))
         };
-        self.headers.retain(|data, header| !is_file(*data) && !is_file(header.volume) && !is_plain(header.volume));
+        self.headers.retain(|_, header| !is_plain(header.volume));
         self.layered = self.headers.iter().flat_map(|(data, header)| [*data, header.volume]).collect();
         let highest = self.headers.values().map(|header| header.layer.0.max(header.volume.0)).max().unwrap_or(0);
         self.meta.globals.next_inode = self.meta.globals.next_inode.max(highest + 1);
@@ -85,8 +84,8 @@ impl Recovery<'_> {
             }
         }
         self.drop_remnants(&mut layers);
-        use keys::{CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER};
-        for table in [CHILD, CUT, DATA_ROLE, JOB, LAYER, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER] {
+        use keys::{CHILD, CUT, DATA_ROLE, JOB, LAYER, PIN, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER};
+        for table in [CHILD, CUT, DATA_ROLE, JOB, LAYER, PIN, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER] {
             self.clear(table);
         }
         for (key, _) in self.scan(keys::EXTRAS) {
@@ -188,6 +187,8 @@ impl Recovery<'_> {
             if is_head && *heads.entry(layer.volume).or_insert(*id) == *id {
                 layer.state = LayerState::Head;
                 below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));
+            } else if self.is_file(layer.volume) {
+                // Files have no snapshots.
             } else if layer.snapshot.is_none() && (lost_name || !parents.contains(id)) && self.chunks_of(layer.data) > 0
             {
                 // Nothing is thrown away.
@@ -202,15 +203,19 @@ impl Recovery<'_> {
             {
                 label.name = format!("recovered-{}", id.0);
             }
-            if layer.state == LayerState::Head || layer.snapshot.is_some() {
+            if layer.state == LayerState::Head || layer.snapshot.is_some() || self.is_file(layer.volume) {
                 newest.entry(layer.volume).or_insert(*id);
             }
             self.meta.set_layer(*id, Some(layer));
         }
         for (volume, id) in &newest {
             let id = heads.get(volume).unwrap_or(id);
-            self.restore_volume(*volume, &layers[id]);
+            match self.is_file(*volume) {
+                true => self.restore_file(*volume, *id, old),
+                false => self.restore_volume(*volume, &layers[id]),
+            }
         }
+        self.keep_encrypted(old, &newest);
         let is_listed = |layer: &&Layer| layer.state == LayerState::Head || layer.snapshot.is_some();
         for (id, layer) in layers.iter().filter(|(_, layer)| is_listed(layer)) {
             let missing = self.meta.ancestry(*id).last().and_then(|(_, root)| root.parent);
@@ -255,7 +260,7 @@ impl Recovery<'_> {
             let is_root = self.meta.role(volume).is_some();
             let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
             // With chunks and no layer it has become a plain volume again.
-            if let Some(inode) = inode.filter(|inode| is_root || inode.chunks == 0) {
+            if let Some(inode) = inode.filter(|it| it.kind == InodeKind::Volume && (is_root || it.chunks == 0)) {
                 self.report.gone.push((volume, String::from_utf8_lossy(&inode.text).into_owned(), inode.chunks));
                 self.meta.delete(&keys::bytes(keys::NAME, &inode.text));
                 self.meta.change_extras(volume, |extras| *extras = Default::default());
@@ -282,10 +287,16 @@ impl Recovery<'_> {
 
     /// Runs when the inodes are written: gives each volume its head, and drops or merges the unnamed layers.
     pub(super) fn finish_layers(&mut self) {
-        for (volume, id) in std::mem::take(&mut self.heads) {
-            match self.meta.layer(id).is_ok_and(|layer| layer.state == LayerState::Head) {
-                true => self.meta.change_extras(volume, |extras| extras.head = Some(id)),
-                false => self.meta.new_head(volume, id),
+        let heads = std::mem::take(&mut self.heads);
+        for (&volume, &id) in &heads {
+            self.meta.change_extras(volume, |extras| extras.head = Some(id));
+            if !self.meta.layer(id).is_ok_and(|layer| layer.state == LayerState::Head) {
+                self.meta.new_head(volume, id);
+            }
+        }
+        for file in heads.into_keys() {
+            if let Ok(inode) = self.meta.file_inode(file) {
+                self.meta.free_if_orphan(InodeId(file.0), inode);
             }
         }
         for (key, _) in self.scan(keys::LAYER) {

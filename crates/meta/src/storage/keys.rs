@@ -115,6 +115,8 @@ pub const UNHEALTHY: u8 = b'2';
 pub const UNHEALTHY_CURSOR: u8 = b'3';
 /// Sums over sealed layers: one record.
 pub const STRIPE_COUNTS: u8 = b'4';
+/// Size of a file when a cut that has not ended froze this layer: layer.
+pub const PIN: u8 = b'8';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

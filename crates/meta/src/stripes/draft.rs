@@ -62,7 +62,7 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         let mut job = self.owned_job(client, id)?;
         let volume = job.info.kind.volume().ok_or_else(changed)?;
-        let (policy, form) = (self.block_volume(volume)?.policy, self.form_of(volume));
+        let (policy, form) = (self.layer_owner(volume)?.policy, self.form_of(volume));
         let marker = self.unchanged(&sources)?[0].marker;
         if let Some(obstacle) = self.obstacle(form) {
             return Err(MdsError::NoSpace(obstacle));
@@ -129,7 +129,7 @@ impl<K: Kv> Meta<K> {
     pub(super) fn draft_commit(&mut self, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
         let draft = self.wanted_draft(client, data)?;
         let (layers, id) = (self.unchanged(&draft.sources)?, draft.sources[0].0);
-        let policy = self.block_volume(draft.volume)?.policy;
+        let policy = self.layer_owner(draft.volume)?.policy;
         self.check_released(data, Epoch(1))?;
         if let Some(mut sealed) = self.sealed(data) {
             let (written, prefix) = (self.last_written(data, &sealed)?, keys::one(keys::UNHEALTHY, data.0));

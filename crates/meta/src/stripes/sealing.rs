@@ -23,7 +23,7 @@ impl Policy {
 impl<K: Kv> Meta<K> {
     /// The form that a volume wants for its frozen layers; none for replicas.
     pub(super) fn form_of(&self, volume: VolumeId) -> Option<SealedForm> {
-        self.block_volume(volume).ok()?.policy.form(self.extras(volume).encoding)
+        self.layer_owner(volume).ok()?.policy.form(self.extras(volume).encoding).filter(|_| !self.is_small_file(volume))
     }
 
     fn is_in_form(&self, layer: &Layer, form: Option<SealedForm>) -> bool {
@@ -67,8 +67,8 @@ impl<K: Kv> Meta<K> {
         (policy, extras): (Policy, VolumeExtras),
         now_ns: u64,
     ) -> Result<(), MdsError> {
-        let (before, after) = (self.form_of(volume), policy.form(extras.encoding));
-        let has_data = inode.chunks > 0 || extras.head.is_some();
+        let (before, after) = (inode.policy.form(self.extras(volume).encoding), policy.form(extras.encoding));
+        let has_data = (inode.chunks > 0 || extras.head.is_some()) && !self.is_small_file(volume);
         if before != after {
             self.check_form(after, inode.size)?;
         }
@@ -81,7 +81,8 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn request_seal(&mut self, volume: VolumeId, effort: SealEffort) -> Answer {
-        let name = String::from_utf8_lossy(&self.block_volume(volume)?.text).into_owned();
+        self.layer_owner(volume)?;
+        let name = self.owner_name(volume);
         if !self.needs_sealing_job(volume) {
             return Err(MdsError::Refused(format!(
                 "volume `{name}` has no encoding; give it one with `cairn volume set`, such as encoding=3+2"
@@ -105,7 +106,7 @@ impl<K: Kv> Meta<K> {
         });
         let Some((mut job, before)) = found else {
             let family = self.head(volume).map_or(own_family(volume), |(_, head)| head.marker);
-            let subject = String::from_utf8_lossy(&self.data_inode(volume).text).into_owned();
+            let subject = self.owner_name(volume);
             return self.queue_job(JobKind::Seal { volume, effort }, subject, family);
         };
         let is_running = job.info.state == JobState::Running;
@@ -125,7 +126,8 @@ impl<K: Kv> Meta<K> {
 
     /// The only child of an unnamed frozen layer, through which alone that layer is read.
     fn sole_reader(&self, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
-        let is_unnamed = layer.snapshot.is_none() && layer.state == LayerState::Frozen;
+        let is_unnamed =
+            layer.snapshot.is_none() && layer.state == LayerState::Frozen && self.pinned_size(id).is_none();
         let [child] = self.children(id, 2)[..] else { return None };
         Some((child, self.layer(child).ok().filter(|_| is_unnamed)?))
     }
@@ -134,21 +136,21 @@ impl<K: Kv> Meta<K> {
     /// did. `is_urgent`: an operator has asked for its space.
     pub(crate) fn merge_by_sealing(&mut self, parent: &Layer, child: (LayerId, &Layer), is_urgent: bool) -> bool {
         let is_sealed = [parent, child.1].iter().any(|layer| self.sealed(layer.data).is_some());
-        if !is_sealed && self.extras(child.1.volume).encoding.is_none() {
+        if !is_sealed && self.form_of(child.1.volume).is_none() {
             return false;
         }
         let readers = std::iter::successors(Some((child.0, child.1.clone())), |(id, it)| self.sole_reader(*id, it));
         let volume = readers.last().map_or(child.1.volume, |(_, layer)| layer.volume);
         let form = self.form_of(volume);
         let is_due = is_urgent || form.is_none() || !self.is_in_form(parent, form);
-        if is_due && self.block_volume(volume).is_ok() {
+        if is_due && self.layer_owner(volume).is_ok() {
             self.queue_seal(volume, SealEffort::Frozen, is_urgent || form.is_none());
         }
         true
     }
 
     pub(super) fn seal_plan(&self, volume: VolumeId) -> Result<SealPlan, MdsError> {
-        self.block_volume(volume)?;
+        self.layer_owner(volume)?;
         let (form, mut runs) = (self.form_of(volume), Vec::new());
         for (id, layer) in self.layers_of(volume).filter(|(id, layer)| self.sole_reader(*id, layer).is_none()) {
             let below = layer.parent.into_iter().flat_map(|parent| self.ancestry(parent));
@@ -170,6 +172,9 @@ impl<K: Kv> Meta<K> {
         let rows = self.kv.scan(&keys::one(keys::EXTRAS, after.0.saturating_add(1)), &[keys::EXTRAS + 1], LIST_MAX);
         let id = |(key, _): &(Vec<u8>, Vec<u8>)| VolumeId(keys::number(key, 1));
         let encoded = rows.iter().filter(|(_, value)| decode_row::<VolumeExtras>(value).encoding.is_some());
-        StripeReply::Volumes(encoded.map(id).collect(), rows.get(LIST_MAX - 1).map(id))
+        StripeReply::Volumes(
+            encoded.map(id).filter(|volume| self.form_of(*volume).is_some()).collect(),
+            rows.get(LIST_MAX - 1).map(id),
+        )
     }
 }

@@ -50,7 +50,7 @@ impl Policy {
     }
 
     /// Sets one attribute from its text.
-    fn set(&mut self, key: &str, value: &str) -> Result<(), MdsError> {
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), MdsError> {
         let invalid = |error: &dyn std::fmt::Display| MdsError::Invalid(error.to_string());
         match key {
             "replicas" => self.set_redundancy(value.parse().map_err(|error| invalid(&error))?),
@@ -85,15 +85,22 @@ impl Policy {
 
 impl<K: Kv> Meta<K> {
     pub(crate) fn attributes_get(&self, inode: InodeId) -> Answer {
-        Ok(MdsReply::Pairs(self.inode(inode)?.policy.pairs()))
+        let record = self.inode(inode)?;
+        let mut pairs = [record.policy.pairs(), self.storage_pairs(inode, &record)].concat();
+        pairs.sort();
+        Ok(MdsReply::Pairs(pairs))
     }
 
     pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now_ns: u64) -> Answer {
         let record = self.inode(inode)?;
+        if matches!(record.kind, InodeKind::File | InodeKind::Directory) && self.level() >= Level::SERVICES {
+            return self.storage_set(inode, record, pairs, now_ns);
+        }
         let (mut policy, volume) = (record.policy, VolumeId::of_inode(inode));
         let sets = |name: &str| pairs.iter().any(|(key, _)| key.strip_prefix('/').unwrap_or(key) == name);
         if sets("encoding") && self.level() >= Level::SERVICES {
-            let text = "erasure coding is not available yet for files; `cairn volume set` gives it to a block volume";
+            let text =
+                "only files and directories get an encoding this way; `cairn volume set` gives one to a block volume";
             return Err(MdsError::Refused(text.into()));
         }
         if matches!(self.role(volume), Some(DataRole::Shard(..))) {

@@ -2,7 +2,7 @@
 //! F6.
 
 use crate::Errno;
-use crate::backend::{OpenFailure, Volume};
+use crate::backend::{CloseDone, OpenFailure, Volume};
 use crate::convert::open_errno;
 use crate::core::{Core, Later};
 use crate::file::table::{Departure, File, Lease, Waiter};
@@ -69,6 +69,11 @@ impl Core {
                 core.recall(&file, &volume, wanted);
             }
         }));
+        let (core, cut) = (Rc::downgrade(self), Rc::downgrade(file));
+        volume.on_cut(Rc::new(move |done: CloseDone| match core.upgrade().zip(cut.upgrade()) {
+            Some((core, file)) => core.report(&file, Box::new(|_| done())),
+            None => done(),
+        }));
         let (core, lost) = (Rc::downgrade(self), Rc::downgrade(file));
         let held = Rc::downgrade(&volume);
         // At once when it is lost already, so it has to be the present one by now.
@@ -92,6 +97,7 @@ impl Core {
         if file.writers.get() == 0 || (mode == LeaseMode::Shared && self.settings.shared) {
             self.depart(file, Departure::Wanted);
         } else if mode == LeaseMode::Exclusive {
+            recalled.keep_despite_recall();
             self.announce(file);
         }
     }

@@ -71,6 +71,12 @@ impl Core {
         let request = create_request(parent, name, &node, true);
         let (changes, age) = (self.changes.get(), self.attr_age());
         self.call(request, move |core, result| match result {
+            // An encrypted file comes without a lease, and only a host that has the key can open it.
+            Ok(MdsReply::CreatedIn { attr, lease: None, .. }) => {
+                let (inode, stat) = (attr.inode, core.stat(attr));
+                let opened = move |result: Result<Opened, Errno>| done(result.map(|it| (stat, Opened { flags, ..it })));
+                core.open(inode, flags & !libc::O_ACCMODE | libc::O_RDWR, Box::new(opened));
+            }
             Ok(MdsReply::CreatedIn { attr, lease, parent: directory }) => {
                 if core.changes.get() == changes {
                     core.parents.borrow_mut().insert(parent, directory);

@@ -13,7 +13,7 @@ use crate::{Errno, completion};
 use cairn_env::Buf;
 use cairn_service::Store;
 use cairn_stdx::checksum::crc32c;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use std::rc::Rc;
 use std::time::Duration;
@@ -72,7 +72,10 @@ impl Core {
                 (self.peers()?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
             let answer = tokio::time::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
             if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
-                return Some(record.value);
+                let ask = |done: Done<bool>| {
+                    self.backend.may_forward(VolumeId::of_inode(inode), Box::new(|may| done(Ok(may))))
+                };
+                return completion(ask).await.ok()?.then_some(record.value);
             }
         }
         None

@@ -2,6 +2,7 @@
 
 use super::ChunkEntry;
 use super::catalog::Limits;
+use super::file_layers::{FileLayerRequest, FileLayers};
 use super::stripes::{Encoding, SealedInfo};
 use cairn_types::{ClientId, Epoch, GlobalId, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -198,6 +199,8 @@ pub enum LayerRequest {
     ReceiveAbort { layer: LayerId },
     /// The holder of a volume in a group has opened the next head, and could pause now.
     CutPrepared { volume: VolumeId, next: VolumeId },
+    /// A request about a file.
+    File(FileLayerRequest),
 }
 
 /// Replies to [`LayerRequest`]. New variants go at the end.
@@ -219,6 +222,8 @@ pub enum LayerReply {
     Cut(CutStatus),
     /// Ids of jobs.
     Jobs(Vec<u64>),
+    /// The layers of a file.
+    File(FileLayers),
 }
 
 impl LayerRequest {
@@ -226,5 +231,6 @@ impl LayerRequest {
     pub fn is_read(&self) -> bool {
         use LayerRequest::*;
         matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
+            || matches!(self, File(FileLayerRequest::Get { .. }))
     }
 }

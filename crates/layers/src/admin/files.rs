@@ -1,0 +1,49 @@
+//! Cloning files.
+
+use crate::jobs::touched;
+use crate::{Cluster, Error};
+use cairn_types::{InodeId, LayerId, VolumeId};
+use cairn_wire::mds::file_layers::{CloneBasis, FileLayerRequest};
+use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
+use cairn_wire::mds::{Attr, InodeKind, MdsReply, MdsRequest};
+
+impl Cluster {
+    /// Creates `name` in the directory `parent` as a clone of `source`, whoever has that open. The clone of a directory
+    /// is empty.
+    ///
+    /// # Errors
+    /// [`Error::Mds`] when the metadata servers refuse, [`Error::Failed`] when the holder does not make the cut.
+    pub async fn clone_inode(&self, source: &Attr, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
+        let request = |basis: CloneBasis| {
+            let clone = FileLayerRequest::Clone { source: source.inode, parent, name: name.to_vec(), basis };
+            MdsRequest::Layer(LayerRequest::File(clone))
+        };
+        let file = VolumeId::of_inode(source.inode);
+        let basis = if source.kind == InodeKind::File { self.empty_head(file).await? } else { CloneBasis::Nothing };
+        // It is sent even without a basis, so that a clone that is refused anyway costs no cut.
+        let mut reply = self.call(request(basis)).await?;
+        if reply == MdsReply::Layer(LayerReply::Busy) {
+            let on_cut = |layer: LayerId| request(CloneBasis::Cut(layer));
+            reply = self.cut_and(vec![(file, None)], Some(&on_cut)).await?;
+        }
+        match reply {
+            MdsReply::Attr(attr) => Ok(attr),
+            MdsReply::Layer(LayerReply::Busy) => Err(Error::Stale),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// Nothing has to be frozen if nothing was written since the last cut. Clones of one image then share one parent.
+    async fn empty_head(&self, file: VolumeId) -> Result<CloneBasis, Error> {
+        let chain = self.chain(ChainOf::Volume(file)).await?;
+        let head = &chain.layers[0];
+        if !head.clean {
+            return Ok(CloneBasis::Nothing);
+        }
+        match touched(self, &chain).await {
+            Ok(0) => Ok(CloneBasis::BelowHead(head.data, head.epoch)),
+            Ok(_) | Err(Error::Stale) => Ok(CloneBasis::Nothing),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Files with layers. Only the old state knows that a chain belongs to a file; without it, the chain becomes a block
+//! volume. Rules: `docs/design/file-layers.md`, "Recovery".
+
+use super::{Problem, Recovery};
+use crate::layers::{capacity_for, whole_blocks};
+use crate::storage::versioned::Layer;
+use cairn_types::{InodeId, LayerId, VolumeId};
+use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::encryption::Encryption;
+use cairn_wire::mds::layers::LayerState;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Recovery<'_> {
+    pub(super) fn is_file(&self, id: VolumeId) -> bool {
+        self.inodes.get(&InodeId(id.0)).is_some_and(|inode| inode.kind == InodeKind::File)
+    }
+
+    /// Drops the headers that may be a user's data. One in a file counts only if the old state has a layer there, or if
+    /// a data volume has its marker, which users cannot learn.
+    pub(super) fn drop_forged_headers(&mut self) {
+        let mut headers = std::mem::take(&mut self.headers);
+        let is_volume = |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_none_or(|it| it.kind == InodeKind::Volume);
+        let markers: BTreeSet<_> =
+            headers.iter().filter(|(data, _)| is_volume(**data)).map(|(_, it)| it.marker).collect();
+        headers.retain(|data, header| {
+            let is_secret = markers.contains(&header.marker) && Encryption::of_marker(&header.marker).is_none();
+            let is_root = self.is_file(*data) && (self.meta.role(*data).is_some() || is_secret);
+            (is_volume(*data) || is_root) && (is_volume(header.volume) || self.is_file(header.volume))
+        });
+        self.headers = headers;
+    }
+
+    /// Makes a file, and its head, as large as what was written since the old state.
+    pub(super) fn restore_file(&mut self, file: VolumeId, top: LayerId, old: &BTreeMap<LayerId, Layer>) {
+        let mut layer = self.meta.layer(top).expect("just written");
+        // A frozen first layer may have data that were truncated later.
+        let before = self.grown.remove(&file).unwrap_or(self.inodes[&InodeId(file.0)].size);
+        let was_frozen = |id: &LayerId| old.get(id).is_some_and(|layer| layer.state == LayerState::Frozen);
+        let newer = self.meta.ancestry(top).take_while(|(id, layer)| !was_frozen(id) && layer.volume == file);
+        let ends = newer.map(|(_, layer)| match layer.state {
+            LayerState::Frozen if layer.size < layer.span || self.meta.sealed(layer.data).is_some() => layer.size,
+            _ => self.inodes.get(&InodeId(layer.data.0)).map_or(0, |data| data.size),
+        });
+        let now = ends.max().filter(|end| *end > whole_blocks(before) || before == 0).unwrap_or(before);
+        if now > before {
+            self.report.problems.push(Problem::Grown { volume: file, before, now });
+        }
+        self.inodes.get_mut(&InodeId(file.0)).expect("it is a file").size = now;
+        if now > layer.span && layer.state == LayerState::Head {
+            (layer.size, layer.span) = (capacity_for(now), capacity_for(now));
+            self.meta.set_layer(top, Some(&layer));
+        }
+    }
+
+    /// An encrypted file whose layers are all gone stays encrypted.
+    pub(super) fn keep_encrypted(&mut self, old: &BTreeMap<LayerId, Layer>, alive: &BTreeMap<VolumeId, LayerId>) {
+        for head in old.values().filter(|it| it.state == LayerState::Head && !alive.contains_key(&it.volume)) {
+            if self.is_file(head.volume) && Encryption::of_marker(&head.marker).is_some() {
+                self.meta.new_file_root(head.volume, self.inodes[&InodeId(head.volume.0)].policy, head.marker);
+            }
+        }
+    }
+}

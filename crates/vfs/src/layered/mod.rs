@@ -1,0 +1,145 @@
+//! Opens the content of a file, which is a plain volume or a chain of layers. Design: `docs/design/file-layers.md`.
+//!
+//! Every file is first opened as a plain one. The metadata servers refuse that for a file with layers.
+
+mod content;
+
+pub(crate) use content::FileContent;
+
+use crate::backend::{OpenDone, OpenFailure, Volume};
+use cairn_client::{LocalClient, OpenError, SizeRule};
+use cairn_export::{Cluster, Error};
+use cairn_types::VolumeId;
+use cairn_wire::mds::file_layers::{FileLayerRequest, FileLayers};
+use cairn_wire::mds::layers::{LayerReply, LayerRequest};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How often an open starts over because the layers changed or no metadata server answered, and after what pause.
+const ATTEMPTS_MAX: usize = 16;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// What the files of one client share.
+pub(crate) struct Files {
+    client: LocalClient,
+    cluster: OnceCell<Cluster>,
+    /// Files with layers whose next flush must tell of earlier writes: the head that the client doubts, or none if
+    /// writes are known to be lost.
+    doubts: RefCell<BTreeMap<VolumeId, Option<VolumeId>>>,
+}
+
+fn failure(error: Error) -> OpenFailure {
+    match error {
+        Error::Open(error @ (OpenError::Held { .. } | OpenError::InUse(_))) => OpenFailure::Held(error.to_string()),
+        Error::Open(OpenError::Mds(error)) | Error::Mds(error) => OpenFailure::Mds(error),
+        other => OpenFailure::Other(other.to_string()),
+    }
+}
+
+fn file_layers(reply: MdsReply) -> Result<FileLayers, Error> {
+    match reply {
+        MdsReply::Layer(LayerReply::File(layers)) => Ok(layers),
+        other => Err(Error::Failed(format!("unexpected reply from the metadata servers: {other:?}"))),
+    }
+}
+
+impl Files {
+    pub(crate) fn new(client: LocalClient) -> Rc<Self> {
+        Rc::new(Self { client, cluster: OnceCell::new(), doubts: RefCell::default() })
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        self.cluster.get_or_init(|| cairn_export::attach(&self.client))
+    }
+
+    pub(crate) fn is_doubtful(&self, file: VolumeId) -> bool {
+        self.doubts.borrow().contains_key(&file)
+    }
+
+    async fn layers(&self, file: VolumeId) -> Result<FileLayers, Error> {
+        file_layers(self.cluster().call(MdsRequest::Layer(LayerRequest::File(FileLayerRequest::Get { file }))).await?)
+    }
+
+    /// It waits for an answer for as long as it takes, because the holder must know whether the file got a layer.
+    async fn reserve(&self, file: VolumeId, end: u64) -> Result<FileLayers, Error> {
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        let request = MdsRequest::Layer(LayerRequest::File(FileLayerRequest::Reserve { file, end }));
+        self.client.call_until_answered(request, move |result| drop(sender.send(result)));
+        file_layers(answer.await.map_err(|_| OpenError::Closed)??)
+    }
+
+    /// Why this host cannot decrypt a file, if so.
+    async fn missing_key(&self, layers: &FileLayers) -> Option<String> {
+        match self.cluster().backend().cipher(layers.encryption?).await {
+            Err(Error::Mds(MdsError::Refused(reason))) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// False for a file that this host could not read by itself.
+    pub(crate) async fn may_forward(&self, file: VolumeId) -> bool {
+        match self.layers(file).await {
+            Ok(FileLayers { encryption: Some(encryption), .. }) => {
+                self.cluster().backend().cipher(encryption).await.is_ok()
+            }
+            Ok(_) | Err(Error::NeedsUpgrade) => true,
+            Err(_) => false,
+        }
+    }
+
+    pub(crate) fn open(self: &Rc<Self>, file: VolumeId, mode: LeaseMode, done: OpenDone) {
+        self.attempt(file, mode, ATTEMPTS_MAX, done);
+    }
+
+    fn attempt(self: &Rc<Self>, file: VolumeId, mode: LeaseMode, attempts: usize, done: OpenDone) {
+        let files = Rc::clone(self);
+        self.client.open_with(file, mode, SizeRule::File, move |result| match result {
+            Ok(volume) => done(Ok(FileContent::plain(&files, volume))),
+            // It is in use while this client still has its inode as a layer.
+            Err(refusal @ (OpenError::Mds(MdsError::Refused(_)) | OpenError::InUse(_))) => {
+                tokio::task::spawn_local(files.after_refusal(file, mode, (attempts, refusal), done));
+            }
+            Err(error) => done(Err(failure(error.into()))),
+        });
+    }
+
+    async fn after_refusal(
+        self: Rc<Self>,
+        file: VolumeId,
+        mode: LeaseMode,
+        (attempts, refusal): (usize, OpenError),
+        done: OpenDone,
+    ) {
+        let opened = match self.layers(file).await {
+            Ok(layers) if layers.head.is_none() && !layers.has_cut => Err(Error::Stale),
+            Ok(layers) => match self.missing_key(&layers).await {
+                Some(reason) => return done(Err(OpenFailure::NoKey(reason))),
+                // Only a writer can make a cut, or find out what became of earlier writes.
+                None => {
+                    self.open_layers(file, mode == LeaseMode::Shared && !layers.has_cut && !self.is_doubtful(file))
+                        .await
+                }
+            },
+            Err(Error::NeedsUpgrade) => return done(Err(failure(refusal.into()))),
+            Err(error) => Err(error),
+        };
+        match opened {
+            Err(Error::Stale | Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown)) if attempts > 1 => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                self.attempt(file, mode, attempts - 1, done);
+            }
+            opened => done(opened.map_err(failure)),
+        }
+    }
+
+    async fn open_layers(self: &Rc<Self>, file: VolumeId, read_only: bool) -> Result<Rc<dyn Volume>, Error> {
+        let hooks = content::Hooks::default();
+        let volume = self.cluster().open_file(file, read_only, Box::new(hooks.clone())).await?;
+        // Only under the lease is the size certain.
+        let layers = self.layers(file).await?;
+        Ok(FileContent::layered(self, file, volume, &layers, hooks))
+    }
+}
