@@ -1,4 +1,5 @@
-//! `get-attr` and `set-attr`: replication, placement, encoding and encryption of files and directories. Of block volumes: `volume set`.
+//! `get-attr` and `set-attr`: replication, placement, encoding and encryption of files and directories. Of block
+//! volumes: `volume set`.
 
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
@@ -32,8 +33,8 @@ pub struct SetAttrArgs {
     in_cluster: bool,
     /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
-    /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`, `chunk-size=SIZE`;
-    /// on an empty directory, `encryption=KEY|none`.
+    /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
+    /// `chunk-size=SIZE`; on an empty directory, `encryption=KEY|none`.
     #[arg(required = true)]
     pairs: Vec<String>,
 }
