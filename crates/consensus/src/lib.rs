@@ -32,6 +32,7 @@ mod recover;
 mod snapshot;
 mod startup_check;
 mod store;
+mod streams;
 mod wal;
 pub mod wire;
 

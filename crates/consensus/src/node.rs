@@ -14,6 +14,7 @@ use crate::reads::Reads;
 use crate::snapshot::Install;
 use crate::startup_check::StartupCheck;
 use crate::store::{LogStore, UNWRITTEN};
+use crate::streams::Streams;
 use crate::wal::{Progress, Wal};
 use crate::wire::{self, Identity, Received};
 use cairn_env::{DiskDone, DiskError, DiskRequest};
@@ -46,6 +47,7 @@ pub(crate) struct Node {
     /// Term and token of each entry proposed here, by index.
     pub tokens: BTreeMap<u64, (u64, u64)>,
     pub reads: Reads,
+    pub streams: Streams,
     pub ticks: u64,
     pub next_tick: Instant,
     /// Who answered this node as its leader within the last election timeout, and in which tick. The library's own
@@ -115,6 +117,7 @@ impl Node {
 
     pub fn tick(&mut self, config: &Config, rng: &mut Rng, out: &mut Output) {
         self.ticks += 1;
+        self.streams.tick();
         let raft = &mut self.raw.raft;
         let key = (raft.term, raft.state, raft.leader_id);
         if key != self.election_key {
@@ -204,6 +207,7 @@ impl Node {
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) && message.term == term {
             self.answered.insert(from, self.ticks);
         }
+        self.streams.hear(&self.raw, &message);
         // What the library refuses (an answer of a node that is no member any more) is no error of the connection.
         let _ = self.raw.step(message);
         Ok(())
@@ -249,7 +253,7 @@ impl Node {
         if (raft.state == StateRole::Leader || raft.leader_id != INVALID_ID)
             && let Some(context) = self.reads.start_round(self.identity.id.0, self.ticks)
         {
-            self.raw.read_index(context);
+            self.streams.read(&mut self.raw, &context);
         }
         while self.raw.has_ready() {
             self.take_ready(out);
@@ -282,6 +286,7 @@ impl Node {
         if self.proposals.is_empty() {
             return;
         }
+        self.streams.propose(&mut self.raw);
         let (tokens, entries): (Vec<u64>, Vec<Entry>) = self.proposals.drain(..).unzip();
         (self.proposal_bytes, self.change_queued) = (0, false);
         let first = self.raw.raft.raft_log.last_index() + 1;

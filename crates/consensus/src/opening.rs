@@ -109,6 +109,7 @@ impl Node {
             change_queued: false,
             tokens: BTreeMap::new(),
             reads: Reads::new(nonce),
+            streams: crate::streams::Streams::default(),
             ticks: 0,
             next_tick: now + config.tick,
             answered: BTreeMap::new(),

@@ -343,3 +343,78 @@ fn a_disk_error_closes_the_node() {
     assert_eq!(lone.core.propose(1, vec![1]), Err(ProposeError::Closed));
     assert!(out.send.is_empty(), "C1: nothing is promised after a failed write");
 }
+
+/// A leader whose followers have all of its log, and its term.
+fn leader_of_two(seed: u64) -> (Lone, u64) {
+    let mut leader = Lone::new(seed);
+    let term = campaign(&mut leader);
+    leader.hear(2, 102, response(MessageType::MsgRequestVoteResponse, term)).unwrap();
+    let acknowledged = Message { index: leader.core.status().last, ..response(MessageType::MsgAppendResponse, term) };
+    [2, 3].into_iter().for_each(|from| leader.hear(from, 100 + from, acknowledged.clone()).unwrap());
+    (leader, term)
+}
+
+fn messages(sent: &[(MdsId, Vec<u8>)]) -> Vec<Message> {
+    let decode = |(to, bytes): &(MdsId, Vec<u8>)| {
+        let peer = Identity { cluster: config().cluster, id: *to, instance: 100 + to.0 };
+        match wire::decode(&peer, MdsId(1), bytes).unwrap().0 {
+            wire::Received::Raft(message) => Some(message),
+            wire::Received::PeerLogState(_) => None,
+        }
+    };
+    sent.iter().filter_map(decode).collect()
+}
+
+/// What a leader puts out when it hears this from a follower.
+fn reaction(leader: &mut Lone, from: u64, message: Message) -> Output {
+    let identity = Identity { cluster: config().cluster, id: MdsId(from), instance: 100 + from };
+    let bytes = wire::encode(&identity, &Message { from, to: 1, ..message }).unwrap();
+    let mut out = Output::default();
+    leader.core.receive(MdsId(from), &bytes, &mut out).unwrap();
+    leader.core.turn(&mut out);
+    out
+}
+
+#[test]
+fn in_a_stream_of_proposals_a_commit_costs_no_message_and_the_heartbeat_tells_the_last() {
+    let (mut leader, term) = leader_of_two(8);
+    let mut commit = |token| {
+        leader.core.propose(token, vec![1; 100]).unwrap();
+        leader.settle(Output::default(), true);
+        let answer = Message { index: leader.core.status().last, ..response(MessageType::MsgAppendResponse, term) };
+        let out = reaction(&mut leader, 2, answer.clone());
+        assert_eq!(out.committed.len(), 1);
+        out.send.len() + reaction(&mut leader, 3, answer).send.len()
+    };
+    let announcements: Vec<usize> = (0..10).map(&mut commit).collect();
+    assert_eq!((announcements[0], announcements[9]), (2, 0));
+    let told: Vec<u64> = messages(&[leader.tick(), leader.tick()].concat()).iter().map(|it| it.commit).collect();
+    assert_eq!(told, [leader.core.status().last; 2]);
+}
+
+#[test]
+fn in_a_stream_of_reads_one_follower_is_asked_and_the_other_takes_over_from_it() {
+    let (mut leader, term) = leader_of_two(9);
+    let ask = |leader: &mut Lone| {
+        leader.core.read_index(1, &mut Output::default()).unwrap();
+        messages(&leader.settle(Output::default(), true))
+    };
+    let confirm = |leader: &mut Lone, asked: &[Message], from| {
+        let context = asked.iter().find(|it| it.to == from).expect("it was asked").context.clone();
+        let out = reaction(leader, from, Message { context, ..response(MessageType::MsgHeartbeatResponse, term) });
+        assert_eq!(out.read_ready.len(), 1);
+    };
+    for round in 0..10 {
+        let asked = ask(&mut leader);
+        assert_eq!(asked.len(), if round < 7 { 2 } else { 1 });
+        confirm(&mut leader, &asked, 3);
+    }
+    ask(&mut leader);
+    let heartbeats = messages(&[leader.tick(), leader.tick()].concat());
+    confirm(&mut leader, &heartbeats, 2);
+    for _ in 0..10 {
+        let asked = ask(&mut leader);
+        confirm(&mut leader, &asked, 2);
+    }
+    assert_eq!(ask(&mut leader).len(), 1);
+}
