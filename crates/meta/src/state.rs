@@ -301,6 +301,10 @@ impl<K: Kv> Meta<K> {
             Symlink { parent, name, target, uid, gid } => self.symlink(client, parent, &name, target, uid, gid, now_ns),
             Link { inode, parent, name } => self.link(inode, parent, &name, now_ns),
             Unlink { parent, name } => self.unlink(parent, &name, now_ns),
+            UnlinkIn { parent, name } => {
+                self.unlink(parent, &name, now_ns)?;
+                Ok(MdsReply::Attr(self.inode(parent)?.attr(parent)))
+            }
             Rmdir { parent, name } => self.rmdir(parent, &name, now_ns),
             Rename { parent, name, new_parent, new_name, mode } => {
                 self.rename((parent, &name), (new_parent, &new_name), mode, now_ns)

@@ -145,11 +145,15 @@ pub struct Core {
     pub now_tick: Cell<u64>,
     /// Number of open file handles.
     pub open_count: Cell<u64>,
-    /// Directories in which files were created in this second, as they were right after that: the kernel forgets its
-    /// own attributes of a directory it has changed, and asks for them with the next name it creates there.
+    /// Directories in which files were created or removed in this second, as they were right after that: the kernel
+    /// forgets its own attributes of a directory it has changed, and asks for them with the next name it uses there.
     pub parents: RefCell<FixedMap<InodeId, Attr>>,
-    /// Changing calls sent or answered, creations of files not counted.
+    /// Changing calls sent or answered, except those whose answers go into `parents`.
     pub changes: Cell<u64>,
+    /// [`MdsRequest::UnlinkIn`] calls sent or answered.
+    pub(crate) unlinks: Cell<u64>,
+    /// The cluster has refused that call, because it is not upgraded.
+    pub(crate) lacks_unlink_in: Cell<bool>,
     /// Renames answered. Each moves the change time of an inode that the request does not name.
     pub renames: Cell<u64>,
     /// Threads that walk a path once more, because what they had found was replaced.
@@ -229,6 +233,8 @@ impl Core {
             open_count: Cell::new(0),
             parents: RefCell::default(),
             changes: Cell::new(0),
+            unlinks: Cell::new(0),
+            lacks_unlink_in: Cell::new(false),
             renames: Cell::new(0),
             retries: Retries::default(),
             to_keep: RefCell::default(),
@@ -285,8 +291,10 @@ impl Core {
         then: impl FnOnce(&Rc<Self>, Result<MdsReply, MdsError>) + 'static,
     ) {
         let core = Rc::clone(self);
-        // Creating files tells what became of the directory; any other change may make that untrue.
-        let changes = !request.is_read() && !matches!(request, MdsRequest::Create { lease: true, .. });
+        // Creating and removing files tells what became of the directory; any other change may make that untrue.
+        let is_unlink = matches!(request, MdsRequest::UnlinkIn { .. });
+        let changes = !request.is_read() && !is_unlink && !matches!(request, MdsRequest::Create { lease: true, .. });
+        self.unlinks.set(self.unlinks.get() + u64::from(is_unlink));
         if changes {
             self.forget_parents();
         }
@@ -300,6 +308,7 @@ impl Core {
         }
         let then = move |result: Result<MdsReply, MdsError>| {
             core.renames.set(core.renames.get() + u64::from(is_rename));
+            core.unlinks.set(core.unlinks.get() + u64::from(is_unlink));
             if let Some((inode, sets_mtime)) = update {
                 let attr = if let Ok(MdsReply::Attr(attr)) = &result { Some(attr) } else { None };
                 core.kernel_inodes.update_ended(inode, sets_mtime, attr);
@@ -317,7 +326,7 @@ impl Core {
         AttrAge { tick: self.now_tick.get(), renames: self.renames.get() }
     }
 
-    fn forget_parents(&self) {
+    pub(crate) fn forget_parents(&self) {
         self.changes.set(self.changes.get() + 1);
         self.parents.borrow_mut().clear();
     }

@@ -32,7 +32,9 @@ impl<K: Kv> Meta<K> {
             _ if self.level() < Level::SERVICES => false,
             Create { parent, .. } | Symlink { parent, .. } => self.has_flag(*parent, IMMUTABLE),
             Link { inode, parent, .. } => self.has_flag(*parent, IMMUTABLE) || self.has_flag(*inode, any),
-            Unlink { parent, name } | Rmdir { parent, name } => self.is_pinned(*parent, name),
+            Unlink { parent, name } | UnlinkIn { parent, name } | Rmdir { parent, name } => {
+                self.is_pinned(*parent, name)
+            }
             Rename { parent, name, new_parent, new_name, .. } => {
                 self.is_pinned(*parent, name)
                     || self.is_pinned(*new_parent, new_name)

@@ -26,7 +26,7 @@ pub struct Directory {
     end: bool,
     /// They carry attributes.
     attributes: bool,
-    /// [`Core::changes`] and the second in which they were listed.
+    /// [`Core::listing_changes`] and the second in which they were listed.
     listed: (u64, u64),
 }
 
@@ -99,7 +99,7 @@ impl Core {
             // Attributes of an older listing would bring back to the kernel's cache what was removed or changed since.
             let is_fresh = |kept: &Directory| {
                 let (changes, tick) = kept.listed;
-                kept.attributes && self.changes.get() == changes && self.now_tick.get() <= tick + 1
+                kept.attributes && self.listing_changes() == changes && self.now_tick.get() <= tick + 1
             };
             let serves = |kept: &&Directory| kept.position == position && (!attributes || is_fresh(kept));
             let kept = directories.get(&handle).filter(serves);
@@ -112,7 +112,7 @@ impl Core {
             }
         }
         let request = MdsRequest::ReadDir { inode, cookie: position - DOTS, limit: LIMIT, attributes };
-        let listed = (self.changes.get(), self.now_tick.get());
+        let listed = (self.listing_changes(), self.now_tick.get());
         self.call(request, move |core, result| {
             let (entries, end) = match result {
                 Ok(MdsReply::Entries { entries, end }) => (entries, end),
@@ -127,6 +127,11 @@ impl Core {
             core.directories.borrow_mut().insert(handle, kept);
             done(Ok(lines));
         });
+    }
+
+    /// Rises with every call that may outdate a listing.
+    fn listing_changes(&self) -> u64 {
+        self.changes.get() + self.unlinks.get()
     }
 
     fn lines(self: &Rc<Self>, kept: &Directory) -> Lines {

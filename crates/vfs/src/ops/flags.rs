@@ -7,6 +7,7 @@ use crate::core::{Core, Done, Stat};
 use crate::file::table::File;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::Opened;
+use crate::ops::privileges::CAPABILITY;
 use crate::{Errno, completion};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr};
@@ -28,6 +29,7 @@ impl Core {
             return done(Ok(file.flags.get()));
         }
         let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let listed = file.clone().filter(|file| file.is_exclusive() && file.capabilities.get().is_none());
         let learn = move |result: Result<Vec<u8>, Errno>| {
             let flags = match result {
                 Ok(bytes) => bytes.try_into().map(u32::from_le_bytes).map_err(|_| Errno::EIO),
@@ -40,7 +42,19 @@ impl Core {
             }
             done(flags);
         };
-        self.call_bytes(MdsRequest::GetXattr { inode, name: FLAGS_ATTRIBUTE.to_vec() }, Box::new(learn));
+        let request = MdsRequest::GetXattr { inode, name: FLAGS_ATTRIBUTE.to_vec() };
+        let Some(file) = listed else { return self.call_bytes(request, Box::new(learn)) };
+        // The kernel asks for the capabilities before the first write. Most files have neither: one call tells both.
+        let core = Rc::clone(self);
+        let look = move |result: Result<Vec<u8>, Errno>| {
+            let Ok(names) = result else { return learn(result) };
+            let has = |wanted: &[u8]| names.split(|byte| *byte == 0).any(|name| name == wanted);
+            if Some(file.attr_changes()) == asked_at {
+                file.capabilities.set(Some(has(CAPABILITY)));
+            }
+            if has(FLAGS_ATTRIBUTE) { core.call_bytes(request, Box::new(learn)) } else { learn(Err(Errno::ENODATA)) }
+        };
+        self.call_bytes(MdsRequest::ListXattr { inode }, Box::new(look));
     }
 
     /// Replaces the flags of an inode. The kernel has checked that the caller may.

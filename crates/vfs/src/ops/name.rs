@@ -169,7 +169,12 @@ impl Core {
     /// Removes a name. If it is the last one of a file this mount has open, the metadata servers are asked to keep the
     /// file until it is closed.
     pub fn unlink(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<()>) {
-        self.remove((parent, name.clone()), MdsRequest::Unlink { parent, name }, done);
+        let entry = (parent, name.clone());
+        let request = match self.lacks_unlink_in.get() {
+            true => MdsRequest::Unlink { parent, name },
+            false => MdsRequest::UnlinkIn { parent, name },
+        };
+        self.remove(entry, request, done);
     }
 
     /// Removes an empty directory; tells what it was.
@@ -237,12 +242,24 @@ impl Core {
     /// Makes a call that takes this name from whatever has it.
     fn remove(self: &Rc<Self>, (parent, name): (InodeId, Vec<u8>), request: MdsRequest, done: Done<()>) {
         self.guard(parent, name.clone(), move |core, guarded| {
+            let (changes, tells_parent) = (core.changes.get(), matches!(request, MdsRequest::UnlinkIn { .. }));
             core.call(request.clone(), move |core, result| {
                 // Where that failed it is kept all the same, until it is closed.
                 if let Some(file) = guarded {
                     file.attr_changing();
                 }
+                match &result {
+                    Ok(MdsReply::Attr(directory)) if tells_parent && core.changes.get() == changes => {
+                        core.parents.borrow_mut().insert(parent, directory.clone());
+                    }
+                    Ok(_) => drop(core.parents.borrow_mut().remove(&parent)),
+                    Err(_) => core.forget_parents(),
+                }
                 match result {
+                    Err(MdsError::Refused(_) | MdsError::Invalid(_)) if tells_parent => {
+                        core.lacks_unlink_in.set(true);
+                        core.unlink(parent, name, done);
+                    }
                     // The session that keeps the file has ended: the next one is to keep it first.
                     Err(MdsError::NotSent(_)) => core.remove((parent, name), request, done),
                     result => done(result.map(|_| ()).map_err(|error| core.refused(&error))),

@@ -556,6 +556,13 @@ pub enum MdsRequest {
     Service(services::ServiceRequest),
     /// Erasure coding. Of [`Level::SERVICES`].
     Stripe(super::stripes::StripeRequest),
+    /// As [`Self::Unlink`]; the answer is the new attributes of the directory. Of [`Level::SERVICES`].
+    UnlinkIn {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
 }
 
 impl MdsRequest {
@@ -571,6 +578,7 @@ impl MdsRequest {
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
+            Self::UnlinkIn { .. } => Level::SERVICES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -655,7 +663,7 @@ impl MdsRequest {
     /// True when the call may take the last name of a file. Whoever has the file open sees to it first that the session
     /// keeps it ([`Self::OpenHandle`]), so the call does not go on in another one by itself.
     pub fn takes_name(&self) -> bool {
-        matches!(self, Self::Unlink { .. } | Self::Rename { mode: RenameMode::Replace, .. })
+        matches!(self, Self::Unlink { .. } | Self::UnlinkIn { .. } | Self::Rename { mode: RenameMode::Replace, .. })
     }
 
     /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.

@@ -299,6 +299,9 @@ impl World {
 
     fn call(self: &Rc<Self>, session: &Session, request: MdsRequest) -> Result<MdsReply, MdsError> {
         self.calls.fetch_add(1, Ordering::SeqCst);
+        if request.level() > self.meta.borrow().level() {
+            return Err(MdsError::Refused("the cluster is not upgraded".into()));
+        }
         if request.is_read() {
             return self.meta.borrow().query(&request);
         }
