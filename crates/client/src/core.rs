@@ -125,6 +125,8 @@ pub struct ClientCore {
     /// Bytes of unsettled writes of all volumes.
     unsettled: Rc<Cell<u64>>,
     release: VecDeque<u64>,
+    /// Calls under way that give leases back. Further leases wait for them, and share the next call.
+    releasing: usize,
     known_client: Option<ClientId>,
     known_linked: bool,
     known_failures: u64,
@@ -165,6 +167,7 @@ impl ClientCore {
             zeros: Buf::zeroed(DATA_BLOCKS_MAX as usize * BLOCK_SIZE),
             unsettled: Rc::default(),
             release: VecDeque::new(),
+            releasing: 0,
             known_client: None,
             known_linked: false,
             known_failures: 0,
@@ -628,8 +631,13 @@ impl ClientCore {
         self.arm_idle(now);
     }
 
+    fn is_release_due(&self) -> bool {
+        self.release.len() >= if self.releasing == 0 { 1 } else { RELEASE_BATCH }
+    }
+
     fn send_releases(&mut self, now: Now, out: &mut Effects) {
-        while !self.release.is_empty() {
+        while self.is_release_due() {
+            self.releasing += 1;
             let count = self.release.len().min(RELEASE_BATCH);
             let keys: Vec<u64> = self.release.drain(..count).collect();
             let (mut ctx, volumes) = self.ctx(now, out);
@@ -692,6 +700,7 @@ impl ClientCore {
                 self.on_reported(now, marks, result.is_ok(), out);
             }
             Waiter::Released(keys) => {
+                self.releasing -= 1;
                 if let Err(error) = result {
                     out.log.push(format!("leases were not released: {error}"));
                 }
@@ -713,7 +722,7 @@ impl ClientCore {
                 self.on_push(now, push, out);
             } else if let Some(event) = self.servers.events.pop_front() {
                 self.on_server_event(now, event, out);
-            } else if !self.release.is_empty() {
+            } else if self.is_release_due() {
                 self.send_releases(now, out);
             } else if let Some(keys) = self.log_reports.begin() {
                 self.report_logs(now, keys, out);
@@ -844,6 +853,7 @@ impl ClientCore {
                 Timer::Reconcile(key) => self.with_volume(now, out, key, |v, ctx| v.on_reconcile_timer(ctx)),
                 Timer::RollCall(key) => self.with_volume(now, out, key, |v, ctx| v.on_roll_call_timer(ctx)),
                 Timer::LogReport => self.log_reports.on_timer(),
+                Timer::Removed => ctx.session.recall_removed(),
                 Timer::Idle => self.release_idle(now, out),
                 Timer::Shutdown => self.on_shutdown_timer(now, out),
             }

@@ -15,7 +15,7 @@ use cairn_stdx::planted;
 use cairn_types::{ClientId, ClusterId, Duration, Instant, NodeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
-    CALL_WINDOW, Call, HeardLog, LEASE_TERM, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
+    CALL_WINDOW, Call, HeardLog, LEASE_TERM, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
 };
 use cairn_wire::{Frame, FrameKind, LinkError, LinkId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,6 +25,9 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 const TICK_BUSY: Duration = Duration::from_millis(100);
+/// The leases of files that this client removes are recalled so much later. Nobody waits for them, and those of many
+/// files then go back in one call.
+const REMOVED_RECALL_DELAY: Duration = Duration::from_millis(50);
 const ADDRESSES_MAX: usize = 64;
 
 /// Called with the answer of a user's call.
@@ -137,6 +140,10 @@ pub(crate) struct Session {
     pub(crate) answers: VecDeque<(Waiter, Result<MdsReply, MdsError>)>,
     /// News to hand on, drained by the core.
     pub(crate) pushes: VecDeque<Push>,
+    /// The last frame answered a removal: a recall that follows at once is of the removed file.
+    follows_removal: bool,
+    /// Such recalls, until [`Timer::Removed`].
+    removed_recalls: Vec<Push>,
     /// The session that ended: every lease is lost. Taken by the core.
     pub(crate) ended: Option<ClientId>,
     /// The same one until whoever makes calls has heard of its end; and whether he is just being told.
@@ -187,6 +194,8 @@ impl Session {
             },
             answers: VecDeque::new(),
             pushes: VecDeque::new(),
+            follows_removal: false,
+            removed_recalls: Vec::new(),
             ended: None,
             unheard: None,
             revoked: None,
@@ -568,8 +577,17 @@ impl Session {
             return;
         }
         self.link = Link::Up { link, peer, heard: io.now };
+        let is_removal = frame.kind == FrameKind::MdsReply
+            && self.calls.get(&frame.id).is_some_and(|call| matches!(call.request, MdsRequest::UnlinkIn { .. }));
+        let follows_removal = std::mem::replace(&mut self.follows_removal, is_removal);
         match frame.kind {
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
+                Ok(push @ Push::LeaseRecall { wanted: LeaseMode::Exclusive, .. }) if follows_removal => {
+                    if self.removed_recalls.is_empty() {
+                        io.timers.after(io.now, REMOVED_RECALL_DELAY, Timer::Removed);
+                    }
+                    self.removed_recalls.push(push);
+                }
                 Ok(push) => self.pushes.push_back(push),
                 Err(error) => self.garbage(io, link, &error.to_string()),
             },
@@ -582,6 +600,11 @@ impl Session {
             kind => self.garbage(io, link, &format!("unexpected frame {kind:?}")),
         }
         self.pump(io);
+    }
+
+    /// Hands on the recalls of removed files.
+    pub(crate) fn recall_removed(&mut self) {
+        self.pushes.extend(self.removed_recalls.drain(..));
     }
 
     fn garbage(&mut self, io: &mut Io<'_>, link: LinkId, what: &str) {

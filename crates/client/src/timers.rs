@@ -33,6 +33,8 @@ pub(crate) enum Timer {
     Idle,
     /// Shutting down has taken long enough.
     Shutdown,
+    /// Act on the recalls of files that this client has removed.
+    Removed,
 }
 
 /// The heap.

@@ -109,6 +109,7 @@ impl Volume {
     }
 
     fn on_unreachable(&mut self, ctx: &mut Ctx<'_>, slot: u16) {
+        self.give_up_unneeded_fence(ctx, slot);
         let mine = ctx.servers.asked(self.server(slot).number, self.key);
         self.give_up_settles(ctx, slot);
         let needed = mine.iter().any(|ask| match ask {
@@ -129,6 +130,18 @@ impl Volume {
                 }
             }
             self.move_reads(ctx, slot);
+        }
+    }
+
+    /// A reader does without the fence of a server, unless a chunk waits for it.
+    fn give_up_unneeded_fence(&mut self, ctx: &mut Ctx<'_>, slot: u16) {
+        let server = self.server(slot);
+        let waits = |index: &u64| self.chunks.get(index).is_some_and(|chunk| !chunk.ready);
+        if self.needs_one_fence && server.fence == Fence::Asked && !server.chunks.iter().any(waits) {
+            ctx.servers.cancel(server.number, self.key, |ask| *ask == Ask::Call(CallFor::Fence));
+            let server = self.server_mut(slot);
+            server.fence = Fence::No;
+            server.chunks.clear();
         }
     }
 

@@ -335,7 +335,11 @@ impl Volume {
                 self.ask_fence(ctx, rep.slot);
             }
         }
-        if blocked {
+        let goes_ahead = match create {
+            true => std::mem::take(&mut self.creates_with_fence),
+            false => !raise && self.needs_one_fence && entry.current().any(|at| self.server(at).fence == Fence::Yes),
+        };
+        if blocked && !goes_ahead {
             self.chunk(index).ready = false;
             return;
         }

@@ -155,6 +155,11 @@ pub(crate) struct Volume {
     forgotten: Vec<u64>,
     /// No chunk existed when the lease was granted: what is not in the cache is a hole.
     virgin: bool,
+    /// The first chunk of a file is yet to be created. That is asked for right behind the fence, and shares its flush.
+    creates_with_fence: bool,
+    /// A file is only read, and its last writer gave it back: the replicas are equal and nobody else writes. So one
+    /// fenced replica of a chunk is enough, and a dead server is neither waited for nor reported.
+    needs_one_fence: bool,
     /// Looks at the map begun so far.
     fetches: u64,
     allocate: Vec<u64>,
@@ -224,6 +229,8 @@ impl Volume {
             chunk_order: VecDeque::new(),
             forgotten: Vec::new(),
             virgin: false,
+            creates_with_fence: false,
+            needs_one_fence: false,
             fetches: 0,
             allocate: Vec::new(),
             allocating: false,
@@ -372,6 +379,8 @@ impl Volume {
         self.clean = grant.clean;
         self.remains = grant.remains;
         self.virgin = grant.servers.is_empty() && grant.clean;
+        self.creates_with_fence = self.rule == SizeRule::File && self.virgin;
+        self.needs_one_fence = self.rule == SizeRule::File && grant.mode == LeaseMode::Shared && grant.clean;
         self.state = State::Fencing;
         self.last_traffic = ctx.io.now;
         // The first number stands for the opening itself: no mark above zero, and so no tail of an earlier epoch
@@ -490,7 +499,7 @@ impl Volume {
         }
         let is_given_back = self.clean || planted!("opened_beside_an_earlier_holder");
         let may_lack = |server: &VolServer| server.excused && (is_given_back || server.needed.is_empty());
-        if !self.servers.iter().all(|server| server.fence == Fence::Yes || may_lack(server)) {
+        if !self.needs_one_fence && !self.servers.iter().all(|server| server.fence == Fence::Yes || may_lack(server)) {
             return;
         }
         let may_differ = self.unequal || self.servers.iter().any(|server| server.tail > 0);
@@ -578,6 +587,11 @@ impl Volume {
             self.fail_everything(ctx, &BlockError::Closed);
         }
         assert!(self.ops.is_empty(), "a lease is given back only at rest");
+        if self.mode == LeaseMode::Shared {
+            for server in self.servers.iter().filter(|server| server.fence == Fence::Asked) {
+                ctx.servers.cancel(server.number, self.key, |ask| *ask == Ask::Call(CallFor::Fence));
+            }
+        }
     }
 
     /// Ends the volume before it was open. A lease that came clean goes back as it came, and the next holder finds

@@ -8,7 +8,7 @@
 use super::map::Entry;
 use super::ops::Done;
 use super::write::{At, Body, Part, ReadPart, WritePart};
-use super::{Fence, Volume};
+use super::{Fence, VolServer, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, CallFor, Owner, Packet};
 use crate::timers::Timer;
@@ -19,6 +19,7 @@ use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, S
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
+use cairn_wire::mds::LeaseMode;
 use std::rc::Rc;
 
 const SOON: Duration = Duration::from_millis(100);
@@ -89,6 +90,9 @@ impl Volume {
             self.read_failed(ctx, id, &entry, &bad);
             return;
         };
+        if self.lacks_fence(slot) {
+            return self.wait_for_all_fences(ctx, index, id);
+        }
         let request = DataRequest {
             op: DataOp::Read,
             flags: 0,
@@ -110,6 +114,18 @@ impl Volume {
             let others: Vec<u16> = entry.current().filter(|other| *other != slot).collect();
             self.ask_confirms(ctx, id, attempt, &others);
         }
+    }
+
+    /// True for a server whose fence a reader has not waited for.
+    fn lacks_fence(&self, slot: u16) -> bool {
+        self.needs_one_fence && self.server(slot).fence != Fence::Yes
+    }
+
+    /// The fenced replicas cannot serve a reader: from here on it fences the others or reports them, as a writer does.
+    fn wait_for_all_fences(&mut self, ctx: &mut Ctx<'_>, index: u64, id: u64) {
+        self.needs_one_fence = false;
+        self.chunk(index).ready = false;
+        self.start_part(ctx, id);
     }
 
     pub(super) fn send_data(&mut self, ctx: &mut Ctx<'_>, slot: u16, request: &DataRequest, ask: Ask) {
@@ -155,7 +171,10 @@ impl Volume {
             self.finish_part(ctx, id, Ok(Some(zeros)));
             return;
         }
-        let slots: Vec<u16> = self.all_slots().filter(|slot| self.server(*slot).fence == Fence::Yes).collect();
+        // A reader may not have waited for the fence of a server that knows better.
+        let is_asked =
+            |server: &VolServer| server.fence == Fence::Yes || (self.mode == LeaseMode::Shared && !server.excused);
+        let slots: Vec<u16> = self.all_slots().filter(|slot| is_asked(self.server(*slot))).collect();
         if slots.is_empty() {
             self.retry_read(ctx, id);
             return;
@@ -185,7 +204,12 @@ impl Volume {
         candidates.min_by_key(|slot| {
             let number = self.server(*slot).number;
             let load = ctx.servers.load(number) + if ctx.servers.is_on(number, ctx.config.host) { 0 } else { 2 };
-            (!sources.is_empty() && !sources.contains(slot), ctx.servers.distance(number), load)
+            (
+                !sources.is_empty() && !sources.contains(slot),
+                ctx.servers.distance(number),
+                self.lacks_fence(*slot),
+                load,
+            )
         })
     }
 
@@ -508,6 +532,9 @@ impl Volume {
             self.end_extents(ctx, id, runs);
             return;
         };
+        if self.lacks_fence(slot) {
+            return self.wait_for_all_fences(ctx, index, id);
+        }
         let request = CsRequest::Extents {
             chunk: entry.chunk,
             volume: self.id,

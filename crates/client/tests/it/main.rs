@@ -10,5 +10,6 @@ mod lost_lease;
 #[cfg(feature = "planted")]
 mod plants;
 mod short_logs;
+mod small_files;
 mod unserved;
 mod world;

@@ -95,6 +95,7 @@ impl Mds {
         if let Some(cs) = cs {
             self.servers.insert(cs, (link, now.mono));
         }
+        let is_removal = matches!(call.request, MdsRequest::UnlinkIn { .. });
         let reply = if call.request.is_read() {
             self.meta.query(&call.request)
         } else {
@@ -112,6 +113,10 @@ impl Mds {
             return;
         }
         out.send(link, FrameKind::MdsReply, id, cairn_wire::encode(&reply));
+        if is_removal {
+            // The answer comes before the recall, as from a real server.
+            out.net.rotate_right(1);
+        }
     }
 
     fn tick(&mut self, now: Now, out: &mut Effects) {

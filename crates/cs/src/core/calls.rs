@@ -49,7 +49,10 @@ impl CsCore {
                     && block_count <= cairn_store::CHUNK_BLOCKS_MAX
                     && (1..=cairn_store::VERSION_MAX).contains(&version.0);
                 // Another chunk server asks for a chunk that was never created, at the version the cluster gave.
-                let judged = if self.is_from_server(caller) { Ok(()) } else { self.judge_call(now, volume, epoch) };
+                // A holder may ask right behind its fence: that is ahead in the line, and both share a flush.
+                let is_behind_fence = self.volume(now, volume).is_some_and(|it| it.floor == epoch && it.fenced < epoch);
+                let is_exempt = is_behind_fence || self.is_from_server(caller);
+                let judged = if is_exempt { Ok(()) } else { self.judge_call(now, volume, epoch) };
                 if let Err(error) = judged {
                     self.answer_call(caller, Err(error), out);
                 } else if !sensible {
