@@ -11,6 +11,7 @@ mod bridge;
 mod clients;
 pub mod cpu;
 mod encoding;
+mod files;
 mod growth;
 mod journal;
 pub mod load;
@@ -43,7 +44,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str =
-    "core, recovery, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
+    "core, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -88,13 +89,17 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary one).
-    /// `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
+    /// `encoding`, `files`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary
+    /// one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
-    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
+    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
+    /// files.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
+    /// With `--suite files`: a directory on another file system to compare with.
+    #[arg(long, value_name = "DIR", requires = "suite")]
+    peer_dir: Option<PathBuf>,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
@@ -157,6 +162,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
+            "files" => files::run(cluster, args),
             "s3" => s3::run(cluster, args),
             "security" => security::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),

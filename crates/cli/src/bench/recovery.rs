@@ -388,7 +388,7 @@ async fn wait_until_whole(client: &LocalClient) -> Result<()> {
 }
 
 /// The chunk servers of the quickstart cluster and those this suite makes.
-struct Lab {
+pub(super) struct Lab {
     dir: PathBuf,
     exe: PathBuf,
     /// Number in the directory's name, process.
@@ -397,7 +397,7 @@ struct Lab {
 }
 
 impl Lab {
-    fn new(dir: PathBuf) -> Result<Self> {
+    pub(super) fn new(dir: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(dir.join("pids")).context("read the processes of the quickstart cluster")?;
         let words = text.lines().filter_map(|line| line.strip_prefix("cs")?.split_once(' '));
         let pids = words.filter_map(|(number, pid)| Some((number.parse().ok()?, pid.parse().ok()?))).collect();
@@ -455,7 +455,7 @@ impl Lab {
         Ok(())
     }
 
-    fn kill(&mut self, number: usize) -> Result<()> {
+    pub(super) fn kill(&mut self, number: usize) -> Result<()> {
         self.end(number, libc::SIGKILL)
     }
 
