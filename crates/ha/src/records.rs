@@ -38,6 +38,11 @@ pub fn lease_key(node: &str) -> String {
     format!("{LEASE}{node}")
 }
 
+/// The node whose lease has this key.
+pub fn node_of_lease(key: &str) -> Option<&str> {
+    key.strip_prefix(LEASE)
+}
+
 /// Brings a snapshot up to date. The state is read only if its version has changed.
 pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error> {
     let leases = store.list::<Lease>(LEASE).await?;

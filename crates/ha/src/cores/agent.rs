@@ -48,6 +48,7 @@ pub struct Agent {
     renewed: Option<(Renewal, u64)>,
     /// No lease of this instance has promised others a later takeover. A shorter timeout does not cut it short.
     promised_until: Option<Millis>,
+    next_expiry: Option<Millis>,
     orders: Orders,
     report: Option<Report>,
     is_stopping: bool,
@@ -66,6 +67,7 @@ impl Agent {
             expected: None,
             renewed: None,
             promised_until: None,
+            next_expiry: None,
             orders: Orders::default(),
             report: None,
             is_stopping: false,
@@ -75,6 +77,18 @@ impl Agent {
 
     pub fn period_ms(&self) -> u64 {
         self.timing.period_ms()
+    }
+
+    /// When a lease expires, as far as the last round knows. A round at that time can fence its node without delay.
+    pub fn next_expiry(&self) -> Option<Millis> {
+        self.next_expiry
+    }
+
+    /// The change feed told at `now` that the lease of a node has a new revision.
+    ///
+    /// Its term then counts from there instead of from the next read, which an election may delay by seconds.
+    pub fn heard(&mut self, now: Millis, node: &str, revision: u64) {
+        self.liveness.hear(now, node, revision);
     }
 
     /// Takes the latest report, or `None` when the supervisor has died.
@@ -103,7 +117,7 @@ impl Agent {
 
     /// Begins a round. A node without a working supervisor lets its lease expire.
     pub fn renewal(&mut self, now: Millis, facts: Facts) -> Option<Renewal> {
-        self.renewed = None;
+        (self.renewed, self.next_expiry) = (None, None);
         let expected = self.expected.filter(|_| self.report.as_ref().is_some_and(|report| !report.tripped))?;
         let promised = self.promised_until.filter(|_| !planted("shorter_timeout_applies_at_once")).unwrap_or(0);
         let until = promised.max(now + self.timing.lock_ms);
@@ -136,6 +150,7 @@ impl Agent {
         let config = &snapshot.state.cluster.config;
         self.timing = config.timing();
         self.liveness.observe(now, snapshot);
+        self.next_expiry = self.liveness.next_expiry(now, snapshot);
         self.expected = self.writable_revision(now, snapshot);
         let Some((renewal, revision)) = self.renewed.take() else { return Decision::default() };
         if now >= self.stop_at() {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug)]
 struct Seen {
     revision: u64,
-    /// When this revision was first read. Its renewal was sent earlier.
+    /// When this revision was first read or heard of. Its renewal was sent earlier.
     since: Millis,
     /// The node has renewed its lease after this time.
     alive_after: Option<Millis>,
@@ -18,23 +18,34 @@ struct Seen {
 #[derive(Clone, Debug, Default)]
 pub struct Liveness {
     seen: BTreeMap<String, Seen>,
+    /// The latest revisions that the change feed has told, and when.
+    heard: BTreeMap<String, (u64, Millis)>,
     looked_at: Option<Millis>,
     /// This agent has held its own lease since this time, so the cluster has had no outage.
     pub steady_since: Millis,
 }
 
 impl Liveness {
+    /// A node's lease got this revision before `now`. That counts only once a snapshot shows the same revision.
+    pub fn hear(&mut self, now: Millis, node: &str, revision: u64) {
+        if self.heard.get(node).is_none_or(|(known, _)| *known < revision) {
+            self.heard.insert(node.to_owned(), (revision, now));
+        }
+    }
+
     /// `now` is a time after the snapshot was read.
     pub fn observe(&mut self, now: Millis, snapshot: &Snapshot) {
         let gap_ms = snapshot.state.cluster.config.timing().stop_ms;
         self.seen.retain(|node, _| snapshot.leases.contains_key(node));
+        self.heard.retain(|node, _| snapshot.leases.contains_key(node));
         for (node, &(revision, _)) in &snapshot.leases {
-            let first = Seen { revision, since: now, alive_after: self.looked_at, steady_since: now };
+            let since = self.heard.get(node).filter(|(heard, _)| *heard == revision).map_or(now, |(_, at)| *at);
+            let first = Seen { revision, since, alive_after: self.looked_at, steady_since: now };
             let seen = self.seen.entry(node.clone()).or_insert(first);
             if seen.revision != revision {
                 let is_steady = now - seen.since < gap_ms;
                 let steady_since = if is_steady { seen.steady_since } else { now };
-                *seen = Seen { revision, since: now, alive_after: self.looked_at, steady_since };
+                *seen = Seen { revision, since, alive_after: self.looked_at, steady_since };
             }
         }
         self.looked_at = Some(now);
@@ -44,6 +55,12 @@ impl Liveness {
     pub fn has_expired(&self, now: Millis, node: &str, term_ms: u64) -> bool {
         let term_ms = if planted("successor_waits_half_the_term") { term_ms / 2 } else { term_ms };
         self.seen.get(node).is_some_and(|seen| now - seen.since >= term_ms)
+    }
+
+    /// The first time after `now` at which a held lease expires, unless it is renewed.
+    pub fn next_expiry(&self, now: Millis, snapshot: &Snapshot) -> Option<Millis> {
+        let expiries = self.seen.iter().filter_map(|(node, seen)| Some(seen.since + snapshot.held(node)?.term_ms));
+        expiries.filter(|at| *at > now).min()
     }
 
     /// True when a node has been seen alive since the last outage.

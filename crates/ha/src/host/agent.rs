@@ -7,11 +7,12 @@ use crate::cores::agent::Agent;
 use crate::cores::change::Change;
 use crate::cores::{Orders, Progress, Report};
 use crate::model::{Facts, Snapshot, Stage};
-use crate::{maintenance, records};
+use crate::{Millis, maintenance, records};
 use cairn_service::{Batch, Error, Handle, Local, Store};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
@@ -36,6 +37,8 @@ struct Node<'a> {
     wake: &'a Notify,
     orders: watch::Sender<Option<Orders>>,
     report: RefCell<Option<Report>>,
+    /// By node: the latest revision of its lease that the change feed has told since the last round, and when.
+    heard: RefCell<BTreeMap<String, (u64, Millis)>>,
     stage: watch::Sender<Option<Stage>>,
     completed: watch::Sender<Completed>,
     ports: RefCell<Vec<u16>>,
@@ -118,6 +121,7 @@ impl Host {
             wake,
             orders: watch::Sender::new(None),
             report: RefCell::default(),
+            heard: RefCell::default(),
             stage: watch::Sender::new(None),
             completed: watch::Sender::new((None, None)),
             ports: RefCell::default(),
@@ -165,7 +169,8 @@ impl Node<'_> {
                 Err(_) => {}
             }
             sleep(ROUND_GAP).await;
-            let rest = Duration::from_millis((begun + agent.period_ms()).saturating_sub(now()));
+            let next = (begun + agent.period_ms()).min(agent.next_expiry().unwrap_or(Millis::MAX));
+            let rest = Duration::from_millis(next.saturating_sub(now()));
             let _ = tokio::time::timeout(rest, self.wake.notified()).await;
         }
     }
@@ -201,6 +206,9 @@ impl Node<'_> {
             }
         }
         records::refresh(store, snapshot).await?;
+        for (node, (revision, at)) in self.heard.take() {
+            agent.heard(at, &node, revision);
+        }
         let decision = agent.decide(now(), snapshot);
         if let Some(mut orders) = decision.orders {
             orders.policy.ports.clone_from(&self.ports.borrow());
@@ -256,9 +264,19 @@ impl Node<'_> {
 
     async fn follow_feed(&self) {
         loop {
-            if let Ok(mut changes) = self.handle.subscribe().await {
-                while changes.key_changed(records::STATE).await.is_ok() {
-                    self.wake.notify_one();
+            if let Ok(mut feed) = self.handle.subscribe().await {
+                while let Ok(changes) = feed.next().await {
+                    // The revision of a record is the log index of the command that wrote it.
+                    for (index, change) in &changes.changes {
+                        if let cairn_service::Change::Key(key) = change
+                            && let Some(node) = records::node_of_lease(key)
+                        {
+                            self.heard.borrow_mut().insert(node.to_owned(), (*index, now()));
+                        }
+                    }
+                    if changes.touches(records::STATE) {
+                        self.wake.notify_one();
+                    }
                 }
             }
             sleep(SECOND).await;

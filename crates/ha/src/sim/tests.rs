@@ -82,6 +82,19 @@ fn the_resources_of_a_dead_or_cut_off_host_start_elsewhere_within_20_seconds() {
     }
 }
 
+#[test]
+fn an_election_after_the_death_of_a_host_does_not_delay_its_fence() {
+    for seed in 0..10u64 {
+        let mut world = settled(seed);
+        world.run(seed * 100).unwrap();
+        world.machines[0].crash(u64::MAX);
+        world.run(200).unwrap();
+        world.outage_until = world.time + 3000;
+        world.run(15_800).unwrap();
+        assert!(world.events.iter().any(|(code, _)| *code == FENCED), "seed {seed}");
+    }
+}
+
 /// The metadata servers are gone for a minute, and the hosts return one after another.
 fn moves_after_outage(seed: u64) -> bool {
     let mut world = settled(seed);

@@ -161,8 +161,12 @@ impl World {
 
     fn step_agent(&mut self, index: usize, process: &mut Process) {
         let (time, now) = (self.time, self.machines[index].clock(self.time));
+        // The change feed. While the network is slow, it tells nothing.
+        if time >= self.machines[index].cut_until.max(self.machines[index].slow_until).max(self.outage_until) {
+            self.store.leases.iter().for_each(|(node, (revision, _))| process.core.heard(now, node, *revision));
+        }
         let Some((id, give_up_at)) = process.waiting else {
-            if time >= process.next_round {
+            if time >= process.next_round || process.core.next_expiry().is_some_and(|at| now >= at) {
                 process.next_round = time + process.core.period_ms();
                 process.core.reported(self.machines[index].report.clone());
                 process.renewal = process.core.renewal(now, Facts::default());

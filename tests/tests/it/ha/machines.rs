@@ -7,6 +7,7 @@ use cairn_tests::hosts::Host;
 use cairn_tests::process::{self, HANGS, Outcome};
 use std::net::TcpListener;
 use std::process::Stdio;
+use std::time::Duration;
 
 const URI: &str = "qemu+tcp://127.0.0.1/system";
 const DOMAIN: &str = "<domain type='qemu'><name>vm</name><uuid>5f0c1a9e-0000-4000-8000-0000000000aa</uuid>\
@@ -57,8 +58,10 @@ fn a_libvirt_domain_migrates_and_restarts_on_another_node() {
     let begun = process::now();
     site.kill_node(1);
     site.runs("vm", Some(1));
-    eprintln!("the domain runs again after {:.1?}", begun.elapsed());
+    let took = begun.elapsed();
+    eprintln!("the domain runs again after {took:.1?}");
     assert_eq!(state(2).trim(), "running (booted)");
+    assert!(took < Duration::from_secs(20), "{took:?}");
 }
 
 #[test]
