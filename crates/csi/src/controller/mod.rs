@@ -16,8 +16,10 @@ use crate::{Error, Result, capability, publication};
 use cairn_admin::volumes;
 use cairn_service::{Handle, Local, Store};
 use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use prost::Message;
 use tokio::net::UnixListener;
+use tonic::Code;
 
 /// Serves the Identity and Controller services until `stop` completes.
 ///
@@ -113,9 +115,22 @@ impl Controller {
         {
             return Err(Error::refused(format!("volume {name} has the snapshot {kept}, which must be deleted first")));
         }
-        if_found(volumes::delete(&self.local, &info, &snapshots).await)?;
+        match if_found(volumes::delete(&self.local, &info, &snapshots).await) {
+            // The merge of a deleted snapshot holds or freezes the volume for a moment.
+            Err(error) if error.code() == Code::FailedPrecondition && !self.has_user(id).await? => {
+                return Err(Error::new(Code::Aborted, error.to_string()));
+            }
+            other => other?,
+        };
         tracing::info!("deleted volume {name}");
         Ok(())
+    }
+
+    /// True when a client other than an agent has the volume open for writing.
+    async fn has_user(&self, id: &str) -> Result<bool> {
+        let Some((holder, _)) = if_found(self.volume(id).await)?.and_then(|info| info.holder) else { return Ok(false) };
+        let stat = cairn_admin::cluster::stat(&self.local.client).await?;
+        Ok(stat.clients.iter().any(|it| it.client == holder && it.purpose != AGENT_PURPOSE))
     }
 
     async fn publish(&self, request: ControllerPublishVolumeRequest) -> Result<()> {
