@@ -2,9 +2,9 @@
 //!
 //! Fencing revokes a session, so volumes do not share one.
 
-use super::Options;
 use super::lease::Lease;
 use super::resumable::Resumable;
+use super::{Options, kernel};
 use crate::{Error, Result, names};
 use cairn_admin::volumes;
 use cairn_client::LocalClient;
@@ -169,6 +169,7 @@ impl Worker {
         }
         server.shutdown(CLOSE_GRACE).await;
         device.fail();
+        kernel::abandon(&self.id);
         Ok(())
     }
 

@@ -20,14 +20,18 @@ const COMMAND_RECONFIGURE: u8 = 3;
 const INDEX: u16 = 1;
 const SIZE_BYTES: u16 = 2;
 const BLOCK_SIZE_BYTES: u16 = 3;
+const TIMEOUT: u16 = 4;
 const SERVER_FLAGS: u16 = 5;
 const SOCKETS: u16 = 7;
 const BACKEND_IDENTIFIER: u16 = 10;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 
+const IDENTIFIER_PREFIX: &str = "cairn-csi:";
 /// Disk images of virtual machines expect this sector size.
 const SECTOR_SIZE: u64 = 512;
+/// The kernel's default. The device keeps it as the period of its timer when it is used for another volume.
+const ABANDONED_TIMEOUT_SECONDS: u64 = 30;
 /// A disconnected device goes away with its last opener, which may be udev.
 const RELEASE_POLL_PERIOD: Duration = Duration::from_millis(50);
 const RELEASE_POLLS_MAX: u32 = 200;
@@ -36,7 +40,7 @@ const RELEASE_POLLS_MAX: u32 = 200;
 static INDEXES: Mutex<()> = Mutex::new(());
 
 fn identifier(volume: &str) -> String {
-    format!("cairn-csi:{volume}")
+    format!("{IDENTIFIER_PREFIX}{volume}")
 }
 
 fn driver() -> io::Result<Family> {
@@ -54,13 +58,18 @@ pub(super) fn path(index: u32) -> PathBuf {
     format!("/dev/nbd{index}").into()
 }
 
-/// The index of the device of a volume, whether it still works or not.
-pub(super) fn find(volume: &str) -> Option<u32> {
-    let wanted = identifier(volume) + "\n";
-    fs::read_dir("/sys/block").ok()?.flatten().find_map(|entry| {
+/// The volumes that have a device, whether it still works or not, each with the index of that.
+pub(super) fn all() -> impl Iterator<Item = (String, u32)> {
+    fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(|entry| {
         let index = entry.file_name().to_str()?.strip_prefix("nbd")?.parse().ok()?;
-        (fs::read_to_string(entry.path().join("backend")).ok()? == wanted).then_some(index)
+        let backend = fs::read_to_string(entry.path().join("backend")).ok()?;
+        Some((backend.strip_prefix(IDENTIFIER_PREFIX)?.strip_suffix('\n')?.to_owned(), index))
     })
+}
+
+/// The index of the device of a volume.
+pub(super) fn find(volume: &str) -> Option<u32> {
+    all().find_map(|(other, index)| (other == volume).then_some(index))
 }
 
 /// Gives the kernel a connection to the server on `socket`, and returns the index of the new device.
@@ -103,11 +112,28 @@ fn negotiate(stream: &mut UnixStream) -> io::Result<(u64, u16)> {
     Ok((u64::from_be_bytes(size), u16::from_be_bytes(flags)))
 }
 
+/// The kernel refuses this if the index has passed to another volume.
+fn reconfigure(volume: &str, index: u32, kind: u16, value: u64) -> io::Result<()> {
+    let request = about(index).with_text(BACKEND_IDENTIFIER, &identifier(volume)).with(kind, &value.to_ne_bytes());
+    driver()?.call(COMMAND_RECONFIGURE, &request).map(drop)
+}
+
 /// Changes the size of a device while it is in use.
 pub(super) fn resize(volume: &str, size: u64) -> io::Result<()> {
     let index = find(volume).ok_or_else(|| io::Error::other("there is no device"))?;
-    let request = about(index).with_text(BACKEND_IDENTIFIER, &identifier(volume)).with(SIZE_BYTES, &size.to_ne_bytes());
-    driver()?.call(COMMAND_RECONFIGURE, &request).map(drop)
+    reconfigure(volume, index, SIZE_BYTES, size)
+}
+
+/// Gives the device of a volume, if there is one, a timeout. Call it when its server is gone.
+///
+/// The kernel fails new requests at once. Those that it has already sent would wait forever, and so would their
+/// processes and the unmount. A disconnect would end them too, but would free the device's name while it is mounted.
+pub(super) fn abandon(volume: &str) {
+    if let Some(index) = find(volume)
+        && let Err(error) = reconfigure(volume, index, TIMEOUT, ABANDONED_TIMEOUT_SECONDS)
+    {
+        tracing::warn!("requests to the failed device of volume {volume} may hang: {error}");
+    }
 }
 
 /// Flushes and removes the device of a volume. Fails with [`ErrorKind::ResourceBusy`] while it is mounted or open.

@@ -36,6 +36,10 @@ struct Service {
 
 /// Serves until `stop` completes. Then it flushes and closes all volumes, and their devices fail.
 pub async fn serve(options: Options, listener: UnixListener, stop: impl Future<Output = ()>) {
+    for (volume, _) in kernel::all() {
+        tracing::warn!("the device of volume {volume} has failed, because the service that made it has ended");
+        kernel::abandon(&volume);
+    }
     let service = Arc::new(Service { options, busy: Busy::default(), attachments: Mutex::default() });
     let mut stop = std::pin::pin!(stop);
     loop {

@@ -62,6 +62,28 @@ fn relay(servers: &str) -> tokio::runtime::Runtime {
     runtime
 }
 
+/// Stops the device service `pid`, and calls `then` once `io` waits for it.
+fn interrupt<T: Send>(pid: u32, io: impl FnOnce() -> T + Send, then: impl FnOnce()) -> T {
+    let has_requests = |device: fs::DirEntry| {
+        let counts = fs::read_to_string(device.path().join("inflight")).unwrap_or_default();
+        device.file_name().to_string_lossy().starts_with("nbd") && counts.split_whitespace().any(|count| count != "0")
+    };
+    process::signal(pid, libc::SIGSTOP);
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(io);
+        let is_sent = || fs::read_dir("/sys/block").expect("list the devices").flatten().any(has_requests);
+        poll("the kernel has sent a request", HANGS, || is_sent().then_some(()));
+        then();
+        waiting.join().expect("no panic")
+    })
+}
+
+fn is_free(name: &str) -> bool {
+    let list = process::run(Command::new(process::binary()).args(["volume", "list", "-o", "json"]), HANGS);
+    let volumes: Vec<serde_json::Value> = serde_json::from_str(&list.must_succeed("volume list")).expect("a list");
+    volumes.iter().any(|volume| volume["name"] == name && volume["holder"].is_null())
+}
+
 fn in_the_guest(servers: &str) {
     let _relay = relay(servers);
     let dir = Path::new("/run/csi");
@@ -101,10 +123,22 @@ fn in_the_guest(servers: &str) {
         file.write_all(name.as_bytes()).and_then(|()| file.sync_all())
     };
     let is_abnormal = |node: &Plugin| pod.stats(node).volume_condition.is_some_and(|condition| condition.abnormal);
-    eprintln!("the device service is killed");
+    eprintln!("the device service is paused for longer than its lease");
+    let pid = devices.daemon.child.id();
+    let resume = || {
+        poll("the lease has expired", HANGS, || is_free("pvc-files").then_some(()));
+        process::signal(pid, libc::SIGCONT);
+    };
+    interrupt(pid, || write("during the pause"), resume).expect("the write only waits");
+    assert!(!is_abnormal(&node));
+
+    eprintln!("the device service is killed while a request waits for it");
     write("before the kill").expect("write");
-    devices.daemon.kill();
-    let _devices = start("devices");
+    let restart = || {
+        devices.daemon.kill();
+        devices = start("devices");
+    };
+    interrupt(pid, || write("in flight"), restart).expect_err("the request fails instead of hanging");
     write("lost").expect_err("the device has failed");
     assert!(is_abnormal(&node));
     node.must_fail(node::PUBLISH, &pod.publish_request(false), Code::FailedPrecondition, "has failed");
@@ -121,7 +155,7 @@ fn in_the_guest(servers: &str) {
     controller.publish(&files, "worker1", SINGLE_NODE_WRITER);
     pod.start(&node);
     assert_has_data(&pod);
-    for name in ["before the kill", "before the fence"] {
+    for name in ["during the pause", "before the kill", "before the fence"] {
         assert_eq!(fs::read_to_string(pod.target.join(name)).expect(name), name);
     }
     assert!(!pod.target.join("fenced").exists());
