@@ -25,6 +25,7 @@ pub mod log;
 pub mod metrics;
 pub mod offline;
 mod polling;
+pub mod raw_keys;
 pub mod reactor;
 mod ring;
 mod socket;

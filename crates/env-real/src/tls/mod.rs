@@ -9,6 +9,7 @@ mod stream;
 pub use config::NodeKey;
 pub(crate) use stream::{TlsRead, TlsWrite};
 
+use crate::raw_keys::fingerprint;
 use crate::socket::{self, ReadHalf, WriteHalf};
 use crate::trust::Fingerprint;
 use rustls::Connection;
@@ -45,7 +46,7 @@ pub(crate) async fn secure(
     exchange(&mut connection, &mut read, &mut write, opening.map_or(Vec::new(), Vec::from)).await?;
     let proven = connection.peer_certificates().and_then(<[_]>::first);
     let proven = proven.filter(|_| connection.alpn_protocol() == Some(protocol));
-    let peer = config::fingerprint(proven.ok_or_else(|| io::Error::other("the peer is not a node of a cluster"))?);
+    let peer = fingerprint(proven.ok_or_else(|| io::Error::other("the peer is not a node of a cluster"))?);
     let binding = connection.export_keying_material([0; 32], b"EXPORTER-cairn-link", None).map_err(io::Error::other)?;
     let (read, write) = match (read, write) {
         (ReadHalf::Tcp(read), WriteHalf::Tcp(write)) => {
