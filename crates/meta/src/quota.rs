@@ -1,9 +1,9 @@
-//! The optional capacity quota. It refuses only new chunks of users: repair, rebalancing and jobs go on.
+//! The optional capacity quota. It refuses only new chunks of users: repair, jobs and replication go on.
 
 use crate::state::Meta;
 use crate::storage::kv::Kv;
 use cairn_types::{ClientId, format_size};
-use cairn_wire::mds::jobs::AGENT_PURPOSE;
+use cairn_wire::mds::jobs::{AGENT_PURPOSE, BRIDGE_PURPOSE};
 
 /// The parameter that holds the quota, in bytes on all chunk servers. Zero means none.
 pub const QUOTA: &str = "gen.capacity_quota";
@@ -16,11 +16,12 @@ impl<K: Kv> Meta<K> {
         Some((quota, in_use.fold(quota, |left, server| left.saturating_sub(server.stats.used))))
     }
 
-    /// Why `client` gets no new chunk. Agents always do, because their jobs repair shards and free space.
+    /// Why `client` gets no new chunk. Agents always do, because their jobs repair shards and free space, and so do
+    /// bridges, which bring data back in a failback or a resynchronization.
     pub(crate) fn quota_refusal(&self, client: ClientId) -> Option<String> {
         let (quota, left) = self.quota()?;
-        let is_agent = self.sessions.get(&client).is_some_and(|session| session.purpose == AGENT_PURPOSE);
-        (left == 0 && !is_agent)
+        let purpose = self.sessions.get(&client).map(|session| session.purpose.as_str());
+        (left == 0 && !matches!(purpose, Some(AGENT_PURPOSE | BRIDGE_PURPOSE)))
             .then(|| format!("the capacity quota of {} is used up; delete data, or raise {QUOTA}", format_size(quota)))
     }
 }

@@ -9,7 +9,7 @@ use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::transfer::{Intake, Piece, progress_key};
-use cairn_admin::{Error, Result, keys, volumes};
+use cairn_admin::{Error, Result, config, keys, license, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
@@ -118,6 +118,12 @@ impl Bridge {
         let needed = size.saturating_mul(redundancy.map_or(3, |it| it.replicas().into()));
         if needed > stat.capacity.saturating_sub(stat.used) {
             return Err(Error::Refused(format!("it lacks the space for {} with redundancy", format_size(needed))));
+        }
+        // The quota never stops the bridge's writes, so it applies here, before a replication or a move begins.
+        let quota = license::quota(&config::values(&self.site.local.client).await?);
+        if quota.is_some_and(|quota| stat.used.saturating_add(needed) > quota) {
+            let size = format_size(needed);
+            return Err(Error::Refused(format!("its capacity quota leaves no space for {size} with redundancy")));
         }
         Ok(())
     }

@@ -294,7 +294,7 @@ impl Keeper {
             };
             match stat.clients.iter().find(|client| client.client == holder) {
                 // It holds an idle mirror, and gives its primary up to whoever opens it.
-                Some(other) if other.purpose == "bridge" => {}
+                Some(other) if other.purpose == cairn_wire::mds::jobs::BRIDGE_PURPOSE => {}
                 Some(other) => {
                     return Err(Obstacle::Held(format!("{holder} ({} on {})", other.purpose, other.host_name)));
                 }

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// The purpose under which an agent opens its session.
 pub const AGENT_PURPOSE: &str = "agent";
+/// The purpose of the session in which a bridge fills replicas and the secondaries of mirrors.
+pub const BRIDGE_PURPOSE: &str = "bridge";
 
 /// What a job does. New variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -75,8 +75,13 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     b.done("volume resize root 12M");
     root.resize(12 * MIB, 0);
     b.attach("root").write(&mut root, 2 * MIB..11 * MIB);
+    // A quota that is used up refuses a new replication, but not data that returns.
+    b.volume("other", MIB);
+    a.done("set-config gen.capacity_quota=1");
+    b.refused(&format!("replication create other --to {A} --every 1h"), "capacity quota");
     b.done("replication failback root");
     a.assert_content("root", &root);
+    a.done("set-config gen.capacity_quota=0");
 
     // The home cluster forces, so the other side is the one that yields.
     a.done("replication failover root");

@@ -12,6 +12,7 @@ use cairn_bridge::daemon::{Options, Router, Runner};
 use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_mgmt::MemberApi;
+use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Parser};
 use futures::future::LocalBoxFuture;
@@ -46,7 +47,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         Some(text) => crate::address::listen(text, PORT_DEFAULT)?,
         None => SocketAddr::new(context.own_ip()?, PORT_DEFAULT),
     };
-    let mut config = context.client_config(SessionKind::Client, "bridge")?;
+    let mut config = context.client_config(SessionKind::Client, BRIDGE_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
     block_on_config(config.clone(), async |client| {
