@@ -54,7 +54,7 @@ fn three_hosts_take_four_commands() {
     let [mds, cs, agent] = enabled[..] else { panic!("{units}") };
     assert!(mds.starts_with("cairn-mdsd.target cairn-mdsd@") && mds.ends_with("-var1-hand-mds.service"), "{mds}");
     assert!(cs.starts_with("cairn-csd.target cairn-csd@") && cs.ends_with("-disk1-cs.service"), "{cs}");
-    assert_eq!(agent, "cairn-agent@hand.service");
+    assert_eq!(agent, "cairn-agent@hand.service cairn-send-diskinfo@hand.timer");
     assert!(!root.join("a.units").exists(), "--no-units leaves systemd alone");
     let again = line(&format!("node join {}", tokens.lines().next().expect("a token")), 1);
     nodes[1].done(&again.split(' ').collect::<Vec<_>>());

@@ -146,7 +146,10 @@ impl<'a> Host<'a> {
             }
             self.enable("cairn-csd", dir)?;
         }
-        if self.args.no_units { Ok(()) } else { units::enable(&[&format!("cairn-agent@{name}.service")]) }
+        if self.args.no_units {
+            return Ok(());
+        }
+        units::enable(&[&format!("cairn-agent@{name}.service"), &format!("cairn-send-diskinfo@{name}.timer")])
     }
 
     /// Runs `make-mds` or `make-cs` in this process, with all its checks.
