@@ -82,6 +82,8 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     // This write is acknowledged, but not flushed.
     content[MIB..MIB + 4096].fill(7);
     disk.nbd.write_at(&content[MIB..MIB + 4096], MIB as u64).expect("write");
+    // The resynchronization of this side must pass a quota that is used up.
+    a.done("set-config gen.capacity_quota=1");
     let has_taken_over = || b.mirror()["role"] == "primary";
     // A stalled machine can end the round just before the freeze. Then no failover is due, and it is tried again.
     let (frozen, begun) = poll("the secondary takes over", HANGS, || {
@@ -102,6 +104,7 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     drop(disk);
     a.wait_for_mirror("secondary", "in-sync", true);
     b.wait_for_mirror("primary", "in-sync", true);
+    a.done("set-config gen.capacity_quota=0");
     a.done("replication switchover vm");
     assert!(there.nbd.read_at(&mut [0; 4096], 0).is_err());
     drop(there);
