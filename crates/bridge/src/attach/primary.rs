@@ -30,7 +30,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A holder that has not reached its metadata servers for this long stops its heartbeats, so that the secondary can
 /// take over from a cluster whose clients have survived it.
 const UNCHECKED_MAX: Duration = Duration::from_secs(3);
-/// How long an open waits for the first link, a close for the log to be clean, and a front end for the bridge.
+/// How long a front end waits for its first link. After a failover this adds to the outage.
+const LINK_WAIT: Duration = Duration::from_secs(1);
+/// How long a close waits for the log to be clean, and a front end for the bridge.
 const SETTLE_WAIT: Duration = Duration::from_secs(2);
 const YIELD_WAIT: Duration = Duration::from_secs(10);
 
@@ -154,7 +156,9 @@ impl Primary {
         session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
         tokio::task::spawn_local(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
-        session.wait_until(SETTLE_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
+        if !is_bridge {
+            session.wait_until(LINK_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
+        }
         if session.end.borrow().is_some() {
             return Err(unavailable("the volume has changed its role"));
         }
