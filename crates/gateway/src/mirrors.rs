@@ -18,6 +18,19 @@ struct Identity {
 
 impl Record for Identity {}
 
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    is_linked: bool,
+}
+
+impl Record for Progress {}
+
+/// True while the two sides of a mirror are connected.
+pub(crate) async fn is_linked(store: &Store, volume: VolumeId) -> Result<bool, Error> {
+    let stored = store.get::<Progress>(&format!("bridge/mirror-progress/{}", volume.0)).await?;
+    Ok(stored.is_some_and(|it| it.value.is_linked))
+}
+
 /// Whether this cluster has the primary; none for a volume without a mirror.
 pub(crate) async fn is_primary(store: &Store, volume: VolumeId) -> Result<Option<bool>, Error> {
     Ok(store.get::<Side>(&format!("volume-mirror/{}", volume.0)).await?.map(|it| it.value.is_primary))

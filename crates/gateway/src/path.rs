@@ -9,7 +9,7 @@ use crate::reservations::{Attention, Command, Reservations};
 use crate::unit::Watchers;
 use crate::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
 use cairn_env::block::{BlockError, BlockOp};
-use cairn_types::{Instant, VolumeId};
+use cairn_types::{Duration, Instant, VolumeId};
 use cairn_wire::NetEvent;
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use futures::FutureExt;
@@ -172,9 +172,14 @@ impl Path {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
         }
+        self.expire(now, self.gateway.wait_max);
+    }
+
+    /// Fails the commands that were aborted or have waited for longer than `wait_max`.
+    pub fn expire(&self, now: Instant, wait_max: Duration) {
         let is_over = |_: &u64, pending: &mut Pending| {
             let may_still_begin = pending.interrupted.is_some_and(|at| now.saturating_since(at) <= TRANSIT_MAX);
-            let is_overdue = now.saturating_since(pending.arrived) > self.gateway.wait_max;
+            let is_overdue = now.saturating_since(pending.arrived) > wait_max;
             !may_still_begin && (is_overdue || pending.abort.is_aborted())
         };
         let over: Vec<_> = self.waiting.borrow_mut().extract_if(.., is_over).collect();

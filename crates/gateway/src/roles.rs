@@ -81,7 +81,7 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     let is_primary = crate::mirrors::is_primary(&gateway.store, path.volume).await?;
     path.is_standby.set(is_primary == Some(false));
     let holder = match is_primary {
-        Some(false) => return Err(failed("it is the secondary of a mirror, so this path stands by".to_owned())),
+        Some(false) => return stand_by(path).await,
         Some(true) => None,
         None => info.holder,
     };
@@ -95,6 +95,17 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     // If this fails, the record goes with the session, or this gateway takes the role again.
     let _ = gateway.store.commit(Batch::new().expect(&key, term).delete(&key)).await;
     outcome
+}
+
+/// Commands wait for a failover, unless the primary is connected: then the initiator should use its path instead.
+async fn stand_by(path: &Path) -> Result<(), Error> {
+    let (gateway, why) = (&path.gateway, "it is the secondary of a mirror, so this path stands by");
+    path.set_optimized_port(None);
+    path.obstacle.replace(why.to_owned());
+    if gateway.protocol != "nbd" && crate::mirrors::is_linked(&gateway.store, path.volume).await? {
+        path.expire(gateway.now(), Duration::ZERO);
+    }
+    Err(failed(why.to_owned()))
 }
 
 async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {

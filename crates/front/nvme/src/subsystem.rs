@@ -88,7 +88,8 @@ impl Subsystem {
             is_online: Cell::new(false),
             namespaces: RefCell::default(),
             controllers: RefCell::default(),
-            controller_last: Cell::new(0),
+            // The two clusters of a mirror have the same port ids, and a host refuses a duplicate controller id.
+            controller_last: Cell::new(u8::from_le_bytes(cairn_env_real::random_bytes())),
         })
     }
 

@@ -1,5 +1,7 @@
 //! Synchronous replication, the witness and the multi-system manager.
 
+mod paths;
+
 use super::{Daemon, MIB, Site, Sites};
 use cairn_tests::hosts::{self, Fabric, Host, Loss, Network};
 use cairn_tests::process::{self, HANGS, Outcome, poll};
@@ -48,19 +50,32 @@ impl Site<'_> {
     }
 
     /// Runs a command through the manager, on a host that knows no cluster.
-    fn through_manager(&self, token: &str, line: &str) -> Outcome {
+    pub(super) fn through_manager(&self, token: &str, line: &str) -> Outcome {
         let mut command = Command::new(process::binary());
         command.env("CAIRN_CONFIG_DIR", self.root.join("none")).env("CAIRN_MSM_TOKEN", token);
         process::run(command.args(["--msm", &self.manager()]).args(line.split(' ')), HANGS)
     }
 }
 
-/// Lets a frozen cluster go on, also when the test fails.
-struct Frozen<'a>(&'a Site<'a>);
+/// A stopped cluster, with further processes of its site. It goes on when this is dropped, also if the test fails.
+struct Frozen<'a>(&'a Site<'a>, &'a [u32]);
+
+impl<'a> Frozen<'a> {
+    fn new(site: &'a Site<'a>, others: &'a [u32]) -> Self {
+        let frozen = Self(site, others);
+        frozen.signal(libc::SIGSTOP);
+        frozen
+    }
+
+    fn signal(&self, signal: libc::c_int) {
+        self.1.iter().for_each(|pid| process::signal(*pid, signal));
+        self.0.signal_all(signal);
+    }
+}
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        self.0.signal_all(libc::SIGCONT);
+        self.signal(libc::SIGCONT);
     }
 }
 
@@ -86,8 +101,7 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     // A stalled machine can end the round just before the freeze. Then no failover is due, and it is tried again.
     let (frozen, begun) = poll("the secondary takes over", HANGS, || {
         (has_taken_over() || a.mirror()["automatic_failover"] == true).then_some(())?;
-        let (frozen, begun) = (Frozen(&a), process::now());
-        a.signal_all(libc::SIGSTOP);
+        let (begun, frozen) = (process::now(), Frozen::new(&a, &[]));
         poll("a failover is due", HANGS, || (has_taken_over() || begun.elapsed() > HANGS / 10).then_some(()));
         has_taken_over().then_some((frozen, begun))
     });
@@ -308,49 +322,4 @@ fn each_link_is_cut_in_turn_under_a_writer_that_verifies() {
     b.wait_for_mirror("primary", "in-sync", true);
     b.done("replication switchover vm");
     model.check_all(&mut a.attach("vm").nbd, false);
-}
-
-#[test]
-#[ignore = "soak"]
-fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_a_switchover() {
-    crate::needs!("iscsi-inq", "qemu-io");
-    let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    a.done("volume create vm 8M");
-    a.done("replication create vm --to quickstart2 --mode sync");
-    let export = |site: &Site<'_>| {
-        let iqn = site.done("iscsi create -n vm").trim().to_owned();
-        site.done("iscsi lun-add -t vm --volume vm");
-        site.done("iscsi start -t vm");
-        iqn
-    };
-    let serve = |site: &Site<'_>, iqn: &str| {
-        let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
-        let (gateway, url) =
-            (site.start(&format!("iscsi serve --listen {address}")), format!("iscsi://{address}/{iqn}/1"));
-        let inquire = || process::run(Command::new("iscsi-inq").args(["-e", "1", "-c", "128", &url]), HANGS);
-        let serial = poll("the gateway serves", HANGS, || Some(inquire()).filter(|it| it.code == 0)).stdout;
-        (gateway, url, serial)
-    };
-    let (a_name, b_name) = (export(&a), export(&b));
-    let ((_first, on_a, serial), (second, on_b, other)) = (serve(&a, &a_name), serve(&b, &b_name));
-    assert!(serial.contains("Serial Number") && serial == other, "{serial} {other}");
-    let io = |url: &str, line: &str| {
-        process::run(Command::new("qemu-io").args(["-f", "raw", "-c", line, url]), HANGS).must_succeed(line)
-    };
-    io(&on_a, "write -P 7 0 1M");
-    for (from, url, pattern) in [(&a, &on_b, 7), (&b, &on_a, 8)] {
-        from.wait_for_mirror("primary", "in-sync", true);
-        from.done("replication switchover vm");
-        io(url, &format!("read -P {pattern} 0 1M"));
-        io(url, &format!("write -P {} 0 1M", pattern + 1));
-    }
-
-    // The former secondary must not pass for a path to the primary.
-    a.wait_for_mirror("primary", "in-sync", true);
-    a.done("replication delete vm");
-    b.done("replication failover vm --force");
-    poll("the gateway withholds it", HANGS, || read(&second.1).contains("its identity has changed").then_some(()));
-    drop(second);
-    assert_ne!(serve(&b, &b_name).2, serial);
 }
