@@ -53,6 +53,9 @@ pub struct Cli {
     /// Tells a bridge to refuse the command unless it only reads.
     #[arg(long, hide = true)]
     pub as_viewer: bool,
+    /// Tells a bridge to refuse the command if it needs the role admin.
+    #[arg(long, hide = true)]
+    pub as_operator: bool,
     /// The command.
     #[command(subcommand)]
     pub verb: Verb,

@@ -148,8 +148,8 @@ impl Tunnel {
         let (method, path, headers) = match call {
             Call::Http { method, path, headers } => (method, path, headers),
             Call::Command { words } => {
-                let (name, is_viewer) = (user.0, user.1 == Role::Viewer);
-                let run = async move |local: Local| manager::command(&Site::new(&local), &name, is_viewer, words).await;
+                let (name, role) = user;
+                let run = async move |local: Local| manager::command(&Site::new(&local), &name, role, words).await;
                 return Ok(Json(self.app.run(run).await?).into_response());
             }
         };

@@ -13,6 +13,7 @@ pub(crate) use witness::{WitnessLink, WitnessQueue};
 use crate::mirror::{self, Mirror};
 use crate::peers::Identity;
 use crate::site::Site;
+use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
 use cairn_service::{Batch, Record, Store};
 use cairn_wire::mds::Severity;
@@ -185,13 +186,15 @@ pub async fn witness_log(site: &Site) -> Result<Vec<WitnessEvent>> {
 }
 
 /// Runs a `cairn` command in this cluster for a user of the manager.
-pub async fn command(site: &Site, user: &str, is_viewer: bool, mut words: Vec<String>) -> Result<crate::CommandOutput> {
+pub async fn command(site: &Site, user: &str, role: Role, mut words: Vec<String>) -> Result<crate::CommandOutput> {
     let quoted: Vec<String> = words.iter().map(cairn_types::text::shell_quote).collect();
     let text: String =
         format!("user {user} of the manager runs: cairn {}", quoted.join(" ")).chars().take(250).collect();
     site.store.commit(Batch::new().event(Severity::Info, "MSM-1002", text)).await?;
-    if is_viewer {
-        words.insert(0, "--as-viewer".to_owned());
+    match role {
+        Role::Viewer => words.insert(0, "--as-viewer".to_owned()),
+        Role::Operator => words.insert(0, "--as-operator".to_owned()),
+        Role::Admin => {}
     }
     crate::members::command(site, &site.name().await?, words).await
 }

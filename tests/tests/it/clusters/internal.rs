@@ -28,6 +28,11 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
     let operator = a.api().with_role("operator");
     operator.post("/iscsi/targets", json!({"name": "t"})).expect(201);
     operator.post("/nvme/subsystems", json!({"name": "s"})).expect(201);
+    let admin = std::fs::read_to_string(a.root.join("msm/admin-token")).expect("the token");
+    let remote = b.through_manager(admin.trim(), "msm user create olga --role operator").must_succeed("a user");
+    let through_manager = |line: &str| b.through_manager(remote.trim(), &format!("-c {} {line}", a.name));
+    poll("the tunnel is open", HANGS, || (through_manager("stat").code == 0).then_some(()));
+    through_manager("template set objects replicas=1").must_fail("set", 1, "only an admin changes it");
     for name in [index.as_str(), ".cairn-metrics"] {
         let id = a.json(&format!("volume info {name}"))["id"].to_string();
         let path = format!("/volumes/{id}");
@@ -47,6 +52,7 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
         for reply in replies {
             assert!(reply.expect_problem(409, "refused").contains("so it cannot be"), "{reply:?}");
         }
+        through_manager(&format!("volume set {id} replicas=1")).must_fail("set", 1, "so it cannot be");
         a.refused(&format!("iscsi lun-add -t t --volume {name}"), "cannot be exported");
         a.refused(&format!("nvme ns-add s {name}"), "cannot be exported");
     }

@@ -7,11 +7,14 @@ use crate::verbs::msm::{MsmCommand, WitnessCommand};
 use crate::verbs::snapshot::SnapshotVerb;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
+use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{Error, Local};
 use cairn_bridge::daemon::{Options, Router, Runner};
 use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_mgmt::MemberApi;
+use cairn_objects::catalog::Catalog;
+use cairn_service::Handle;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Parser};
 use futures::future::LocalBoxFuture;
@@ -61,7 +64,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         config.purpose = "bridge, for peers".to_owned();
         let second = LocalClient::connect(config).await?;
         let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned()));
+        let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned(), local(&client)));
         let (local, attachments, router) = (local(&client), local(&second), router(&api));
         let options = Options { local, attachments, listener, address, location, runner, router };
         let revoked = async {
@@ -85,7 +88,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 
 /// A member administers volumes. It gets neither the files, sockets and other clusters of the bridge's host, nor the
 /// servers, users and peers of this cluster.
-fn check(words: &[String]) -> Result<(), Error> {
+fn check(words: &[String]) -> Result<Cli, Error> {
     let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
     let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
     if cli.as_viewer && !only_reads(&cli.verb) {
@@ -110,7 +113,32 @@ fn check(words: &[String]) -> Result<(), Error> {
                 .to_owned(),
         ));
     }
-    Ok(())
+    Ok(cli)
+}
+
+/// As in the API, an operator changes neither the volumes of services nor the template of the S3 store.
+async fn check_operator(local: &Local, verb: &Verb) -> Result<(), Error> {
+    use crate::verbs::{template::TemplateVerb as T, volume::VolumeVerb as V};
+    match verb {
+        Verb::Volume(
+            V::Set { name, .. }
+            | V::Resize { name, .. }
+            | V::Rename { name, .. }
+            | V::Delete { name, .. }
+            | V::Flatten { name, .. }
+            | V::Seal { name, .. },
+        ) => Ok(check_not_internal(&local.cluster.volume(name).await?.name, "changed by an operator")?),
+        Verb::Template(T::Set { name, .. } | T::Delete { name }) => {
+            let layout = Catalog::new(Handle::attach(&local.client, &local.cluster)).layout().await;
+            let layout = layout.map_err(|error| cairn_export::Error::Failed(error.to_string()))?;
+            if layout.is_some_and(|it| it.template.as_ref() == Some(name)) {
+                let text = format!("the S3 store uses the template `{name}`; only an admin changes it");
+                return Err(Error::Forbidden(text));
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
 }
 
 fn router(api: &Rc<MemberApi>) -> Router {
@@ -139,13 +167,17 @@ fn only_reads(verb: &Verb) -> bool {
     }
 }
 
-fn runner(cluster: String) -> Runner {
+fn runner(cluster: String, local: Local) -> Runner {
     Rc::new(move |words: Vec<String>| -> LocalBoxFuture<'static, Result<CommandOutput, Error>> {
         let mut command = tokio::process::Command::new("/proc/self/exe");
         command.arg0("cairn").arg(format!("--cluster={cluster}")).args(&words);
         command.stdin(std::process::Stdio::null()).kill_on_drop(true);
+        let local = local.clone();
         Box::pin(async move {
-            check(&words)?;
+            let cli = check(&words)?;
+            if cli.as_operator {
+                check_operator(&local, &cli.verb).await?;
+            }
             let output = command.output().await.map_err(cairn_export::Error::Io)?;
             if output.stdout.len() + output.stderr.len() > OUTPUT_SIZE_MAX {
                 return Err(Error::Refused("the command has run, but its output is too long to pass on".to_owned()));
