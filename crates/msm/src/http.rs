@@ -53,6 +53,8 @@ async fn handle(State(web): State<Arc<Web>>, request: Request) -> Response {
     let mut response = web.api(cluster, route, request).await.into_response();
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // The console's login page must know that there are no passwords here.
+    response.headers_mut().insert("cairn-manager", HeaderValue::from_static("true"));
     response
 }
 

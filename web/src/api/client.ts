@@ -36,7 +36,13 @@ export class ApiError extends Error {
   }
 }
 
+/** True once an answer has come from a multi-system manager. */
+export const servedByManager = new Store(false);
+
 api.use({
+  onResponse({ response }) {
+    if (response.headers.has("cairn-manager") && !servedByManager.get()) servedByManager.set(true);
+  },
   onRequest({ params }) {
     // A URL resolves these names as a directory, so the request would reach another thing.
     if (Object.values(params.path ?? {}).some((name) => name === "." || name === "..")) {

@@ -1,13 +1,16 @@
 // The login page. The address stays as it is, so the user lands on the view that was asked for.
 
 import { type FormEvent, useEffect, useState } from "react";
-import { messageOf, queryClient } from "../api/client";
+import { messageOf, queryClient, servedByManager } from "../api/client";
 import { logIn } from "../api/session";
+import { useStore } from "../lib/store";
 import { Segments } from "../ui/Button";
 import { TextField, useField } from "../ui/fields";
 
 export function Login({ notice }: { notice?: string }) {
-  const [method, setMethod] = useState<"password" | "token">("password");
+  const isManager = useStore(servedByManager);
+  const [chosen, setMethod] = useState<"password" | "token">("password");
+  const method = isManager ? "token" : chosen;
   const [user, password, token] = [useField(""), useField(""), useField("")];
   const [error, setError] = useState(notice);
   const [isRunning, setRunning] = useState(false);
@@ -29,15 +32,17 @@ export function Login({ notice }: { notice?: string }) {
     <main className="login">
       <div className="row">
         <img src="/favicon.svg" alt="" width={24} height={24} />
-        <h1>Log in to Cairn</h1>
+        <h1>{isManager ? "Log in to the manager" : "Log in to Cairn"}</h1>
       </div>
       <form className="panel stack" onSubmit={submit}>
-        <Segments
-          label="Log in with"
-          value={method}
-          options={{ password: "Password", token: "Token" }}
-          onChange={setMethod}
-        />
+        {!isManager && (
+          <Segments
+            label="Log in with"
+            value={method}
+            options={{ password: "Password", token: "Token" }}
+            onChange={setMethod}
+          />
+        )}
         {method === "password" ? (
           <>
             <TextField label="User" autoComplete="username" autoFocus {...user} />
@@ -53,10 +58,16 @@ export function Login({ notice }: { notice?: string }) {
         )}
         <button className="button primary">{isRunning ? "Logging in…" : "Log in"}</button>
       </form>
-      <p className="muted">
-        There is no default account. To make the first one, run <code>cairn user create NAME --role admin</code> on a
-        host of the cluster.
-      </p>
+      {isManager ? (
+        <p className="muted">
+          The first token is in the file <code>admin-token</code> in the directory of the manager.
+        </p>
+      ) : (
+        <p className="muted">
+          There is no default account. To make the first one, run <code>cairn user create NAME --role admin</code> on a
+          host of the cluster.
+        </p>
+      )}
     </main>
   );
 }
