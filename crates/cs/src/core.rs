@@ -14,6 +14,7 @@ mod data;
 mod flush;
 mod frozen;
 mod mds;
+mod pacing;
 mod peers;
 mod rebuild;
 mod scrub;
@@ -210,8 +211,7 @@ pub struct CsCore {
     settle_at: Option<Instant>,
     /// Client requests the store works on or that wait behind a control operation.
     client_depth: u32,
-    /// When a client last asked for something.
-    client_seen: Option<Instant>,
+    pacer: pacing::Pacer,
     /// Reads for the rebuilds of other servers: what the store works on, in blocks, and what waits.
     repairs_out: u32,
     repairs_waiting: VecDeque<DataCall>,
@@ -258,7 +258,7 @@ impl CsCore {
             settle_dirty: Vec::new(),
             settle_at: None,
             client_depth: 0,
-            client_seen: None,
+            pacer: pacing::Pacer::default(),
             repairs_out: 0,
             repairs_waiting: VecDeque::new(),
             busy: busy::Busy::default(),
@@ -659,7 +659,8 @@ impl CsCore {
             FrameKind::Data => match cairn_wire::data::DataRequest::decode(&frame.prefix, frame.payload.len()) {
                 Ok(request) => {
                     if self.admit(caller, out) {
-                        self.data_call(now, DataCall { caller, request, payload: frame.payload }, out);
+                        let call = DataCall { caller, request, payload: frame.payload, arrived: now.mono };
+                        self.data_call(now, call, out);
                     }
                 }
                 Err(error) => self.close(link, &error.to_string(), out),

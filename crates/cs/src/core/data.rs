@@ -4,6 +4,7 @@
 //! sees it.
 
 use super::flush::FlushWaiter;
+use super::pacing::Load;
 use super::volume::{Volume, Waiting};
 use super::{CsCore, Pending};
 use crate::links::Caller;
@@ -12,7 +13,7 @@ use cairn_env::{Buf, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest};
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, NodeId, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Instant, NodeId, Sequence, VolumeId};
 use cairn_wire::cs::CsError;
 use cairn_wire::data::{
     BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR,
@@ -20,8 +21,6 @@ use cairn_wire::data::{
 };
 use cairn_wire::{Effects, FrameKind, NetEffect, Now};
 
-/// Clients that asked for nothing for this long are not at work: rebuilds need not step back.
-const CLIENTS_GONE: Duration = Duration::from_millis(20);
 /// What a piece of a rebuild counts at least, in blocks.
 const WEIGHT_MIN: u32 = 8;
 
@@ -31,12 +30,14 @@ pub(super) struct DataCall {
     pub caller: Caller,
     pub request: DataRequest,
     pub payload: Buf,
+    pub arrived: Instant,
 }
 
 /// A write or unmap at the store.
 #[derive(Debug)]
 pub(super) struct WriteInFlight {
     caller: Caller,
+    arrived: Instant,
     volume: VolumeId,
     chunk: ChunkId,
     sequence: Sequence,
@@ -52,6 +53,7 @@ pub(super) struct WriteInFlight {
 #[derive(Debug)]
 pub(super) struct ReadInFlight {
     caller: Caller,
+    arrived: Instant,
     volume: VolumeId,
     chunk: ChunkId,
     first_block: u32,
@@ -72,7 +74,7 @@ impl CsCore {
         if request.flags & FLAG_REPAIR != 0 {
             return self.repair_read(now, call, out);
         }
-        self.client_seen = Some(now.mono);
+        self.pacer.arrived(now.mono);
         self.hot.note(request.chunk);
         if request.flags & FLAG_FROZEN != 0 {
             return self.frozen_read(call, out);
@@ -171,7 +173,8 @@ impl CsCore {
             chunk = self.store.chunks().map(|(other, _)| other).find(|other| *other > chunk).unwrap_or(chunk);
         }
         let frozen = (call.request.flags & FLAG_FROZEN != 0).then_some(call.request.epoch);
-        let read = ReadInFlight { caller: call.caller, volume, chunk, first_block, block_count, repair, frozen };
+        let DataCall { caller, arrived, .. } = *call;
+        let read = ReadInFlight { caller, arrived, volume, chunk, first_block, block_count, repair, frozen };
         let request = match repair {
             true => StoreRequest::ReadLabelled { chunk, first_block, block_count },
             false => StoreRequest::Read { chunk, first_block, block_count },
@@ -203,8 +206,13 @@ impl CsCore {
 
     /// Blocks of repair reads, or of a rebuild's reads and writes, that may be under way here now.
     pub(super) fn repair_window(&self, now: Now) -> u32 {
-        let at_work = self.client_seen.is_some_and(|seen| now.mono < seen + CLIENTS_GONE);
-        if self.client_depth > 0 || at_work { super::rebuild::WINDOW_BUSY } else { super::rebuild::WINDOW_IDLE }
+        self.pacer.window(now.mono, Load { has_requests: self.client_depth > 0, is_urgent: self.rebuilds.is_urgent() })
+    }
+
+    /// The store has answered a client's read or write.
+    fn client_answered(&mut self, now: Now, arrived: Instant) {
+        self.client_depth -= 1;
+        self.pacer.answered(now.mono, arrived, self.repairs_out > 0 || self.rebuilds.is_running());
     }
 
     /// A write or unmap whose turn has come.
@@ -251,7 +259,7 @@ impl CsCore {
     }
 
     fn submit_write(&mut self, call: DataCall, run: (u32, u32), durable: bool) {
-        let DataCall { caller, mut request, payload } = call;
+        let DataCall { caller, mut request, payload, arrived } = call;
         let DataRequest { volume: id, chunk, version, epoch, sequence, .. } = request;
         let (first_block, block_count) = run;
         let whole = run == (request.first_block, request.block_count);
@@ -279,7 +287,7 @@ impl CsCore {
                 copied: false,
             }
         };
-        let rest = (!whole).then(|| Box::new(DataCall { caller, request, payload }));
+        let rest = (!whole).then(|| Box::new(DataCall { caller, request, payload, arrived }));
         if let Some(copy) = self.copies.get_mut(&chunk)
             && !planted!("cs_rebuild_loses_new_writes")
         {
@@ -290,7 +298,8 @@ impl CsCore {
         volume.writes += 1;
         self.client_depth += 1;
         let is_doubtful = !volume.doubtful.is_empty();
-        let write = WriteInFlight { caller, volume: id, chunk, sequence, first_block, block_count, durable, rest };
+        let write =
+            WriteInFlight { caller, arrived, volume: id, chunk, sequence, first_block, block_count, durable, rest };
         self.submit(Pending::Write(write), store_request);
         if is_doubtful {
             self.forget_doubts(id, chunk);
@@ -367,8 +376,8 @@ impl CsCore {
         result: Result<StoreReply, StoreError>,
         out: &mut Effects,
     ) {
-        self.client_depth -= 1;
-        let WriteInFlight { caller, volume: id, chunk, sequence, first_block, block_count, durable, rest } = write;
+        self.client_answered(now, write.arrived);
+        let WriteInFlight { caller, volume: id, chunk, sequence, first_block, block_count, durable, rest, .. } = write;
         let volume = self.volumes.get_mut(&id).expect("a volume with writes is kept");
         volume.writes -= 1;
         let outcome = match result {
@@ -438,7 +447,7 @@ impl CsCore {
     ) {
         match read.repair {
             true => self.repairs_out -= weight(read.block_count),
-            false => self.client_depth -= 1,
+            false => self.client_answered(now, read.arrived),
         }
         self.answer_read(read, result, out);
         while self.repairs_out == 0 || self.repairs_out < self.repair_window(now) {
@@ -448,7 +457,7 @@ impl CsCore {
     }
 
     fn answer_read(&mut self, read: ReadInFlight, result: Result<StoreReply, StoreError>, out: &mut Effects) {
-        let ReadInFlight { caller, volume, chunk, first_block, block_count, repair, frozen } = read;
+        let ReadInFlight { caller, volume, chunk, first_block, block_count, repair, frozen, .. } = read;
         if frozen.is_some_and(|epoch| self.judge_frozen_epoch(volume, epoch).is_err()) {
             return self.refuse(caller, DataStatus::StaleEpoch, 0, out);
         }

@@ -17,6 +17,7 @@ mod tails;
 use super::CsCore;
 use super::control::{Audience, Control};
 use super::data::weight;
+use super::pacing::WINDOW_MIN;
 use super::peers::Tail;
 use crate::blocks::{is_in_runs, run_outside};
 use crate::tag::{ChunkTag, CopyState};
@@ -43,13 +44,8 @@ pub const REBUILDS_WAITING_MAX: usize = 1024;
 const READS_MAX: u32 = 4;
 /// Damaged blocks of one source that are left for the next; beyond it the source is left as a whole.
 const LEFT_MAX: u32 = 256;
-/// Blocks of one read: 512 KiB.
+/// Blocks of one read: 512 KiB, or less so that two fit into the window.
 const READ_BLOCKS: u32 = 128;
-/// Blocks of all rebuilds on their way, to be read or to be written: 16 MiB; and while clients are at work here.
-/// What a client asks for waits behind no more than this; the more it has to do, the longer a block takes, and the
-/// slower rebuilds become by themselves.
-pub(super) const WINDOW_IDLE: u32 = 4096;
-pub(super) const WINDOW_BUSY: u32 = 256;
 /// One of so many reads is of the rebuild that began first, however urgent others are: none waits for ever.
 const FAIR_EVERY: u64 = 16;
 /// A source that is not at the version yet is asked again after this time.
@@ -224,6 +220,15 @@ impl Rebuilds {
         if let Some(job) = self.jobs.get_mut(&chunk) {
             job.recheck = true;
         }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+
+    /// True when writes wait for one of the running rebuilds.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.jobs.values().any(|job| job.order.priority == PRIORITY_BLOCKED)
     }
 
     /// Blocks on their way.
@@ -594,8 +599,8 @@ impl CsCore {
     /// The next blocks to read, if another read may begin now. Holes on the way are unmapped.
     fn next_read(&mut self, now: Now, chunk: ChunkId) -> Option<(u32, u32)> {
         loop {
-            let under_way = self.rebuilds.under_way();
-            let full = under_way >= self.repair_window(now) || self.rebuilds.is_outranked(chunk);
+            let (under_way, window) = (self.rebuilds.under_way(), self.repair_window(now));
+            let full = under_way >= window || self.rebuilds.is_outranked(chunk);
             let job = self.rebuilds.jobs.get_mut(&chunk)?;
             job.starved = false;
             if job.phase != Phase::Copying || job.reads >= READS_MAX || job.writes >= 2 * READS_MAX {
@@ -605,7 +610,7 @@ impl CsCore {
             let fresh = &self.copies.get(&chunk)?.fresh;
             let block_limit = (fresh.len() * 64) as u32;
             let end = range.first_block.saturating_add(range.block_count).min(block_limit);
-            let count_max = if range.mapped { READ_BLOCKS } else { u32::MAX / 2 };
+            let count_max = if range.mapped { (window / 2).clamp(WINDOW_MIN, READ_BLOCKS) } else { u32::MAX / 2 };
             let Some((first, count)) = run_outside(fresh, range.first_block, end, count_max) else {
                 job.work.pop_front();
                 continue;
