@@ -43,7 +43,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str =
-    "core, recovery, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
+    "core, paths, recovery, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -76,20 +76,21 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 1, conflicts_with = "suite", value_parser = clap::value_parser!(u8).range(1..=64))]
     threads: u8,
     /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
-    /// With `--suite targets`: size of each volume (default 256M). With `--suite encoding`: data in each (default
-    /// 512M).
+    /// With `--suite targets` and `paths`: size of each volume (default 256M). With `--suite encoding`: data in each
+    /// (default 512M).
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
-    /// With `--suite recovery`: how long a chunk server is down (default 60 s).
+    /// With `--suite recovery`: how long a chunk server is down (default 60 s). With `--suite paths`: time for each
+    /// measurement (default 3 s).
     #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
     runtime: Option<u64>,
     /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary one).
-    /// `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
+    /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
+    /// `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a
+    /// temporary one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use.
@@ -156,6 +157,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
     if let Some(name) = &args.suite {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
+            "paths" => paths::run_suite(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "s3" => s3::run(cluster, args),
             "security" => security::run(cluster, args),

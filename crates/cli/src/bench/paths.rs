@@ -1,10 +1,11 @@
 //! `cairn bench --path` and `--threads`: a volume for each thread, through the library or a server of its own.
+//! The suite `paths` compares the three paths in the shapes of the core suite.
 
 use super::clients::{self, Client, DEPTH_MAX, Nbd, Vhost};
 use super::cpu::Meter;
 use super::load::{self, Samples, Shape};
-use super::report::Figures;
-use super::{BenchArgs, SERVER_ROLES, suite};
+use super::report::{Figures, Goal, Line};
+use super::{BenchArgs, SERVER_ROLES, print_lines, suite};
 use crate::context::Context as Cluster;
 use crate::exit::usage;
 use anyhow::{Context, Result, ensure};
@@ -25,6 +26,8 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// What a server takes from one connection at a time.
 const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 const BLOCK_SIZE_MAX: usize = 16 << 20;
+const SUITE_SIZE_DEFAULT: u64 = 256 << 20;
+const SUITE_SECONDS_DEFAULT: u64 = 3;
 
 /// The way from the benchmark to the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -51,8 +54,52 @@ pub fn check(args: &BenchArgs, shape: &Shape) -> Result<()> {
     Ok(())
 }
 
+/// Runs the suite, in a quickstart cluster of its own when no cluster is named.
+pub fn run_suite(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
+    let (size, seconds) = (args.size.unwrap_or(SUITE_SIZE_DEFAULT), args.runtime.unwrap_or(SUITE_SECONDS_DEFAULT));
+    if size < 1 << 20 {
+        return Err(usage("--suite paths needs a --size of 1M or more"));
+    }
+    if !cluster.is_named() {
+        let (size, seconds) = (size.to_string(), seconds.to_string());
+        let words = ["bench", "--suite", "paths", "--size", &size, "--runtime", &seconds];
+        return suite::run_in_quickstart(cluster, args, &["--no-mount"], &words);
+    }
+    if suite::is_in_own_quickstart() {
+        suite::wait_until_settled();
+    }
+    super::awake::hold();
+    let lines = with_volumes(cluster, args, size, |names, span| {
+        let compare = |(name, shape): (&str, Shape)| {
+            let shape = Shape { duration: Duration::from_secs(seconds.max(1)), ..shape };
+            eprintln!("{name}");
+            let rate = |path: Path, label: &str| {
+                let figures =
+                    measure(cluster, path, names, &shape, span).with_context(|| format!("{name}: {label}"))?;
+                eprintln!("  {label:<8}{figures}");
+                anyhow::Ok(figures.iops)
+            };
+            let (library, vhost) = (rate(Path::Library, "library")?, rate(Path::Vhost, "vhost")?);
+            let note = format!("op/s: library {library:.0}, vhost {vhost:.0}, NBD {:.0}", rate(Path::Nbd, "NBD")?);
+            anyhow::Ok(Line::new(&format!("{name}: vhost"), 100.0 * vhost / library, "%", Goal::AtLeast, 85.0, note))
+        };
+        suite::shapes().into_iter().map(compare).collect::<Result<Vec<Line>>>()
+    })?;
+    print_lines(cluster, &lines)
+}
+
 /// Measures all threads together.
 pub fn run(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
+    with_volumes(cluster, args, size, |names, span| measure(cluster, args.path, names, shape, span))
+}
+
+/// Runs `work` with the names of a filled volume for each thread, and the bytes to use of each.
+fn with_volumes<T>(
+    cluster: &Cluster,
+    args: &BenchArgs,
+    size: u64,
+    work: impl FnOnce(&[String], u64) -> Result<T>,
+) -> Result<T> {
     let mut made = Vec::new();
     let prepared = cluster.block_on(async |client| {
         let (mut names, mut span) = (Vec::new(), size);
@@ -70,14 +117,14 @@ pub fn run(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Res
         }
         Ok((names, span))
     });
-    let figures = prepared.and_then(|(names, span)| measure(cluster, args.path, &names, shape, span));
+    let outcome = prepared.and_then(|(names, span)| work(&names, span));
     let deleted = cluster.block_on(async |client| {
         for name in &made {
             suite::delete_volume(&client, name).await?;
         }
         Ok(())
     });
-    figures.and_then(|figures| deleted.map(|()| figures))
+    outcome.and_then(|outcome| deleted.map(|()| outcome))
 }
 
 async fn open(client: &LocalClient, name: &str) -> Result<Volume> {

@@ -173,7 +173,7 @@ async fn baselines_at_rest(raw: &Arc<RawFile>, shape: &Shape) -> Result<(Figures
     tokio::task::spawn_blocking(run).await.context("measure the baselines")?
 }
 
-fn shapes() -> Vec<(&'static str, Shape)> {
+pub(super) fn shapes() -> Vec<(&'static str, Shape)> {
     let synced = Shape { fsync_every: 1, ..Shape::random(Direction::Write, 1) };
     vec![
         ("4k random write depth 1", Shape::random(Direction::Write, 1)),
