@@ -156,7 +156,8 @@ impl Connection {
         if state.session.in_flight() == 0 {
             state.send(&self.stream); // Nothing will come that could share this send.
         }
-        if !state.output.is_empty() || !state.input.is_empty() || state.is_closing() {
+        let has_unsent = !state.output.is_empty() || state.transport.wants_write();
+        if has_unsent || !state.input.is_empty() || state.is_closing() {
             state.wake();
         }
     }

@@ -20,6 +20,7 @@ mod execute;
 mod exports;
 mod gate;
 mod input;
+mod local;
 mod notice;
 mod server;
 mod stream;

@@ -2,6 +2,7 @@
 
 use crate::connection::Connection;
 use crate::exports::Exports;
+use crate::local::LocalStream;
 use crate::notice::Notice;
 use crate::stream::Stream;
 use crate::tls::Tls;
@@ -83,9 +84,10 @@ impl NbdServer {
     /// Accepts clients of a unix socket until [`shutdown`](Self::shutdown).
     pub async fn serve_unix(&self, listener: UnixListener) {
         while let Some(accepted) = self.unless_stopped(listener.accept()).await {
-            let admitted = accepted.map(|(stream, _)| {
+            let admitted = accepted.and_then(|(stream, _)| {
                 let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
-                (Stream::Unix(stream), pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}")))
+                let peer = pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}"));
+                Ok((Stream::Unix(LocalStream::new(stream)?), peer))
             });
             self.admit(admitted).await;
         }

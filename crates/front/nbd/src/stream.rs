@@ -1,11 +1,12 @@
 //! A connected socket of either kind.
 
+use crate::local::LocalStream;
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::Shutdown;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 /// A client that vanished without a word is noticed after about two minutes: one of idleness, then six probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -14,7 +15,7 @@ const KEEPALIVE_PROBES: u32 = 6;
 
 pub(crate) enum Stream {
     Tcp(TcpStream),
-    Unix(UnixStream),
+    Unix(LocalStream),
 }
 
 impl Stream {
@@ -33,7 +34,7 @@ impl Stream {
     pub(crate) fn shut_down(&self) {
         let socket = match self {
             Stream::Tcp(stream) => SockRef::from(stream),
-            Stream::Unix(stream) => SockRef::from(stream),
+            Stream::Unix(stream) => SockRef::from(stream.socket()),
         };
         let _ = socket.shutdown(Shutdown::Both); // An error says that the peer was faster.
     }
@@ -55,14 +56,14 @@ impl Stream {
     pub(crate) fn try_read(&self, bufs: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.try_read_vectored(bufs),
-            Stream::Unix(stream) => stream.try_read_vectored(bufs),
+            Stream::Unix(stream) => stream.try_read(bufs),
         }
     }
 
     pub(crate) fn try_write(&self, bufs: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.try_write_vectored(bufs),
-            Stream::Unix(stream) => stream.try_write_vectored(bufs),
+            Stream::Unix(stream) => stream.try_write(bufs),
         }
     }
 }
