@@ -98,9 +98,9 @@ fn set_parameters(root: &Path, node: &Node) {
     ["replicas=3:2", "failure-domain=disk", "tier=1"]
         .iter()
         .for_each(|it| says(node, "get-attr stor1/private/MyCT/file", it));
-    // Files cannot be erasure-coded; volumes can.
+    // This cluster is too small for the scheme.
     let encoding = node.cairn(&["set-attr", "-R", "stor1", "encoding=5+2"]);
-    assert!(encoding.code != 0 && encoding.stderr.contains("erasure"), "{encoding:?}");
+    assert!(encoding.code != 0 && encoding.stderr.contains("needs 7 failure domains"), "{encoding:?}");
     run(node, "set-config gen.do_punch_hole=1");
     says(node, "get-config", "gen.do_punch_hole=1");
     assert_eq!(shell(root, "cat stor1/private/MyCT/file"), "data\n");

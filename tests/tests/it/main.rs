@@ -19,6 +19,7 @@ mod discovery;
 mod drives;
 mod ending;
 mod events;
+mod file_layers;
 mod firewall;
 mod first_hour;
 mod fsx;

@@ -121,6 +121,28 @@ fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
 }
 
 #[test]
+fn a_file_and_its_clone_diverge_through_nfs() {
+    needs_fuse!();
+    let site = Site::new(Cluster::shared());
+    let (mut nfs, root) = site.mount(0, &[]);
+    let source = nfs.create(&root, "source", 0o644).expect("create");
+    let verifier = nfs.write(&source, 0, b"shared text").expect("write");
+    let paths = ["source", "clone"].map(|name| format!("{}/{name}", site.path));
+    site.cluster.cairn(&["clone", "-p", &paths[0], &paths[1]]).must_succeed("clone");
+    assert_eq!(nfs.commit(&source), Ok(verifier));
+    let clone = nfs.lookup(&root, "clone").expect("lookup");
+    nfs.write(&source, 0, b"SHARED").expect("write");
+    for size in [8, 10] {
+        nfs.setattr(&clone, sattr3 { size: Nfs3Option::Some(size), ..sattr3::default() }).expect("truncate");
+    }
+    assert_eq!(nfs.read(&source, 0, 100), Ok((b"SHARED text".to_vec(), true)));
+    nfs.remove(&root, "source").expect("remove");
+    poll("the handle is stale", HANGS, || (nfs.getattr(&source).err() == Some(NFS3ERR_STALE)).then_some(()));
+    assert_eq!(nfs.read(&source, 0, 100), Err(NFS3ERR_STALE));
+    assert_eq!(nfs.read(&clone, 0, 100), Ok((b"shared t\0\0".to_vec(), true)));
+}
+
+#[test]
 fn the_permissions_of_the_caller_are_enforced() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());

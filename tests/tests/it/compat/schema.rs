@@ -88,6 +88,8 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::catalog::CatalogReply,
         cairn_wire::mds::catalog::CatalogRequest,
         cairn_wire::mds::catalog::VolumeSource,
+        cairn_wire::mds::file_layers::CloneBasis,
+        cairn_wire::mds::file_layers::FileLayerRequest,
         cairn_wire::mds::jobs::JobKind,
         cairn_wire::mds::jobs::JobReply,
         cairn_wire::mds::jobs::JobRequest,
