@@ -37,9 +37,7 @@ fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api
     let (api, share) = (Api::of(&cluster), cluster.beside("share"));
     std::fs::create_dir(&share).expect("make a directory");
     std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
-    for name in ["bs.list", "auth_digest.key"] {
-        std::fs::copy(cluster.dir().join("etc/clusters/quickstart").join(name), share.join(name)).expect("copy");
-    }
+    cluster.tool("cp", &["-r", &cluster.dir().join("etc").display().to_string(), &share.display().to_string()], HANGS);
     std::thread::scope(|scope| {
         let guest = scope.spawn(|| virtual_machine::guest(&program, &share, include_str!("attach.sh")));
         let is_ready = || (share.join("agent").exists() || guest.is_finished()).then_some(());

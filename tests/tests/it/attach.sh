@@ -1,76 +1,146 @@
 #!/bin/bash
 # Runs inside a virtual machine, with the executable and the files of a cluster outside in /share.
-set -eu
-trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2; tail -n 30 /var/log/cairn/* >&2' ERR
-set -E
-await() { for _ in $(seq 600); do if "$@"; then return; fi; sleep 0.2; done; return 1; }
-fails_with() { ! "${@:2}" 2> /tmp/said && grep -q "$1" /tmp/said; }
+# The cases wait mostly for leases to expire, so they run at the same time, each with a volume and a directory.
+set -Eeu
+trap 'echo "${name:-}: failed in line $LINENO: $BASH_COMMAND" >&2' ERR
+await() { for _ in $(seq 600); do if "$@"; then return; fi; sleep 0.5; done; return 1; }
+not() { ! "$@"; }
+fails_with() { if "${@:2}" 2> said || ! grep -q "$1" said; then cat said >&2; false; fi; }
+step() { echo "$SECONDS s, $name: $*"; }
 has_mib() { [ "$(blockdev --getsize64 "$1")" = $(($2 << 20)) ]; }
-pid_of() { pgrep -f "volume $1-device"; }
-put() { head -c 1M /dev/urandom | tee "/mnt/$1" | md5sum | sed "s/-/$1/" >> /tmp/sums; sync "/mnt/$1"; }
+is_at_least() { printf '%s\n%s\n' "$1" "$(uname -r)" | sort -CV; }
+pid_of() { pgrep -f "volume $1-device $id\$"; }
+has_ended() { [ ! -e "/proc/$1" ]; }
+put() { head -c 1M /dev/urandom | tee "mnt/$1" | md5sum | sed "s/-/$1/" >> sums; sync "mnt/$1"; }
 load() {
-  until [ -e /tmp/enough ]; do
-    fio --name=load --directory=/mnt --size=2M --rw=randwrite --bsrange=4k-64k --direct=1 --ioengine=libaio \
-      --iodepth=8 --verify=crc32c --verify_state_save=0 --output=/tmp/fio.log
-    touch /tmp/loaded
+  until [ -e enough ]; do
+    fio --name=load --directory=mnt --size=1M --rw=randwrite --bsrange=4k-64k --direct=1 --ioengine=libaio \
+      --iodepth=8 --loops=4 --verify=crc32c --verify_state_save=0 --output=fio.log
+    touch loaded
   done
 }
 
-try() {
-  local driver=$1 name=of-$1 device=/dev/cairn/of-$1 node loader supervisor
-  rm -f /tmp/sums /tmp/enough /tmp/loaded
+# Creates and attaches the volume of a case.
+begin() {
+  name=$1-$driver device=/dev/cairn/$1-$driver
+  mkdir -p "/tmp/$name/mnt"
+  cd "/tmp/$name"
   cairn volume create "$name" 64M > /dev/null 2>&1
-  cairn volume attach "$name" --driver "$driver" -o json > /tmp/first
-  cairn volume attach "$name" -o json | cmp - /tmp/first
-  grep -q "\"device\": \"$device\"" /tmp/first
+  cairn volume attach "$name" --driver "$driver" -o json > first
+  grep -q "\"device\": \"$device\"" first
+  id=$(sed -n 's,.*/by-id/\([^"]*\).*,\1,p' first)
   node=$(readlink "$device")
-  [[ $node = /dev/$driver* && $(readlink /dev/cairn/by-id/*) = "$node" ]]
+  [[ $node = /dev/$driver* && $(readlink "/dev/cairn/by-id/$id") = "$node" ]]
+}
+is_gone() { [[ ! -L $device && ! -L /dev/cairn/by-id/$id ]]; }
+end_both_processes() {
+  local server
+  server=$(pid_of serve)
+  kill "$(pid_of supervise)" "$server"
+  await has_ended "$server"
+}
+
+mounted() {
+  local loader server
+  begin of
+  cairn volume attach "$name" -o json | cmp - first
   fails_with "attached for writing" cairn volume attach "$name" --read-only
   { fails_with "has the device" cairn volume detach "$name"; } 3< "$device"
   mkfs.ext4 -q -b 4096 "$device"
-  mount "$device" /mnt
+  mount "$device" mnt
   put one
   fails_with "mounted" cairn volume detach "$name"
   cairn snapshot create "$name" one > /dev/null
 
+  step resize
   load & loader=$!
-  await test -e /tmp/loaded
+  await test -e loaded
   cairn volume resize "$name" 96M > /dev/null
-  if [ "$driver" = nbd ] || printf '6.16\n%s\n' "$(uname -r)" | sort -CV; then
+  if [ "$driver" = nbd ] || is_at_least 6.16; then
     await has_mib "$device" 96
+    resize2fs "$device" > /dev/null 2>&1
   else
-    await grep -rq "keeps its old size" /var/log/cairn
+    await grep -q "keeps its old size" "/var/log/cairn/device-$id.log"
   fi
+  step the server is killed
   kill -KILL "$(pid_of serve)"
   put two
-  supervisor=$(pid_of supervise)
-  kill "$supervisor" "$(pid_of serve)"
-  await eval '! pid_of serve > /dev/null'
-  cairn volume attach "$name" -o json | cmp - /tmp/first
+  step the server is restarted
+  server=$(pid_of serve)
+  kill "$server"
+  await has_ended "$server"
   put three
-  touch /tmp/enough
+  step both processes end
+  end_both_processes
+  cairn volume attach "$name" -o json | cmp - first
+  put four
+  touch enough
   wait $loader
-  fstrim /mnt
-  umount /mnt
-  if dmesg | grep 'I/O error'; then false; fi
+  fstrim mnt
+  umount mnt
+  dmesg | not grep -w "error.*${node#/dev/}"
   cairn volume detach "$name"
   cairn volume detach "$name"
-  [[ ! -L $device && -z $(ls -A /dev/cairn/by-id)$(ls -A /dev/cairn/.state) ]]
+  is_gone
 
+  step read-only
   cairn volume attach "$name" --driver "$driver" --read-only > /dev/null
   has_mib "$device" 96
   [ "$(blockdev --getro "$device")" = 1 ]
   e2fsck -fn "$device" > /dev/null 2>&1
-  mount -o ro "$device" /mnt
-  (cd /mnt && md5sum --quiet -c /tmp/sums)
+  mount -o ro "$device" mnt
+  (cd mnt && md5sum --quiet -c ../sums)
   cairn volume detach "$name" --force
-  fails_with "" dd if=/mnt/one of=/dev/null iflag=direct
-  umount /mnt
+  fails_with "" dd if=mnt/one of=/dev/null iflag=direct
+  umount mnt
   cairn volume attach "$name@one" --driver "$driver" > /dev/null
   has_mib "$device@one" 64
   cairn volume detach "$name@one"
-  dmesg -C
-  echo "$driver works on Linux $(uname -r)"
+  step works on Linux "$(uname -r)"
+}
+
+abandoned() {
+  local server other reader
+  begin lost
+  step a device without processes is detached
+  end_both_processes
+  cairn volume detach "$name"
+  is_gone
+
+  step a forced detach ends the requests that wait
+  cairn volume attach "$name" --driver "$driver" > /dev/null
+  exec 3< "$device"
+  end_both_processes
+  dd of=/dev/null count=1 skip=9000 <&3 2> /dev/null & reader=$!
+  exec 3<&-
+  cairn volume detach "$name" --force
+  is_gone
+  await has_ended $reader
+
+  step another client takes the volume
+  cairn volume attach "$name" --driver "$driver" > /dev/null
+  server=$(pid_of serve)
+  kill -STOP "$server"
+  cairn vhost serve "$name" --unix other.sock 2> other.log & other=$!
+  await test -S other.sock
+  kill $other
+  wait $other
+  kill -CONT "$server"
+  await is_gone
+  grep -q "another client has had the volume" "/var/log/cairn/device-$id.log"
+  cairn volume attach "$name" --driver "$driver" > /dev/null
+  dd if="$device" of=/dev/null bs=4k count=1 iflag=direct status=none
+  cairn volume detach "$name"
+  step works
+}
+
+through_the_agent() {
+  cairn agent 2> /var/log/cairn/agent.log &
+  await grep -q running /var/log/cairn/agent.log
+  await cairn volume detach of-nbd --host guest
+  touch /share/agent
+  await test -e /share/done
+  kill $!
 }
 
 # The servers announce loopback addresses, so this machine's loopback must lead outside.
@@ -78,17 +148,22 @@ echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
 ip address del 127.0.0.1/8 dev lo
 ip route add 127.0.0.1/32 via 10.0.2.2
 echo guest > /proc/sys/kernel/hostname
-mkdir -p /etc/cairn/clusters/quickstart
-cp /share/bs.list /share/auth_digest.key /etc/cairn/clusters/quickstart
+cp -r /share/etc /etc/cairn
 cp /share/cairn /usr/bin/
 
-try nbd
-if modprobe ublk_drv 2> /dev/null && printf '6.5\n%s\n' "$(uname -r)" | sort -CV; then try ublk; fi
-
-cairn agent 2> /var/log/cairn/agent.log &
-await grep -q running /var/log/cairn/agent.log
-await cairn volume detach of-nbd --host guest
-touch /share/agent
-await test -e /share/done
-[ ! -L /dev/cairn/of-nbd ]
-kill $!
+drivers=(nbd)
+if is_at_least 6.5; then drivers+=(ublk); fi
+cases=()
+for driver in "${drivers[@]}"; do
+  mounted & cases+=($!)
+  abandoned & cases+=($!)
+done
+status=0
+for pid in "${cases[@]}"; do wait "$pid" || status=1; done
+if [ $status != 0 ]; then
+  tail -n 30 /var/log/cairn/* >&2
+  dmesg | tail -n 40 >&2
+  exit 1
+fi
+through_the_agent
+[ -z "$(find /dev/cairn -mindepth 1 ! -name by-id ! -name .state)" ]
