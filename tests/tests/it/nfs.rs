@@ -224,23 +224,6 @@ fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     site.cluster.cairn(&["nfs", "export", "remove", &site.path]).must_fail("no export", 1, "does not exist");
 }
 
-const UNPACK: &str = r#"
-set -eu
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; dmesg | tail -n 20 >&2' ERR
-modprobe nfsv3
-attach() {
-  mount -i -t nfs -o vers=3,proto=tcp,port=$port,mountport=$port,mountproto=tcp,nolock,addr=10.0.2.2 10.0.2.2:$path /mnt
-}
-attach
-df /mnt
-cd /mnt
-tar -xf /share/tree.tar
-: > /share/unpacked
-cd /; umount /mnt; attach
-(cd /mnt/tree; md5sum --quiet -c /share/sums)
-umount /mnt
-"#;
-
 #[test]
 #[ignore = "soak"]
 fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
@@ -252,7 +235,20 @@ fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
     cairn_tests::tree::make(&share.join("tree"), 300, 26).expect("make a tree");
     let pack = "cd \"$0\"; tar -cf tree.tar tree; cd tree; find . -type f -exec md5sum {} + > ../sums";
     site.cluster.tool("sh", &["-ec", pack, share.to_str().expect("UTF-8")], HANGS);
-    let (script, unpacked) = (format!("port={} path={}{UNPACK}", site.port, site.path), site.cluster.work_dir());
+    let unpacked = site.cluster.work_dir();
+    for (name, options) in [("squashed", &[][..]), ("fixed", &["--read-only"])] {
+        fs::create_dir(unpacked.join(name)).expect("make a directory");
+        fs::write(unpacked.join(name).join("from-the-mount"), name).expect("write on the mount");
+        let path = format!("{}/{name}", site.path);
+        let words = [&["nfs", "export", "add", path.as_str(), "--any-port"][..], options].concat();
+        site.cluster.cairn(&words).must_succeed("nfs export add");
+    }
+    fs::create_dir(unpacked.join("large")).expect("make a directory");
+    for number in 1..=1500 {
+        std::os::unix::fs::symlink("target", unpacked.join(format!("large/{number:0100}"))).expect("make a link");
+    }
+    let size_kib = rustix::fs::statvfs(site.cluster.mount()).expect("statvfs").f_blocks * 4;
+    let script = format!("port={} path={} size_kib={size_kib}\n{}", site.port, site.path, include_str!("nfs/linux.sh"));
     std::thread::scope(|scope| {
         let running = scope.spawn(|| guest(&program, &share, &script));
         let has_begun = || fs::read_dir(unpacked.join("tree/d000")).is_ok_and(|entries| entries.count() > 1);
@@ -264,4 +260,5 @@ fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
         assert!(was_in_time, "the guest had finished before the kill");
     });
     assert!(cairn_tests::tree::compare(&share.join("tree"), &unpacked.join("tree")) >= 300);
+    assert_eq!(fs::metadata(unpacked.join("squashed/by-root")).expect("stat").uid(), 65_534);
 }
