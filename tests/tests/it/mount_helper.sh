@@ -5,7 +5,7 @@ export LC_ALL=C LIBMOUNT_UTAB=$1/utab
 cd "$1"
 dir=$PWD/m
 mkdir m sbin
-trap 'umount -l "$dir" 2>/dev/null || true' EXIT
+trap 'umount -l "$dir" "${dir%/m}/other" 2>/dev/null || true' EXIT
 trap 'echo "failed at line $LINENO: $BASH_COMMAND" >&2' ERR
 
 # This namespace's copies of other mounts would keep their servers from exiting.
@@ -46,6 +46,21 @@ flags rw
 fails 'without .nosuid,nodev,noexec' mount -t fuse.cairn -o noexec,nosuid cairn://quickstart "$dir"
 fails 'with .allow_other' mount -t fuse.cairn -o allow-suid,allow-dev,noallow_other cairn://quickstart "$dir"
 umount m
+
+# With allow-shared, a file that another mount writes can be opened for writing.
+mkdir other
+cairn mount other -o "log=$PWD/log"
+exec 3> other/busy
+fstab cairn://quickstart fuse.cairn lease-wait=1
+mount -T fstab -a 3>&-
+fails 'resource busy' dd of=m/busy conv=notrunc count=0
+umount m
+fstab cairn://quickstart fuse.cairn allow-shared,local-locks
+mount -T fstab -a 3>&-
+echo forwarded >> m/busy
+[ "$(cat other/busy)" = forwarded ]
+exec 3>&-
+umount m other
 
 # -f mounts nothing, and -s tolerates unknown options.
 fstab cairn://quickstart fuse.cairn _netdev

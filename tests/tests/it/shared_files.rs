@@ -31,9 +31,13 @@ impl Pair {
     }
 
     fn run(&self, script: &str) {
+        self.run_in(script, self.dirs());
+    }
+
+    fn run_in(&self, script: &str, dirs: [PathBuf; 2]) {
         let mut command = self.cluster.command("python3");
         command.arg("-B").arg(format!("{}/tests/it/shared_files/{script}", env!("CARGO_MANIFEST_DIR")));
-        process::run(command.args(self.dirs()), HANGS).must_succeed(script);
+        process::run(command.args(dirs), HANGS).must_succeed(script);
     }
 }
 
@@ -42,6 +46,20 @@ fn locks_hold_across_mounts() {
     needs_fuse!();
     needs!("python3");
     Pair::new(Cluster::shared(), "rw").run("locks.py");
+}
+
+#[test]
+fn local_locks_apply_within_their_mount() {
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "local-locks");
+    let [here, there] = pair.dirs().map(|dir| dir.join("lock"));
+    fs::write(&here, "").expect("create");
+    let [mine, theirs, neighbor] = [&here, &there, &there].map(|path| File::open(path).expect("open"));
+    theirs.lock().expect("lock");
+    mine.try_lock().expect("the other mount keeps its lock to itself");
+    assert!(matches!(neighbor.try_lock(), Err(fs::TryLockError::WouldBlock)));
+    theirs.unlock().expect("unlock");
+    neighbor.try_lock().expect("it does not see the locks of other mounts");
 }
 
 #[test]
@@ -99,4 +117,30 @@ fn acls_flags_and_block_counts_are_the_same_on_every_mount() {
         return process::skip("chattr needs root");
     }
     Pair::new(Cluster::shared(), "rw").run("attributes.py");
+}
+
+/// Runs a script on two mounts that both have the option `shared`.
+fn on_shared_mounts(script: &str) {
+    let pair = Pair::new(Cluster::shared(), "shared,lease-wait=600");
+    let third = MountPoint(pair.cluster.beside("third"));
+    fs::create_dir(&third.0).expect("make a mount point");
+    let options = format!("shared,lease-wait=600,log={}", pair.cluster.beside("third.log").display());
+    pair.cluster.cairn(&["mount", third.0.to_str().expect("UTF-8"), "-o", &options]).must_succeed("mount");
+    let [_, dir] = pair.dirs();
+    pair.run_in(script, [third.0.join(dir.file_name().expect("a name")), dir]);
+}
+
+#[test]
+fn sqlite_commits_from_two_mounts() {
+    needs_fuse!();
+    needs!("python3");
+    on_shared_mounts("database.py");
+}
+
+#[test]
+#[ignore = "soak"]
+fn qemu_migrates_live_between_two_mounts() {
+    needs_fuse!();
+    needs!("python3", "qemu-system-x86_64", "qemu-img", "qemu-io");
+    on_shared_mounts("migration.py");
 }
