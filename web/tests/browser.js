@@ -319,6 +319,7 @@ const PAGES = [
   ["Volumes"],
   ["Volumes", MARKUP],
   ["Volumes", "Templates"],
+  ["Volumes", "Attachments"],
   ["Exports"],
   ["Exports", "web"],
   ["Exports", "NVMe/TCP"],
