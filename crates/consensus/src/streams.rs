@@ -39,11 +39,6 @@ pub(crate) struct Streams {
     majority: Vec<u64>,
 }
 
-fn off(name: &str) -> bool {
-    static X: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    X.get_or_init(|| std::env::var("CAIRN_X").unwrap_or_default()).contains(name)
-}
-
 impl Streams {
     pub fn tick(&mut self) {
         self.proposals.tick();
@@ -52,13 +47,13 @@ impl Streams {
 
     /// A batch is about to be proposed.
     pub fn propose(&mut self, raw: &mut RawNode<LogStore>) {
-        raw.skip_bcast_commit(self.proposals.count() && !off("c"));
+        raw.skip_bcast_commit(self.proposals.count());
     }
 
     /// Starts a round of reads.
     pub fn read(&mut self, raw: &mut RawNode<LogStore>, context: &[u8]) {
         raw.read_index(context.to_vec());
-        if self.rounds.count() && !self.majority.is_empty() && !off("r") {
+        if self.rounds.count() && !self.majority.is_empty() {
             let asks = |message: &Message| {
                 message.get_msg_type() == MessageType::MsgHeartbeat && message.get_context() == context
             };
