@@ -136,6 +136,9 @@ fn two_queues_write_discard_and_zero_a_volume_that_grows_and_outlasts_its_server
     let xml = done(&cluster, &["volume", "libvirt-xml", "vhost-data", "--vhost-user", "/run/a&b.sock"]);
     assert!(xml.starts_with("<disk type='vhostuser'") && xml.contains("path='/run/a&amp;b.sock'"), "{xml}");
     cluster.cairn(&["vhost", "serve", "a", "b", "--unix", "s"]).must_fail("one socket", 2, "--unix-dir");
+    let id = cluster.json(&["volume", "info", "vhost-data"]).expect("the volume")["id"].to_string();
+    let twice = ["vhost", "serve", "--unix-dir", options[5], "vhost-data", &id];
+    cluster.cairn(&twice).must_fail("by name and by id", 2, "named twice");
     let missing = [&options[..], &["vhost-data", "vhost-none"]].concat();
     cluster.cairn(&missing).must_fail("one thread fails", 1, "open volume vhost-none");
     assert!(!socket.exists());

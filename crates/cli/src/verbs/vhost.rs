@@ -10,6 +10,7 @@ use cairn_layers::admin::Target;
 use cairn_nbd::SocketAccess;
 use cairn_service::Local;
 use cairn_wire::mds::SessionKind;
+use cairn_wire::mds::layers::ChainOf;
 use clap::{ArgGroup, Args, Subcommand};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -107,6 +108,7 @@ pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
 /// What one thread serves. Dropping it removes the sockets, and leaves requests in flight to the next server.
 #[derive(Default)]
 struct Served {
+    chains: Vec<ChainOf>,
     devices: Vec<Reopening>,
     sockets: Vec<PathBuf>,
     tasks: JoinSet<anyhow::Error>,
@@ -146,6 +148,11 @@ async fn serve(
 async fn start(local: &Local, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
     let target = local.cluster.resolve(name).await.with_context(opening)?;
+    // One client's lease would not keep two guests apart.
+    if served.chains.contains(&target.chain_of()) {
+        return Err(usage(format!("volume {name} is named twice")));
+    }
+    served.chains.push(target.chain_of());
     let volume = reopening::open(local, &target, args.read_only).await.with_context(opening)?;
     let device = Reopening::new(local, target.chain_of(), volume).await;
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
