@@ -42,7 +42,8 @@ impl TryFrom<String> for Network {
     fn try_from(text: String) -> Result<Self, String> {
         let parse = || {
             let (ip, prefix) = text.split_once('/').map_or((text.as_str(), None), |(ip, prefix)| (ip, Some(prefix)));
-            let ip: IpAddr = ip.parse().ok()?;
+            // An IPv4-mapped address would match no client.
+            let ip = ip.parse::<IpAddr>().ok().filter(|ip| ip.to_canonical() == *ip)?;
             let bits = if ip.is_ipv4() { 32 } else { 128 };
             let prefix: u32 = prefix.map_or(Some(bits), |prefix| prefix.parse().ok())?;
             (prefix <= bits).then_some(Self { ip, prefix })
@@ -144,7 +145,7 @@ mod tests {
         ] {
             assert_eq!(record().admits(client.parse().unwrap()), expected, "{client}");
         }
-        for text in ["", "host", "10.0.0.0/33", "10.0.0.0/", "*"] {
+        for text in ["", "host", "10.0.0.0/33", "10.0.0.0/", "*", "::ffff:10.0.0.1"] {
             assert!(Network::try_from(text.to_owned()).is_err(), "{text}");
         }
     }
