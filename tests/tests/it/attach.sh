@@ -46,6 +46,7 @@ mounted() {
   cairn volume attach "$name" -o json | cmp - first
   fails_with "attached for writing" cairn volume attach "$name" --read-only
   { fails_with "has the device" cairn volume detach "$name"; } 3< "$device"
+  [[ $driver != nbd || $(cat "/sys/block/${node#/dev/}/queue/io_timeout") = 5000 ]]
   mkfs.ext4 -q -b 4096 "$device"
   mount "$device" mnt
   put one

@@ -83,7 +83,7 @@ impl Driver {
         let removed = match self {
             _ if !self.owns(index, id) => Ok(()),
             Self::Ublk => ublk::remove(index),
-            Self::Nbd => nbd::remove(index),
+            Self::Nbd => nbd::remove(index, id),
         };
         removed.map_err(failed(&format!("remove {}", self.node(index).display())))
     }

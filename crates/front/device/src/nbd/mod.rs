@@ -32,6 +32,8 @@ const SOCK_FD: u16 = 1;
 const SECTOR_SIZE: u64 = 512;
 /// How long requests wait for a new server: a week.
 const RECONNECT_WAIT_SECONDS: u64 = 7 * 24 * 3600;
+/// The kernel repeats a request for a new server only when its timer fires, by default after 30 s.
+const REQUEST_TIMER_MS: u32 = 5000;
 const EXPORT: &str = "device";
 
 fn backend(id: &str) -> String {
@@ -50,8 +52,11 @@ pub(crate) fn owns(index: u32, id: &str) -> bool {
     std::fs::read_to_string(format!("/sys/block/nbd{index}/backend")).is_ok_and(|text| text.trim() == backend(id))
 }
 
-pub(crate) fn remove(index: u32) -> io::Result<()> {
-    Family::open(FAMILY)?.call(CMD_DISCONNECT, &Attributes::default().u32(ATTR_INDEX, index)).map(drop)
+pub(crate) fn remove(index: u32, id: &str) -> io::Result<()> {
+    let mut family = Family::open(FAMILY)?;
+    // This restores the default timer for the next user of the device.
+    let _ = family.call(CMD_RECONFIGURE, &identify(id).u32(ATTR_INDEX, index).u64(ATTR_TIMEOUT, 0));
+    family.call(CMD_DISCONNECT, &Attributes::default().u32(ATTR_INDEX, index)).map(drop)
 }
 
 /// The kernel waits for the requests in flight, so the device must have a server.
@@ -108,7 +113,13 @@ fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Resul
         .u64(ATTR_SERVER_FLAGS, flags.into())
         .u64(ATTR_TIMEOUT, 0)
         .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_SECONDS);
-    family.call(CMD_CONNECT, &attributes)?.get(ATTR_INDEX).map(u32::from_ne_bytes)
+    let index = u32::from_ne_bytes(family.call(CMD_CONNECT, &attributes)?.get(ATTR_INDEX)?);
+    // Unlike `ATTR_TIMEOUT`, this does not make the kernel close a connection that stalls.
+    let timer = format!("/sys/block/nbd{index}/queue/io_timeout");
+    if let Err(error) = std::fs::write(&timer, REQUEST_TIMER_MS.to_string()) {
+        tracing::warn!("a restart of this server may stall requests for 30 s: write {timer}: {error}");
+    }
+    Ok(index)
 }
 
 /// Chooses an export of an NBD server ("Fixed newstyle negotiation"), and returns its size and transmission flags.
