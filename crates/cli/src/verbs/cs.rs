@@ -106,6 +106,8 @@ pub struct PlaceArgs {
     site: Option<String>,
 }
 
+/// How long a server that cannot start waits for the cluster to notice that it is down.
+const NOTICED_WITHIN: Duration = Duration::from_secs(20);
 /// Longest name of a rack, row, room or site.
 const PLACE_NAME_MAX: usize = 64;
 
@@ -468,11 +470,11 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
         CsVerb::Run { repository } => {
             let served = serve(repository);
             if served.is_err() && !repository.join("cs.conf").exists() {
-                tell_missing(&path_of_missing(repository));
+                tell_missing(repository, None);
             }
             let cause = served.as_ref().err().and_then(|error| error.downcast_ref::<CsRunError>());
             if let Some(CsRunError::Journal(JournalFileError::Lost { .. })) = cause {
-                tell_missing(&path_of_missing(repository).join(cairn_cs::journal::LINK));
+                tell_missing(repository, Some(cairn_cs::journal::LINK));
             }
             served
         }
@@ -494,18 +496,34 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
 }
 
 /// Tells the clusters this machine knows that the directory of a chunk server is not there: one of them may miss it. It
-/// can do without: the server is silent, too.
-fn tell_missing(path: &Path) {
-    let root = cairn_client::cluster::config_dir();
+/// can do without: the server is silent, too. With `file`, only that file of the directory is missing.
+fn tell_missing(repository: &Path, file: Option<&str>) {
+    let (root, dir) = (cairn_client::cluster::config_dir(), path_of_missing(repository));
+    let path = file.map_or_else(|| dir.clone(), |file| dir.join(file));
     for name in cairn_client::cluster::known_clusters(&root) {
         let context = Context::of(&name, &root);
         let told = context.host().and_then(|host| {
+            if file.is_some() {
+                wait_until_down(&context, host, &dir)?;
+            }
             context.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).map(|_| ())
         });
         if let Err(error) = told {
             eprintln!("could not notify cluster {name} that {} is missing: {error:#}", path.display());
         }
     }
+}
+
+/// The cluster ignores a report about a server that it still counts as active, as it does just after a stop.
+fn wait_until_down(context: &Context, host: HostId, dir: &Path) -> Result<()> {
+    let is_active = |cs: &CsInfo| cs.location.host == host && Path::new(&cs.repository) == dir && cs.state.serves();
+    context.block_on(async |client| {
+        let begun = tokio::time::Instant::now();
+        while begun.elapsed() < NOTICED_WITHIN && topology(&client).await?.1.iter().any(is_active) {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        Ok(())
+    })
 }
 
 /// The path as [`serve`] would have told it to the cluster: links in the part that is there are followed.
