@@ -132,8 +132,18 @@ async fn list(context: &Context, local: &Local) -> Result<()> {
     println!("{:<20} {:<16} {:>7}  {:<3} {:<6} SECRET SET", "NAME", "ID", "VOLUMES", "S3", "LOADED");
     let word = |is_true| if is_true { "yes" } else { "no" };
     for key in keys {
-        let is_loaded = matches!(SecretSource::load(&local.client, &key.name), Ok(Some(_)));
-        let (s3, loaded, set) = (word(key.s3), word(is_loaded), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
+        // A rotation on another host leaves this one with a source that no longer works.
+        let loaded = match SecretSource::load(&local.client, &key.name) {
+            Ok(Some(source)) => match keys::find(local, &key.name).await?.open_with(&source).await {
+                Ok(_) => "yes",
+                Err(error) => {
+                    eprintln!("warning: {error}");
+                    "failed"
+                }
+            },
+            _ => "no",
+        };
+        let (s3, set) = (word(key.s3), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
         println!("{:<20} {:<16} {:>7}  {s3:<3} {loaded:<6} {set}", key.name, key.id, key.volumes);
     }
     Ok(())

@@ -109,7 +109,12 @@ fn a_key_is_rotated_under_an_open_volume_and_a_wrong_secret_is_refused() {
     refused(&cluster, &format!("key load rotated --file {old}"), 1, "wrong secret");
     check(&mut cluster, "rotating", &content);
 
+    let is_listed_as = |cluster: &Cluster, word: &str| {
+        done(cluster, "key list").lines().any(|line| line.starts_with("rotated ") && line.contains(word))
+    };
+    assert!(is_listed_as(&cluster, " yes "));
     std::fs::copy(&old, &new).expect("overwrite the secret");
+    assert!(is_listed_as(&cluster, " failed "));
     cannot_open(&cluster, "rotating", "wrong secret for key rotated");
     std::fs::remove_file(cluster.dir().join("etc/clusters/quickstart/keys/rotated.json")).expect("unload the key");
     cannot_open(&cluster, "rotating", "is not loaded");
