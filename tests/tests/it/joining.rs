@@ -45,7 +45,8 @@ fn three_hosts_take_four_commands() {
     let tokens = nodes[0].done(&["node", "invite", "--count", "2"]);
     for (index, token) in (1..).zip(tokens.lines()) {
         let join = line(&format!("node join {token}"), index);
-        nodes[index].done(&join.split(' ').collect::<Vec<_>>());
+        let joined = nodes[index].cairn(&join.split(' ').collect::<Vec<_>>());
+        assert!(joined.code == 0 && !joined.text().contains("run it with"), "{}", joined.text());
         start(&mut nodes[index], index);
     }
 

@@ -209,13 +209,19 @@ struct Role {
 
 /// Runs `make-cs`.
 pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
+    create(context, args)?;
+    eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
+    Ok(())
+}
+
+/// Creates a chunk server.
+pub(super) fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
     args.store.check_device()?;
     let mut role = Role { replaces: None, host: None, tier: args.tier, place: Place::default() };
     args.place.apply(&mut role.place);
     make_store(context, &args.store, role)?;
     let dir = args.store.repository.display();
     eprintln!("created a chunk server of cluster {} in {dir}", context.name()?);
-    eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
     Ok(())
 }
 

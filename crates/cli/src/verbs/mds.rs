@@ -81,6 +81,13 @@ pub enum MdsVerb {
 
 /// Runs `make-mds`.
 pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
+    let dir = create(context, args)?;
+    eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
+    Ok(())
+}
+
+/// Creates a metadata server, and returns its directory.
+pub(super) fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
     if args.init && !context.is_named() {
         return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
     }
@@ -106,8 +113,7 @@ pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
         super::nodes::register(context, &key)?;
     }
     eprintln!("created metadata server {} of cluster {name} in {}", id.0, dir.display());
-    eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
-    Ok(())
+    Ok(dir)
 }
 
 /// The key of a living cluster must not be replaced by that of a new one.

@@ -156,8 +156,10 @@ impl<'a> Host<'a> {
     fn make(&self, line: [Vec<OsString>; 2]) -> Result<()> {
         let context = &self.context.patient();
         match Cli::try_parse_from([words(&[&"cairn"]), line.concat()].concat())?.verb {
-            Verb::MakeMds(args) => verbs::mds::make(context, &args),
-            Verb::MakeCs(args) => verbs::cs::make(context, &args),
+            Verb::MakeMds(args) if self.args.no_units => verbs::mds::make(context, &args),
+            Verb::MakeCs(args) if self.args.no_units => verbs::cs::make(context, &args),
+            Verb::MakeMds(args) => verbs::mds::create(context, &args).map(drop),
+            Verb::MakeCs(args) => verbs::cs::create(context, &args),
             _ => unreachable!("only these two are called"),
         }
     }
