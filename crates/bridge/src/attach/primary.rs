@@ -15,13 +15,14 @@ use cairn_export::Volume;
 use cairn_mirror::{Effect, IoId, Log, Mirror, Report, Stance, Standing};
 use cairn_service::{Batch, Subscription};
 use cairn_types::{Instant, VolumeId};
+use cairn_wire::mds::SESSION_TERM;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 const REGION_SIZE_MIN: u64 = 4 << 20;
 const TICK: Duration = Duration::from_millis(100);
@@ -35,6 +36,8 @@ const LINK_WAIT: Duration = Duration::from_secs(1);
 /// How long a close waits for the log to be clean, and a front end for the bridge.
 const SETTLE_WAIT: Duration = Duration::from_secs(2);
 const YIELD_WAIT: Duration = Duration::from_secs(10);
+/// How long a front end waits for another one. The session of one that was killed ends well within it.
+const HOLDER_WAIT: Duration = SESSION_TERM.saturating_mul(3);
 
 static IS_REMOTE_FIRST: std::sync::LazyLock<bool> =
     std::sync::LazyLock::new(|| std::env::var_os("X_REMOTE_FIRST").is_some());
@@ -70,7 +73,7 @@ struct Session {
 
 /// Becomes the one client that may open the volume. Returns the record and the term.
 async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
-    let keys = Keys::of(volume);
+    let (keys, deadline) = (Keys::of(volume), tokio::time::Instant::now() + HOLDER_WAIT);
     loop {
         let pair = Pair::read(&site.store, volume).await?.ok_or_else(|| unavailable("its mirror has just ended"))?;
         if !pair.side.is_primary() {
@@ -90,6 +93,10 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
                 continue;
             }
             Some(other) => {
+                if !is_bridge && let Ok(changed) = timeout_at(deadline, changes.key_changed(&keys.holder)).await {
+                    changed?;
+                    continue;
+                }
                 let who = other.owner.map_or("another client".to_owned(), |client| client.to_string());
                 return Err(unavailable(format!("the volume is in use by {who}")));
             }
@@ -117,7 +124,7 @@ impl Primary {
         lost: impl FnOnce() + 'static,
     ) -> Result<Self> {
         let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
-        let entered = timeout(YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
+        let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
         let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
         if entered.is_err() && !is_bridge && site.store.get::<Mark>(&keys.wanted).await?.is_some() {
             site.store.commit(Batch::new().delete(&keys.wanted)).await?;
