@@ -26,6 +26,8 @@ use utoipa::ToSchema;
 const MIRRORS_MAX: usize = 256;
 /// How long the bridge tries to hand a volume over.
 pub(crate) const SWITCH_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long a command waits for the sides to connect before it shows their state.
+const CONNECT_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(50);
 
 /// A mirror to create.
@@ -66,6 +68,18 @@ impl Site {
     async fn mirror(&self, volume: VolumeId) -> Result<Mirror> {
         let found = list(&self.store).await?.into_iter().find(|it| it.volume_id == volume.0);
         found.ok_or_else(|| Error::NotFound(format!("the mirror of {volume} was deleted")))
+    }
+
+    /// The same after a change, which ends the link for a moment.
+    async fn connected_mirror(&self, volume: VolumeId) -> Result<Mirror> {
+        let deadline = tokio::time::Instant::now() + CONNECT_WAIT;
+        loop {
+            let mirror = self.mirror(volume).await?;
+            if matches!(mirror.state, "in-sync" | "copying") || tokio::time::Instant::now() > deadline {
+                return Ok(mirror);
+            }
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Asks the holder of a primary to hand it over.
@@ -125,7 +139,7 @@ pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
     let text = format!("volume {name} is mirrored to cluster {}", peer.name);
     let batch = pair.write(Batch::new()).put(keys.log, &log).delete(keys.holder);
     site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await?;
-    site.mirror(id).await
+    site.connected_mirror(id).await
 }
 
 /// Makes the secondary the primary, with nothing lost. Clients of the old primary lose the volume.
@@ -146,7 +160,7 @@ pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
         if now.side.generation > old.side.generation {
             let told = site.ask_other_side(&now, Action::Compare).await;
             told.map_err(|error| unavailable(format!("{error}. The switchover completes when the link is back")))?;
-            return site.mirror(old.volume()).await;
+            return site.connected_mirror(old.volume()).await;
         }
         if (old.side.is_primary() && !now.is_switching) || tokio::time::Instant::now() > deadline {
             return Err(unavailable(format!("volume {name} has not switched; see `cairn replication list`")));

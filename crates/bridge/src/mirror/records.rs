@@ -256,7 +256,7 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
             () => "disconnected",
         };
         let failover_obstacle = match covers.remove(&pair.volume) {
-            None => Some("the bridge of this cluster is not running".to_owned()),
+            None => Some("the bridge of this cluster has not reported on it".to_owned()),
             Some(Cover { obstacle: None }) if !is_in_sync => Some("the secondary is not in sync".to_owned()),
             Some(cover) => cover.obstacle,
         };

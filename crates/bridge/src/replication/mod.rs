@@ -89,6 +89,10 @@ impl Site {
     pub(crate) async fn primary(&self, name: &str) -> Result<Tracked> {
         let tracked = self.tracked_by_name(name).await?;
         volumes::check_not_internal(&tracked.name, "exported, replicated or moved")?;
+        if tracked.role == Role::Mirrored {
+            let name = &tracked.name;
+            return Err(Error::Refused(format!("volume {name} is mirrored; end that with `cairn replication delete`")));
+        }
         if tracked.role != Role::Primary || locks::locked(&self.store).await?.contains(&tracked.id()) {
             let name = &tracked.name;
             return Err(Error::Refused(format!("volume {name} is a replica or a copy, or is in another cluster")));

@@ -104,7 +104,11 @@ pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> R
     let mut groups: BTreeMap<Vec<u64>, Vec<Tracked>> = BTreeMap::new();
     for name in names {
         let id = site.cluster.volume(name).await?.volume.0;
-        let side = sides.get(&id).ok_or_else(|| Error::Refused(format!("volume {name} is not replicated")))?;
+        let Some(side) = sides.get(&id) else {
+            let is_mirrored = crate::mirror::exists(site, name).await?;
+            let why = if is_mirrored { "is mirrored; use `cairn replication switchover`" } else { "is not replicated" };
+            return Err(Error::Refused(format!("volume {name} {why}")));
+        };
         let same = sides.iter().filter(|(_, other)| *other == side).map(|(id, _)| *id);
         groups.entry(if alone || side.0.is_none() { vec![id] } else { same.collect() }).or_default();
     }

@@ -91,9 +91,6 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 fn check(words: &[String]) -> Result<Cli, Error> {
     let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
     let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
-    if cli.as_viewer && !only_reads(&cli.verb) {
-        return Err(Error::Forbidden("this needs the role operator; you have the role viewer".to_owned()));
-    }
     let is_allowed = match &cli.verb {
         _ if cli.msm.is_some() => false,
         Verb::Msm(command) => matches!(command, MsmCommand::Witness(WitnessCommand::Status)),
@@ -108,10 +105,14 @@ fn check(words: &[String]) -> Result<Cli, Error> {
     };
     if !is_allowed || cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster {
         return Err(Error::Forbidden(
-            "a member may run volume, snapshot (but not send or receive), template, policy, replication, export, job, \
-             stat, get-config, peer list and witness status, without -c, -M, --msm and --mds-addr"
+            "a manager's user or a member may run volume, snapshot (but not send or receive), template, policy, \
+             replication, export, job, stat, get-config, peer list and witness status, without -c, -M, --msm and \
+             --mds-addr"
                 .to_owned(),
         ));
+    }
+    if cli.as_viewer && !only_reads(&cli.verb) {
+        return Err(Error::Forbidden("this needs the role operator; you have the role viewer".to_owned()));
     }
     Ok(cli)
 }
