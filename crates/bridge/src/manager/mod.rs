@@ -107,7 +107,10 @@ impl Registration {
     /// Connects with the key of this cluster.
     pub async fn connect(&self, site: &Site) -> Result<Connection> {
         let key = Identity::read(&site.store).await?.key_for(protocol::VERSION)?;
-        Connection::open(&key, &self.address, &self.fingerprint).await
+        let new_key = "it has a new key; if it has lost its directory, unregister and register again";
+        // The group is empty until the manager has accepted the token.
+        let mismatch = if self.group.is_empty() { protocol::WRONG_TOKEN } else { new_key };
+        Connection::open(&key, &self.address, &self.fingerprint, mismatch).await
     }
 
     async fn call(&self, site: &Site, request: ManagerRequest) -> Result<ManagerReply> {

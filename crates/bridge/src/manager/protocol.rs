@@ -305,6 +305,8 @@ impl Sender {
     }
 }
 
+pub(super) const WRONG_TOKEN: &str = "the token is of another manager";
+
 /// A connection to a manager. It is a link as between bridges.
 pub struct Connection {
     /// Its receiving half.
@@ -318,11 +320,12 @@ impl Connection {
         Self { receiver: Receiver(link.reader), sender: Sender(link.writer) }
     }
 
-    pub(super) async fn open(key: &Key, address: &str, fingerprint: &str) -> Result<Self> {
+    /// `mismatch` is the reason that is given if the manager has another key.
+    pub(super) async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
         let link = Link::connect(key, "", fingerprint, &[address.to_owned()]).await.map_err(|error| {
             let text = error.to_string();
             let why = text.split_once('(').map_or(text.as_str(), |(_, why)| why.strip_suffix(')').unwrap_or(why));
-            let why = why.replace("the bridge there belongs to another cluster", "the token is of another manager");
+            let why = why.replace("the bridge there belongs to another cluster", mismatch);
             unavailable(format!("the multi-system manager is unreachable ({why})"))
         })?;
         Ok(Self::over(link))
@@ -330,7 +333,7 @@ impl Connection {
 
     /// Connects with a key of its own, as a user does.
     pub async fn as_user(address: &str, token: &ManagerToken) -> Result<Self> {
-        Self::open(&Key::parse(&Key::generate(), VERSION)?, address, &token.fingerprint).await
+        Self::open(&Key::parse(&Key::generate(), VERSION)?, address, &token.fingerprint, WRONG_TOKEN).await
     }
 
     /// The manager's end, and the fingerprint of the key that the client has proven.

@@ -130,7 +130,7 @@ pub fn run(context: &Context, command: &MsmCommand) -> Result<()> {
                 new.token.clear();
                 std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
             }
-            print_status(context, &with_site(context, async |site| manager::register(site, new).await)?, false)
+            print_status(context, &with_site(context, async |site| manager::register(site, new).await)?, true)
         }
         MsmCommand::Msm(M::Unregister) => {
             let note = with_site(context, async |site| manager::unregister(site).await)?;
