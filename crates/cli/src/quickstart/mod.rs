@@ -172,7 +172,13 @@ fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -
     }
     children.start_front_end("agent", "runs jobs", &["agent"])?;
     children.start_front_end("nbd", &nbd_uri(layout), &words)?;
-    children.wait_for_port("nbd", &listen)?;
+    match children.wait_for_port("nbd", &listen) {
+        // After a failover the volume is a replica here, and only a running cluster can take it back.
+        Err(error) if format!("{error:#}").contains("is locked") => {
+            eprintln!("note: continuing without the NBD server: {error:#}");
+        }
+        started => started?,
+    }
     if !mount {
         return Ok(false);
     }

@@ -258,6 +258,24 @@ fn a_mirror_outlasts_its_witness_and_its_link_and_copies_only_dirty_regions() {
 
 #[test]
 #[ignore = "soak"]
+fn quickstart_starts_again_while_its_demo_volume_is_a_secondary() {
+    let sites = Sites::start(2);
+    let a = sites.site(1);
+    a.done("replication create demo --to quickstart2 --mode sync");
+    a.wait_for_mirror("primary", "in-sync", true);
+    a.done("replication switchover demo");
+    let root = a.root;
+    let Sites { supervisor, scratch: _scratch, .. } = sites;
+    drop(supervisor);
+    let mut again = Command::new(process::binary());
+    again.args(["quickstart", "--no-mount", "--no-targets", "--clusters", "2", "--dir"]).arg(root);
+    let outcome = process::run(again.arg("--").arg(process::binary()).args(["replication", "list"]), HANGS);
+    assert!(outcome.stderr.contains("without the NBD server"), "{}", outcome.text());
+    assert!(outcome.must_succeed("quickstart").contains("secondary"));
+}
+
+#[test]
+#[ignore = "soak"]
 fn each_link_is_cut_in_turn_under_a_writer_that_verifies() {
     if !hosts::available(Fabric::Switch) {
         return;
