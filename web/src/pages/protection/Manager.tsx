@@ -37,14 +37,16 @@ export function Manager() {
         <Loaded query={status}>
           {({ address, group, error }) =>
             address ? (
-              <Facts>
-                {{
-                  Manager: address,
-                  Group: group,
-                  Connection: error ?? <Status tone="ok">Connected</Status>,
-                  Witness: isEnabled ? "Enabled" : "Disabled",
-                }}
-              </Facts>
+              <div className="body">
+                <Facts>
+                  {{
+                    Manager: address,
+                    Group: group,
+                    Connection: error ?? <Status tone="ok">Connected</Status>,
+                    Witness: isEnabled ? "Enabled" : "Disabled",
+                  }}
+                </Facts>
+              </div>
             ) : (
               <Empty title="No manager">A manager shows all clusters, and is the witness for automatic failover.</Empty>
             )

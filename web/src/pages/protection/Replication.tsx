@@ -71,12 +71,12 @@ export function Replication() {
       Replicate
     </Action>
   );
-  const empty = <Empty title="Nothing is replicated">Replication keeps a recent copy of a volume in a peer.</Empty>;
+  const empty = <Empty title="No replicas">Replication keeps a recent copy of a volume in a peer.</Empty>;
   const rowKey = (row: Row) => `${row.volume_id} ${row.peer}`;
   return (
     <Page title="Data protection" actions={create}>
       <ProtectionTabs />
-      <Panel>
+      <Panel title="Asynchronous replication">
         <Loaded query={useQuery(live(["replications"], [], read, POLLED))}>
           {(rows) => <Table label="Replications" columns={COLUMNS} rows={rows} rowKey={rowKey} empty={empty} />}
         </Loaded>
