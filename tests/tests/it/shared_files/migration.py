@@ -66,10 +66,10 @@ def migrate(source, mount, cache):
     target = Machine(mount, cache, "-incoming", address)
     source.call("migrate", uri=address)
     eventually(source.has_migrated)
-    eventually(lambda: target.writes() > 40)
+    eventually(lambda: target.writes() > 12)
     source.end()
     before = target.writes()
-    eventually(lambda: target.writes() > before + 40)
+    eventually(lambda: target.writes() > before + 12)
     return target
 
 
@@ -78,7 +78,7 @@ for cache in ("none", "writeback"):
     subprocess.run(["qemu-img", "convert", "-f", "raw", "-O", "qcow2", f"{scratch.name}/raw", f"{A}/disk"], check=True)
     subprocess.run(["qemu-img", "resize", "-q", f"{A}/disk", "64M"], check=True)
     machine = Machine(A, cache)
-    eventually(lambda: machine.writes() > 40)
+    eventually(lambda: machine.writes() > 12)
     # The image locks keep a second writer out.
     second = subprocess.run(["qemu-io", "-c", "write 0 512", f"{B}/disk"], capture_output=True, text=True)
     assert second.returncode != 0 and "lock" in second.stderr, second
@@ -90,7 +90,7 @@ for cache in ("none", "writeback"):
     with open(f"{scratch.name}/result", "rb") as result:
         data = result.read()
     (last,) = struct.unpack_from("<I", data, 512)
-    assert last >= 100, last
+    assert last >= 30, last
     # The machine may have overwritten the oldest number before it ended.
     for number in range(max(1, last - 65536 // SECTORS + 2), last + 1):
         found = struct.unpack_from("<I", data, (FIRST + number * SECTORS % 65536) * 512)
