@@ -6,6 +6,7 @@ use super::{DEMO_VOLUME, MDS_COUNT, now};
 use crate::context::{Context, unexpected};
 use crate::{quote, verbs};
 use anyhow::{Context as _, Result, anyhow, bail};
+use cairn_client::PATIENCE_MAX;
 use cairn_wire::mds::{ClusterHealth, ClusterStat, CsState, MdsError, MdsReply, MdsRequest, VolumeOptions};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
@@ -83,6 +84,15 @@ impl Startup<'_, '_> {
             self.check_children()?;
             layout.make_cs(n, cluster)?;
         }
+        // On a busy disk it takes longer to create its log than a client waits for a server.
+        let answer = |context: Context| loop {
+            let begun = now();
+            match context.call(MdsRequest::Stat) {
+                Err(_) if begun.elapsed() >= PATIENCE_MAX / 2 => {}
+                outcome => return outcome.map(drop),
+            }
+        };
+        self.finish("mds1 to answer", self.in_background(answer)?)?;
         for n in 2..=MDS_COUNT {
             let (addr, dir) = (layout.mds_addr(n), layout.mds_dir(n));
             cairn_mds::repository::prepare(&dir)?;
