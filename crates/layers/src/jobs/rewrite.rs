@@ -2,9 +2,9 @@
 //!
 //! Sealing, merging sealed layers, changing the scheme and flattening a sealed clone are all this one operation.
 
+use super::Progress;
 use super::output::Output;
 use super::packer::Packer;
-use super::{PIECES_IN_FLIGHT_MAX, Progress};
 use crate::blocks::{self, BlockSet, Blocks, Footprint, PIECE, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::geometry::{IndexPage, PAGE_SPAN};
 use crate::read::{Cancel, FrozenLayer};
@@ -230,10 +230,9 @@ async fn copy(
     }
     let live = footprints.iter().rev().fold(BlockSet::new(), |below, footprint| footprint.over(below));
     let pieces: BTreeSet<u64> = live.iter().flat_map(|run| run.start / PIECE..run.end.div_ceil(PIECE)).collect();
-    let read = |piece: u64| sources.read(&footprints, piece * PIECE..(piece + 1) * PIECE, marker);
-    let mut pieces = futures::stream::iter(pieces).map(read).buffered(PIECES_IN_FLIGHT_MAX);
-    while let Some(runs) = pieces.try_next().await? {
-        for (kind, blocks, data) in runs {
+    // One piece at a time: the requests of users would queue behind a burst of them. The writes overlap the next read.
+    for piece in pieces {
+        for (kind, blocks, data) in sources.read(&footprints, piece * PIECE..(piece + 1) * PIECE, marker).await? {
             progress.add(blocks::bytes(&blocks));
             if has_parent || kind == Stored::Data {
                 draft.add(blocks, data).await?;
