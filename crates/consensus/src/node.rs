@@ -207,7 +207,6 @@ impl Node {
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) && message.term == term {
             self.answered.insert(from, self.ticks);
         }
-        self.streams.hear(&self.raw, &message);
         // What the library refuses (an answer of a node that is no member any more) is no error of the connection.
         let _ = self.raw.step(message);
         Ok(())
@@ -253,7 +252,7 @@ impl Node {
         if (raft.state == StateRole::Leader || raft.leader_id != INVALID_ID)
             && let Some(context) = self.reads.start_round(self.identity.id.0, self.ticks)
         {
-            self.streams.read(&mut self.raw, &context);
+            self.raw.read_index(context);
         }
         while self.raw.has_ready() {
             self.take_ready(out);
@@ -286,7 +285,7 @@ impl Node {
         if self.proposals.is_empty() {
             return;
         }
-        self.streams.propose(&mut self.raw);
+        self.raw.skip_bcast_commit(self.streams.count());
         let (tokens, entries): (Vec<u64>, Vec<Entry>) = self.proposals.drain(..).unzip();
         (self.proposal_bytes, self.change_queued) = (0, false);
         let first = self.raw.raft.raft_log.last_index() + 1;

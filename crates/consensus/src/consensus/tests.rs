@@ -391,30 +391,3 @@ fn in_a_stream_of_proposals_a_commit_costs_no_message_and_the_heartbeat_tells_th
     let told: Vec<u64> = messages(&[leader.tick(), leader.tick()].concat()).iter().map(|it| it.commit).collect();
     assert_eq!(told, [leader.core.status().last; 2]);
 }
-
-#[test]
-fn in_a_stream_of_reads_one_follower_is_asked_and_the_other_takes_over_from_it() {
-    let (mut leader, term) = leader_of_two(9);
-    let ask = |leader: &mut Lone| {
-        leader.core.read_index(1, &mut Output::default()).unwrap();
-        messages(&leader.settle(Output::default(), true))
-    };
-    let confirm = |leader: &mut Lone, asked: &[Message], from| {
-        let context = asked.iter().find(|it| it.to == from).expect("it was asked").context.clone();
-        let out = reaction(leader, from, Message { context, ..response(MessageType::MsgHeartbeatResponse, term) });
-        assert_eq!(out.read_ready.len(), 1);
-    };
-    for round in 0..10 {
-        let asked = ask(&mut leader);
-        assert_eq!(asked.len(), if round < 7 { 2 } else { 1 });
-        confirm(&mut leader, &asked, 3);
-    }
-    ask(&mut leader);
-    let heartbeats = messages(&[leader.tick(), leader.tick()].concat());
-    confirm(&mut leader, &heartbeats, 2);
-    for _ in 0..10 {
-        let asked = ask(&mut leader);
-        confirm(&mut leader, &asked, 2);
-    }
-    assert_eq!(ask(&mut leader).len(), 1);
-}
