@@ -269,10 +269,14 @@ fn a_call_during_an_outage_is_unavailable_and_its_repetition_leaves_one_volume()
     controller.create(&request);
     assert_eq!(volumes(&cluster, "pvc-outage").len(), 1);
 
-    let key = cluster.dir().join("etc/clusters/quickstart/auth_digest.key");
-    std::fs::write(key, "12".repeat(32)).expect("replace the key");
-    let dir = cluster.beside("state").display().to_string();
-    let refused = cluster.cairn(&["csi", "devices", "--node-name", "worker1", "--state-dir", &dir]);
+    // A host that has joined is known by a key of its own, so this is another host.
+    let (config, files) = (cluster.beside("stranger"), cluster.beside("stranger/clusters/quickstart"));
+    std::fs::create_dir_all(&files).expect("make a directory");
+    std::fs::copy(cluster.dir().join("etc/clusters/quickstart/bs.list"), files.join("bs.list")).expect("copy");
+    std::fs::write(files.join("auth_digest.key"), "12".repeat(32)).expect("write a key");
+    let mut command = cluster.command(process::binary());
+    command.args(["csi", "devices", "--node-name", "worker1", "--state-dir"]).arg(cluster.beside("state"));
+    let refused = process::run(command.env("CAIRN_CONFIG_DIR", config), HANGS);
     refused.must_fail("a wrong key", 4, "authentication failed");
     assert!(!refused.text().contains("1212"));
 }
