@@ -1,5 +1,6 @@
 """The client against a real cluster, which other tests may be using too."""
 
+import asyncio
 import contextlib
 import http.server
 import logging
@@ -11,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 
-from cairn_client import CairnError, connect, pages, unwrap, volumes
+from cairn_client import CairnError, Client, connect, pages, unwrap, volumes
 from cairn_client.generated.api.volumes import create_volume, list_volumes
 from cairn_client.generated.models import NewVolume, NewVolumeTags
 from support import ADMIN, DEAD_URL, URL, api, new_token
@@ -80,6 +81,13 @@ class ClientTest(unittest.TestCase):
             client = connect([DEAD_URL, proxy, URL], new_token()[1])
             created = unwrap(create_volume.sync(client=client, body=self.new("a", size=MIB)))
         self.assertEqual([response.json()["id"] for response in responses], [created.id])
+
+    def test_the_asyncio_functions_work_with_a_plain_client_and_say_so(self):
+        name = volumes.create(ADMIN, self.new("a", size=MIB)).name
+        plain = Client(base_url=URL, token=new_token()[1], httpx_args={"trust_env": False})
+        page = unwrap(asyncio.run(list_volumes.asyncio(client=plain, tag=[self.key])))
+        self.assertEqual([volume.name for volume in page.items], [name])
+        self.assertIn("Client", self.failure("invalid", lambda: asyncio.run(list_volumes.asyncio(client=ADMIN))))
 
     def test_errors_name_their_cause_and_never_the_token(self):
         token_id, token = new_token()

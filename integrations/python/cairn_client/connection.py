@@ -60,7 +60,8 @@ def connect(
         transport=_Transport(instances, httpx.HTTPTransport(verify=tls), retries),
     )
     # The generated class shows its token in repr(), so only the session gets it.
-    return AuthenticatedClient(base_url=str(instances[0]), token="unused").set_httpx_client(session)
+    client = AuthenticatedClient(base_url=str(instances[0]), token="unused").set_httpx_client(session)
+    return client.set_async_httpx_client(httpx.AsyncClient(base_url=instances[0], transport=_NoAsyncio()))
 
 
 def unwrap(result: T | Problem | None) -> T:
@@ -105,6 +106,11 @@ def _parse_url(text: str) -> httpx.URL:
         if url.scheme in ("http", "https") and url.host and url.raw_path == b"/" and not url.userinfo:
             return url
     raise CairnError("invalid", "a URL of the API has the form https://HOST:PORT, without a user or a path")
+
+
+class _NoAsyncio(httpx.AsyncBaseTransport):
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        raise CairnError("invalid", "the asyncio functions need a cairn_client.Client, not the result of connect()")
 
 
 class _Transport(httpx.BaseTransport):
