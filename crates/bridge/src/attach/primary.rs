@@ -39,9 +39,6 @@ const YIELD_WAIT: Duration = Duration::from_secs(10);
 /// How long a front end waits for another one. The session of one that was killed ends well within it.
 const HOLDER_WAIT: Duration = SESSION_TERM.saturating_mul(3);
 
-static IS_REMOTE_FIRST: std::sync::LazyLock<bool> =
-    std::sync::LazyLock::new(|| std::env::var_os("X_REMOTE_FIRST").is_some());
-
 /// An open primary. Dropping it closes the volume in the background.
 pub(crate) struct Primary(Rc<Session>);
 
@@ -251,15 +248,6 @@ impl Session {
     fn carry_out(self: &Rc<Self>, effect: Effect) {
         let it = Rc::clone(self);
         match effect {
-            Effect::Local(id, op @ BlockOp::Write { .. }) if *IS_REMOTE_FIRST => {
-                tokio::task::spawn_local(async move {
-                    if it.end.borrow().is_none() {
-                        let volume = it.volume.clone();
-                        volume
-                            .submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
-                    }
-                });
-            }
             Effect::Local(id, op) => {
                 self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
             }

@@ -57,13 +57,6 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
         let (here, there) = (cairn_bridge::attach::attach(&own).await?, cairn_bridge::attach::attach(&other).await?);
         let (site, cluster, span) = (Site::new(local), local.cluster.clone(), args.size.unwrap_or(SPAN));
         let bench = Bench { site, cluster, here, there, peer, span };
-        if std::env::var_os("X_MIRROR_ONLY").is_some() {
-            bench.filled("local", span).await?.1.close().await?;
-            bench.filled("exported", span).await?.1.close().await?;
-            let new = NewPeerExport { name: "exported".into(), to: bench.peer.clone(), read_only: false };
-            exports::create(&bench.site, new).await?;
-            return bench.mirror().await;
-        }
         let mut lines = vec![bench.export().await?, bench.stall().await?, bench.increment().await?];
         lines.extend(bench.mirror().await?);
         lines.push(bench.failover().await?);
