@@ -121,6 +121,28 @@ fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
 }
 
 #[test]
+fn a_file_and_its_clone_diverge_through_nfs() {
+    needs_fuse!();
+    let site = Site::new(Cluster::shared());
+    let (mut nfs, root) = site.mount(0, &[]);
+    let source = nfs.create(&root, "source", 0o644).expect("create");
+    let verifier = nfs.write(&source, 0, b"shared text").expect("write");
+    let paths = ["source", "clone"].map(|name| format!("{}/{name}", site.path));
+    site.cluster.cairn(&["clone", "-p", &paths[0], &paths[1]]).must_succeed("clone");
+    assert_eq!(nfs.commit(&source), Ok(verifier));
+    let clone = nfs.lookup(&root, "clone").expect("lookup");
+    nfs.write(&source, 0, b"SHARED").expect("write");
+    for size in [8, 10] {
+        nfs.setattr(&clone, sattr3 { size: Nfs3Option::Some(size), ..sattr3::default() }).expect("truncate");
+    }
+    assert_eq!(nfs.read(&source, 0, 100), Ok((b"SHARED text".to_vec(), true)));
+    nfs.remove(&root, "source").expect("remove");
+    poll("the handle is stale", HANGS, || (nfs.getattr(&source).err() == Some(NFS3ERR_STALE)).then_some(()));
+    assert_eq!(nfs.read(&source, 0, 100), Err(NFS3ERR_STALE));
+    assert_eq!(nfs.read(&clone, 0, 100), Ok((b"shared t\0\0".to_vec(), true)));
+}
+
+#[test]
 fn the_permissions_of_the_caller_are_enforced() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());
@@ -221,25 +243,9 @@ fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     add(&["relative"]).must_fail("a relative path", 2, "not an absolute path");
     add(&[&format!("{}/f", site.path)]).must_fail("a file", 2, "not a directory");
     add(&[&site.path, "--network", "10.0.0.0/40"]).must_fail("a bad network", 2, "10.0.0.0/40");
+    add(&[&site.path, "--network", "::ffff:10.0.0.1"]).must_fail("IPv4 as IPv6", 2, "such as 10.0.0.0/24");
     site.cluster.cairn(&["nfs", "export", "remove", &site.path]).must_fail("no export", 1, "does not exist");
 }
-
-const UNPACK: &str = r#"
-set -eu
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; dmesg | tail -n 20 >&2' ERR
-modprobe nfsv3
-attach() {
-  mount -i -t nfs -o vers=3,proto=tcp,port=$port,mountport=$port,mountproto=tcp,nolock,addr=10.0.2.2 10.0.2.2:$path /mnt
-}
-attach
-df /mnt
-cd /mnt
-tar -xf /share/tree.tar
-: > /share/unpacked
-cd /; umount /mnt; attach
-(cd /mnt/tree; md5sum --quiet -c /share/sums)
-umount /mnt
-"#;
 
 #[test]
 #[ignore = "soak"]
@@ -252,7 +258,20 @@ fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
     cairn_tests::tree::make(&share.join("tree"), 300, 26).expect("make a tree");
     let pack = "cd \"$0\"; tar -cf tree.tar tree; cd tree; find . -type f -exec md5sum {} + > ../sums";
     site.cluster.tool("sh", &["-ec", pack, share.to_str().expect("UTF-8")], HANGS);
-    let (script, unpacked) = (format!("port={} path={}{UNPACK}", site.port, site.path), site.cluster.work_dir());
+    let unpacked = site.cluster.work_dir();
+    for (name, options) in [("squashed", &[][..]), ("fixed", &["--read-only"])] {
+        fs::create_dir(unpacked.join(name)).expect("make a directory");
+        fs::write(unpacked.join(name).join("from-the-mount"), name).expect("write on the mount");
+        let path = format!("{}/{name}", site.path);
+        let words = [&["nfs", "export", "add", path.as_str(), "--any-port"][..], options].concat();
+        site.cluster.cairn(&words).must_succeed("nfs export add");
+    }
+    fs::create_dir(unpacked.join("large")).expect("make a directory");
+    for number in 1..=1500 {
+        std::os::unix::fs::symlink("target", unpacked.join(format!("large/{number:0100}"))).expect("make a link");
+    }
+    let size_kib = rustix::fs::statvfs(site.cluster.mount()).expect("statvfs").f_blocks * 4;
+    let script = format!("port={} path={} size_kib={size_kib}\n{}", site.port, site.path, include_str!("nfs/linux.sh"));
     std::thread::scope(|scope| {
         let running = scope.spawn(|| guest(&program, &share, &script));
         let has_begun = || fs::read_dir(unpacked.join("tree/d000")).is_ok_and(|entries| entries.count() > 1);
@@ -264,4 +283,5 @@ fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
         assert!(was_in_time, "the guest had finished before the kill");
     });
     assert!(cairn_tests::tree::compare(&share.join("tree"), &unpacked.join("tree")) >= 300);
+    assert_eq!(fs::metadata(unpacked.join("squashed/by-root")).expect("stat").uid(), 65_534);
 }

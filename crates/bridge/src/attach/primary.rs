@@ -15,13 +15,14 @@ use cairn_export::Volume;
 use cairn_mirror::{Effect, IoId, Log, Mirror, Report, Stance, Standing};
 use cairn_service::{Batch, Subscription};
 use cairn_types::{Instant, VolumeId};
+use cairn_wire::mds::SESSION_TERM;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 const REGION_SIZE_MIN: u64 = 4 << 20;
 const TICK: Duration = Duration::from_millis(100);
@@ -30,9 +31,16 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A holder that has not reached its metadata servers for this long stops its heartbeats, so that the secondary can
 /// take over from a cluster whose clients have survived it.
 const UNCHECKED_MAX: Duration = Duration::from_secs(3);
-/// How long an open waits for the first link, a close for the log to be clean, and a front end for the bridge.
+/// How long a front end waits for its first link. After a failover this adds to the outage.
+const LINK_WAIT: Duration = Duration::from_secs(1);
+/// How long a close waits for the log to be clean, and a front end for the bridge.
 const SETTLE_WAIT: Duration = Duration::from_secs(2);
 const YIELD_WAIT: Duration = Duration::from_secs(10);
+/// How long a front end waits for another one. The session of one that was killed ends well within it.
+const HOLDER_WAIT: Duration = SESSION_TERM.saturating_mul(3);
+
+static IS_REMOTE_FIRST: std::sync::LazyLock<bool> =
+    std::sync::LazyLock::new(|| std::env::var_os("X_REMOTE_FIRST").is_some());
 
 /// An open primary. Dropping it closes the volume in the background.
 pub(crate) struct Primary(Rc<Session>);
@@ -65,7 +73,7 @@ struct Session {
 
 /// Becomes the one client that may open the volume. Returns the record and the term.
 async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
-    let keys = Keys::of(volume);
+    let (keys, deadline) = (Keys::of(volume), tokio::time::Instant::now() + HOLDER_WAIT);
     loop {
         let pair = Pair::read(&site.store, volume).await?.ok_or_else(|| unavailable("its mirror has just ended"))?;
         if !pair.side.is_primary() {
@@ -85,6 +93,10 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
                 continue;
             }
             Some(other) => {
+                if !is_bridge && let Ok(changed) = timeout_at(deadline, changes.key_changed(&keys.holder)).await {
+                    changed?;
+                    continue;
+                }
                 let who = other.owner.map_or("another client".to_owned(), |client| client.to_string());
                 return Err(unavailable(format!("the volume is in use by {who}")));
             }
@@ -112,7 +124,7 @@ impl Primary {
         lost: impl FnOnce() + 'static,
     ) -> Result<Self> {
         let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
-        let entered = timeout(YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
+        let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
         let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
         if entered.is_err() && !is_bridge && site.store.get::<Mark>(&keys.wanted).await?.is_some() {
             site.store.commit(Batch::new().delete(&keys.wanted)).await?;
@@ -154,7 +166,9 @@ impl Primary {
         session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
         tokio::task::spawn_local(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
-        session.wait_until(SETTLE_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
+        if !is_bridge {
+            session.wait_until(LINK_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
+        }
         if session.end.borrow().is_some() {
             return Err(unavailable("the volume has changed its role"));
         }
@@ -237,6 +251,15 @@ impl Session {
     fn carry_out(self: &Rc<Self>, effect: Effect) {
         let it = Rc::clone(self);
         match effect {
+            Effect::Local(id, op @ BlockOp::Write { .. }) if *IS_REMOTE_FIRST => {
+                tokio::task::spawn_local(async move {
+                    if it.end.borrow().is_none() {
+                        let volume = it.volume.clone();
+                        volume
+                            .submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
+                    }
+                });
+            }
             Effect::Local(id, op) => {
                 self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
             }
