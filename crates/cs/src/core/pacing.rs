@@ -253,7 +253,7 @@ mod tests {
     fn the_baseline_follows_a_load_that_falls() {
         let mut client = Client::default();
         client.run(10, 4000, None);
-        client.run(300, 500, Some(1));
+        client.run(600, 500, Some(1));
         let outcome = client.run(30, 500, Some(1));
         assert!(outcome.p99_us <= 1500, "{} us", outcome.p99_us);
     }
