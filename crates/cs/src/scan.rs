@@ -133,7 +133,8 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
             let (set_version, replicas) = tag.map(|tag| (tag.set_version, tag.replicas)).unwrap_or_default();
             mentioned.extend(replicas.iter().map(|replica| replica.cs));
             // Chunks are made ahead of writes: the last one may hold nothing, and the data end in one before it.
-            if info.mapped_blocks > 0 {
+            // The header of a layer lies behind its data.
+            if info.mapped_blocks > 0 && !is_header_chunk(info.index, info.block_count) {
                 let top = highest.entry(info.volume).or_default();
                 *top = (*top).max(info.index);
             }
@@ -151,7 +152,10 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
                 lost,
             });
         }
-        let is_last = |copy: &&mut FoundCopy| copy.mapped_blocks > 0 && highest[&copy.volume] == copy.index;
+        let is_last = |copy: &&mut FoundCopy| {
+            let is_highest = highest.get(&copy.volume) == Some(&copy.index);
+            copy.mapped_blocks > 0 && (is_highest || is_header_chunk(copy.index, copy.block_count))
+        };
         for copy in copies.iter_mut().filter(is_last) {
             copy.end_block = match self.end_block(copy.chunk) {
                 // It only makes the size of the volume more exact; the copy counts all the same.

@@ -1,7 +1,7 @@
 //! Files with layers. Only the old state knows that a chain belongs to a file; without it, the chain becomes a block
 //! volume. Rules: `docs/design/file-layers.md`, "Recovery".
 
-use super::{Problem, Recovery};
+use super::{EPOCH_MARGIN, Problem, Recovery};
 use crate::layers::{capacity_for, whole_blocks};
 use crate::storage::versioned::Layer;
 use cairn_types::{InodeId, LayerId, VolumeId};
@@ -30,6 +30,13 @@ impl Recovery<'_> {
         self.headers = headers;
     }
 
+    /// True for a data volume that had no writer in the old state, and that nobody has opened since.
+    fn is_untouched(&self, data: VolumeId) -> bool {
+        let id = InodeId(data.0);
+        let both = self.meta.inode(id).ok().zip(self.inodes.get(&id));
+        both.is_some_and(|(old, new)| !old.lease.unclean && new.lease.epoch.0 == old.lease.epoch.0 + EPOCH_MARGIN)
+    }
+
     /// Makes a file, and its head, as large as what was written since the old state.
     pub(super) fn restore_file(&mut self, file: VolumeId, top: LayerId, old: &BTreeMap<LayerId, Layer>) {
         let mut layer = self.meta.layer(top).expect("just written");
@@ -39,6 +46,8 @@ impl Recovery<'_> {
         let newer = self.meta.ancestry(top).take_while(|(id, layer)| !was_frozen(id) && layer.volume == file);
         let ends = newer.map(|(_, layer)| match layer.state {
             LayerState::Frozen if layer.size < layer.span || self.meta.sealed(layer.data).is_some() => layer.size,
+            // It may have markers past the end of the file, which are no growth.
+            LayerState::Head if self.is_untouched(layer.data) => 0,
             _ => self.inodes.get(&InodeId(layer.data.0)).map_or(0, |data| data.size),
         });
         let now = ends.max().filter(|end| *end > whole_blocks(before) || before == 0).unwrap_or(before);

@@ -329,6 +329,7 @@ impl Volume for FileContent {
 
     fn set_size(&self, size: u64) {
         self.0.size.set(size);
+        self.0.data_end.set(size);
         if let Stored::Plain(volume) = self.0.stored() {
             volume.set_size(size);
         }

@@ -125,6 +125,9 @@ fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a
     assert!(is_sealed(&cluster, &secret) && is_sealed(&cluster, &clone));
     clone.change(1);
     clone.write(&clone.open(), 5, &SECRET_TEXT.repeat(KIB));
+    // The writer gives its lease back.
+    let reader = Mount::new(&mut cluster, "reader", "ro");
+    clone.check_in(&reader.dir.join("safe"));
 
     // After the backup, a plain file gets layers and two files grow to whole blocks.
     let backup = cluster.beside("backup").display().to_string();
@@ -132,7 +135,7 @@ fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a
     public.clone_to(&cluster, "late");
     public.write(&public.open(), 196 * KIB, &[1; 4 * KIB]);
     secret.write(&secret.open(), 6 * MIB, &[2; 4 * KIB]);
-    [&public, &secret, &clone].iter().for_each(|file| file.open().sync_all().expect("fsync"));
+    [&public, &secret].iter().for_each(|file| file.open().sync_all().expect("fsync"));
     cluster.kill_everything();
     assert_eq!(stores_contain(cluster.dir(), [PUBLIC_TEXT, SECRET_TEXT]), [true, false]);
 
