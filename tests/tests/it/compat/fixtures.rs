@@ -299,3 +299,18 @@ fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
     fixture.node.done(&["job", "wait"]);
     compare(&fixture);
 }
+
+#[test]
+fn cloned_sealed_and_encrypted_files_of_0_2_0_open() {
+    needs!("tar", "xz");
+    needs_fuse!();
+    let mut fixture = Fixture::unpack(&workspace().join("tests/fixtures/0.2.0/file-layers.tar.xz"));
+    fixture.start();
+    fixture.check_static_content();
+    fixture.node.start("agent", &["agent"]);
+    fixture.node.done(&["job", "wait"]);
+    fixture.node.stop("agent");
+    fixture.stop();
+    fixture.start();
+    fixture.check_static_content();
+}
