@@ -111,9 +111,13 @@ fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
     nfs.remove(&dir, "g").expect("remove");
     assert_eq!(nfs.getattr(&file).err(), Some(NFS3ERR_STALE));
 
-    let space = nfs.call::<FSSTAT3resok, FSSTAT3resfail>(18, &root).expect("fsstat");
+    // Chunk servers report their usage with a heartbeat, and small changes only every 20 seconds.
+    fs::write(local.with_file_name("ballast"), vec![1; 16 << 20]).expect("write on the mount");
+    let space = poll("space is in use", HANGS, || {
+        Some(nfs.call::<FSSTAT3resok, FSSTAT3resfail>(18, &root).expect("fsstat")).filter(|it| it.fbytes < it.tbytes)
+    });
     let mounted = rustix::fs::statvfs(site.cluster.mount()).expect("statvfs");
-    assert!(space.tbytes / 4096 == mounted.f_blocks && space.fbytes < space.tbytes, "{space:?}");
+    assert!(space.tbytes / 4096 == mounted.f_blocks, "{space:?}");
     let mapping = nfs3_types::portmap::mapping { prog: PROGRAM, vers: 3, prot: 6, port: 0 };
     assert_eq!(nfs.rpc((100_000, 2, 3), &mapping), (0, u32::from(site.port).to_be_bytes().to_vec()));
     assert_eq!(nfs.rpc((PROGRAM, 4, 0), &0u32).0, 2, "only version 3 is served");
