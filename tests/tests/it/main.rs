@@ -20,6 +20,7 @@ mod drives;
 mod ending;
 mod events;
 mod file_calls;
+mod file_layers;
 mod firewall;
 mod first_hour;
 mod fsx;
