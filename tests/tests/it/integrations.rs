@@ -3,6 +3,7 @@
 use crate::needs;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, poll};
+use std::io::Write;
 use std::path::Path;
 
 /// A cluster with an iSCSI gateway, and the port of that. Other tests must not meet the gateway.
@@ -144,15 +145,22 @@ fn an_emulated_domain_boots_from_the_disk_element() {
     command.args(["--reuid=nobody", "--regid=nogroup", "--clear-groups", "virsh", "--connect"]);
     command.arg(format!("qemu:///embed?root={root}")).env("HOME", &root).stdin(std::process::Stdio::piped());
     let mut virsh = command.spawn().expect("start virsh");
-    let mut input = virsh.stdin.take().expect("it is a pipe");
-    let line = format!("create --validate --autodestroy {root}/domain.xml\n");
-    std::io::Write::write_all(&mut input, line.as_bytes()).expect("write to virsh");
+    let mut input = DestroyOnDrop(virsh.stdin.take().expect("it is a pipe"));
+    writeln!(input.0, "create --validate {root}/domain.xml").expect("write to virsh");
     poll("the guest has written to its disk", HANGS, || {
         let mut sector = [0; 512];
         nbd.read_at(&mut sector, 512).expect("read the second sector");
         (sector == boot_sector()).then_some(())
     });
-    std::io::Write::write_all(&mut input, b"destroy guest\n").expect("write to virsh");
     drop(input);
     assert!(virsh.wait().expect("wait for virsh").success());
+}
+
+/// The input of virsh. The embedded driver has no `--autodestroy`, so a failed test would leave its guest running.
+struct DestroyOnDrop(std::process::ChildStdin);
+
+impl Drop for DestroyOnDrop {
+    fn drop(&mut self) {
+        let _ = writeln!(self.0, "destroy guest");
+    }
 }
