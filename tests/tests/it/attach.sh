@@ -11,12 +11,12 @@ has_mib() { [ "$(blockdev --getsize64 "$1")" = $(($2 << 20)) ]; }
 is_at_least() { printf '%s\n%s\n' "$1" "$(uname -r)" | sort -CV; }
 pid_of() { pgrep -f "volume $1-device $id\$"; }
 has_ended() { [ ! -e "/proc/$1" ]; }
-put() { head -c 1M /dev/urandom | tee "mnt/$1" | md5sum | sed "s/-/$1/" >> sums; sync "mnt/$1"; }
+has_requests() { grep -q '[1-9]' "/sys/block/${node#/dev/}/inflight"; }
+put() { head -c 256K /dev/urandom | tee "mnt/$1" | md5sum | sed "s/-/$1/" >> sums; sync "mnt/$1"; }
 load() {
   until [ -e enough ]; do
     fio --name=load --directory=mnt --size=1M --rw=randwrite --bsrange=4k-64k --direct=1 --ioengine=libaio \
-      --iodepth=8 --loops=4 --verify=crc32c --verify_state_save=0 --output=fio.log
-    touch loaded
+      --iodepth=8 --rate_iops=8 --verify=crc32c --verify_state_save=0 --output=fio.log
   done
 }
 
@@ -55,7 +55,7 @@ mounted() {
 
   step resize
   load & loader=$!
-  await test -e loaded
+  await test -e mnt/load.0.0
   cairn volume resize "$name" 96M > /dev/null
   if [ "$driver" = nbd ] || is_at_least 6.16; then
     await has_mib "$device" 96
@@ -64,7 +64,10 @@ mounted() {
     await grep -q "keeps its old size" "/var/log/cairn/device-$id.log"
   fi
   step the server is killed
-  kill -KILL "$(pid_of serve)"
+  server=$(pid_of serve)
+  kill -STOP "$server"
+  await has_requests
+  kill -KILL "$server"
   put two
   step the server is restarted
   server=$(pid_of serve)

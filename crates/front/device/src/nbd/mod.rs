@@ -2,7 +2,7 @@
 
 mod netlink;
 
-use crate::{failed, off_thread};
+use crate::{Driver, failed, off_thread};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};
 use netlink::{Attributes, Family};
@@ -62,7 +62,12 @@ pub(crate) fn remove(index: u32, id: &str) -> io::Result<()> {
 /// The kernel waits for the requests in flight, so the device must have a server.
 pub(crate) fn resize(index: u32, id: &str, size: u64) -> io::Result<()> {
     let attributes = identify(id).u32(ATTR_INDEX, index).u64(ATTR_SIZE_BYTES, size);
-    Family::open(FAMILY)?.call(CMD_RECONFIGURE, &attributes).map(drop)
+    Family::open(FAMILY)?.call(CMD_RECONFIGURE, &attributes).map(|_| scan_partitions(index))
+}
+
+/// After a new size, the next open reads the partition table. Without a server, that open would hang `detach`.
+fn scan_partitions(index: u32) {
+    let _ = std::fs::File::open(Driver::Nbd.node(index));
 }
 
 pub(crate) async fn start(
@@ -119,6 +124,7 @@ fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Resul
     if let Err(error) = std::fs::write(&timer, REQUEST_TIMER_MS.to_string()) {
         tracing::warn!("a restart of this server may stall requests for 30 s: write {timer}: {error}");
     }
+    scan_partitions(index);
     Ok(index)
 }
 
