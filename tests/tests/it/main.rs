@@ -19,6 +19,8 @@ mod discovery;
 mod drives;
 mod ending;
 mod events;
+mod file_calls;
+mod file_layers;
 mod firewall;
 mod first_hour;
 mod fsx;
