@@ -248,9 +248,15 @@ impl Session {
     fn carry_out(self: &Rc<Self>, effect: Effect) {
         let it = Rc::clone(self);
         match effect {
-            Effect::Local(id, op) => {
-                self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
+            // The secondary's write takes longer, so the link's task sends it first.
+            Effect::Local(id, op @ BlockOp::Write { .. }) if self.remote.borrow().is_some() => {
+                tokio::task::spawn_local(async move {
+                    if it.end.borrow().is_none() {
+                        it.submit_locally(id, op);
+                    }
+                });
             }
+            Effect::Local(id, op) => self.submit_locally(id, op),
             Effect::Remote(id, op) => {
                 let Some(remote) = self.remote.borrow().clone() else { return };
                 remote.submit(op, Box::new(move |result| it.apply(|core, now| core.remote_done(now, id, result))));
@@ -276,6 +282,11 @@ impl Session {
                 self.remote.take();
             }
         }
+    }
+
+    fn submit_locally(self: &Rc<Self>, id: IoId, op: BlockOp) {
+        let it = Rc::clone(self);
+        self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
     }
 
     fn control(self: &Rc<Self>, control: Control, then: impl FnOnce(&mut Mirror, Instant) + 'static) {
