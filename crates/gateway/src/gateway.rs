@@ -233,8 +233,10 @@ impl Gateway {
     pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
         let size = self.shared.local.cluster.volume(&volume.0.to_string()).await?.size;
         let identity = crate::mirrors::identity(&self.shared.store, self.shared.cluster, volume).await?;
+        let is_standby = crate::mirrors::is_primary(&self.shared.store, volume).await? == Some(false);
         let start = || {
             let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity));
+            path.is_standby.set(is_standby);
             tokio::task::spawn_local(crate::roles::run(Rc::clone(&path)));
             path
         };

@@ -78,6 +78,7 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     a.refused("replication create vm --to quickstart2 --mode sync", "has a mirror already");
     b.refused("replication failover vm --force", "its primary is alive");
     b.assert_locked("vm");
+    assert_eq!(b.attach("vm --shared").nbd.size, content.len() as u64, "a gateway stands by");
     a.done("snapshot create vm first");
     a.refused("volume rollback vm@first --yes", "is mirrored");
 
