@@ -15,6 +15,7 @@ use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_mgmt::MemberApi;
 use cairn_objects::catalog::Catalog;
 use cairn_service::Handle;
+use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Parser};
 use futures::future::LocalBoxFuture;
@@ -49,7 +50,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         Some(text) => crate::address::listen(text, PORT_DEFAULT)?,
         None => SocketAddr::new(context.own_ip()?, PORT_DEFAULT),
     };
-    let mut config = context.client_config(SessionKind::Client, "bridge")?;
+    let mut config = context.client_config(SessionKind::Client, BRIDGE_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
     block_on_config(config.clone(), async |client| {
