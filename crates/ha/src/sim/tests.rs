@@ -20,14 +20,14 @@ macro_rules! the_checker_finds {
 the_checker_finds! {
     successor_waits_half_the_term: 0,
     no_self_fencing: 0,
-    watchdog_never_acts: 51,
+    watchdog_never_acts: 73,
     journal_is_ignored: 38,
     lease_counts_from_the_reply: 37,
     lease_is_released_before_the_stop: 51,
     clone_shares_the_lease: 10,
     handover_before_the_stop: 2,
     failed_stop_counts_as_stopped: 1,
-    kill_overtakes_the_start: 115,
+    kill_overtakes_the_start: 118,
 }
 
 const SEARCH_SEEDS_MAX: u64 = 2000;
