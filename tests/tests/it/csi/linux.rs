@@ -29,8 +29,8 @@ fn pods_use_nbd_devices_through_restarts_growth_and_fencing() {
     let servers: Vec<&str> = servers.map(|server| server["addr"].as_str().expect("an address")).collect();
     // An executable on the share would be read page by page at each start.
     let commands = format!(
-        "modprobe nbd; cp -r /share/etc /etc/cairn; cp /share/cairn /share/test /dev/shm; \
-         {SERVERS}={} CAIRN_BIN=/dev/shm/cairn /dev/shm/test --ignored --nocapture \
+        "modprobe nbd; cp -r /share/etc /etc/cairn; cp /share/cairn /usr/bin; \
+         {SERVERS}={} CAIRN_BIN=/usr/bin/cairn /share/test --ignored --nocapture \
          --exact csi::linux::pods_use_nbd_devices_through_restarts_growth_and_fencing",
         servers.join(",")
     );
