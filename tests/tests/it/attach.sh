@@ -153,6 +153,7 @@ ip address del 127.0.0.1/8 dev lo
 ip route add 127.0.0.1/32 via 10.0.2.2
 echo guest > /proc/sys/kernel/hostname
 cp -r /share/etc /etc/cairn
+rm /etc/cairn/host_id
 cp /share/cairn /usr/bin/
 
 drivers=(nbd)
