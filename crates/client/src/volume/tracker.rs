@@ -18,6 +18,7 @@ use super::write::Part;
 use crate::unflushed::Unflushed;
 use cairn_types::CsId;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 
 /// Most replicas of a chunk (R0114).
 pub(crate) const SET_MAX: usize = 15;
@@ -177,6 +178,20 @@ impl Tracker {
         self.entries.iter().zip(self.base..).filter(|(entry, _)| wanted(entry)).map(|(_, sequence)| sequence).collect()
     }
 
+    /// The `wanted` acknowledged writes that overwrote blocks of one of `earlier` (sequence and blocks), or of one of
+    /// those in turn, in order.
+    pub(crate) fn kept_over(&self, mut earlier: Vec<(u64, Range<u32>)>, wanted: impl Fn(&Part) -> bool) -> Vec<u64> {
+        let given = earlier.len();
+        for (entry, at) in self.entries.iter().zip(self.base..) {
+            let Some(blocks) = entry.kept.as_deref().filter(|part| wanted(part)).map(Part::blocks) else { continue };
+            if earlier.iter().any(|(sequence, old)| *sequence < at && old.start < blocks.end && blocks.start < old.end)
+            {
+                earlier.push((at, blocks));
+            }
+        }
+        earlier.drain(given..).map(|(sequence, _)| sequence).collect()
+    }
+
     /// What a flush of everything up to `sequence` still waits for: servers whose mark is too low for an acknowledged
     /// write, and whether a write is being sent again.
     pub(crate) fn undurable(&self, sequence: u64) -> (BTreeSet<u16>, bool) {
@@ -311,10 +326,26 @@ impl Tracker {
 
 #[cfg(test)]
 mod tests {
+    use super::super::write::{Body, Part, WritePart};
     use super::{Tracker, Unflushed};
     use cairn_types::CsId;
     use proptest::prelude::*;
     use std::collections::{BTreeMap, BTreeSet};
+
+    #[test]
+    fn the_writes_over_an_earlier_one_are_found_and_those_over_them() {
+        let mut tracker = Tracker::new(1);
+        // The second is still under way.
+        for (index, first, count) in [(0, 0, 8), (0, 4, 4), (0, 7, 2), (1, 4, 4), (0, 8, 1), (0, 9, 1), (0, 0, 4)] {
+            let sequence = tracker.issue(index, 0);
+            let body = Body::Write(Box::new(WritePart::unmap(false)));
+            let part = Part { op: 0, index, first, count, internal: false, revived: false, body };
+            if sequence != 2 {
+                tracker.acknowledge(sequence, Some(Box::new(part)));
+            }
+        }
+        assert_eq!(tracker.kept_over(vec![(2, 4..8)], |part| part.index == 0), [3, 5]);
+    }
 
     #[derive(Clone, Debug)]
     enum Step {

@@ -1,6 +1,6 @@
 //! One write or unmap at its replicas (rule 3), and the start of every kind of part.
 
-use super::map::{Chunk, Entry};
+use super::map::{Chunk, Entry, Rep};
 use super::{State, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, Owner, Packet};
@@ -12,6 +12,7 @@ use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Instant, Sequence};
 use cairn_wire::FrameKind;
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE};
+use std::ops::Range;
 use std::rc::Rc;
 
 const SOON: Duration = Duration::from_millis(50);
@@ -32,6 +33,11 @@ pub(super) struct Part {
 }
 
 impl Part {
+    /// Its blocks within the chunk.
+    pub(super) fn blocks(&self) -> Range<u32> {
+        self.first..self.first + self.count
+    }
+
     /// True for writes that nobody hears of, so that they end with however few copies there are: those sent again were
     /// acknowledged before, and what makes copies equal before a volume opens must not hold up its reads.
     fn needs_no_minimum(&self, state: &State) -> bool {
@@ -214,6 +220,12 @@ impl WritePart {
             false => "changed in the memory of this machine",
         };
         BlockError::Other(format!("the data of a write {what}"))
+    }
+
+    /// True when it was not sent to some member of this set since that joined.
+    fn lacks_member_of(&self, entry: &Entry) -> bool {
+        let has = |rep: &Rep| self.targets.iter().any(|target| target.slot == rep.slot && target.version >= rep.since);
+        !entry.reps.iter().all(has)
     }
 
     /// Those who did not take it are to be asked once more.
@@ -648,11 +660,7 @@ impl Volume {
             return;
         }
         let (sequence, index) = (write.sequence, part.index);
-        let has = |rep: &super::map::Rep| {
-            write.targets.iter().any(|target| target.slot == rep.slot && target.version >= rep.since)
-        };
-        let lacks = |entry: &Entry| !entry.reps.iter().all(has);
-        if self.chunks[&index].entry.as_deref().is_some_and(lacks) {
+        if self.chunks[&index].entry.as_deref().is_some_and(|entry| write.lacks_member_of(entry)) {
             // All of an older set have it, and the set in force has a member that lacks it: it goes there as soon as
             // the chunk is ready in the new version.
             return;
@@ -687,12 +695,29 @@ impl Volume {
         self.advance(ctx);
     }
 
+    /// A copy that is being rebuilt does not fetch the blocks that a write brings it. So a write that goes to a new
+    /// member is followed by the acknowledged ones that overwrote it on the others.
+    fn revive_overwrites(&mut self, index: u64, entry: &Entry) {
+        let sequence = |part: &Part| match &part.body {
+            Body::Write(write) if part.index == index && write.sequence != 0 && write.lacks_member_of(entry) => {
+                Some(write.sequence)
+            }
+            _ => None,
+        };
+        let earlier: Vec<_> =
+            self.parts.iter().filter_map(|(_, part)| Some((sequence(part)?, part.blocks()))).collect();
+        if !earlier.is_empty() {
+            self.revive(self.tracker.kept_over(earlier, |part| sequence(part).is_some()), None);
+        }
+    }
+
     /// The chunk is ready in its present version: every write under way is matched with the set in force.
     pub(super) fn retarget(&mut self, ctx: &mut Ctx<'_>, index: u64) {
         let Some(entry) = self.chunks.get(&index).and_then(|chunk| chunk.entry.clone()) else { return };
         let busy = self.chunks[&index].active > 0;
         let mut writes: Vec<(u64, u64)> = Vec::new();
         if busy {
+            self.revive_overwrites(index, &entry);
             let sequence = |part: &Part| match &part.body {
                 Body::Write(write) if part.index == index && write.sequence != 0 => Some(write.sequence),
                 _ => None,
