@@ -108,7 +108,7 @@ pub const PLANTED: &[Planted] = &[
     among(CUT_HOSTS, bug("cs_tail_forgotten_not_fetched", Invariant::I8, 1000)),
     bug("stale_copy_rejoins_as_current", Invariant::I17, 100),
     exactly(among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100))),
-    among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, 600)),
+    among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, RARE)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
     among(NO_WITNESSES, bug("settled_before_witnessed", Invariant::I3, 600)),
     among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, 2000)),
