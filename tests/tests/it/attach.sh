@@ -16,7 +16,7 @@ put() { head -c 256K /dev/urandom | tee "mnt/$1" | md5sum | sed "s/-/$1/" >> sum
 load() {
   until [ -e enough ]; do
     fio --name=load --directory=mnt --size=1M --rw=randwrite --bsrange=4k-64k --direct=1 --ioengine=libaio \
-      --iodepth=8 --rate_iops=8 --verify=crc32c --verify_state_save=0 --output=fio.log
+      --iodepth=8 --rate_iops=8 --verify=crc32c --verify_state_save=0 --eta=never --output=fio.log
   done
 }
 

@@ -1,6 +1,6 @@
 //! The NVMe/TCP target: its commands, its gateways, and a host that uses them.
 
-mod linux;
+pub(crate) mod linux;
 
 use cairn_nvme::initiator::{Error, Host, Options, Queue};
 use cairn_nvme::proto::command::{nvm, u64_at};

@@ -57,12 +57,25 @@ impl Site<'_> {
     }
 }
 
-/// Lets a frozen cluster go on, also when the test fails.
-struct Frozen<'a>(&'a Site<'a>);
+/// A stopped cluster, with further processes of its site. It goes on when this is dropped, also if the test fails.
+struct Frozen<'a>(&'a Site<'a>, &'a [u32]);
+
+impl<'a> Frozen<'a> {
+    fn new(site: &'a Site<'a>, others: &'a [u32]) -> Self {
+        let frozen = Self(site, others);
+        frozen.signal(libc::SIGSTOP);
+        frozen
+    }
+
+    fn signal(&self, signal: libc::c_int) {
+        self.1.iter().for_each(|pid| process::signal(*pid, signal));
+        self.0.signal_all(signal);
+    }
+}
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        self.0.signal_all(libc::SIGCONT);
+        self.signal(libc::SIGCONT);
     }
 }
 
@@ -91,8 +104,7 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     // A stalled machine can end the round just before the freeze. Then no failover is due, and it is tried again.
     let (frozen, begun) = poll("the secondary takes over", HANGS, || {
         (has_taken_over() || a.mirror()["automatic_failover"] == true).then_some(())?;
-        let (frozen, begun) = (Frozen(&a), process::now());
-        a.signal_all(libc::SIGSTOP);
+        let (begun, frozen) = (process::now(), Frozen::new(&a, &[]));
         poll("a failover is due", HANGS, || (has_taken_over() || begun.elapsed() > HANGS / 10).then_some(()));
         has_taken_over().then_some((frozen, begun))
     });

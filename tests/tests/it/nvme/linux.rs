@@ -24,7 +24,13 @@ disk=/dev/nvme0n1
 "#;
 
 /// Runs a script in a guest, and `act` for each of its steps. Returns the script's output.
-fn converse(program: &Path, share: &Path, script: &str, steps: &[&str], mut act: impl FnMut(&str)) -> String {
+pub(crate) fn converse(
+    program: &Path,
+    share: &Path,
+    script: &str,
+    steps: &[&str],
+    mut act: impl FnMut(&str),
+) -> String {
     std::fs::create_dir_all(share).expect("make a directory");
     std::thread::scope(|scope| {
         let running = scope.spawn(|| guest(program, share, &format!("{PRELUDE}{script}")));

@@ -1,6 +1,8 @@
 //! A mirrored volume as an iSCSI LUN and an NVMe namespace of both clusters.
 
-use super::{Daemon, Site, Sites, read};
+use super::{Daemon, Frozen, Site, Sites, read};
+use crate::nvme::linux::converse;
+use crate::virtual_machine::find_program;
 use cairn_nvme::initiator::{Error, Host, Options};
 use cairn_nvme::proto::Status;
 use cairn_tests::process::{self, HANGS, poll};
@@ -119,4 +121,82 @@ fn a_namespace_has_the_same_identity_in_both_clusters_and_only_its_primary_is_op
     wait_for_state(&mut new, 1);
     assert_eq!(poll("the new primary serves", HANGS, || new_queue.read(1, 0, 4096).ok()), [7; 4096]);
     assert!(matches!(old_queue.read(1, 0, 4096), Err(Error::Status(Status::INTERNAL_PATH_ERROR))));
+}
+
+/// Expects `iscsi`, a list of `IQN@PORT`, `nvme`, a list of ports, and `nqn`. The settings are those of the guide.
+const GUEST: &str = r#"
+modprobe -a iscsi_tcp sd_mod scsi_dh_alua dm-multipath dm-service-time
+udev-up; iscsid
+for path in $iscsi; do
+  node="iscsiadm -m node -T ${path%@*} -p 10.0.2.2:${path#*@}"
+  $node -o new; $node --login
+done
+iscsi-disks 2; udevadm settle
+printf '%s\n' 'defaults {' 'find_multipaths no' 'polling_interval 1' '}' 'devices {' 'device {' 'vendor "CAIRN"' \
+  'product "Volume"' 'path_grouping_policy failover' 'detect_prio no' 'prio alua' 'failback immediate' \
+  'no_path_retry queue' '}' '}' > /etc/multipath.conf
+multipathd
+until [ "$(multipath -ll | grep -c 'active ready running')" = 2 ]; do sleep 1; done
+for port in $nvme; do
+  await "nvme connect -t tcp -a 10.0.2.2 -s $port -n $nqn --keep-alive-tmo 10 --reconnect-delay 1"
+done
+await "[ -b $disk ] && [ -e /sys/block/nvme0c1n1 ]"
+multipath -ll; nvme list-subsys $disk
+
+head -c 1M /dev/urandom > /tmp/data
+for device in /dev/dm-0 $disk; do dd if=/tmp/data of=$device bs=1M seek=16 oflag=direct status=none; done
+count() {
+  local file fields; writes=0
+  for file in $1; do read -ra fields < $file; writes=$((writes + fields[4])); done
+}
+progress() {
+  for files in /sys/block/dm-0/stat '/sys/block/nvme0c*n1/stat'; do
+    count "$files"; await "count '$files'; [ \$writes -ge $((writes + 100)) ]"
+  done
+}
+for event in switchover failover; do
+  rm -f /tmp/stop
+  fio --direct=1 --ioengine=libaio --iodepth=4 --rw=randwrite --size=16M --rate_iops=100 --time_based --runtime=1h \
+    --verify=crc32c --verify_backlog=64 --verify_fatal=1 --trigger-file=/tmp/stop --output-format=terse \
+    --eta=never --output=/tmp/fio --name=iSCSI --filename=/dev/dm-0 --name=NVMe --filename=$disk & fio=$!
+  progress; step $event; progress; touch /tmp/stop; wait $fio
+  awk -F';' '/^3;/ { print "'$event':", $3, "stalled for", ($39 > $80 ? $39 : $80) / 1e6, "s" }' /tmp/fio
+  for device in /dev/dm-0 $disk; do
+    dd if=$device bs=1M skip=16 count=1 iflag=direct status=none | cmp - /tmp/data
+  done
+done
+"#;
+
+#[test]
+#[ignore = "soak"]
+fn linux_follows_a_lun_and_a_namespace_through_a_switchover_and_a_failover() {
+    crate::needs!("iscsi-inq");
+    let Some(program) = find_program() else { return };
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    mirror(&a, "lun");
+    mirror(&a, "namespace");
+    let (iscsi, nvme) = ([&a, &b].map(|it| Path::iscsi(it, "lun")), [&a, &b].map(|it| Path::nvme(it, "namespace")));
+    assert_eq!(iscsi[0].serial(), iscsi[1].serial());
+    let luns = iscsi.each_ref().map(|it| format!("{}@{}", it.name, it.port)).join(" ");
+    let script = format!("iscsi='{luns}' nvme='{} {}' nqn={NQN}{GUEST}", nvme[0].port, nvme[1].port);
+    let wait_until_armed = |site: &Site<'_>| {
+        let is_armed = |it: &serde_json::Value| it["role"] == "primary" && it["automatic_failover"] == true;
+        poll("both are in sync", HANGS, || {
+            site.json("replication list").as_array()?.iter().all(is_armed).then_some(())
+        });
+    };
+    let (gateways, mut frozen) = ([iscsi[1].gateway.0.id(), nvme[1].gateway.0.id()], None);
+    let act = |step: &str| {
+        if step == "switchover" {
+            wait_until_armed(&a);
+            a.done("replication switchover lun namespace");
+        } else {
+            wait_until_armed(&b);
+            frozen = Some(Frozen::new(&b, &gateways));
+        }
+    };
+    eprintln!("{}", converse(&program, &a.root.join("share"), &script, &["switchover", "failover"], act));
+    assert!(frozen.is_some());
+    assert_eq!(a.column("replication list", "role"), ["primary"; 2]);
 }
