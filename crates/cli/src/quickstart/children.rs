@@ -134,21 +134,31 @@ impl<'a> Children<'a> {
         let dir = dir.display().to_string();
         let mut words: Vec<&str> = words.to_vec();
         words.extend(["-r", &dir]);
-        self.spawn(&format!("{role}{number}"), &dir, &words)
+        let mut command = self.command(&words);
+        if role == "cs" && std::env::var_os("GLIBC_TUNABLES").is_none() {
+            // Huge pages for its buffers, as in `cairn-csd@.service`.
+            command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
+        }
+        self.spawn(&format!("{role}{number}"), &dir, command)
     }
 
     /// Starts a front end; `place` is where its users find it.
     pub fn start_front_end(&mut self, label: &str, place: &str, words: &[&str]) -> Result<()> {
-        self.spawn(label, place, words)
+        self.spawn(label, place, self.command(words))
     }
 
-    fn spawn(&mut self, label: &str, place: &str, words: &[&str]) -> Result<()> {
+    fn command(&self, words: &[&str]) -> Command {
+        let mut command = Command::new(&self.exe);
+        command.args(words);
+        command
+    }
+
+    fn spawn(&mut self, label: &str, place: &str, mut command: Command) -> Result<()> {
         use std::os::unix::process::CommandExt;
         let log_path = self.layout.log_file(label);
         let log = File::options().create(true).append(true).open(&log_path)?;
         let log_start = log.metadata()?.len();
-        let mut command = Command::new(&self.exe);
-        command.args(words).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
         self.layout.environment(&mut command)?;
         die_with_parent(&mut command);
         let child = command.spawn().with_context(|| format!("start {label}"))?;
