@@ -1,6 +1,7 @@
 //! Synchronous replication, the witness and the multi-system manager.
 
 mod paths;
+mod slow_witness;
 
 use super::{Daemon, MIB, Site, Sites};
 use cairn_tests::hosts::{self, Fabric, Host, Loss, Network};
