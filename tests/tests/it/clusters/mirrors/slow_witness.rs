@@ -10,6 +10,7 @@ use std::time::Duration;
 const ONE_WAY: Duration = Duration::from_millis(500);
 
 /// Forwards connections to `target` until the test ends, and delays each direction.
+#[expect(clippy::disallowed_methods, reason = "it holds nothing but sockets, and ends with the process")]
 fn start_slow_proxy(target: String) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
     let address = listener.local_addr().expect("an address");
