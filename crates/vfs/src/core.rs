@@ -7,7 +7,7 @@
 
 use crate::Errno;
 use crate::backend::Backend;
-use crate::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
+use crate::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED, mds_errno};
 use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
 use crate::kernel::interrupts::Waits;
@@ -367,6 +367,16 @@ impl Core {
     pub fn unexpected(&self, reply: &MdsReply) -> Errno {
         self.log.line(format_args!("unexpected reply from the metadata servers: {reply:?}"));
         Errno::EIO
+    }
+
+    /// How long the kernel may cache a name of this kind, or its absence. With `shared`, programs on several mounts
+    /// create and remove files under a lock: SQLite would roll back a committed transaction from a journal that is gone.
+    pub fn name_ttl(&self, kind: Option<InodeKind>) -> Duration {
+        match kind {
+            Some(InodeKind::File) | None if self.settings.shared => Duration::ZERO,
+            Some(_) => TTL_SHARED,
+            None => TTL_NEGATIVE,
+        }
     }
 
     /// Puts what this mount knows better over `attr`, remembers it as told, and says how long it holds.

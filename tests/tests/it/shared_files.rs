@@ -131,6 +131,24 @@ fn on_shared_mounts(script: &str) {
 }
 
 #[test]
+fn a_shared_mount_sees_at_once_that_a_file_was_created_replaced_or_removed() {
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "shared");
+    let [here, there] = pair.dirs().map(|dir| dir.join("journal"));
+    poll("the directory is visible", HANGS, || there.parent()?.exists().then_some(()));
+    assert!(!there.exists());
+    fs::write(&here, "old").expect("create");
+    // An open descriptor keeps the old file usable, so a cached name would lead to it.
+    let _old = File::open(&there).expect("open the new file");
+    fs::remove_file(&here).expect("remove");
+    fs::write(&here, "new").expect("create");
+    assert_eq!(fs::read(&there).expect("read"), b"new");
+    assert_eq!(fs::read_dir(there.parent().expect("a directory")).expect("list").count(), 1);
+    fs::remove_file(&here).expect("remove");
+    assert!(!there.exists());
+}
+
+#[test]
 fn sqlite_commits_from_two_mounts() {
     needs_fuse!();
     needs!("python3");

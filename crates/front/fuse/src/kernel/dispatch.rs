@@ -13,7 +13,7 @@ use cairn_types::InodeId;
 use cairn_vfs::Errno;
 use cairn_vfs::acl::AclKind;
 use cairn_vfs::backend::Runner;
-use cairn_vfs::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED};
+use cairn_vfs::convert::TTL_EXCLUSIVE;
 use cairn_vfs::core::{Core, Done, Stat, with_core};
 use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
@@ -142,7 +142,7 @@ fn empty_reply(reply: ReplyEmpty) -> Done<()> {
 fn send_entry(core: &Core, reply: ReplyEntry, stat: Stat, may_replace: bool) {
     let entry = core.entry(stat, may_replace);
     core.entry_sent(&entry);
-    let names = TTL_SHARED;
+    let names = core.name_ttl(Some(entry.stat.attr.kind));
     reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
 }
 
@@ -158,7 +158,7 @@ fn entry_reply(core: &Rc<Core>, reply: ReplyEntry) -> Done<Stat> {
 /// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
 fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
     let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
-    let ttl = TTL_SHARED;
+    let ttl = core.name_ttl(Some(line.kind));
     let Some(stat) = line.stat.clone() else {
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
         // the C library skips an entry with inode 0.
@@ -228,7 +228,7 @@ impl Filesystem for Kernel {
             let owner = Rc::clone(core);
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
                 Ok(Some(stat)) => send_entry(&owner, reply, stat, true),
-                Ok(None) => reply.entry(&TTL_NEGATIVE, &absent_attr(), GENERATION),
+                Ok(None) => reply.entry(&owner.name_ttl(None), &absent_attr(), GENERATION),
                 Err(errno) => reply.error(code(errno)),
             };
             core.lookup(id(parent), name, caller, core.answer_to(caller, Box::new(reply)));
@@ -442,7 +442,7 @@ impl Filesystem for Kernel {
                 Ok((stat, opened)) => {
                     owner.opened_by(opened.handle, opener);
                     // One time to live covers name and attributes here; the shorter is right for both.
-                    let ttl = TTL_SHARED;
+                    let ttl = owner.name_ttl(Some(kind));
                     let entry = owner.entry(stat, false);
                     owner.entry_sent(&entry);
                     let attr = file_attr(&entry.stat.attr);
