@@ -104,10 +104,16 @@ fn schemathesis_finds_no_server_error() {
     command.args(["--checks", "not_a_server_error,content_type_conformance,response_schema_conformance"]);
     command.args(["--phases", "examples,coverage,fuzzing", "--suppress-health-check", "all", "--continue-on-failure"]);
     command.args(["--seed", &cairn_testkit::seed(1).to_string()]);
-    // Streams do not end, and a channel would connect to the generated host.
-    command.args(["--exclude-path-regex", "/stream$|/channels"]);
+    // Shrinking a volume in use waits for its lease before it is refused.
+    command.args(["--request-timeout", "120"]);
+    // Streams do not end, a channel would connect to the generated host, and an attachment would change this one.
+    command.args(["--exclude-path-regex", "/stream$|/channels|/attachments"]);
+    // These would connect to a generated address, or have a generated program run.
+    for operation in ["add_peer", "register_with_manager", "add_ha_resource"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
     // With ids that it has seen in responses, these would end the run's own token or take its servers away.
-    for operation in ["delete_token", "revoke_client", "drain_server"] {
+    for operation in ["delete_token", "revoke_client", "drain_server", "drain_node", "expel_node"] {
         command.args(["--exclude-operation-id", operation]);
     }
     let outcome = process::run(&mut command, 9 * HANGS);
