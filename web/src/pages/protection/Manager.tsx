@@ -33,7 +33,7 @@ export function Manager() {
   return (
     <Page title="Data protection" actions={status.data && actions}>
       <ProtectionTabs />
-      <Panel>
+      <Panel title="Registration">
         <Loaded query={status}>
           {({ address, group, error }) =>
             address ? (
