@@ -243,7 +243,7 @@ impl World {
         let state = &mut self.nodes[node.0];
         assert!(state.process.is_none(), "node {} runs already", node.0);
         // A process that gave up has left requests behind; nobody opens the disk before the kernel is done with them.
-        for disk in state.disks.iter_mut().filter(|disk| disk.is_late()) {
+        for disk in &mut state.disks {
             disk.kill(&mut self.rng_disk);
         }
         state.process = Some(process);
