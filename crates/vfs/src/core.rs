@@ -370,7 +370,7 @@ impl Core {
     }
 
     /// How long the kernel may cache a name of this kind, or its absence. With `shared`, programs on several mounts
-    /// create and remove files under a lock: SQLite would roll back a committed transaction from a journal that is gone.
+    /// create and remove files under a lock: SQLite would roll back a commit from a journal that is gone.
     pub fn name_ttl(&self, kind: Option<InodeKind>) -> Duration {
         match kind {
             Some(InodeKind::File) | None if self.settings.shared => Duration::ZERO,
