@@ -127,8 +127,11 @@ impl FrozenLayer {
     async fn ask(&self, blocks: &Blocks, extents: bool) -> Result<Option<FrozenReply>, Error> {
         let index = blocks.start / self.chunk_blocks;
         let base = index * self.chunk_blocks;
-        // The revocation of an agent fences one epoch more, which no writer of a frozen layer ever gets.
-        let epoch = Epoch(self.info.epoch.0 + u64::from(self.info.state == LayerState::Frozen));
+        // A revocation fences one epoch more, which no writer of a frozen layer ever gets. The next writer of a head
+        // may, but the footprint of a head that was not released is an estimate in any case.
+        let is_abandoned = self.info.state == LayerState::Head && !self.info.held && !self.info.clean;
+        let is_estimate = is_abandoned && (extents || blocks.start >= WHITEOUT_BLOCK);
+        let epoch = Epoch(self.info.epoch.0 + u64::from(self.info.state == LayerState::Frozen || is_estimate));
         let mut backoff = Backoff::up_to(RETRY_MAX);
         let mut page = self.page(index).await?;
         loop {
