@@ -72,7 +72,10 @@ fn a_sealed_volume_takes_five_thirds_survives_two_failures_and_is_repaired() {
     let mut cluster = Cluster::start_wide(HANGS, 7);
     let used = |cluster: &Cluster| cluster.stat()["used"].as_u64().expect("bytes") as usize;
     let (empty, mut disk) = (used(&cluster), create(&mut cluster, "coded", 30 * MIB, "--encoding 3+2"));
+    // An agent could seal a part of the data during the fill, and what follows counts on a single stripe group.
+    cluster.kill("agent");
     fill(&mut disk);
+    cluster.run_by_hand("agent", &["agent"]);
     seal(&cluster, "coded");
     disk.check();
     assert_eq!(sealed_bytes(&cluster, "coded"), 30 * MIB);
