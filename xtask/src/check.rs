@@ -31,10 +31,10 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
         };
         println!("testing {filter}");
         steps::build(root)?;
-        if changed.iter().any(|file| is_console_source(file) || file.starts_with("crates/mgmt/")) {
+        if changed.iter().any(|file| is_console_source(file) || file.starts_with("crates/services/mgmt/")) {
             crate::web::lint(root)?;
         }
-        if changed.iter().any(|file| is_plug_in_source(file) || file.starts_with("crates/mgmt/")) {
+        if changed.iter().any(|file| is_plug_in_source(file) || file.starts_with("crates/services/mgmt/")) {
             crate::integrations::check_types(root)?;
         }
         steps::gate_tests(root, &["--no-tests=warn".to_owned(), "-E".to_owned(), filter])
@@ -96,7 +96,7 @@ fn is_product_source(file: &str) -> bool {
 
 /// The name in the nearest package manifest above `file`.
 fn package_of(root: &Path, file: &str) -> Option<String> {
-    let file = if is_console_source(file) { "crates/console/build.rs" } else { file };
+    let file = if is_console_source(file) { "crates/services/console/build.rs" } else { file };
     Path::new(file).ancestors().skip(1).find_map(|dir| {
         let manifest = std::fs::read_to_string(root.join(dir).join("Cargo.toml")).ok()?;
         let package = manifest.lines().skip_while(|line| *line != "[package]");
@@ -117,7 +117,7 @@ mod tests {
     fn a_change_selects_its_crate_and_the_dependants() {
         let source = filter(&["crates/front/nbd/src/deleted.rs", "README.md"]).unwrap();
         assert!(source.contains("rdeps(=cairn-nbd)") && source.contains(SMOKE_TESTS), "{source}");
-        let tests = filter(&["crates/store/tests/it/main.rs", "models/src/lib.rs"]).unwrap();
+        let tests = filter(&["crates/server/store/tests/it/main.rs", "models/src/lib.rs"]).unwrap();
         assert_eq!(tests, "((rdeps(=cairn-models) | rdeps(=cairn-store)) - package(=cairn-tests))");
     }
 

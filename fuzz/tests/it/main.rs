@@ -89,7 +89,7 @@ fn planted_mistakes_of_parsers_are_found() {
         return;
     }
     for (bug, target, word) in [
-        ("wire_frame_length_unchecked", "cutter", "panic at crates/env-real/src/cutter.rs"),
+        ("wire_frame_length_unchecked", "cutter", "panic at crates/base/env-real/src/cutter.rs"),
         ("wire_room_by_promise", "cutter", "beyond the bound"),
     ] {
         let target = TARGETS.iter().find(|known| known.name == target).unwrap();

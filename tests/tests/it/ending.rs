@@ -10,7 +10,7 @@ use cairn_tests::process::{self, HANGS, poll};
 use std::fs;
 use std::time::Duration;
 
-/// Twice the seconds of `crates/client/src/core.rs` and of the front ends, for machines that are busy.
+/// Twice the seconds of `crates/volume/client/src/core.rs` and of the front ends, for machines that are busy.
 const STOP_WITHIN: Duration = Duration::from_secs(32);
 const BLOCK: usize = 4096;
 

@@ -4,13 +4,13 @@ use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs};
 use cairn_tests::cluster::scratch;
 use sha2::{Digest, Sha256};
 
-#[path = "../../../../crates/client/examples/hello_volume.rs"]
+#[path = "../../../../crates/volume/client/examples/hello_volume.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod hello_volume;
 
 #[test]
 fn the_frozen_client_example_writes_and_reads_a_volume() {
-    let source = std::fs::read(super::workspace().join("crates/client/examples/hello_volume.rs")).expect("read");
+    let source = std::fs::read(super::workspace().join("crates/volume/client/examples/hello_volume.rs")).expect("read");
     let digest: String = Sha256::digest(source)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digest, "45028d82900c8fd7", "the example is frozen: change the library so that it works as it is");
 

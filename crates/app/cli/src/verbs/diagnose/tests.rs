@@ -1,0 +1,152 @@
+use crate::verbs::fixtures::{cluster, cs};
+use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
+use cairn_types::{CsId, HostId, LayerId, Level, MdsId};
+use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
+use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsInfo, MdsLag, Severity};
+use clap::Parser;
+use std::collections::BTreeSet;
+
+const DIRECTORY: &str = "/srv/it's a \"disk\"; $(echo x) `echo y`\n*";
+
+/// A cluster in which nearly every rule applies.
+fn troubled() -> View {
+    let mds = |id| MdsInfo {
+        mds: MdsId(id),
+        addr: "127.0.0.1:2510".parse().unwrap(),
+        voter: true,
+        repository: DIRECTORY.into(),
+    };
+    let servers = (1025..1030).map(|id| cs(id, "127.0.0.1", HostId([1; 16])));
+    let mut stat = cluster((1..=3).map(mds).collect(), servers.collect());
+    for server in &mut stat.cs {
+        (server.repository, server.stats.used, server.stats.capacity, server.stats.chunks) =
+            (DIRECTORY.into(), 9, 10, 1);
+    }
+    (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0x1f));
+    (stat.cs[1].state, stat.cs[1].draining, stat.cs[2].state) = (CsState::Inactive, true, CsState::Draining);
+    (stat.chunks.offline, stat.chunks.blocked, stat.chunks.degraded, stat.damaged) = (1, 1, 1, 1);
+    (stat.used, stat.capacity, stat.health, stat.stuck) = (9, 10, ClusterHealth::Unknown, Some("why".into()));
+    stat.mds_silent = vec![MdsId(2)];
+    stat.mds_ill = vec![(MdsId(3), MdsCondition { no_room: true, lag: MdsLag::Behind })];
+    let event = |(code, text): (&str, &str)| ClusterEvent {
+        number: 1,
+        wall_ns: 0,
+        severity: Severity::Warning,
+        code: code.into(),
+        text: text.into(),
+    };
+    let events = [("MDS-3001", "no space"), ("MDS-4010", "CS#1028 on a is active; it is flapping")].map(event).to_vec();
+    let job = |id, state| {
+        let (kind, subject) = (JobKind::Merge { layer: LayerId(id), may_freeze: true }, "vm1".to_owned());
+        JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 }
+    };
+    let slow = Latency { read_us: 2e6, write_us: 0.0 };
+    View {
+        stat,
+        timeline: Timeline { events, ..Timeline::default() },
+        jobs: vec![job(1, JobState::Failed), job(2, JobState::Queued)],
+        level: Level::OLDEST_PEER,
+        leader_level: Level::CURRENT,
+        recovery_hold: true,
+        quota: Some(1),
+        shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
+        failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
+        ha: cairn_ha::status::example("fenced", "failed"),
+        drives: vec![cairn_hardware::health::Drive { health: "warning", ..Default::default() }],
+        protection: cairn_alerts::Protection {
+            replications: ["late", "diverged"]
+                .map(|state| cairn_bridge::replication::Replication {
+                    volume: "vm 1".into(),
+                    state,
+                    late_ns: Some(0),
+                    ..Default::default()
+                })
+                .to_vec(),
+            mirrors: ["blocked", "in-sync"]
+                .map(|state| cairn_bridge::mirror::Mirror {
+                    volume: "vm 1".into(),
+                    state,
+                    failover_obstacle: Some("why".into()),
+                    ..Default::default()
+                })
+                .to_vec(),
+            unreachable_peers: vec![("b".into(), "why".into())],
+            failing_policies: vec![("gold".into(), "why".into())],
+        },
+        unserved: cairn_alerts::Unserved {
+            s3: true,
+            iscsi_targets: vec!["db".into()],
+            nvme_subsystems: vec!["db".into()],
+        },
+        figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
+    }
+}
+
+/// The findings of every rule and every event code.
+fn all_findings() -> Vec<Finding> {
+    let (mut suspended, mut empty) = (troubled(), troubled());
+    suspended.stat.brake = Some("mds.wd.max_offline_cs: why".into());
+    empty.stat.cs.clear();
+    let conditions: Vec<_> = [troubled(), suspended, empty].iter().flat_map(cairn_alerts::evaluate).collect();
+    let outage = cairn_alerts::outage_alert("-test", "a", "why", 0);
+    let seen: BTreeSet<&str> = conditions.iter().map(|it| it.rule).chain([outage.rule.as_str()]).collect();
+    assert_eq!(seen, RULES.iter().map(|rule| rule.name).collect(), "the test must trigger every rule");
+    let events = cairn_alerts::event_codes().flat_map(|code| cairn_alerts::explain_offline(code).unwrap().findings);
+    conditions.into_iter().map(|it| it.finding).chain(events).chain([outage.explanation]).collect()
+}
+
+/// The findings about servers and jobs in each state, some of which no rule reports.
+fn subject_findings() -> Vec<Finding> {
+    use JobState::{Cancelled, Cancelling, Failed, Queued, Running};
+    let mut view = troubled();
+    view.stat.cs[4].state = CsState::Dropped;
+    let job = |(id, state): (u64, JobState)| {
+        // Job 6 continues the work of job 5.
+        JobInfo {
+            id,
+            state,
+            kind: JobKind::Merge { layer: LayerId(id.min(5)), may_freeze: true },
+            ..view.jobs[0].clone()
+        }
+    };
+    view.jobs = (1..).zip([Queued, Running, Cancelling, Cancelled, Failed, Failed]).map(job).collect();
+    let subjects = (1025..1030).map(|id| Subject::ChunkServer(CsId(id))).chain((1..=6).map(Subject::Job));
+    subjects.flat_map(|subject| cairn_alerts::explain_subject(&view, &subject).unwrap().findings).collect()
+}
+
+/// The arguments that a shell makes of each command.
+fn split(commands: &BTreeSet<String>) -> Vec<Vec<String>> {
+    let mut script = "systemd-escape() { printf %s \"$2\"; }\n".to_owned();
+    commands.iter().for_each(|command| script += &format!("printf '%s\\0' {command}; printf '\\1'\n"));
+    let output = std::process::Command::new("bash").args(["-ec", &script]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let words = |line: &str| line.split_terminator('\0').map(str::to_owned).collect();
+    String::from_utf8(output.stdout).unwrap().split_terminator('\x01').map(words).collect()
+}
+
+#[test]
+fn every_suggested_command_is_quoted_for_the_shell_and_accepted_by_the_parser() {
+    let findings = all_findings().into_iter().chain(subject_findings());
+    let commands = findings.flat_map(|it| it.commands).map(|it| it.command).collect();
+    let lines = split(&commands);
+    assert_eq!(lines.len(), commands.len());
+    for words in lines {
+        let is_whole = |word: &str| word.strip_suffix("/journal").unwrap_or(word).ends_with(DIRECTORY);
+        assert!(words.iter().all(|word| !word.contains("/srv") || is_whole(word)), "{words:?}");
+        match crate::Cli::try_parse_from(&words) {
+            Err(error) if words[0] == "cairn" && error.use_stderr() => panic!("{words:?}: {error}"),
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn the_guide_lists_the_catalogue() {
+    let row = |rule: &cairn_alerts::Rule| {
+        let [name, severities, hold, description] = super::alert::rule_row(rule.info(None));
+        format!("| `{name}` | {severities} | {hold} | {description} |\n")
+    };
+    let rows: String = RULES.iter().map(row).collect();
+    let table = format!("| Rule | Severity | Hold time | Condition |\n|---|---|---|---|\n{rows}\n");
+    assert!(include_str!("../../../../../../docs/guide/alerts.md").contains(&table), "the guide needs:\n{table}");
+}

@@ -1,0 +1,85 @@
+//! The list of all types that are stored as records. The schema lock walks it: see `docs/design/upgrades.md`.
+
+use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
+use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
+use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
+use crate::nodes::{lineage::Known, removal::Survey};
+use crate::redundancy::out_of_space::Usage;
+use crate::volume::exclusion::Exclusion;
+use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
+use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::stripes::StripeCounts;
+use cairn_wire::mds::{ClusterEvent, MdsCondition};
+use serde::{Serialize, de::DeserializeOwned};
+use std::ops::Range;
+
+/// Receives each record type from [`visit_records`].
+pub trait RecordVisitor {
+    /// Called once for each type.
+    fn visit<T: DeserializeOwned>(&mut self);
+}
+
+/// A type that may be written as a record. Only `records!` implements it, so no record escapes the schema lock.
+#[diagnostic::on_unimplemented(note = "add `{Self}` to `records!` in crates/server/meta/src/storage/schema.rs")]
+pub(crate) trait Record: Serialize {}
+
+macro_rules! records {
+    ($($record:ty,)*) => {
+        $(impl Record for $record {})*
+
+        /// Shows `visitor` every type that is stored as a record of the metadata state.
+        pub fn visit_records(visitor: &mut impl RecordVisitor) {
+            $(visitor.visit::<$record>();)*
+        }
+    };
+}
+
+records! {
+    Balance,
+    Chunk,
+    ChunkId,
+    ChunkVersion,
+    ClusterEvent,
+    Damage,
+    Dentry,
+    Exclusion,
+    FlapCounter,
+    Globals,
+    Inode,
+    Known,
+    MdsCondition,
+    Order,
+    OutOfReach,
+    Range<u64>,
+    Server,
+    Session,
+    Survey,
+    Told,
+    Usage,
+    VolumeId,
+    u8,
+    u32,
+    u64,
+    // The leader and its term.
+    (MdsId, u64),
+    // The volume and index of a chunk.
+    (VolumeId, u64),
+    // The revision and value of a key of `cairn kv`.
+    (u64, Vec<u8>),
+    // From here on: behind a version byte.
+    ClientId,
+    Cut,
+    DataRole,
+    Draft,
+    Job,
+    Layer,
+    LayerId,
+    Sealed,
+    ServiceValue,
+    Settings,
+    StripeCounts,
+    StripeGroup,
+    VolumeExtras,
+    // The cursor of a relocation.
+    (VolumeId, u64, bool),
+}

@@ -1,0 +1,311 @@
+//! The explanation of every event code.
+
+use super::Explanation;
+use crate::Severity::{self, Critical, Ok, Warning};
+use crate::finding::count;
+use crate::timeline::SECOND_NS;
+use crate::{Finding, utc};
+use cairn_wire::mds::ClusterEvent;
+
+/// A command and its purpose.
+type Command = (&'static str, &'static str);
+/// Code, severity, cause, effect and commands.
+type Entry = (&'static str, Severity, &'static str, &'static str, &'static [Command]);
+
+const NOW: &str = "See whether this applies now, and what helps";
+const CLUSTER: Command = ("cairn explain", "See what needs attention now");
+const CONFIG: Command = ("cairn get-config", "Show all parameters");
+const NODES: Command = ("cairn node list", "List the hosts that have joined");
+const REPLICATIONS: Command = ("cairn replication list", "List the replications");
+const SERVICES: Command = ("cairn list-services", "List the servers");
+const SNAPSHOTS: Command = ("cairn snapshot list", "List the snapshots");
+const STAT: Command = ("cairn stat", "Show the current state");
+const HA: Command = ("cairn ha status", "Show the HA nodes and resources");
+
+#[rustfmt::skip]
+static EVENTS: &[Entry] = &[
+    ("MDS-1001", Ok, "The cluster was created.",
+        "It can store data once chunk servers have joined.", &[STAT]),
+    ("MDS-1002", Warning, "The metadata was recovered from the chunk servers.",
+        "Nothing is deleted until mds.recovery.hold is 0.",
+        &[("cairn set-config mds.recovery.hold=0", "When you have checked the data, lift the hold")]),
+    ("MDS-1010", Ok, "The configuration changed. The event names who changed it.",
+        "The new values apply at once.", &[CONFIG]),
+    ("JRN-1011", Ok, "A parameter changed. The event gives the new and the old value.",
+        "The new value applies at once.", &[CONFIG]),
+    ("MDS-1020", Ok, "A metadata server was added.",
+        "It votes once it has caught up.", &[SERVICES]),
+    ("MDS-1021", Ok, "A metadata server became a voter or stopped being one.",
+        "The size of the quorum may have changed.", &[SERVICES]),
+    ("MDS-1022", Ok, "A metadata server was removed.",
+        "Its directory cannot rejoin. Remove its address from bs.list.", &[SERVICES]),
+    ("MDS-1023", Ok, "The address of a metadata server changed.",
+        "Running nodes learn it. Update bs.list for the others.", &[SERVICES]),
+    ("MDS-1030", Warning, "The disk of a metadata server has less than 64 MiB free.",
+        "The server runs on its reserve and gives up leadership.", &[("cairn explain metadata-disk-full", NOW)]),
+    ("MDS-1031", Ok, "The disk of a metadata server has free space again.",
+        "The server works normally.", &[]),
+    ("JRN-1032", Critical, "A metadata server is more than 1000 log entries behind.",
+        "The cluster tolerates one failure less until it catches up.",
+        &[("cairn explain metadata-server-lagging", NOW)]),
+    ("JRN-1033", Critical, "A metadata server has accepted no log entries for 10 seconds.",
+        "The cluster tolerates one failure less until it catches up.",
+        &[("cairn explain metadata-server-down", NOW), ("cairn explain metadata-server-lagging", NOW)]),
+    ("JRN-1034", Critical, "A metadata server lacks entries that have left the log, or its image is damaged.",
+        "It receives a full copy of the metadata automatically.", &[("cairn explain metadata-server-lagging", NOW)]),
+    ("JRN-1035", Ok, "A metadata server has caught up.",
+        "It helps to commit changes again.", &[]),
+    ("JRN-1036", Ok, "A new metadata leader was elected.",
+        "Metadata changes paused briefly. Frequent elections without restarts indicate a network problem.",
+        &[("cairn explain metadata-server-down", NOW)]),
+    ("MDS-1037", Critical, "Fewer than a majority of the metadata servers have free disk space.",
+        "New files, volumes and chunks are refused. Reads, overwrites and deletes continue.",
+        &[("cairn explain metadata-disk-full", NOW)]),
+    ("MDS-1038", Ok, "A majority of the metadata servers has free disk space again.",
+        "New metadata is accepted again.", &[]),
+    ("MON-1039", Warning, "A metadata server was stopped, or is running again.",
+        "While it is stopped, the cluster tolerates one failure less.", &[("cairn explain metadata-server-down", NOW)]),
+    ("MDS-1040", Ok, "The cluster was raised to the next release level.",
+        "The new features are available, and the previous release cannot be started.",
+        &[("cairn upgrade", "Show the release levels")]),
+    ("MDS-1050", Ok, "The cluster became healthy.",
+        "Every server responded, and every chunk had all its replicas.", &[]),
+    ("MDS-1051", Warning, "The cluster became degraded: a server is down, or chunks lack replicas.",
+        "The cluster survives fewer further failures.", &[CLUSTER]),
+    ("MDS-1060", Critical, "A request was rejected after it had changed the metadata. This is a bug in Cairn.",
+        "Service continues.",
+        &[("cairn backup-metadata FILE", "Save the metadata as a precaution"),
+          ("cairn get-event -n 1000 -o json", "Collect the events for a bug report")]),
+    ("MDS-2001", Warning, "A client session expired or was revoked.",
+        "The client lost its leases and its unflushed writes. Other clients can open its files and volumes.", &[STAT]),
+    ("MDS-3001", Warning, "No chunk server could take a chunk: space or failure domains are lacking.",
+        "Writes that need space wait on mounts and fail with ENOSPC on block volumes.",
+        &[("cairn explain allocation-failing", NOW), ("cairn explain placement-unmet", NOW)]),
+    ("MDS-3002", Warning, "A chunk server or the cluster is 80% full.",
+        "There may be too little space to rebuild a failed server.",
+        &[("cairn explain cluster-full", NOW), ("cairn explain chunk-server-full", NOW)]),
+    ("MDS-3003", Critical, "A chunk server or the cluster is 95% full.",
+        "Writes that need space are about to wait or fail.",
+        &[("cairn explain cluster-full", NOW), ("cairn explain chunk-server-full", NOW)]),
+    ("MDS-3004", Ok, "Usage fell below 80% or 95%.",
+        "There is more space for writes and repair.", &[STAT]),
+    ("MDS-3005", Ok, "Cluster usage changed by 5% of the capacity.",
+        "These events form a history of space usage.", &[STAT]),
+    ("MDS-4001", Ok, "A chunk server joined.",
+        "It receives new chunks, and rebalancing moves existing ones to it.", &[STAT]),
+    ("MDS-4002", Warning, "Two hosts have the same host id, because one was cloned from the other.",
+        "They count as one failure domain.",
+        &[("cat /etc/cairn/host_id", "Compare this file on both hosts; the event says what to change")]),
+    ("MDS-4003", Critical, "The disk of a chunk server failed a write or a flush.",
+        "The server serves nothing, and its replicas are rebuilt elsewhere.",
+        &[("cairn explain disk-errors", NOW), ("cairn explain chunk-server-down", NOW)]),
+    ("MDS-4004", Critical, "A chunk server started from an older or duplicate copy of its directory.",
+        "It was rejected, because its data may be stale.",
+        &[("cairn list-services", "Find the directory that ran last"),
+          ("cairn cs run -r DIRECTORY", "Start the server from that directory")]),
+    ("MDS-4005", Warning, "A disk read failed or timed out.",
+        "The read was served from another replica.", &[("cairn explain disk-errors", NOW)]),
+    ("MON-4007", Critical, "A chunk server cannot start because its journal is missing or damaged (flag S).",
+        "Its replicas are rebuilt elsewhere once it is offline.", &[("cairn explain disk-errors", NOW)]),
+    ("MON-4006", Warning, "A chunk server cannot start, because its directory is missing.",
+        "It stays down until its disk is attached and mounted.", &[("cairn explain disk-errors", NOW)]),
+    ("MDS-4010", Warning, "A chunk server changed its state.",
+        "If it is down, its replicas are rebuilt after mds.wd.offline_tout.",
+        &[("cairn explain chunk-server-down", NOW)]),
+    ("MDS-4011", Ok, "A chunk server was drained and removed.",
+        "You can stop it and remove its disk.", &[SERVICES]),
+    ("MDS-4012", Ok, "A chunk server is getting a new, empty store.",
+        "Its replicas are rebuilt, and its old directory cannot rejoin.", &[STAT]),
+    ("MON-4013", Warning, "A chunk server was stopped.",
+        "Its replicas are rebuilt unless it returns within mds.wd.offline_tout.",
+        &[("cairn explain chunk-server-down", NOW)]),
+    ("MDS-4014", Critical, "A chunk server was removed with --lose-data, along with the last replicas of some chunks.",
+        "I/O to those chunks fails. Restore their files and volumes from a backup.",
+        &[("cairn explain chunks-offline", NOW)]),
+    ("MDS-5001", Warning, "A block of a replica failed its checksum.",
+        "The replica serves its other blocks until it is replaced from another one.",
+        &[("cairn explain disk-errors", NOW), ("cairn explain replicas-damaged", NOW)]),
+    ("MDS-5002", Critical, "A chunk server has chunks that are newer than the metadata.",
+        "The metadata may have been restored from an old copy. Do not delete any chunk server directory.",
+        &[("cairn backup-metadata FILE", "Save the metadata before you change anything"),
+          ("cairn recover-metadata --help", "Read how to rebuild the metadata from the chunk servers")]),
+    ("MDS-5003", Warning, "A chunk server returned with an outdated replica.",
+        "The replica is not read until it is rebuilt.", &[("cairn explain chunks-degraded", NOW)]),
+    ("MDS-5004", Warning, "A chunk server returned without a replica that it should have.",
+        "The replica is rebuilt from another one.", &[("cairn explain chunks-degraded", NOW)]),
+    ("MDS-5010", Warning, "A replica could not be built.",
+        "Another server is tried. Repeated failures indicate a firewall or a full or failing disk.",
+        &[("cairn explain chunks-degraded", NOW), ("cairn explain disk-errors", NOW)]),
+    ("MDS-5011", Critical, "A block is corrupt in every reachable replica.",
+        "Reading it fails with EIO until it is overwritten or a server with a good replica returns.",
+        &[("cairn explain replicas-damaged", NOW)]),
+    ("MDS-5020", Critical, "Automatic repair was suspended, because too many servers are offline.",
+        "No replica is rebuilt. I/O continues on chunks that have enough replicas.",
+        &[("cairn explain repair-suspended", NOW)]),
+    ("MDS-5021", Ok, "Automatic repair has resumed.",
+        "Missing replicas are rebuilt.", &[STAT]),
+    ("MDS-5030", Ok, "Replication of chunks that lack replicas has started.",
+        "It competes with clients for disks and the network.", &[STAT]),
+    ("MDS-5031", Ok, "Replication has completed.",
+        "No chunk is queued for repair.", &[]),
+    ("MDS-5040", Ok, "Rebalancing started, because the servers of a tier are unevenly full.",
+        "Replicas move in the background, and redundancy never drops.",
+        &[("cairn set-config mds.rebalance.gap=100", "To disable rebalancing")]),
+    ("MDS-5041", Ok, "Rebalancing has completed.",
+        "The servers of each tier are about equally full.", &[]),
+    ("MDS-5042", Ok, "Rebalancing cannot continue: no emptier server is in a suitable failure domain.",
+        "Some free space is unusable. The cluster tries again after 10 minutes.",
+        &[("cairn stat", "Compare the capacity of the hosts")]),
+    ("MDS-5043", Ok, "A replica of a busy chunk is moving to an idle server.",
+        "The load spreads, and redundancy never drops.", &[]),
+    ("MDS-5050", Critical, "Some chunks have no reachable current replica.",
+        "Their reads and writes wait until a server returns.", &[("cairn explain chunks-offline", NOW)]),
+    ("MDS-5051", Ok, "No chunk is offline any longer.",
+        "Waiting reads and writes continue.", &[]),
+    ("MDS-6001", Ok, "A snapshot was created.",
+        "Overwriting its data needs new space.", &[SNAPSHOTS]),
+    ("MDS-6002", Ok, "A snapshot was deleted.",
+        "Its space is freed when an agent has merged it.", &[("cairn job list --unfinished", "Follow the merge")]),
+    ("MDS-6003", Ok, "A volume was rolled back to a snapshot.",
+        "The writes since its last snapshot were discarded.", &[SNAPSHOTS]),
+    ("MDS-6004", Ok, "A snapshot was received from a stream.",
+        "It can be the base of the next incremental stream.", &[SNAPSHOTS]),
+    ("MDS-6010", Critical, "A job failed for the fifth time.",
+        "It is not retried automatically. No data is lost.", &[("cairn explain job-failed", NOW)]),
+    ("BRG-1001", Ok, "Another cluster became a peer.",
+        "It can send replicas here, and use what is exported to it.", &[("cairn peer list", "List the peers")]),
+    ("BRG-1002", Ok, "A peer was removed, by this cluster or by itself.",
+        "Its exports and replications have ended. Replicas stay.", &[("cairn peer list", "List the peers")]),
+    ("BRG-1003", Ok, "A command was run through the bridge. The event names the cluster that sent it.",
+        "It had the rights of a local administrator.", &[("cairn peer list", "See which peers are members")]),
+    ("BRG-2001", Ok, "Volumes became writable here through a planned failover, a failback or a move.",
+        "Nothing was lost, and the other cluster has locked its side.", &[REPLICATIONS]),
+    ("BRG-2002", Warning, "An operator promoted replicas without their primaries.",
+        "They lack what was written after the recovery point. The primaries may still be writable.", &[REPLICATIONS]),
+    ("BRG-2003", Ok, "A failback made the original volumes replicas of those that took over.",
+        "What only they had is in a snapshot whose name begins with `diverged-`.", &[REPLICATIONS, SNAPSHOTS]),
+    ("BRG-3001", Ok, "The move of a volume to another cluster has ended, or was cancelled.",
+        "The volume is writable in one cluster.", &[("cairn volume moves", "List the moves")]),
+    ("SEC-1001", Ok, "A host has registered its key, with the cluster password or an invitation.",
+        "It has full access to the cluster. If you do not know it, expel it.", &[NODES]),
+    ("SEC-1002", Warning, "A host was expelled.",
+        "Its connections are refused. The password is disabled, and open invitations are cancelled.",
+        &[("cairn node password", "Set a new password"), NODES]),
+    ("SEC-1003", Ok, "The cluster password was changed.",
+        "Hosts that have joined are not affected. Programs that have only the old password are disconnected.", &[NODES]),
+    ("SEC-1004", Ok, "TLS between nodes was switched on or off.",
+        "While it is off, data crosses the network unencrypted.", &[NODES]),
+    ("SEC-1005", Ok, "Tokens were created with which hosts can join.",
+        "Each admits one host until it expires.", &[NODES]),
+    ("SEC-2001", Ok, "A key of encryption at rest was created or imported.",
+        "Volumes can be encrypted with it. Back up the key and its secret.", &[("cairn key list", "List the keys")]),
+    ("SEC-2002", Ok, "A key of encryption at rest was wrapped with a new secret.",
+        "A host opens its volumes only once the new secret is loaded there.", &[("cairn key list", "List the keys")]),
+    ("BRG-4001", Ok, "The synchronous replication of a volume was set up or ended.",
+        "While it lasts, only block front ends and the bridge can open the volume.", &[REPLICATIONS]),
+    ("BRG-4002", Ok, "A mirrored volume became the primary here. The event says why.",
+        "Clients can use it in this cluster.", &[REPLICATIONS, ("cairn witness log", "See what the witness decided")]),
+    ("BRG-4003", Ok, "A mirrored volume became the secondary here. The event says why.",
+        "Its clients must use the other cluster. This side catches up by itself.", &[REPLICATIONS]),
+    ("BRG-4004", Warning, "An operator forced a side of a mirror to serve without the other side and the witness.",
+        "If the other side serves too, the older one yields when they meet, and keeps a snapshot.", &[REPLICATIONS]),
+    ("MSM-1001", Ok, "The registration with a multi-system manager, or the setting of its witness, was changed.",
+        "The manager's users can manage a registered cluster.", &[("cairn msm status", "Show the manager")]),
+    ("MSM-1002", Ok, "A user of the multi-system manager ran a command here.",
+        "This audit record names the user and the command.", &[]),
+    ("API-1001", Ok, "A user made a change through the REST API or the command line.",
+        "This audit record names the user and the request.", &[]),
+    ("API-1002", Warning, "A change through the REST API failed in a way that leaves its outcome unknown.",
+        "It may have taken effect, wholly or in part. Check before you repeat it.", &[CLUSTER]),
+    ("HAM-1001", Ok, "An HA node, resource or setting was changed.",
+        "The agents carry the change out.", &[HA]),
+    ("HAM-1002", Ok, "A group of HA resources got a new node.",
+        "It starts there.", &[HA]),
+    ("HAM-1003", Ok, "The maintenance of a host or of the cluster began or ended.",
+        "During maintenance, mds.wd.offline_tout is raised so that no replicas are rebuilt needlessly.", &[HA]),
+    ("HAM-2001", Critical, "An HA node did not renew its lease, and was fenced.",
+        "Its clients are revoked, and its resources start on other nodes.", &[("cairn explain ha-node-down", NOW)]),
+    ("HAM-2002", Warning, "An HA resource or its migration failed.",
+        "A failed resource is restarted, and then moved. After a failed migration it stays where it was.", &[HA]),
+    ("HAM-2003", Critical, "An HA resource has failed too often, or cannot be stopped.",
+        "It does not start anywhere else.", &[("cairn explain ha-resource-down", NOW)]),
+    ("ALR-1001", Warning, "An alert was raised, or its severity changed.",
+        "It is sent to each channel, unless it is silenced.", &[("cairn alert list", "List the active alerts")]),
+    ("ALR-1002", Ok, "The cause of an alert has ended.",
+        "Each channel that got the alert gets an OK.", &[]),
+    ("ALR-1003", Warning, "A management instance could not reach the metadata servers for a time.",
+        "It sent the alert metadata-unavailable. No other alert was evaluated there meanwhile.",
+        &[("cairn explain metadata-server-down", NOW)]),
+];
+
+/// Every event code that has an explanation.
+pub fn event_codes() -> impl Iterator<Item = &'static str> {
+    EVENTS.iter().map(|(code, ..)| *code)
+}
+
+/// Explains a code, with its last occurrence if the name and the event log of a cluster are given.
+pub(super) fn explain(code: &str, live: Option<(&str, &[ClusterEvent])>) -> Option<Explanation> {
+    let (code, severity, cause, effect, commands) = EVENTS.iter().find(|(it, ..)| it.eq_ignore_ascii_case(code))?;
+    let finding = commands.iter().fold(Finding::new(*severity, *cause, *effect), |it, (run, why)| it.run(*run, *why));
+    let finding = finding.run(format!("cairn get-event --code {code}"), "List these events");
+    let Some((cluster, log)) = live else {
+        return Some(Explanation::new(code, format!("Event {code}."), vec![finding]));
+    };
+    let logged: Vec<&ClusterEvent> = log.iter().filter(|event| event.code == *code).collect();
+    let summary = match logged.last() {
+        Some(last) => {
+            let (times, at) = (count(logged.len() as u64, "time"), utc(last.wall_ns / SECOND_NS));
+            format!("Event {code} is in the recent log {times}, last at {at}: {}", last.text)
+        }
+        None => format!("Event {code} is not in the recent log."),
+    };
+    Some(Explanation::new(code, summary, vec![finding.for_cluster(cluster)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    /// Collects the string literals that look like event codes, outside tests and this file.
+    fn scan(path: &Path, codes: &mut BTreeSet<String>) {
+        let is_code = |text: &&str| {
+            text.split_once('-').is_some_and(|(system, number)| {
+                (system.len(), number.len()) == (3, 4)
+                    && system.bytes().all(|byte| byte.is_ascii_uppercase())
+                    && number.bytes().all(|byte| byte.is_ascii_digit())
+            })
+        };
+        if ["tests", "tests.rs", "explain/events.rs"].iter().any(|end| path.ends_with(end)) {
+            return;
+        }
+        if path.is_dir() {
+            std::fs::read_dir(path).unwrap().for_each(|entry| scan(&entry.unwrap().path(), codes));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(path).unwrap();
+            let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            codes.extend(code.split('"').filter(is_code).map(str::to_owned));
+        }
+    }
+
+    #[test]
+    fn the_event_codes_in_the_source_are_exactly_those_that_are_explained() {
+        let mut used = BTreeSet::new();
+        scan(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), &mut used);
+        let explained: BTreeSet<String> = event_codes().map(str::to_owned).collect();
+        let differing: Vec<_> = used.symmetric_difference(&explained).collect();
+        assert!(
+            differing.is_empty(),
+            "add to or remove from crates/services/alerts/src/explain/events.rs: {differing:?}"
+        );
+    }
+
+    #[test]
+    fn the_rules_that_explanations_name_exist() {
+        let commands = EVENTS.iter().flat_map(|(.., commands)| *commands);
+        for rule in commands.filter_map(|(command, _)| command.strip_prefix("cairn explain ")) {
+            assert!(crate::Rule::named(rule).is_some(), "{rule}");
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! The records of a mirrored volume, and the listing made of them. Format: `docs/formats/mirror.md`.
+
+use crate::peers;
+use crate::site::{Site, optional};
+use cairn_admin::Result;
+use cairn_mirror::{Log, Side, Standing};
+use cairn_service::{Batch, Record, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::Severity;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+pub(crate) const PAIRS: &str = "bridge/mirror/";
+const PROGRESS: &str = "bridge/mirror-progress/";
+const COVERS: &str = "bridge/mirror-cover/";
+/// The snapshot that a secondary keeps while it is brought up to date.
+pub(crate) const BEFORE_RESYNC: &str = "before-resync";
+
+/// What a secondary's volume holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Content {
+    /// A part of the first copy.
+    Partial,
+    /// The volume as it was at one moment.
+    Consistent,
+    /// The same, with writes that the new primary lacks because an operator forced the failover.
+    Diverged,
+    /// A mixture of old and new regions. A snapshot has the old state.
+    Resyncing,
+}
+
+/// One side of a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pair {
+    pub volume: u64,
+    /// Random, and the same on both sides.
+    pub id: String,
+    pub global_id: String,
+    pub name: String,
+    pub peer: String,
+    pub side: Side,
+    pub content: Content,
+    /// A switchover has been asked for.
+    pub is_switching: bool,
+    /// The round that an operator has revoked.
+    pub released: Option<u64>,
+    /// The last generation in which an operator has promoted this side.
+    pub forced: Option<u64>,
+    #[serde(skip)]
+    pub revision: u64,
+}
+
+impl Record for Pair {}
+
+/// The dirty-region log.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StoredLog(pub Log);
+
+impl Record for StoredLog {}
+
+/// The value of `volume-unlock/ID`, which elects the one client that may open the volume.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Holder {
+    /// The bridge gives the volume up when a front end wants it.
+    #[serde(default)]
+    pub is_bridge: bool,
+}
+
+impl Record for Holder {}
+
+/// The value of `volume-mirror/ID`, for the metadata servers, gateways and policies.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Mirrored {
+    is_primary: bool,
+}
+
+impl Record for Mirrored {}
+
+/// The value of `volume-identity/ID`: the global id from which gateways derive a LUN's identifiers.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LunIdentity {
+    pub global_id: String,
+}
+
+impl Record for LunIdentity {}
+
+/// What the client that runs a side reports. It is ephemeral.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub is_linked: bool,
+    pub is_in_sync: bool,
+    pub is_blocked: bool,
+    pub pending_bytes: u64,
+    pub copied_bytes: u64,
+    pub error: Option<String>,
+}
+
+impl Record for Progress {}
+
+/// Why the witness would not fail the volume over now. It is ephemeral.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Cover {
+    pub obstacle: Option<String>,
+}
+
+impl Record for Cover {}
+
+/// The keys of one volume.
+#[derive(Clone, Debug)]
+pub(crate) struct Keys {
+    pub pair: String,
+    pub log: String,
+    pub holder: String,
+    pub wanted: String,
+    pub mirrored: String,
+    pub identity: String,
+    pub progress: String,
+    pub cover: String,
+}
+
+impl Keys {
+    pub(crate) fn of(VolumeId(id): VolumeId) -> Self {
+        Self {
+            pair: format!("{PAIRS}{id}"),
+            log: format!("mirror-log/{id}"),
+            holder: format!("volume-unlock/{id}"),
+            wanted: format!("mirror-wanted/{id}"),
+            mirrored: format!("volume-mirror/{id}"),
+            identity: format!("volume-identity/{id}"),
+            progress: format!("{PROGRESS}{id}"),
+            cover: format!("{COVERS}{id}"),
+        }
+    }
+
+    /// Adds the deletion of the mirror's records to a batch.
+    pub(crate) fn delete(&self, batch: Batch) -> Batch {
+        let keys = [&self.pair, &self.log, &self.holder, &self.mirrored, &self.progress, &self.cover];
+        keys.into_iter().fold(batch, |batch, key| batch.delete(key))
+    }
+}
+
+impl Pair {
+    pub(crate) async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
+        let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
+        Ok(stored.map(|it| Self { revision: it.revision, ..it.value }))
+    }
+
+    pub(crate) fn volume(&self) -> VolumeId {
+        VolumeId(self.volume)
+    }
+
+    pub(crate) fn keys(&self) -> Keys {
+        Keys::of(self.volume())
+    }
+
+    /// Adds the record to a batch, on condition that it has not changed since it was read.
+    pub(crate) fn write(&self, batch: Batch) -> Batch {
+        let (keys, is_primary) = (self.keys(), self.side.is_primary());
+        batch.expect(&keys.pair, self.revision).put(keys.pair, self).put(keys.mirrored, &Mirrored { is_primary })
+    }
+
+    /// The log and its revision.
+    pub(crate) async fn log(&self, store: &Store) -> Result<(Log, u64)> {
+        let stored = store.get::<StoredLog>(&self.keys().log).await?;
+        Ok(stored.map_or_else(Default::default, |it| (it.value.0, it.revision)))
+    }
+}
+
+impl Site {
+    /// Moves a side to a later generation, which decides its role. It fences the client that holds the volume, and
+    /// fails if the record has changed since it was read. `why` is for the event log.
+    pub(crate) async fn adopt(&self, old: &Pair, generation: u64, why: &str) -> Result<()> {
+        if generation <= old.side.generation {
+            return Ok(());
+        }
+        let ((log, revision), keys) = (old.log(&self.store).await?, old.keys());
+        let side = Side::new(generation, old.side.is_home);
+        let content = match (old.side.is_primary(), side.is_primary()) {
+            (true, false) if log.standing == Standing::Alone && !log.dirty.is_empty() => Content::Diverged,
+            (false, false) => old.content,
+            _ => Content::Consistent,
+        };
+        let (code, role) = if side.is_primary() { ("BRG-4002", "primary") } else { ("BRG-4003", "secondary") };
+        let batch = Pair { side, content, is_switching: false, released: None, ..old.clone() }.write(Batch::new());
+        let batch =
+            batch.expect(&keys.log, revision).put(keys.log, &StoredLog(Log { dirty: log.dirty, ..Log::default() }));
+        let text = format!("volume {} is now the {role} of its mirror: {why}", old.name);
+        tracing::info!("{text}");
+        self.store.commit(batch.delete(keys.holder).delete(keys.progress).event(Severity::Info, code, text)).await?;
+        Ok(())
+    }
+
+    /// The mirror of a volume, if it has one.
+    pub(crate) async fn pair_named(&self, name: &str) -> Result<Option<Pair>> {
+        match optional(self.cluster.volume(name).await)? {
+            Some(info) => Pair::read(&self.store, info.volume).await,
+            None => Ok(None),
+        }
+    }
+}
+
+/// This cluster's side of a synchronously replicated volume.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct Mirror {
+    /// The name of the volume in this cluster.
+    pub volume: String,
+    /// Its id in this cluster.
+    pub volume_id: u64,
+    /// Its id in all clusters.
+    pub global_id: String,
+    /// Always `sync`.
+    pub mode: &'static str,
+    /// `primary` or `secondary`: what this cluster has.
+    pub role: &'static str,
+    /// The other cluster.
+    pub peer: String,
+    /// `in-sync`, `copying`, `disconnected`, `blocked` while I/O waits for the witness or an operator, or `switching`.
+    pub state: &'static str,
+    /// Rises with each change of the primary.
+    pub generation: u64,
+    /// Bytes that must still be copied, at most. Only the primary knows them.
+    pub pending_bytes: u64,
+    /// Bytes that were copied to bring the secondary up to date since the volume was last opened.
+    pub copied_bytes: u64,
+    /// True when the secondary would take over by itself.
+    pub automatic_failover: bool,
+    /// Why it would not.
+    pub failover_obstacle: Option<String>,
+    /// Why the sides are not connected.
+    pub error: Option<String>,
+}
+
+async fn by_volume<T: Record>(store: &Store, prefix: &str) -> Result<BTreeMap<u64, T>> {
+    let all = store.list::<T>(prefix).await?;
+    Ok(all.into_iter().filter_map(|it| Some((it.key[prefix.len()..].parse().ok()?, it.value))).collect())
+}
+
+/// All mirrors by volume name. It reads only records.
+pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
+    let pairs = store.list::<Pair>(PAIRS).await?;
+    if pairs.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (peers, mut progress) = (peers::all(store).await?, by_volume::<Progress>(store, PROGRESS).await?);
+    let mut covers = by_volume::<Cover>(store, COVERS).await?;
+    let show = |pair: Pair| {
+        let progress = progress.remove(&pair.volume).unwrap_or_default();
+        let is_in_sync = progress.is_linked && (progress.is_in_sync || pair.side.round.is_some());
+        let state = match () {
+            () if pair.is_switching => "switching",
+            () if is_in_sync => "in-sync",
+            () if progress.is_linked => "copying",
+            () if progress.is_blocked => "blocked",
+            () => "disconnected",
+        };
+        let failover_obstacle = match covers.remove(&pair.volume) {
+            None => Some("the bridge of this cluster has not reported on it".to_owned()),
+            Some(Cover { obstacle: None }) if !is_in_sync => Some("the secondary is not in sync".to_owned()),
+            Some(cover) => cover.obstacle,
+        };
+        Mirror {
+            volume: pair.name,
+            volume_id: pair.volume,
+            global_id: pair.global_id,
+            mode: "sync",
+            role: if pair.side.is_primary() { "primary" } else { "secondary" },
+            peer: peers::name_of(&peers, &pair.peer),
+            state,
+            generation: pair.side.generation,
+            pending_bytes: progress.pending_bytes,
+            copied_bytes: progress.copied_bytes,
+            automatic_failover: failover_obstacle.is_none(),
+            failover_obstacle,
+            error: progress.error,
+        }
+    };
+    let mut all: Vec<Mirror> = pairs.into_iter().map(|it| it.value).map(show).collect();
+    all.sort_by(|a, b| a.volume.cmp(&b.volume));
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    fn check<T: Record>(key: &str) {
+        let page = include_str!("../../../../../docs/formats/mirror.md");
+        let sample = page.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).expect(key);
+        let record: T = serde_json::from_str(sample).expect(key);
+        assert_eq!(serde_json::to_value(record).unwrap(), sample.parse::<Value>().unwrap(), "{key}");
+    }
+
+    #[test]
+    fn the_documented_records_are_read_and_written_unchanged() {
+        check::<Pair>("bridge/mirror/ID");
+        check::<StoredLog>("mirror-log/ID");
+        check::<Holder>("volume-unlock/ID");
+        check::<Mirrored>("volume-mirror/ID");
+        check::<LunIdentity>("volume-identity/ID");
+        check::<Progress>("bridge/mirror-progress/ID");
+        check::<Cover>("bridge/mirror-cover/ID");
+        check::<crate::manager::Registration>("bridge/manager");
+    }
+}

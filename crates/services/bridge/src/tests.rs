@@ -1,0 +1,27 @@
+//! The samples in `docs/formats/bridge.md` are read as this release's records.
+
+use crate::{exports, moves, peers, replication, tracked};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+fn check<T: Serialize + DeserializeOwned>(key: &str) {
+    let page = include_str!("../../../../docs/formats/bridge.md");
+    let sample = page.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).expect(key);
+    let record: T = serde_json::from_str(sample).expect(key);
+    assert_eq!(serde_json::to_value(record).unwrap(), sample.parse::<Value>().unwrap(), "{key}");
+}
+
+#[test]
+fn the_documented_records_are_read_and_written_unchanged() {
+    check::<peers::Identity>("bridge/identity");
+    check::<peers::Invitation>("bridge/invitation/HASH");
+    check::<peers::Peer>("bridge/peer/PEER");
+    check::<peers::PeerState>("bridge/state/PEER");
+    check::<tracked::Tracked>("bridge/volume/ID");
+    check::<replication::Outgoing>("bridge/out/ID/PEER");
+    check::<replication::Rule>("bridge/rule/PEER/TAG");
+    check::<exports::Export>("bridge/export/PEER/GLOBAL");
+    check::<moves::Move>("bridge/move/ID");
+    check::<cairn_policy::Hold>("snapshot-hold/ID/HOLDER");
+}

@@ -1,0 +1,160 @@
+//! Reads and writes the records in the services' key-value table. Format: `docs/formats/ha.md`.
+
+use crate::cores::change::Change;
+use crate::model::{Cluster, Group, Lease, Member, Protocol, Snapshot, State};
+use cairn_service::{Batch, Error, Record, Store, Stored};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+pub const STATE: &str = "ha/state/";
+/// It sorts before the other records of the state, so a listing reads the version first.
+pub const CLUSTER: &str = "ha/state/cluster";
+const GROUP: &str = "ha/state/group/";
+const MEMBER: &str = "ha/state/member/";
+const LEASE: &str = "ha/lease/";
+
+/// How often [`update`] starts over after a conflict.
+const ATTEMPTS_MAX: usize = 64;
+
+impl Record for Cluster {}
+impl Record for Group {}
+impl Record for Member {}
+impl Record for Lease {}
+
+/// A record of any of the types.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct Any(serde_json::Value);
+
+impl Record for Any {}
+
+fn typed<T: DeserializeOwned>(stored: &Stored<Any>) -> Result<T, Error> {
+    T::deserialize(&stored.value.0)
+        .map_err(|error| Error::Record { key: stored.key.clone(), reason: error.to_string() })
+}
+
+pub fn lease_key(node: &str) -> String {
+    format!("{LEASE}{node}")
+}
+
+/// The node whose lease has this key.
+pub fn node_of_lease(key: &str) -> Option<&str> {
+    key.strip_prefix(LEASE)
+}
+
+/// Brings a snapshot up to date. The state is read only if its version has changed.
+pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error> {
+    let leases = store.list::<Lease>(LEASE).await?;
+    if store.get::<Any>(CLUSTER).await?.map_or(0, |it| it.revision) != snapshot.version {
+        let (mut version, mut state) = (0, State::default());
+        for stored in store.list::<Any>(STATE).await? {
+            if stored.key == CLUSTER {
+                (version, state.cluster) = (stored.revision, typed(&stored)?);
+            } else if let Some(name) = stored.key.strip_prefix(GROUP) {
+                state.groups.insert(name.to_owned(), typed(&stored)?);
+            } else if let Some(name) = stored.key.strip_prefix(MEMBER) {
+                state.members.insert(name.to_owned(), typed(&stored)?);
+            }
+        }
+        (snapshot.version, snapshot.state) = (version, state);
+    }
+    snapshot.leases =
+        leases.into_iter().map(|it| (it.key[LEASE.len()..].to_owned(), (it.revision, it.value))).collect();
+    Ok(())
+}
+
+pub async fn load(store: &Store) -> Result<Snapshot, Error> {
+    let mut snapshot = Snapshot::default();
+    refresh(store, &mut snapshot).await?;
+    Ok(snapshot)
+}
+
+fn write_differences<T: Record + PartialEq>(
+    batch: Batch,
+    prefix: &str,
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+) -> Batch {
+    let changed = new.iter().filter(|(name, record)| old.get(*name) != Some(record));
+    let batch = changed.fold(batch, |batch, (name, record)| batch.put(format!("{prefix}{name}"), record));
+    let deleted = old.keys().filter(|name| !new.contains_key(*name));
+    deleted.fold(batch, |batch, name| batch.delete(format!("{prefix}{name}")))
+}
+
+/// Commits a change that was made from `snapshot`.
+pub async fn commit(store: &Store, snapshot: &Snapshot, change: &Change) -> Result<(), Error> {
+    let mut batch = Batch::new().expect(CLUSTER, change.version).put(CLUSTER, &change.state.cluster);
+    batch = write_differences(batch, GROUP, &snapshot.state.groups, &change.state.groups);
+    batch = write_differences(batch, MEMBER, &snapshot.state.members, &change.state.members);
+    for (node, revision) in &change.expected {
+        batch = batch.expect(lease_key(node), *revision);
+    }
+    for (node, lease) in &change.leases {
+        batch = match lease {
+            Some(lease) => batch.put(lease_key(node), lease),
+            None => batch.delete(lease_key(node)),
+        };
+    }
+    for (severity, code, text) in &change.events {
+        batch = batch.event(*severity, code, text.clone());
+    }
+    store.commit(batch).await.map(drop)
+}
+
+/// Commits what `edit` makes of the records. After a conflict it is called again.
+pub async fn update<T>(
+    store: &Store,
+    mut edit: impl FnMut(&Snapshot, &mut Change) -> crate::Result<T>,
+) -> crate::Result<T> {
+    let (mut snapshot, mut attempts) = (Snapshot::default(), 0);
+    loop {
+        refresh(store, &mut snapshot).await?;
+        let mut change = Change::new(&snapshot);
+        let value = edit(&snapshot, &mut change)?;
+        if change.is_empty(&snapshot) {
+            return Ok(value);
+        }
+        attempts += 1;
+        match commit(store, &snapshot, &change).await {
+            Err(Error::Conflict { .. }) if attempts < ATTEMPTS_MAX => {}
+            outcome => return Ok(outcome.map(|()| value)?),
+        }
+    }
+}
+
+/// A gateway caches writes while it is the only one that the cluster knows, but a portal always has a successor. So
+/// this lists a second gateway, which never runs. Format: `docs/formats/multipath.md`.
+pub async fn register_standby_gateway(store: &Store, protocol: Protocol) -> Result<(), Error> {
+    let key = format!("ports/{}/known/255", protocol.name());
+    let port = Any(serde_json::json!({"id": 255, "host_id": "", "host": "(HA standby)", "portals": []}));
+    match store.commit(Batch::new().expect(&key, 0).put(&key, &port)).await {
+        Err(Error::Conflict { .. }) => Ok(()),
+        outcome => outcome.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    /// The samples are the JSON blocks of the format page. Each is read, and written back unchanged.
+    #[test]
+    fn the_documented_records_of_version_1_are_read() {
+        fn again<T: Record>(json: &Value) -> Value {
+            serde_json::to_value(T::deserialize(json).unwrap()).unwrap()
+        }
+        let page =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/formats/ha.md")).unwrap();
+        let parse = |block: &str| serde_json::from_str(block.split("```").next().unwrap()).unwrap();
+        let samples: Vec<Value> = page.split("```json").skip(1).map(parse).collect();
+        let [cluster, member, group, lease, settings] = &samples[..] else { panic!("five samples are expected") };
+        assert_eq!(again::<Cluster>(cluster), *cluster);
+        assert_eq!(again::<Member>(member), *member);
+        assert_eq!(again::<Group>(group), *group);
+        assert_eq!(again::<Lease>(lease), *lease);
+        assert_eq!(serde_json::to_value(crate::host::Settings::deserialize(settings).unwrap()).unwrap(), *settings);
+        assert!([CLUSTER, GROUP, MEMBER].is_sorted());
+    }
+}
