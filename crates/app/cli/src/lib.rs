@@ -5,30 +5,19 @@
 //! [`main`].
 
 #[macro_use]
-mod lines;
+extern crate cairn_command;
 
-pub mod address;
-pub mod bench;
 mod confirm;
-pub mod context;
-mod exit;
 mod password;
-pub mod quickstart;
-pub mod quote;
-pub mod units;
 pub mod verbs;
 
-use clap::{Parser, Subcommand, ValueEnum};
-use units::size;
+pub use cairn_bench as bench;
+pub use cairn_command::{Output, address, context, quote, units};
+pub use cairn_quickstart as quickstart;
 
-/// Output formats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Output {
-    /// Human-readable text.
-    Text,
-    /// JSON, for scripts.
-    Json,
-}
+use cairn_command::exit;
+use clap::{Parser, Subcommand};
+use units::size;
 
 /// Cairn pools the disks of ordinary servers into replicated block volumes and a shared file system.
 #[derive(Parser, Debug)]
@@ -59,6 +48,20 @@ pub struct Cli {
     /// The command.
     #[command(subcommand)]
     pub verb: Verb,
+}
+
+impl context::GlobalOptions for Cli {
+    fn cluster(&self) -> Option<&str> {
+        self.cluster.as_deref()
+    }
+
+    fn mds_addr(&self) -> &[String] {
+        &self.mds_addr
+    }
+
+    fn output(&self) -> Output {
+        self.output
+    }
 }
 
 /// The commands.

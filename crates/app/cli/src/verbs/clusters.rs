@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result};
 use cairn_bridge::Site;
 use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::peers::{self, NewInvitation, NewPeer, PeerInfo};
+pub(crate) use cairn_command::operations::with_site;
 use clap::Subcommand;
 use std::io::Read;
 
@@ -113,10 +114,6 @@ pub enum ClusterCommand {
     /// `stop` and `start`.
     #[command(flatten)]
     Power(super::ha::cluster::PowerCommand),
-}
-
-pub(crate) fn with_site<T>(context: &Context, work: impl AsyncFnOnce(&Site) -> cairn_admin::Result<T>) -> Result<T> {
-    context.with_local(async |local| Ok(work(&Site::new(local)).await?))
 }
 
 pub(super) fn print_json(value: &impl serde::Serialize) -> Result<()> {

@@ -7,13 +7,13 @@ use crate::quote;
 use crate::verbs::{cluster, preflight, removal, waits};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
+pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
 use cairn_cs::journal::JournalFileError;
 use cairn_cs::repository::OPTIONS_FILE;
 use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
@@ -191,13 +191,6 @@ pub enum CsVerb {
     Scan(super::recover::ScanArgs),
 }
 
-/// Free bytes of the file system that holds `path` or its nearest existing parent.
-pub fn free_space(path: &Path) -> Option<u64> {
-    let existing = path.ancestors().find(|p| p.exists()).unwrap_or(Path::new("."));
-    let output = cairn_env_real::free_bytes(existing).ok()?;
-    Some(output)
-}
-
 /// Who a new store is for.
 struct Role {
     replaces: Option<CsId>,
@@ -367,69 +360,6 @@ fn replaced(cs: CsId, dir: &Path) -> Result<()> {
 
 fn server(context: &Context, cs: CsId) -> Result<CsInfo> {
     context.block_on(async |client| Ok(servers::find(&client, cs).await?))
-}
-
-/// What `make-cs` was told that only the daemon needs: `options.json` in the repository.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CsOptions {
-    /// Where it listens; port 0 takes any free one.
-    pub listen: SocketAddr,
-    /// Every write is durable before its answer.
-    pub durable_always: bool,
-    /// Where it stands.
-    #[serde(default)]
-    pub place: Place,
-}
-
-/// Names of the places a server stands in; empty where the operator gave none.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Place {
-    /// Rack.
-    pub rack: String,
-    /// Row.
-    pub row: String,
-    /// Room.
-    pub room: String,
-    /// Site.
-    pub site: String,
-}
-
-/// What to do without the file.
-const RECREATE: &str = r#"recreate it as {"listen": "IP:PORT", "durable_always": false}"#;
-
-impl CsOptions {
-    /// Reads what was written for the server in `repository`.
-    ///
-    /// # Errors
-    /// When the file is not there or damaged, with the way out.
-    pub fn read(repository: &Path) -> Result<Self> {
-        let path = repository.join(OPTIONS_FILE);
-        let text = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} is missing; {RECREATE}", path.display()),
-            read => read.with_context(|| format!("read {}", path.display()))?,
-        };
-        let parse = || anyhow::Ok(serde_json::from_str(&cairn_types::text::decode(&text)?)?);
-        parse().with_context(|| format!("{} is damaged; {RECREATE}", path.display()))
-    }
-
-    fn to_text(&self) -> Result<String> {
-        Ok(serde_json::to_string_pretty(self)? + "\n")
-    }
-
-    /// Replaces the file as a whole.
-    fn write(&self, repository: &Path) -> Result<()> {
-        let path = repository.join(OPTIONS_FILE);
-        cairn_env_real::replace_file(&path, self.to_text()?.as_bytes(), 0o644)
-            .with_context(|| format!("write {}", path.display()))
-    }
-}
-
-/// Makes a repository with the options of its daemon.
-pub fn make_with_options(make: &MakeCs, options: &CsOptions) -> Result<()> {
-    cairn_cs::make_cs(&MakeCs { options: options.to_text()?, ..make.clone() }, |_| {})?;
-    Ok(())
 }
 
 /// Runs `rm-cs`; the exit code is 1 when it would be refused, with `--dry-run` too.

@@ -1,13 +1,12 @@
-//! `cairn discover`, and discovery for the commands and servers that have no `bs.list`.
+//! `cairn discover`, and the announcement of a metadata server.
 
 use crate::context::Context;
 use anyhow::{Result, bail};
-use cairn_client::cluster::{self, ClusterFiles};
+use cairn_client::cluster;
 use cairn_discovery::{Announcement, Method, Settings};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
 
 const ZEROCONF_WARNING: &str =
     "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
@@ -51,22 +50,6 @@ pub fn run(context: &Context) -> Result<()> {
 fn timestamp(wall_ns: u64) -> String {
     let text = super::cluster::utc(wall_ns);
     format!("{}-{}-{} {}.{:03}", &text[8..10], &text[5..7], &text[2..4], &text[11..], wall_ns / 1_000_000 % 1000)
-}
-
-/// The metadata servers of a cluster without a `bs.list`: the announced ones, and those that the cluster named last.
-/// The inner error says why there are none; it is `None` when discovery is off.
-pub(crate) fn servers(root: &Path, files: &ClusterFiles) -> Result<Result<Vec<SocketAddr>, Option<String>>> {
-    let settings = Settings::load(root)?;
-    if settings.methods.is_empty() {
-        return Ok(Err(None));
-    }
-    let path = files.bs_list_path().with_file_name("mds.list");
-    let kept = cluster::parse_servers(&path, &std::fs::read_to_string(&path).unwrap_or_default()).unwrap_or_default();
-    Ok(match cairn_discovery::metadata_servers(&settings, files.name()) {
-        Ok(found) => Ok(found.iter().chain(kept.iter().filter(|addr| !found.contains(addr))).copied().collect()),
-        Err(_) if !kept.is_empty() => Ok(kept),
-        Err(error) => Err(Some(error.to_string())),
-    })
 }
 
 /// Announces a metadata server if zeroconf is on. The server runs even if that fails.

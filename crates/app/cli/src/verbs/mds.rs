@@ -1,19 +1,18 @@
 //! Verbs of metadata servers: `make-mds`, `rm-mds`, `mds run`.
 
 use crate::address::advertised;
-use crate::context::{Context, block_on_config, key_of, topology, unexpected};
+use crate::context::{Context, key_of, topology};
 use crate::exit::usage;
 use crate::password::Password;
 use crate::quote;
 use crate::verbs::preflight;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::MDS_PORT_DEFAULT;
-use cairn_consensus::{Initial, Member};
-use cairn_mds::repository::{self, Identity};
+pub use cairn_command::metadata_server::{join, make_first};
+use cairn_mds::repository;
 use cairn_mds::shell::{RunConfig, run as run_daemon};
-use cairn_types::{ClusterId, MdsId};
-use cairn_wire::auth::ClusterKey;
-use cairn_wire::mds::{MdsInfo, MdsReply, MdsRequest, SessionKind};
+use cairn_types::MdsId;
+use cairn_wire::mds::MdsRequest;
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -211,79 +210,6 @@ fn check_space(dir: &Path, free: Option<u64>, little_will_do: bool) -> Result<()
     Ok(())
 }
 
-/// Makes the first server of a new cluster in an empty directory and keeps the key on this node.
-pub fn make_first(context: &Context, key: &ClusterKey, addr: SocketAddr, dir: &Path) -> Result<MdsId> {
-    let name = context.name()?;
-    let id = MdsId(1);
-    let instance = fresh_instance();
-    let identity = Identity {
-        version: 1,
-        cluster: ClusterId(cairn_env_real::random_bytes()).to_string(),
-        cluster_name: name.to_owned(),
-        id: id.0,
-        instance,
-        bootstrap: true,
-        addr,
-        servers: vec![(id.0, addr)],
-        moved: Vec::new(),
-    };
-    repository::create(dir, &identity, &Initial::Bootstrap { voters: vec![Member { id, instance }] })?;
-    context.files()?.write_key(key)?;
-    super::nodes::begin_cluster(&context.files()?, identity.cluster)?;
-    Ok(id)
-}
-
-/// Makes a further server: the cluster admits it and gives it an id. Then the key is kept on this node.
-pub fn join(context: &Context, key: &ClusterKey, addr: SocketAddr, dir: &Path) -> Result<MdsId> {
-    let instance = fresh_instance();
-    let request = MdsRequest::MdsAdd { addr, repository: dir.display().to_string(), nonce: instance };
-    let config = context.client_config_with_key(key.clone(), SessionKind::Client, "make-mds")?;
-    let reply = block_on_config(config, async |client| {
-        let (known, _) = topology(&client).await?;
-        // The session goes on meanwhile.
-        tokio::task::spawn_blocking(move || check_voters(&known)).await??;
-        Ok(client.call(request).await?)
-    });
-    let (id, cluster, name, servers) = match reply.context("ask the cluster for admission")? {
-        MdsReply::MdsAdmitted { mds, cluster, name, servers } => (mds, cluster, name, servers),
-        other => return Err(unexpected(&other)),
-    };
-    let identity = Identity {
-        version: 1,
-        cluster: cluster.to_string(),
-        cluster_name: name,
-        id: id.0,
-        instance,
-        bootstrap: false,
-        addr,
-        servers: servers.iter().map(|info| (info.mds.0, info.addr)).collect(),
-        moved: Vec::new(),
-    };
-    repository::create(dir, &identity, &Initial::Join)?;
-    context.files()?.write_key(key)?;
-    Ok(id)
-}
-
-/// Refuses to add a server beside a dead one: that still counts for the majority, and one more may then be missing. The
-/// cluster refuses it, too, but only once it has noticed.
-fn check_voters(known: &[MdsInfo]) -> Result<()> {
-    let voters = known.iter().filter(|info| info.voter).map(|info| (info.mds.to_string(), info.addr));
-    let silent = preflight::unreachable(&voters.collect::<Vec<_>>());
-    if silent.is_empty() {
-        return Ok(());
-    }
-    bail!(
-        "{}: no metadata server can be added while another is down or unreachable. Start it, or check the firewall; \
-         if it is lost, remove it first with `cairn rm-mds`",
-        silent.join("; ")
-    )
-}
-
-pub(super) fn fresh_instance() -> u64 {
-    // Not zero and below 2^62, as the log wants it.
-    (u64::from_le_bytes(cairn_env_real::random_bytes()) >> 2).max(1)
-}
-
 /// Runs `configure-mds`: the metadata servers have other addresses when they start again.
 pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
     let mut repository = repository::Repository::open(&args.repository).context("stop the server first")?;
@@ -353,19 +279,6 @@ pub fn run(verb: &MdsVerb) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn no_server_is_added_beside_a_voter_that_accepts_no_connection() {
-        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
-        let server = |id, addr, voter| MdsInfo { mds: MdsId(id), addr, voter, repository: String::new() };
-        let first = server(1, open.local_addr().unwrap(), true);
-        check_voters(&[first.clone(), server(2, closed, false)]).expect("one that does not vote yet does not matter");
-        let refused = check_voters(&[first, server(2, closed, true)]).unwrap_err().to_string();
-        let who = format!("this machine cannot reach MDS#2 at {closed}");
-        assert!(refused.starts_with(&who), "{refused}");
-        assert!(refused.contains("no metadata server can be added while another is down or unreachable"), "{refused}");
-    }
 
     #[test]
     fn too_little_space_for_a_metadata_server_is_refused_unless_it_will_do() {

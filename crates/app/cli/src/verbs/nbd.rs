@@ -7,6 +7,7 @@ use crate::exit::usage;
 use crate::quote;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{ClientConfig, LocalClient, OpenError, PATIENCE_MAX};
+pub use cairn_command::address::UNIX_PATH_MAX;
 use cairn_env::block::BlockDevice;
 use cairn_export::{Cluster, Error, Volume};
 use cairn_layers::admin::Target;
@@ -23,8 +24,6 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Longest path of a Unix socket: `sun_path` less the zero byte at its end (unix(7)).
-pub const UNIX_PATH_MAX: usize = 107;
 /// Requests under way may take so long to end when the server is told to stop.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Between two looks whether a lost volume is free.

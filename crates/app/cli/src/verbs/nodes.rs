@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::nodes::{self, LinkSecurity};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
-use cairn_env_real::trust::{Roster, files};
-use cairn_types::{HostId, Level};
+use cairn_env_real::trust::files;
+use cairn_types::HostId;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
 use clap::{Subcommand, ValueEnum};
@@ -109,13 +109,6 @@ fn show(state: &LinkSecurity) {
         let this = if node.local { " (this host)" } else { "" };
         println!("{name:<24} {:.16}  {host:<32}  {word} {time}{this}", escape(&node.key));
     }
-}
-
-/// Makes TLS the rule of a cluster that this host has just created.
-pub(super) fn begin_cluster(cluster_files: &ClusterFiles, cluster: String) -> Result<()> {
-    let tls = cairn_env_real::release_level() >= Level::SERVICES;
-    let roster = Roster { cluster, generation: tls.into(), tls, ..Roster::default() };
-    files::write_roster(cluster_files.dir(), &roster).context("save the TLS setting")
 }
 
 /// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.

@@ -8,8 +8,9 @@ use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::password::Password;
 use crate::quote;
-use crate::verbs::mds::{FreshDir, fresh_instance, own_address};
+use crate::verbs::mds::{FreshDir, own_address};
 use anyhow::{Context as _, Result, bail};
+use cairn_command::metadata_server::fresh_instance;
 use cairn_mds::repository::Identity;
 use cairn_mds::{
     backup_file,

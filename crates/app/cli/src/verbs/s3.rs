@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::units::format_time;
 use anyhow::{Result, bail};
+pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Key, Quota};
@@ -153,18 +154,6 @@ pub enum BucketCommand {
         #[arg(long, short)]
         yes: bool,
     },
-}
-
-/// Runs `work` on the catalog. What it changes is recorded in the event log as `command`.
-pub fn with_catalog<T>(
-    context: &Context,
-    command: &str,
-    work: impl AsyncFnOnce(&Catalog) -> Result<T, cairn_service::Error>,
-) -> Result<T> {
-    context.with_cluster(async |client, cluster| {
-        let catalog = Catalog::new(Handle::attach(client, cluster)).audited(audited(command));
-        work(&catalog).await.map_err(|error| error.mds().cloned().map_or_else(|| error.into(), anyhow::Error::from))
-    })
 }
 
 fn show<T: Serialize>(context: &Context, value: T, as_text: impl FnOnce(T)) -> Result<()> {

@@ -9,8 +9,7 @@ use anyhow::Result;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken, Token};
 use cairn_admin::access::users::{self, User};
-use cairn_service::{Batch, Handle, Store};
-use cairn_wire::mds::Severity;
+pub(crate) use cairn_command::operations::{audited, with_store};
 use clap::Subcommand;
 use std::path::{Path, PathBuf};
 
@@ -78,19 +77,6 @@ pub enum TokenCommand {
         /// Id of the token, or its name if no other token has it.
         id: String,
     },
-}
-
-/// Runs `work` with the services' table.
-pub(crate) fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> cairn_admin::Result<T>) -> Result<T> {
-    context.with_cluster(async |client, cluster| Ok(work(&Handle::attach(client, cluster).store()).await?))
-}
-
-/// A batch with the audit event of a command.
-pub(crate) fn audited(command: &str) -> Batch {
-    let uid = nix::unistd::getuid();
-    let login = nix::unistd::User::from_uid(uid).ok().flatten().map_or(uid.to_string(), |user| user.name);
-    let text = format!("cli:{login} on {}: cairn {command}", cairn_client::cluster::host_name());
-    Batch::new().event(Severity::Info, cairn_admin::events::AUDIT_DONE, text)
 }
 
 fn read_password(file: Option<&Path>) -> Result<String> {

@@ -3,22 +3,16 @@
 use crate::context::{Context, topology, unexpected};
 use anyhow::Result;
 use cairn_client::{ClientConfig, LocalClient};
+use cairn_command::reachability::{Named, unreachable};
 use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
 use cairn_types::{ClusterId, CsId, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
 use cairn_wire::{Effects, Event, Now, Process};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-/// How long a server may take to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
-/// Servers tried at a time.
-const TRIED_AT_ONCE_MAX: usize = 64;
 /// How long a metadata server may take to say whether it reaches this machine.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-
-/// A server's name and address.
-type Named = (String, SocketAddr);
 
 /// Warns where this machine and the servers of the cluster do not reach each other. The new server will listen at
 /// `addr`; the one that it `replaces` need not be reached. Says nothing when the cluster does not tell who they are.
@@ -62,28 +56,6 @@ fn warn_about_closed_port(context: &Context, cluster: ClusterId, addr: SocketAdd
     for line in shut_out(context, cluster, addr, mds).unwrap_or_default() {
         eprintln!("warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
     }
-}
-
-/// True when a connection to `addr` is accepted.
-pub async fn accepts(addr: SocketAddr) -> bool {
-    let connected = tokio::time::timeout(CONNECT_PATIENCE, tokio::net::TcpStream::connect(addr)).await;
-    connected.is_ok_and(|stream| stream.is_ok())
-}
-
-/// A line for each address that does not accept a connection.
-pub fn unreachable(servers: &[Named]) -> Vec<String> {
-    let try_one = |(name, addr): &Named| {
-        let error = TcpStream::connect_timeout(addr, CONNECT_PATIENCE).err()?;
-        Some(format!("this machine cannot reach {name} at {addr} ({error})"))
-    };
-    let mut lines = Vec::new();
-    for some in servers.chunks(TRIED_AT_ONCE_MAX) {
-        std::thread::scope(|scope| {
-            let tries: Vec<_> = some.iter().map(|server| scope.spawn(move || try_one(server))).collect();
-            lines.extend(tries.into_iter().filter_map(|tried| tried.join().ok().flatten()));
-        });
-    }
-    lines
 }
 
 /// Stands where the new server will listen. The handshake is all that is wanted of it.
@@ -139,19 +111,5 @@ async fn why_shut_out(config: ClientConfig, addr: SocketAddr) -> Option<String> 
     match answer {
         Ok(Ok(MdsReply::Probed { failure })) => failure,
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_server_that_cannot_be_reached_is_named() {
-        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
-        let lines = unreachable(&[("CS#1025".into(), open.local_addr().unwrap()), ("CS#1026".into(), closed)]);
-        assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].contains(&format!("cannot reach CS#1026 at {closed}")), "{lines:?}");
     }
 }

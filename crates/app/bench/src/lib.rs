@@ -1,0 +1,276 @@
+//! `cairn bench`: drives a volume through the client library and, in the same run, measures what the machine could do.
+//!
+//! Every figure stands beside its baseline, because machines are noisy: the raw disk through io_uring with O_DIRECT and
+//! the loopback round trip. `--suite core` runs every line of the performance targets in `docs/performance.md`.
+
+#![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+
+#[macro_use]
+extern crate cairn_command;
+
+mod awake;
+pub mod baseline;
+mod bridge;
+mod clients;
+pub mod cpu;
+mod encoding;
+mod files;
+mod growth;
+mod journal;
+pub mod load;
+mod management;
+mod overhead;
+mod paths;
+mod recovery;
+pub mod report;
+mod s3;
+mod security;
+mod snapshots;
+mod suite;
+mod targets;
+
+use anyhow::{Context, Result};
+use baseline::RawFile;
+use cairn_command::context::Context as Cluster;
+use cairn_command::exit::usage;
+use cairn_env::block::BlockDevice;
+use cairn_wire::mds::layers::ChainOf;
+use clap::Args;
+use cpu::Meter;
+use load::{Direction, Shape};
+use report::{Figures, print_table};
+use serde::Serialize;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Roles whose CPU counts as that of the servers.
+pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
+
+const SUITES: &str =
+    "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
+
+/// Part of a volume that is used.
+const SIZE_DEFAULT: u64 = 1 << 30;
+
+/// Options of `cairn bench`.
+#[derive(Args, Debug)]
+pub struct BenchArgs {
+    /// Volume to benchmark; its contents are overwritten. Default: a temporary volume.
+    #[arg(long)]
+    volume: Option<String>,
+    /// I/O pattern: randread, randwrite, randrw, read, write or rw.
+    #[arg(long, default_value = "randwrite")]
+    rw: String,
+    /// Percentage of reads in randrw and rw.
+    #[arg(long, default_value_t = 70)]
+    rwmixread: u8,
+    /// Bytes per operation.
+    #[arg(long, default_value = "4K", value_parser = cairn_command::units::size)]
+    bs: u64,
+    /// Operations in flight per job.
+    #[arg(long, default_value_t = 1)]
+    iodepth: u32,
+    /// Number of jobs. Each uses its own part of the volume, through the same client.
+    #[arg(long, default_value_t = 1)]
+    jobs: u32,
+    /// The way to the volume.
+    #[arg(long, value_enum, default_value = "library", conflicts_with = "suite")]
+    path: paths::Path,
+    /// Number of threads. Each runs the jobs on a temporary volume of its own, through a client of its own.
+    #[arg(long, default_value_t = 1, conflicts_with = "suite", value_parser = clap::value_parser!(u8).range(1..=64))]
+    threads: u8,
+    /// Part of the volume to use (default 1G). With `--suite recovery`: data on the lost chunk server (default 2G).
+    /// With `--suite targets` and `paths`: size of each volume (default 256M). With `--suite encoding`: data in each
+    /// (default 512M).
+    #[arg(long, value_parser = cairn_command::units::size)]
+    size: Option<u64>,
+    /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
+    /// With `--suite recovery`: how long a chunk server is down (default 60 s). With `--suite paths`: time for each
+    /// measurement (default 3 s).
+    #[arg(long, value_name = "DURATION", value_parser = cairn_command::units::seconds)]
+    runtime: Option<u64>,
+    /// Flushes after this many writes; 0 never flushes.
+    #[arg(long, default_value_t = 0)]
+    fsync: u32,
+    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
+    /// `encoding`, `files`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary
+    /// one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
+    /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
+    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a
+    /// temporary one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
+    #[arg(long)]
+    suite: Option<String>,
+    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
+    /// files.
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
+    scale: u8,
+    /// With `--suite files`: a directory on another file system to compare with.
+    #[arg(long, value_name = "DIR", requires = "suite")]
+    peer_dir: Option<PathBuf>,
+    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
+    #[arg(long)]
+    raw_dir: Option<PathBuf>,
+}
+
+/// The outcome of a plain run.
+#[derive(Serialize)]
+struct Outcome {
+    shape: String,
+    path: paths::Path,
+    threads: u8,
+    cairn: Figures,
+    raw: Figures,
+    loopback: Figures,
+    /// Mean latency divided by that of the raw disk and the loopback together (depth 1) or raw IOPS divided by ours.
+    latency_ratio: f64,
+    iops_ratio: f64,
+    /// Whether the benchmark kept idle cores out of deep sleep, for Cairn and the baselines alike.
+    keep_awake: bool,
+}
+
+impl BenchArgs {
+    fn shape(&self) -> Result<Shape> {
+        let (random, direction) = match self.rw.as_str() {
+            "randread" => (true, Direction::Read),
+            "randwrite" => (true, Direction::Write),
+            "randrw" => (true, Direction::Mixed(self.rwmixread)),
+            "read" => (false, Direction::Read),
+            "write" => (false, Direction::Write),
+            "rw" => (false, Direction::Mixed(self.rwmixread)),
+            other => return Err(usage(format!("--rw {other}: use randread, randwrite, randrw, read, write or rw"))),
+        };
+        if self.bs == 0 || self.bs > 64 << 20 || !self.bs.is_multiple_of(512) {
+            return Err(usage(format!("--bs {}: use a multiple of 512 up to 64M", self.bs)));
+        }
+        if self.iodepth == 0 || self.iodepth > 1024 || self.jobs == 0 || self.jobs > 64 || self.rwmixread > 100 {
+            return Err(usage("--iodepth takes 1 to 1024, --jobs 1 to 64, --rwmixread 0 to 100"));
+        }
+        Ok(Shape {
+            direction,
+            random,
+            block_size: self.bs as usize,
+            depth: self.iodepth * self.jobs,
+            jobs: self.jobs,
+            duration: Duration::from_secs(self.runtime.unwrap_or(5).max(1)),
+            fsync_every: self.fsync,
+        })
+    }
+}
+
+/// Directory for the raw baseline: given, that of the quickstart, or the current one.
+fn raw_dir(args: &BenchArgs) -> PathBuf {
+    let from_quickstart = std::env::var_os("CAIRN_QUICKSTART_DIR").map(PathBuf::from);
+    args.raw_dir.clone().or(from_quickstart).unwrap_or_else(|| PathBuf::from("."))
+}
+
+/// Runs the benchmark.
+pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
+    if let Some(name) = &args.suite {
+        return match name.as_str() {
+            "core" => suite::run(cluster, args),
+            "paths" => paths::run_suite(cluster, args),
+            "recovery" => recovery::run(cluster, args),
+            "files" => files::run(cluster, args),
+            "s3" => s3::run(cluster, args),
+            "security" => security::run(cluster, args),
+            "snapshots" => snapshots::run(cluster, args),
+            "encoding" => encoding::run(cluster, args),
+            "management" => management::run(cluster, args),
+            "overhead" => overhead::run(cluster, args),
+            "targets" => targets::run(cluster, args),
+            "journal" => journal::run(cluster, args),
+            "bridge" => bridge::run(cluster, args),
+            _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
+        };
+    }
+    let shape = args.shape()?;
+    paths::check(args, &shape)?;
+    let size = args.size.unwrap_or(SIZE_DEFAULT);
+    let keep_awake = awake::hold();
+    let loopback = baseline::loopback_round_trip(Duration::from_secs(1))?;
+    let raw = RawFile::create(&raw_dir(args), size.clamp(64 << 20, 1 << 30))?.run(&shape)?;
+    let cairn = match (args.path, args.threads) {
+        (paths::Path::Library, 1) => run_here(cluster, args, &shape, size)?,
+        _ => paths::run(cluster, args, &shape, size)?,
+    };
+    let outcome = Outcome {
+        shape: format!("{} {} bytes depth {}", args.rw, shape.block_size, shape.depth),
+        path: args.path,
+        threads: args.threads,
+        latency_ratio: cairn.mean_us / (raw.mean_us + loopback.mean_us),
+        iops_ratio: cairn.iops / raw.iops,
+        cairn,
+        raw,
+        loopback,
+        keep_awake,
+    };
+    if cluster.json() {
+        println!("{}", serde_json::to_string_pretty(&outcome)?);
+        return Ok(());
+    }
+    println!("{}", outcome.shape);
+    println!("  cairn     {}", outcome.cairn);
+    println!("  raw disk  {}", outcome.raw);
+    println!("  loopback  {}", outcome.loopback);
+    println!(
+        "  latency {:.2} x (raw + loopback), {:.0} % of raw operations per second",
+        outcome.latency_ratio,
+        outcome.iops_ratio * 100.0
+    );
+    Ok(())
+}
+
+/// Measures one volume through the library, on this thread.
+fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
+    cluster.block_on(async |client| {
+        let made = args.volume.is_none();
+        let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}", std::process::id()));
+        if made {
+            suite::create_volume(&client, &name, size).await?;
+        }
+        let figures = run_volume(&client, &name, shape, size).await;
+        let deleted = if made { suite::delete_volume(&client, &name).await } else { Ok(()) };
+        // What went wrong first is told first.
+        figures.and_then(|figures| deleted.map(|()| figures))
+    })
+}
+
+/// Fills what is to be read, warms up, measures with CPU.
+async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shape, span: u64) -> Result<Figures> {
+    let cluster = cairn_export::attach(client);
+    let opened = async { cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await };
+    let volume = opened.await.with_context(|| format!("open volume {name}"))?;
+    let span = span.min(volume.size());
+    // Released whatever comes, or nobody could delete it.
+    let figures = match load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume") {
+        Ok(()) => measure(&volume, shape, span).await,
+        Err(error) => Err(error),
+    };
+    let closed = volume.close().await;
+    figures.and_then(|figures| Ok(closed.map(|()| figures)?))
+}
+
+/// One measured run on an open volume, with the CPU of this process and all servers.
+async fn measure(volume: &(impl BlockDevice + Clone + 'static), shape: &Shape, span: u64) -> Result<Figures> {
+    let warm = Shape { duration: Duration::from_millis(500), ..shape.clone() };
+    load::drive(volume, &warm, span).await?;
+    let servers = Meter::of_servers(&SERVER_ROLES);
+    let client = Meter::start([std::process::id()]);
+    let mut figures = load::drive(volume, shape, span).await?;
+    let (client, servers) = (client.used_us(), servers.used_us());
+    let operations = figures.operations.max(1) as f64;
+    (figures.cpu_us, figures.cpu_client_us) = (Some((client + servers) / operations), Some(client / operations));
+    Ok(figures)
+}
+
+fn print_lines(cluster: &Cluster, lines: &[report::Line]) -> Result<()> {
+    if cluster.json() {
+        let mut all = serde_json::to_value(lines)?;
+        all.as_array_mut().into_iter().flatten().for_each(|line| line["keep_awake"] = awake::hold().into());
+        println!("{}", serde_json::to_string_pretty(&all)?);
+    } else {
+        println!("keep cores awake: {}", if awake::hold() { "on" } else { "off" });
+        print_table(lines);
+    }
+    Ok(())
+}

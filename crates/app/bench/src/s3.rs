@@ -1,0 +1,203 @@
+//! The suite `s3`: request rates beside those of MinIO in the same run, a large object, and a large bucket.
+
+use super::report::{Goal, Line};
+use super::{BenchArgs, print_lines, suite};
+use anyhow::{Context as _, Result, bail, ensure};
+use cairn_command::context::Context;
+use cairn_command::exit::usage;
+use cairn_objects::now_ms;
+use cairn_s3::signer::Signer;
+use cairn_types::format_size;
+use std::io::Read;
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const CONNECTIONS: usize = 16;
+const SIZE_DEFAULT: u64 = 5 << 30;
+/// Objects in the large bucket at the default size.
+const OBJECTS_DEFAULT: u64 = 1_000_000;
+/// Each measurement of a rate writes at most this many bytes.
+const WRITTEN_MAX: u64 = 1 << 30;
+
+/// An S3 server.
+struct Server {
+    host: String,
+    signer: Signer,
+}
+
+/// One connection.
+struct Client<'a>(&'a Server, ureq::Agent);
+
+impl Server {
+    fn connect(&self) -> Client<'_> {
+        Client(self, ureq::Agent::config_builder().proxy(None).build().new_agent())
+    }
+
+    /// Runs `request` for the numbers up to `count`, or until `time` is over. Returns how many ended, and their rate.
+    fn load(
+        &self,
+        count: u64,
+        time: Duration,
+        request: impl Fn(&Client<'_>, u64) -> Result<()> + Sync,
+    ) -> Result<(u64, f64)> {
+        let (next, begun) = (AtomicU64::new(0), Instant::now());
+        let work = || {
+            let client = self.connect();
+            let numbers = std::iter::from_fn(|| (begun.elapsed() < time).then(|| next.fetch_add(1, Ordering::Relaxed)));
+            numbers.take_while(|n| *n < count).try_for_each(|n| request(&client, n))
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(work)).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().expect("a connection does not panic"))
+        })?;
+        let done = next.into_inner().min(count);
+        Ok((done, done as f64 / begun.elapsed().as_secs_f64()))
+    }
+
+    /// The rates of PUT and GET.
+    fn rates(&self, size: u64, time: Duration) -> Result<[f64; 2]> {
+        let body = vec![0x5a_u8; size as usize];
+        let put = |client: &Client<'_>, n: u64| client.put(&format!("/rates/{size}-{n}"), size, &body[..]);
+        let (written, put_rate) = self.load(WRITTEN_MAX / size, time, put)?;
+        let get = |client: &Client<'_>, n: u64| {
+            ensure!(client.get(&format!("/rates/{size}-{}", n % written))? == size, "an object has a wrong size");
+            Ok(())
+        };
+        Ok([put_rate, self.load(u64::MAX, time, get)?.1])
+    }
+}
+
+impl Client<'_> {
+    /// Returns the length of the response.
+    fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: impl ureq::AsSendBody) -> Result<u64> {
+        let Server { host, signer } = self.0;
+        let request = ureq::http::Request::builder().method(method).uri(format!("http://{host}{target}"));
+        let signed = signer.sign(method, host, target, headers, now_ms());
+        let request = signed.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let response = self.1.run(request.body(body)?).with_context(|| format!("{method} {target} at {host}"))?;
+        Ok(std::io::copy(&mut response.into_body().into_reader(), &mut std::io::sink())?)
+    }
+
+    fn put(&self, target: &str, size: u64, body: impl ureq::AsSendBody) -> Result<()> {
+        self.send("PUT", target, &[("content-length", &size.to_string())], body).map(drop)
+    }
+
+    fn get(&self, target: &str) -> Result<u64> {
+        self.send("GET", target, &[], ())
+    }
+}
+
+/// MinIO on four directories. It is stopped when this is dropped.
+struct Minio(Child, Server);
+
+impl Minio {
+    fn start(dir: &Path, signer: Signer) -> Result<Self> {
+        let host = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        let mut command = Command::new("minio");
+        command.args(["server", "--quiet", "--address", &host, "--certs-dir"]).arg(dir.join("minio-certs"));
+        command.arg(dir.join("minio{1...4}")).stdout(Stdio::null());
+        command.envs([("MINIO_ROOT_USER", &signer.access_key), ("MINIO_ROOT_PASSWORD", &signer.secret_key)]);
+        // The last lets it use directories on the root file system.
+        command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off"), ("MINIO_CI_CD", "on")]);
+        let (minio, begun) = (Self(command.spawn().context("start minio")?, Server { host, signer }), Instant::now());
+        while TcpStream::connect(&minio.1.host).is_err() || minio.1.connect().put("/rates", 0, "").is_err() {
+            ensure!(begun.elapsed() < Duration::from_secs(60), "minio does not answer");
+            #[expect(clippy::disallowed_methods, reason = "it polls another process")]
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Ok(minio)
+    }
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// The most memory that quickstart's gateway has had, in MB.
+fn gateway_peak(dir: &Path) -> Result<f64> {
+    let pids = std::fs::read_to_string(dir.join("pids"))?;
+    let pid = pids.lines().find_map(|line| line.strip_prefix("s3 ")).context("the gateway does not run")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    Ok(peak.context("no VmHWM")?.parse::<f64>()? * 1024.0 / 1e6)
+}
+
+fn stream_line(cairn: &Server, dir: &Path, size: u64) -> Result<Line> {
+    let (client, begun) = (cairn.connect(), Instant::now());
+    client.put("/rates/large", size, ureq::SendBody::from_reader(&mut std::io::repeat(0x5a).take(size)))?;
+    let written = begun.elapsed();
+    ensure!(client.get("/rates/large")? == size, "the large object has a wrong size");
+    let [put, get] = [written, begun.elapsed() - written].map(|time| size as f64 / 1e6 / time.as_secs_f64());
+    client.send("DELETE", "/rates/large", &[], ())?;
+    let name = format!("gateway memory, object of {}", format_size(size));
+    Ok(Line::new(&name, gateway_peak(dir)?, "MB", Goal::AtMost, 300.0, format!("PUT {put:.0} MB/s, GET {get:.0} MB/s")))
+}
+
+fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
+    let key = |n: u64| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let fill = |from: u64, to: u64| {
+        let put = |client: &Client<'_>, n: u64| client.put(&format!("/many/{}", key(from + n)), 16, "sixteen bytes...");
+        cairn.load(to - from, Duration::MAX, put).map(|(_, rate)| rate)
+    };
+    let (client, sample) = (cairn.connect(), count / 20);
+    client.put("/many", 0, "")?;
+    fill(0, count / 10)?;
+    let early = fill(count / 10, count / 10 + sample)?;
+    fill(count / 10 + sample, count)?;
+    let late = fill(count, count + sample)?;
+    let time_page = |n: u32| {
+        let begun = Instant::now();
+        // These keys lie in the lower half, so that pages are full.
+        client.get(&format!("/many?list-type=2&start-after={:02x}", n * 6)).map(|_| begun.elapsed().as_secs_f64() * 1e3)
+    };
+    let mut times = (0..21).map(time_page).collect::<Result<Vec<f64>>>()?;
+    times.sort_by(f64::total_cmp);
+    let (page_note, put_note) =
+        (format!("median of 21; longest {:.0} ms", times[20]), format!("{late:.0}/s and {early:.0}/s"));
+    Ok([
+        Line::new(&format!("page of 1,000 among {count} keys"), times[10], "ms", Goal::AtMost, 50.0, page_note),
+        Line::new(&format!("PUT at {count} keys / at a tenth"), late / early, "x", Goal::AtLeast, 1.0, put_note),
+    ])
+}
+
+/// Runs the suite, always in a quickstart cluster of its own.
+pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
+    let (size, seconds) = (args.size.unwrap_or(SIZE_DEFAULT), args.runtime.unwrap_or(5).max(1));
+    if !(16 << 20..=SIZE_DEFAULT).contains(&size) {
+        return Err(usage("--size takes 16M to 5G in this suite"));
+    }
+    if !suite::is_in_own_quickstart() {
+        if Command::new("minio").arg("--version").output().is_err() {
+            bail!("this suite compares with MinIO; put `minio` on the PATH");
+        }
+        let [space, size, seconds] =
+            [(size + (2 << 30)).next_multiple_of(1 << 20), size, seconds].map(|it| it.to_string());
+        let words = ["bench", "--suite", "s3", "--size", &size, "--runtime", &seconds];
+        return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
+    }
+    let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
+    let signer = Signer { access_key: variable("CAIRN_S3_ACCESS_KEY")?, secret_key: variable("CAIRN_S3_SECRET_KEY")? };
+    let cairn = Server { host: variable("CAIRN_S3")?.replace("http://", ""), signer: signer.clone() };
+    let (dir, time) = (PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?), Duration::from_secs(seconds));
+    super::awake::hold();
+    suite::wait_until_settled();
+    cairn.connect().put("/rates", 0, "")?;
+    let mut lines = vec![stream_line(&cairn, &dir, size)?];
+    let minio = Minio::start(&dir, signer)?;
+    for (size, name, target) in [(4 << 10, "4 KiB", 2.0), (1 << 20, "1 MiB", 1.0)] {
+        let (ours, theirs) = (cairn.rates(size, time)?, minio.1.rates(size, time)?);
+        for ((method, ours), theirs) in ["PUT", "GET"].into_iter().zip(ours).zip(theirs) {
+            let note = format!("{ours:.0}/s; MinIO {theirs:.0}/s; {CONNECTIONS} connections");
+            lines.push(Line::new(&format!("{name} {method} / MinIO"), ours / theirs, "x", Goal::AtLeast, target, note));
+        }
+    }
+    drop(minio);
+    lines.extend(bucket_lines(&cairn, OBJECTS_DEFAULT * size / SIZE_DEFAULT)?);
+    print_lines(context, &lines)
+}

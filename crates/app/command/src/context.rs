@@ -1,0 +1,338 @@
+//! What every verb needs: which cluster, its key, its metadata servers, a client session.
+
+pub use crate::address::address;
+use crate::exit::usage;
+use crate::{Output, discovery};
+use anyhow::{Context as _, Result, anyhow, bail};
+use cairn_client::cluster::{self, ClusterFileError, ClusterFiles, MDS_PORT_DEFAULT};
+use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace, PATIENCE_MAX};
+use cairn_types::{Duration, HostId};
+use cairn_wire::auth::{AuthError, ClusterKey, is_cluster_name};
+use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionKind, VolumeInfo};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+/// Who types a verb wants to read soon that too few metadata servers answer. An election takes a second.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The options that every command takes.
+pub trait GlobalOptions {
+    /// `--cluster`.
+    fn cluster(&self) -> Option<&str>;
+    /// `--mds-addr`.
+    fn mds_addr(&self) -> &[String];
+    /// `--output`.
+    fn output(&self) -> Output;
+}
+
+/// The global arguments, resolved lazily.
+#[derive(Clone)]
+pub struct Context {
+    cluster: Option<String>,
+    /// False when no cluster was named, and `cluster` is the only one that this host knows.
+    named: bool,
+    mds_addr: Vec<String>,
+    /// Addresses given to be remembered; kept in bs.list once the cluster has answered there.
+    bootstrap: Vec<SocketAddr>,
+    output: Output,
+    /// How long to try while too few metadata servers answer.
+    patience: Duration,
+    /// Where clusters and keys are kept on this node.
+    root: PathBuf,
+}
+
+impl Context {
+    /// From the command line.
+    pub fn new(cli: &dyn GlobalOptions) -> Self {
+        let given = cli.cluster().map(str::to_owned).or_else(|| std::env::var("CAIRN_CLUSTER").ok());
+        let (mds_addr, root) = (cli.mds_addr().to_vec(), cluster::config_dir());
+        let only = || <[String; 1]>::try_from(cluster::known_clusters(&root)).ok().map(|[name]| name);
+        let (named, cluster) = (given.is_some(), given.or_else(only));
+        Self { cluster, named, mds_addr, bootstrap: Vec::new(), output: cli.output(), patience: PATIENCE, root }
+    }
+
+    /// A context for a named cluster, whose servers may be starting at this moment.
+    pub fn of(cluster: &str, root: &Path) -> Self {
+        let (cluster, root) = (Some(cluster.to_owned()), root.to_owned());
+        let (mds_addr, bootstrap, output) = (Vec::new(), Vec::new(), Output::Text);
+        Self { cluster, named: true, mds_addr, bootstrap, output, patience: PATIENCE_MAX, root }
+    }
+
+    /// The same with further metadata servers to ask (`-b`).
+    pub fn with_bootstrap(&self, bootstrap: &[String]) -> Result<Self> {
+        let addrs = crate::address::list(bootstrap, MDS_PORT_DEFAULT)?;
+        Ok(Self { bootstrap: addrs, ..self.clone() })
+    }
+
+    /// The same, for a cluster whose servers may be starting at this moment.
+    pub fn patient(&self) -> Self {
+        Self { patience: PATIENCE_MAX, ..self.clone() }
+    }
+
+    /// The same, for the cluster `name` unless the user named one.
+    pub fn or_cluster(&self, name: &str) -> Self {
+        let mut context = self.clone();
+        if !self.is_named() {
+            context.cluster = Some(name.to_owned());
+        }
+        context
+    }
+
+    /// Remembers the addresses of [`Context::with_bootstrap`]: the cluster has answered.
+    pub fn keep_bootstrap(&self) -> Result<()> {
+        self.add_to_bs_list(&self.bootstrap)
+    }
+
+    /// The files of the cluster on this node.
+    pub fn files(&self) -> Result<ClusterFiles> {
+        Ok(ClusterFiles::under(&self.root, self.name()?)?)
+    }
+
+    /// Adds addresses to bs.list, so that every later verb on this node finds the cluster.
+    pub fn add_to_bs_list(&self, addrs: &[SocketAddr]) -> Result<()> {
+        Ok(self.files()?.add_servers(addrs)?)
+    }
+
+    /// True for `-o json`.
+    pub fn json(&self) -> bool {
+        self.output == Output::Json
+    }
+
+    /// True when the user named the cluster, with `-c` or `CAIRN_CLUSTER`.
+    pub fn is_named(&self) -> bool {
+        self.named
+    }
+
+    /// Name of the cluster: the one that was named, or else the only one that this host knows.
+    pub fn name(&self) -> Result<&str> {
+        let Some(name) = self.cluster.as_deref() else {
+            let known = cluster::known_clusters(&self.root);
+            let known = if known.is_empty() { "none yet".to_owned() } else { known.join(", ") };
+            return Err(usage(format!("name the cluster with -c NAME or CAIRN_CLUSTER; this host knows {known}")));
+        };
+        if !is_cluster_name(name) {
+            return Err(usage(format!("`{name}` is not a cluster name: use 1 to 63 of a-z A-Z 0-9 - _")));
+        }
+        Ok(name)
+    }
+
+    /// Key of the cluster, as `auth-node` or `make-mds -I` left it.
+    pub fn key(&self) -> Result<ClusterKey> {
+        key_of(&self.files()?)
+    }
+
+    /// Addresses of the metadata servers: given with `--mds-addr`, else from bs.list and from what the cluster told,
+    /// else by discovery.
+    pub fn mds(&self) -> Result<Vec<SocketAddr>> {
+        if !self.mds_addr.is_empty() {
+            return crate::address::list(&self.mds_addr, MDS_PORT_DEFAULT);
+        }
+        let files = self.files()?;
+        if self.bootstrap.is_empty() || files.bs_list_path().exists() {
+            let known = match files.all_servers() {
+                Err(error @ ClusterFileError::Unknown { .. }) => match discovery::servers(&self.root, &files)? {
+                    Ok(found) => found,
+                    Err(None) => return Err(with_advice(&files, error)),
+                    Err(Some(why)) => bail!("{}, or set up discovery ({why})", with_advice(&files, error)),
+                },
+                listed => listed.map_err(|error| with_advice(&files, error))?,
+            };
+            return Ok(self.bootstrap.iter().copied().chain(known).collect());
+        }
+        Ok(self.bootstrap.clone())
+    }
+
+    /// As [`Context::mds`], and nobody on a node that never heard of the cluster.
+    pub fn mds_if_known(&self) -> Result<Vec<SocketAddr>> {
+        let listed = self.files()?.all_servers();
+        if self.mds_addr.is_empty() && matches!(listed, Err(ClusterFileError::Unknown { .. })) {
+            return Ok(discovery::servers(&self.root, &self.files()?)?.unwrap_or_default());
+        }
+        self.mds()
+    }
+
+    /// The address of this machine from which the metadata servers are reached.
+    pub fn own_ip(&self) -> Result<IpAddr> {
+        let mds = self.mds()?[0];
+        let any: SocketAddr = if mds.is_ipv4() { "0.0.0.0:0".parse()? } else { "[::]:0".parse()? };
+        let socket = UdpSocket::bind(any)?;
+        socket.connect(mds).with_context(|| format!("find the route to {mds}"))?;
+        Ok(socket.local_addr()?.ip())
+    }
+
+    /// This executable, as a command that uses the same cluster from any directory.
+    pub fn command(&self) -> Result<std::process::Command> {
+        // After an upgrade, the path leads to the new executable.
+        let own = std::env::current_exe()?;
+        let path = own.to_str().and_then(|text| text.strip_suffix(" (deleted)")).map_or(own.as_path(), Path::new);
+        let mut command = std::process::Command::new(path);
+        command.env("CAIRN_CONFIG_DIR", std::path::absolute(&self.root)?).arg(format!("--cluster={}", self.name()?));
+        command.args(self.mds_addr.iter().map(|addr| format!("--mds-addr={addr}")));
+        Ok(command)
+    }
+
+    /// Identity of this host.
+    pub fn host(&self) -> Result<HostId> {
+        Ok(cluster::host_id_under(&self.root)?)
+    }
+
+    /// Configuration of a client session.
+    pub fn client_config(&self, kind: SessionKind, purpose: &str) -> Result<ClientConfig> {
+        if !self.mds_addr.is_empty() {
+            self.mds()?; // What was typed wrong comes first.
+        }
+        self.client_config_with_key(self.key()?, kind, purpose)
+    }
+
+    /// The same with a key that is not stored yet.
+    pub fn client_config_with_key(&self, key: ClusterKey, kind: SessionKind, purpose: &str) -> Result<ClientConfig> {
+        Ok(ClientConfig {
+            cluster_name: self.name()?.to_owned(),
+            key,
+            cluster: None,
+            mds: self.mds()?,
+            host: self.host()?,
+            host_name: cluster::host_name(),
+            purpose: purpose.to_owned(),
+            kind,
+            on_no_space: OnNoSpace::Fail,
+            patience: self.patience,
+            keep_servers: Some(self.files()?),
+        })
+    }
+
+    /// Runs `work` with a client session that ends with it.
+    pub fn block_on<T>(&self, work: impl AsyncFnOnce(LocalClient) -> Result<T>) -> Result<T> {
+        let config = self.client_config(SessionKind::Client, "command line")?;
+        block_on_config(config, work)
+    }
+
+    /// As [`Context::block_on`], with the handle through which volumes are opened.
+    pub fn with_cluster<T>(
+        &self,
+        work: impl AsyncFnOnce(&LocalClient, &cairn_export::Cluster) -> Result<T>,
+    ) -> Result<T> {
+        self.block_on(async |client| work(&client, &cairn_export::attach(&client)).await)
+    }
+
+    /// As [`Context::block_on`], for the operations of `cairn_admin`.
+    pub fn with_local<T>(&self, work: impl AsyncFnOnce(&cairn_admin::Local) -> Result<T>) -> Result<T> {
+        self.block_on(async |client| work(&cairn_admin::Local { cluster: cairn_export::attach(&client), client }).await)
+    }
+
+    /// One call, on a session of its own.
+    pub fn call(&self, request: MdsRequest) -> Result<MdsReply> {
+        self.block_on(async |client| Ok(client.call(request).await?))
+    }
+}
+
+/// The key of a cluster, as this node has it.
+pub fn key_of(files: &ClusterFiles) -> Result<ClusterKey> {
+    files.key().map_err(|error| with_advice(files, error))
+}
+
+/// What this node lacks to use a cluster, with the command that brings it. Where no metadata server is known either,
+/// that command has to be told of one.
+fn with_advice(files: &ClusterFiles, error: ClusterFileError) -> anyhow::Error {
+    let name = files.name();
+    let how = match files.bs_list_path().exists() {
+        true => format!("run `cairn -c {name} auth-node`"),
+        false => format!("run `cairn -c {name} auth-node -b ADDRESS` with the address of one of its metadata servers"),
+    };
+    match error {
+        ClusterFileError::Unknown { path, .. } => {
+            anyhow!("cluster {name} is not known on this host: {} does not exist; {how}", path.display())
+        }
+        ClusterFileError::Content { path, what } => anyhow!("{} does not hold {what}; {how}", path.display()),
+        ClusterFileError::Io { path, source, .. }
+            if source.kind() == ErrorKind::InvalidData && path == files.key_path() =>
+        {
+            anyhow!("{} does not hold a cluster key; {how}", path.display())
+        }
+        other => other.into(),
+    }
+}
+
+/// A wrong password is told once, not for each metadata server, and with the name of the cluster.
+fn told_once(error: ConnectError) -> ConnectError {
+    match error {
+        ConnectError::Unreachable { cluster, refused: refused @ Some(AuthError::Password), .. } => {
+            let reason = format!(
+                "authentication failed: the key stored on this host is not that of the cluster; run `cairn -c \
+                 {cluster} auth-node` with the right password"
+            );
+            ConnectError::Unreachable { cluster, reason, refused }
+        }
+        other => other,
+    }
+}
+
+/// Runs `work` with a client session made from `config`.
+pub fn block_on_config<T>(config: ClientConfig, work: impl AsyncFnOnce(LocalClient) -> Result<T>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
+    let local = tokio::task::LocalSet::new();
+    local.block_on(&runtime, async {
+        let client = LocalClient::connect(config).await.map_err(told_once)?;
+        let outcome = work(client.clone()).await;
+        let closed = client.close().await;
+        let value = outcome?;
+        closed?;
+        Ok(value)
+    })
+}
+
+/// The summary of the cluster.
+pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
+    Ok(cairn_admin::cluster::stat(client).await?)
+}
+
+/// All metadata servers and all chunk servers.
+pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
+    Ok(cairn_admin::cluster::topology(client).await?)
+}
+
+/// The volume called `name`.
+pub async fn volume(client: &LocalClient, name: &str) -> Result<VolumeInfo> {
+    volume_of(client.call(MdsRequest::VolumeGet { name: name.to_owned() }).await?)
+}
+
+/// The volume an answer is about.
+pub fn volume_of(reply: MdsReply) -> Result<VolumeInfo> {
+    match reply {
+        MdsReply::Volume(info) => Ok(info),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// The answer was not of the kind the request promises: a version mix-up.
+pub fn unexpected(reply: &MdsReply) -> anyhow::Error {
+    anyhow::anyhow!("unexpected reply {reply:?}; do all nodes run the same release?")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClusterFiles, key_of};
+
+    #[test]
+    fn what_is_missing_on_a_node_comes_with_a_command_that_brings_it() {
+        let root = tempfile::tempdir().unwrap();
+        let files = ClusterFiles::under(root.path(), "try").unwrap();
+        let told = || key_of(&files).unwrap_err().to_string();
+        assert!(told().contains("run `cairn -c try auth-node -b ADDRESS`"), "{}", told());
+        files.write_servers(&["127.0.0.1:9".parse().unwrap()]).unwrap();
+        assert!(told().ends_with("run `cairn -c try auth-node`"), "{}", told());
+        std::fs::write(files.key_path(), b"\xff\xfe\x00").unwrap();
+        assert!(told().contains("does not hold a cluster key; run"), "{}", told());
+    }
+
+    #[test]
+    fn an_address_without_a_port_gets_that_of_the_role() {
+        let address = |text: &str| super::address(text, super::MDS_PORT_DEFAULT).map(|addr| addr.to_string()).ok();
+        assert_eq!(address("10.0.0.1").as_deref(), Some("10.0.0.1:2510"));
+        assert_eq!(address("10.0.0.1:4110").as_deref(), Some("10.0.0.1:4110"));
+        assert_eq!(address("[::1]").as_deref(), Some("[::1]:2510"));
+        assert_eq!(address("::1").as_deref(), Some("[::1]:2510"));
+        assert_eq!(address("10.0.0.1:none"), None);
+    }
+}
