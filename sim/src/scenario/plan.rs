@@ -73,7 +73,8 @@ const SEEDS_MIXED_FROM: u64 = 1 << 48;
 
 /// The release levels of a seed: the first seed of each range, the older level and the newer one. The levels are
 /// literals, so that a seed keeps its trace when a level is added. A new level gets a new row.
-const LEVELS: [(u64, Level, Level); 2] = [(0, Level(1), Level(2)), (1 << 49, Level(2), Level(3))];
+const LEVELS: [(u64, Level, Level); 3] =
+    [(0, Level(1), Level(2)), (1 << 49, Level(2), Level(3)), (1 << 50, Level(3), Level(4))];
 /// Fresh seeds start here, in the last range of [`LEVELS`].
 pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
 /// How many seeds a fresh one is chosen from.
@@ -693,6 +694,9 @@ mod tests {
     fn recorded_seeds_keep_their_levels_and_fresh_seeds_run_the_current_one() {
         for seed in [0, 2973, SEEDS_MIXED_FROM, 310_000_000_005_624] {
             assert_eq!(levels(seed), (Level(1), Level(2)), "{seed}");
+        }
+        for seed in [SEEDS_LAYERS, 729_523_032_945_988] {
+            assert_eq!(levels(seed), (Level(2), Level(3)), "{seed}");
         }
         for random in [0, 1 << 47, u64::MAX] {
             assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST_PEER, Level::CURRENT), "{random}");

@@ -42,9 +42,10 @@ fn tls_is_switched_on_in_an_old_cluster_while_it_serves_and_a_capture_shows_no_d
     servers.level = Some(2);
     first_mds(&mut servers, &mds);
     servers.level = None;
-    servers.cairn(&["node", "tls", "on"]).must_fail("before the upgrade", 1, "--finalize");
     servers.stop("mds1");
     servers.run("mds", "mds1");
+    servers.wait_for("the new release serves", |stat| voters(stat) == 1);
+    servers.cairn(&["node", "tls", "on"]).must_fail("before the upgrade", 1, "--finalize");
     poll("the upgrade is finalized", HANGS, || (servers.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
     add_cs(&mut servers, 1, &cs);
     servers.wait_for("the chunk server is active", |stat| active(stat) == 1);

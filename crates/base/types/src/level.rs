@@ -17,10 +17,12 @@ impl Level {
     pub const FENCE_ORDERS: Self = Self(2);
     /// Metadata servers may move to other addresses.
     pub const MDS_MOVES: Self = Self(2);
-    /// Everything that was added after release 0.1.0: the services built on volumes.
+    /// Everything that release 0.2.0 added: the services built on volumes.
     pub const SERVICES: Self = Self(3);
+    /// The wording of a refusal has no effect on the metadata.
+    pub const FREE_WORDING: Self = Self(4);
     /// Of this release.
-    pub const CURRENT: Self = Self::SERVICES;
+    pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.
     pub const OLDEST_PEER: Self = Self(Self::CURRENT.0 - 1);
     /// The oldest level of stored data that this release opens. It never moves.

@@ -176,9 +176,11 @@ fn bad_requests_are_refused_and_change_nothing() {
 
     let error = open_without_layers(&cluster, "picky").expect_err("it would see the first layer alone");
     assert!(error.contains("cannot read layers"), "{error}");
-    let mut command = cluster.command(process::binary());
-    command.env("CAIRN_RELEASE_LEVEL", "2").args(["nbd", "serve", "picky", "--no-tcp", "--unix"]);
-    process::run(command.arg(cluster.beside("old.sock")), HANGS).must_fail("a client of level 2", 3, "newer release");
+    for (level, cause) in [("2", "level 2"), ("3", "newer release")] {
+        let mut command = cluster.command(process::binary());
+        command.env("CAIRN_RELEASE_LEVEL", level).args(["nbd", "serve", "picky", "--no-tcp", "--unix"]);
+        process::run(command.arg(cluster.beside("old.sock")), HANGS).must_fail("an older client", 3, cause);
+    }
     check(&mut cluster, "picky", &content);
 
     // The exact name of a volume wins.

@@ -5,5 +5,6 @@ pub(crate) mod lineage;
 pub(crate) mod mds_health;
 pub(crate) mod members;
 pub(crate) mod removal;
+mod replies;
 pub(crate) mod servers;
 pub(crate) mod sessions;

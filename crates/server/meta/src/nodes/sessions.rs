@@ -3,6 +3,7 @@
 //! A session caches the replies that its client has not acknowledged. A repeated call number is answered from that
 //! cache. A call number that was already acknowledged is refused, so a delayed packet has no effect.
 
+use super::replies;
 use crate::command::{Answer, MetaEffect};
 use crate::state::{Meta, short};
 use crate::storage::keys;
@@ -22,8 +23,7 @@ pub(crate) fn session_clear_step() -> usize {
 /// Revoked sessions remembered: one that was cut off for long is to hear of it, too. The oldest are forgotten first.
 const REVOKED_MAX: usize = 4096;
 
-/// Bytes of answers remembered for a session, from which on its next calls have to wait. The text of refusals counts
-/// too, so rewording one is a change of format: see [`super::legacy_wording`].
+/// Bytes of answers remembered for a session, from which on its next calls have to wait. See [`replies::weight`].
 const REPLIES_BYTES_MAX: usize = 1 << 20;
 
 impl<K: Kv> Meta<K> {
@@ -69,7 +69,7 @@ impl<K: Kv> Meta<K> {
 
     /// A call of a session: executed once, however often it arrives.
     pub(crate) fn session_call(&mut self, call: Call) -> Answer {
-        let client = call.session;
+        let (client, level) = (call.session, self.level());
         let Some(session) = self.sessions.get_mut(&client).filter(|session| session.state == SessionState::Live) else {
             return Err(self.why_ended(client));
         };
@@ -99,7 +99,7 @@ impl<K: Kv> Meta<K> {
             session.dirty = true;
         }
         // The oldest call always has its turn, and what is acknowledged with it makes room for the others.
-        let kept: usize = session.replies.values().map(Vec::len).sum();
+        let kept: usize = session.replies.values().map(|reply| replies::weight(reply, level)).sum();
         if kept > REPLIES_BYTES_MAX && call.sequence > session.acknowledged + 1 {
             return Err(MdsError::Unavailable("too many replies are not acknowledged yet".into()));
         }
@@ -108,7 +108,7 @@ impl<K: Kv> Meta<K> {
             // Nothing was done, and it may be when the call comes again.
             return answer;
         }
-        let reply = super::legacy_wording::encode_remembered(&answer, self.level());
+        let reply = replies::encode(&answer, self.level());
         self.digest(&reply);
         // A session that revoked itself is still there, only no longer live.
         if let Some(session) = self.sessions.get_mut(&client) {
