@@ -94,26 +94,9 @@ pub fn run(command: &mut Command, limit: Duration) -> Outcome {
     run_with_input(command, "", limit)
 }
 
-/// Runs a verb of `cairn` with something on standard input. One that did nothing because a metadata server let it in
-/// and then was silent for seconds is run again, a few times: all servers share a disk that stands still now and then.
+/// Runs a command of `cairn` with something on standard input.
 pub fn run_verb(command: &mut Command, input: &str) -> Outcome {
-    const ATTEMPTS_MAX: u32 = 4;
-    for _ in 1..ATTEMPTS_MAX {
-        let outcome = run_with_input(command, input, HANGS);
-        let says = |part: &str| outcome.stderr.contains(part);
-        if !(outcome.code == 3 && says("serves this client") && says("the server stopped answering")) {
-            return outcome;
-        }
-        eprintln!("once more, after: {}", outcome.stderr);
-    }
     run_with_input(command, input, HANGS)
-}
-
-/// Has `rm-mds` succeed. It rightly refuses while those who would remain are silent, as they are while their disk
-/// stands still: then it is asked again.
-pub fn remove_mds(mut rm_mds: impl FnMut() -> Outcome) {
-    let is_decided = |outcome: &Outcome| !outcome.stderr.contains("of them answer, a majority is");
-    poll("enough metadata servers answer", HANGS, || Some(rm_mds()).filter(is_decided)).must_succeed("rm-mds");
 }
 
 /// [`run`] with something on standard input.

@@ -49,15 +49,8 @@ export async function newPage(browser, incidents) {
 }
 
 /** Runs a command line in a shell that knows the cluster, and returns its output. */
-export async function shell(command, attempts = 4) {
-  try {
-    return (await promisify(execFile)("sh", ["-c", command])).stdout;
-  } catch (error) {
-    // As `process::run_verb`: the command did nothing, because the disk that all servers share stalled.
-    const didNothing = error.code === 3 && /serves this client[^]*the server stopped answering/.test(error.stderr);
-    if (!didNothing || attempts === 1) throw error;
-    return shell(command, attempts - 1);
-  }
+export async function shell(command) {
+  return (await promisify(execFile)("sh", ["-c", command])).stdout;
 }
 
 export const button = (scope, name) => scope.getByRole("button", { name, exact: true });

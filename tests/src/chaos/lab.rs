@@ -387,7 +387,7 @@ impl Lab {
         process.words = ["mds", "run", "-r", dir].map(str::to_owned).to_vec();
         self.start(&label);
         self.wait_for("the new metadata server votes", host, |stat| voters(stat) == MDS_HOSTS + 1);
-        process::remove_mds(|| self.cairn(host, &["rm-mds", &present.to_string()]));
+        self.cairn(host, &["rm-mds", &present.to_string()]).must_succeed("rm-mds");
         poll("the removed metadata server ends", HANGS, || leaves.try_wait().expect("wait for a child"));
     }
 

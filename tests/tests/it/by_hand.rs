@@ -331,7 +331,7 @@ fn removes_a_metadata_server(first: &mut Node, third: &mut Node) {
         eprintln!("the third metadata server leads and is removed while it does");
     }
     let id = if id == "1" { "3".to_owned() } else { id };
-    process::remove_mds(|| first.cairn(&["rm-mds", &id]));
+    first.done(&["rm-mds", &id]);
     first.wait_for("two metadata servers are left", |stat| {
         voters(stat) == 2 && stat["mds"].as_array().map(Vec::len) == Some(2)
     });

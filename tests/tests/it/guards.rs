@@ -3,7 +3,7 @@
 use crate::fsx::fallocate;
 use crate::needs_fuse;
 use cairn_tests::cluster::Cluster;
-use cairn_tests::process::{HANGS, poll, remove_mds};
+use cairn_tests::process::{HANGS, poll};
 use serde_json::Value;
 use std::fs;
 use std::io::{Read, Write};
@@ -133,7 +133,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
     poll("the killed one is silent", HANGS, || (mds_state(&cluster, followers[0])? == "silent").then_some(()));
     let refused = cluster.cairn(&["rm-mds", &followers[1].to_string()]);
     assert!(refused.code != 0 && refused.stderr.contains("a majority is 2"), "{}", refused.text());
-    remove_mds(|| cluster.cairn(&["rm-mds", &followers[0].to_string()]));
+    cluster.cairn(&["rm-mds", &followers[0].to_string()]).must_succeed("rm-mds");
 
     // Of the two that are left one dies: who asks the other hears what it waits for.
     cluster.kill(&format!("mds{}", followers[1]));

@@ -83,7 +83,7 @@ fn manage_servers(nodes: &mut [Node; 4], addrs: &[String]) {
     run(&nodes[1], &format!("-c stor1 make-mds -a {} -r stor1-mds2 -b {}", addrs[1], addrs[0]));
     nodes[1].run("mds", "stor1-mds2");
     nodes[0].wait_for("the second metadata server votes", |stat| voters(stat) == 2);
-    process::remove_mds(|| nodes[0].cairn(&["-c", "stor1", "rm-mds", "2"]));
+    nodes[0].cairn(&["-c", "stor1", "rm-mds", "2"]).must_succeed("rm-mds");
     run(&nodes[0], "-c stor1 rm-cs --wait 1028");
     nodes[0].wait_for("both are gone", |stat| voters(stat) == 1 && active(stat) == 3);
 }

@@ -1,5 +1,6 @@
 //! Exports: volumes and snapshots that a peer may attach.
 
+use crate::net::link::IfBusy;
 use crate::net::message::{Description, Purpose, Request};
 use crate::peers;
 use crate::site::{Site, optional};
@@ -117,7 +118,7 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
     let tags = Default::default();
     let volume = Description { global_id, name, size, template: None, settings, tags, is_home: true, encryption };
     let purpose = Purpose::Export { read_only: export.read_only };
-    site.connect(&peer).await?.call(&Request::Prepare { volume, purpose }).await?;
+    site.connect_with(&peer, IfBusy::Wait).await?.call(&Request::Prepare { volume, purpose }).await?;
     site.store.commit(Batch::new().put(export.key(), &export)).await?;
     Ok(show(export, peer.name))
 }

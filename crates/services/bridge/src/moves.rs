@@ -1,6 +1,7 @@
 //! Moves of volumes to other clusters, as operators ask for them. The bridge does the work.
 
 use crate::exports::{self, Export};
+use crate::net::link::IfBusy;
 use crate::net::message::{Order, Purpose, Request};
 use crate::replication::{check_bandwidth, outgoing};
 use crate::site::Site;
@@ -110,7 +111,7 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     site.connect_home().await?;
     site.check_destination(&peer, std::slice::from_ref(&tracked), Purpose::Move).await?;
     let prepare = Request::Prepare { volume: site.describe(&tracked).await?, purpose: Purpose::Move };
-    site.connect(&peer).await?.call(&prepare).await?;
+    site.connect_with(&peer, IfBusy::Wait).await?.call(&prepare).await?;
     let export = Export { is_for_move: exported.is_empty(), ..Export::of(&tracked, &peer.fingerprint, false) };
     let started = Move {
         volume: tracked.name,

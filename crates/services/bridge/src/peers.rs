@@ -1,6 +1,6 @@
 //! The identity of this cluster, its peers, and the invitations through which they meet.
 
-use crate::net::link::Link;
+use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
 use crate::net::tls::{Key, RELEASE, sha256};
 use crate::site::{SECOND_NS, Site, unavailable};
@@ -239,15 +239,20 @@ impl Site {
     }
 
     pub(crate) async fn connect(&self, peer: &Peer) -> Result<Link> {
+        self.connect_with(peer, IfBusy::Fail).await
+    }
+
+    pub(crate) async fn connect_with(&self, peer: &Peer, if_busy: IfBusy) -> Result<Link> {
         let key = Identity::read(&self.store).await?.key()?;
-        Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses).await
+        Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses, if_busy).await
     }
 
     /// Connects to the active bridge of this cluster.
     pub(crate) async fn connect_home(&self) -> Result<Link> {
         let identity = Identity::read(&self.store).await?;
         let key = identity.key()?;
-        let link = Link::connect(&key, &self.name().await?, &key.fingerprint(), &identity.addresses).await;
+        let link =
+            Link::connect(&key, &self.name().await?, &key.fingerprint(), &identity.addresses, IfBusy::Wait).await;
         link.map_err(|error| unavailable(format!("{error}; this needs `cairn bridge` running in this cluster")))
     }
 
@@ -402,7 +407,10 @@ fn parse_token(text: &str) -> Result<Token> {
     let token: Option<Token> = token.filter(|token: &Token| token.addresses.len() <= ADDRESSES_MAX);
     let token = token.ok_or_else(|| Error::Invalid("this is not a whole token from `cairn peer invite`".to_owned()))?;
     if token.release != RELEASE {
-        return Err(Error::Refused(format!("that cluster runs release {}, and this one {RELEASE}", token.release)));
+        return Err(Error::Refused(format!(
+            "that cluster runs release {} or later; upgrade this one first",
+            token.release
+        )));
     }
     Ok(token)
 }
@@ -419,7 +427,7 @@ pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
         }));
     }
     let key = Identity::read(&site.store).await?.key()?;
-    let mut link = Link::connect(&key, &name, &token.fingerprint, &token.addresses).await?;
+    let mut link = Link::connect(&key, &name, &token.fingerprint, &token.addresses, IfBusy::Wait).await?;
     let join = Request::Join { secret: token.secret, cluster: site.introduction().await? };
     let cluster = expect_reply!(link.call(&join).await?, Reply::Cluster(it) => it)?;
     cluster.check()?;

@@ -45,8 +45,10 @@ pub(crate) const RELEASE_BATCH: usize = 256;
 /// Damaged copies rewritten at once, per volume; further ones are found again by the next read or by the scrub.
 pub(crate) const REPAIRS_MAX: usize = 16;
 
-/// How long [`crate::LocalClient::connect`] tries at most.
+/// How long [`crate::LocalClient::connect`] tries at most, unless the metadata servers are merely busy.
 pub const PATIENCE_MAX: Duration = Duration::from_secs(15);
+/// How long it waits for metadata servers that are running and stall: as long as a call does.
+pub(crate) const BUSY_PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a write does when the cluster is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

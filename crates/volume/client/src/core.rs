@@ -235,6 +235,12 @@ impl ClientCore {
         self.session.lacks_majority()
     }
 
+    /// True when the metadata servers seem to be slow and not gone: one has let this client in and then stalled, and a
+    /// majority of them may still be running.
+    pub fn finds_servers_busy(&self) -> bool {
+        self.session.has_seen_stall && !self.session.lacks_majority()
+    }
+
     /// True after [`ClientCore::shutdown`] has run its course.
     pub fn is_stopped(&self) -> bool {
         self.stopped

@@ -82,6 +82,9 @@ pub(crate) enum Failure {
     /// It was not reached, or did not let this client in.
     #[error(transparent)]
     Link(#[from] LinkError),
+    /// It let this client in, and then left a call unanswered, as it does while its disk stalls.
+    #[error("the server stopped answering")]
+    Stalled,
     /// It knows no leader.
     #[error("{0} responds, but has no quorum")]
     Leaderless(NodeId),
@@ -154,6 +157,8 @@ pub(crate) struct Session {
     failures: BTreeMap<SocketAddr, Failure>,
     /// Attempts to reach a server that failed since the last success.
     pub(crate) failed_attempts: u64,
+    /// A server has let this client in and then stalled.
+    pub(crate) has_seen_stall: bool,
     /// Why the session could not be opened, when a server said so.
     pub(crate) refused: Option<MdsError>,
 }
@@ -201,6 +206,7 @@ impl Session {
             revoked: None,
             failures: BTreeMap::new(),
             failed_attempts: 0,
+            has_seen_stall: false,
             refused: None,
         }
     }
@@ -464,7 +470,8 @@ impl Session {
                         .is_some_and(|oldest| io.now.saturating_since(oldest.max(heard)) > SILENCE_MAX);
                 if owed {
                     io.close(link);
-                    self.unlinked(io, "the server stopped answering".into());
+                    self.has_seen_stall = true;
+                    self.turn_to_next(io, Failure::Stalled);
                 }
             }
             _ => {}
@@ -535,7 +542,11 @@ impl Session {
     }
 
     fn unlinked(&mut self, io: &mut Io<'_>, reason: LinkError) {
-        self.note_failure(reason.into());
+        self.turn_to_next(io, reason.into());
+    }
+
+    fn turn_to_next(&mut self, io: &mut Io<'_>, why: Failure) {
+        self.note_failure(why);
         self.failed_attempts += 1;
         self.next_addr = self.next_addr.wrapping_add(1);
         self.reconnect_later(io);

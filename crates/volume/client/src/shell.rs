@@ -5,7 +5,7 @@
 
 use crate::close_report::CloseError;
 use crate::cluster::ClusterFiles;
-use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
+use crate::config::{BUSY_PATIENCE, ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
 use crate::core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 use crate::frozen::{FrozenDone, FrozenRead};
 use crate::reporting::Reporting;
@@ -149,7 +149,8 @@ impl LocalClient {
     ///
     /// # Errors
     /// [`ConnectError`]; a wrong password or another cluster is told at once, that too few metadata servers answer
-    /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`].
+    /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`]. Servers that are running and
+    /// stall are waited for a minute, unless the patience is zero.
     pub async fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let (node, may_write) = (roster::node_of(&config), config.kind == SessionKind::Client);
         let trust = Trust::of(&config.key)?;
@@ -270,7 +271,12 @@ impl LocalClient {
         patience: Duration,
     ) -> Option<Result<(), ConnectError>> {
         let mut waited = Duration::ZERO;
-        while waited < PATIENCE_MAX {
+        let limit = || match self.0.reactor.peek(ClientCore::finds_servers_busy) {
+            true if patience.is_zero() => Duration::ZERO,
+            true => BUSY_PATIENCE,
+            false => PATIENCE_MAX,
+        };
+        while waited < limit() {
             if let Ok(outcome) = tokio::time::timeout(CONNECT_LOOK_EVERY, &mut connected).await {
                 return outcome.ok();
             }

@@ -63,8 +63,7 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
     a.api().patch("/templates/objects", json!({"replicas": "3"})).expect(200);
 
     // The bridge has applied the rule when it has found a later volume with the same tag.
-    let rule = || operator.post("/replications", json!({"tag": "service=s3", "to": b.name, "every_seconds": 60}));
-    poll("the peer answers in time", HANGS, || Some(rule()).filter(|reply| reply.status != 503)).expect(201);
+    operator.post("/replications", json!({"tag": "service=s3", "to": b.name, "every_seconds": 60})).expect(201);
     a.done("volume create later 1M --tag service=s3");
     let replicated = poll("the rule is applied", HANGS, || {
         Some(a.column("replication list", "volume")).filter(|all| all.iter().any(|it| it == "later"))

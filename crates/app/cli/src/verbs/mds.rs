@@ -7,12 +7,13 @@ use crate::password::Password;
 use crate::quote;
 use crate::verbs::preflight;
 use anyhow::{Context as _, Result, bail};
+use cairn_client::LocalClient;
 use cairn_client::cluster::MDS_PORT_DEFAULT;
 pub use cairn_command::metadata_server::{join, make_first};
 use cairn_mds::repository;
 use cairn_mds::shell::{RunConfig, run as run_daemon};
 use cairn_types::MdsId;
-use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::{MdsError, MdsRequest};
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -240,9 +241,9 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
 /// Runs `rm-mds`.
 pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
     let id = MdsId(args.id);
-    context.call(MdsRequest::MdsRemove { mds: id })?;
-    // Until it has left, its address is taken and its vote counts.
     context.block_on(async |client| {
+        begin_removal(&client, id).await?;
+        // Until it has left, its address is taken and its vote counts.
         for _ in 0..REMOVAL_LOOKS_MAX {
             let (servers, _) = topology(&client).await?;
             if !servers.iter().any(|info| info.mds == id) {
@@ -258,6 +259,27 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
     })?;
     eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
     Ok(())
+}
+
+/// Asks for the removal. The leader refuses it while it does not hear a majority of the other servers. If those are
+/// running, they are stalled or have just started, so it is asked again.
+async fn begin_removal(client: &LocalClient, id: MdsId) -> Result<()> {
+    let request = MdsRequest::MdsRemove { mds: id };
+    for _ in 1..REMOVAL_LOOKS_MAX {
+        match client.call(request.clone()).await {
+            Err(MdsError::Refused(_)) if majority_runs_without(client, id).await? => {}
+            answer => return Ok(answer.map(drop)?),
+        }
+        tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
+    }
+    Ok(client.call(request).await.map(drop)?)
+}
+
+async fn majority_runs_without(client: &LocalClient, id: MdsId) -> Result<bool> {
+    let (servers, _) = topology(client).await?;
+    let others = servers.iter().filter(|info| info.voter && info.mds != id);
+    let accepted = futures::future::join_all(others.map(|info| preflight::accepts(info.addr))).await;
+    Ok(2 * accepted.iter().filter(|accepts| **accepts).count() > accepted.len())
 }
 
 /// Runs `mds run`.

@@ -1,7 +1,7 @@
 //! What clusters and commands say to a multi-system manager. Format: `docs/formats/mirror.md`.
 
 use crate::CommandOutput;
-use crate::net::link::{Link, Reader, Writer};
+use crate::net::link::{IfBusy, Link, Reader, Writer};
 use crate::net::message::Failure;
 use crate::net::tls::{Key, sha256};
 use crate::site::unavailable;
@@ -322,7 +322,7 @@ impl Connection {
 
     /// `mismatch` is the reason that is given if the manager has another key.
     pub(super) async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
-        let link = Link::connect(key, "", fingerprint, &[address.to_owned()]).await.map_err(|error| {
+        let link = Link::connect(key, "", fingerprint, &[address.to_owned()], IfBusy::Fail).await.map_err(|error| {
             let text = error.to_string();
             let why = text.split_once('(').map_or(text.as_str(), |(_, why)| why.strip_suffix(')').unwrap_or(why));
             let why = why.replace("the bridge there belongs to another cluster", mismatch);

@@ -12,6 +12,7 @@ use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
 /// Largest payload: a compare-and-write or the largest request of a front end.
@@ -20,10 +21,21 @@ pub(crate) const PAYLOAD_MAX: usize = 64 << 20;
 pub(crate) const LIMITS: (usize, usize) = (16 << 20, PAYLOAD_MAX);
 pub(crate) const STRANGER_LIMITS: (usize, usize) = (16 << 10, 0);
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long a command keeps trying a bridge that accepts connections and is too busy for the handshake.
+const BUSY_TIME_MAX: Duration = Duration::from_secs(60);
 const CALL_TIME_MAX: Duration = Duration::from_secs(120);
 /// A connection whose other end acknowledges nothing for this long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const BUFFER_SIZE: usize = 64 << 10;
+
+/// What to do about a bridge that accepts the connection and does not finish the handshake in time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfBusy {
+    /// For a loop that tries again by itself.
+    Fail,
+    /// For a user's command.
+    Wait,
+}
 
 fn broken(error: io::Error) -> Error {
     match error.kind() {
@@ -95,7 +107,7 @@ fn tune(socket: &TcpStream) -> io::Result<()> {
 fn explain(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
-            format!("it runs another release than {RELEASE}")
+            format!("it runs another release, which does not speak the protocol of {RELEASE}")
         }
         Some(rustls::Error::InvalidCertificate(_)) => "the bridge there belongs to another cluster".to_owned(),
         _ => error.to_string(),
@@ -110,17 +122,26 @@ impl Link {
     }
 
     /// Connects to whichever address first proves the key with this fingerprint. `name` is for messages.
-    pub(crate) async fn connect(key: &Key, name: &str, fingerprint: &str, addresses: &[String]) -> Result<Self> {
-        let connector = key.connector(fingerprint);
-        let attempt = async |address: &String| {
+    pub(crate) async fn connect(
+        key: &Key,
+        name: &str,
+        fingerprint: &str,
+        addresses: &[String],
+        if_busy: IfBusy,
+    ) -> Result<Self> {
+        let (connector, begun) = (key.connector(fingerprint), Instant::now());
+        let attempt = async |address: &String| loop {
+            let mut is_accepted = false;
             let connected = async {
                 let socket = TcpStream::connect(address.as_str()).await?;
+                is_accepted = true;
                 tune(&socket)?;
                 connector.connect(ServerName::try_from("cairn").expect("a valid name"), socket).await
             };
             match tokio::time::timeout(CONNECT_TIME_MAX, connected).await {
-                Ok(connected) => connected.map_err(|error| format!("{address}: {}", explain(&error))),
-                Err(_) => Err(format!("{address}: no answer within {} s", CONNECT_TIME_MAX.as_secs())),
+                Ok(connected) => return connected.map_err(|error| format!("{address}: {}", explain(&error))),
+                Err(_) if is_accepted && if_busy == IfBusy::Wait && begun.elapsed() < BUSY_TIME_MAX => {}
+                Err(_) => return Err(format!("{address}: no answer within {} s", begun.elapsed().as_secs())),
             }
         };
         let unreachable = |why: String| unavailable(format!("the bridge of cluster {name} is unreachable ({why})"));
@@ -176,8 +197,21 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], expected.fingerprint());
         let accept = async { Link::accept(&server.acceptor(), listener.accept().await.unwrap().0).await };
-        let (accepted, connected) = tokio::join!(accept, Link::connect(client, "b", &pin, &addresses));
+        let (accepted, connected) = tokio::join!(accept, Link::connect(client, "b", &pin, &addresses, IfBusy::Fail));
         connected.map(|_| accepted.unwrap().1).map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_command_waits_for_a_bridge_that_is_too_busy_for_the_first_handshake() {
+        let [server, client] = [(); 2].map(|()| Key::parse(&Key::generate(), RELEASE).unwrap());
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], server.fingerprint());
+        let accept = async {
+            let _ignored = listener.accept().await.unwrap();
+            Link::accept(&server.acceptor(), listener.accept().await.unwrap().0).await
+        };
+        let linked = tokio::try_join!(accept, Link::connect(&client, "b", &pin, &addresses, IfBusy::Wait));
+        assert_eq!(linked.unwrap().0.1, client.fingerprint());
     }
 
     #[tokio::test]

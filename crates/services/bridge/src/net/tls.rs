@@ -7,8 +7,9 @@ use rustls::crypto::ring::default_provider;
 use std::sync::Arc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Clusters work together when these are equal.
-pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
+/// The release that introduced the protocol between bridges. Clusters work together when these are equal, so it changes
+/// only when a release can no longer talk to the one before.
+pub(crate) const RELEASE: &str = "0.2";
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())

@@ -8,6 +8,7 @@ pub use records::{Replication, Schedule, list};
 pub use recovery::{Failback, Failover, RecoveryTest, Switched, TestClone, failback, failover, test};
 pub(crate) use recovery::{common_point, with_groups};
 
+use crate::net::link::IfBusy;
 use crate::net::message::{Order, Purpose, Request};
 use crate::peers::{self, Peer};
 use crate::site::{Site, optional};
@@ -102,7 +103,7 @@ impl Site {
 
     /// Asks a peer whether it would take these volumes, all together.
     pub(crate) async fn check_destination(&self, peer: &Peer, volumes: &[Tracked], purpose: Purpose) -> Result<()> {
-        let (mut link, mut data_size) = (self.connect(peer).await?, 0);
+        let (mut link, mut data_size) = (self.connect_with(peer, IfBusy::Wait).await?, 0);
         link.call(&Request::Ping).await?;
         for tracked in volumes {
             data_size += changed_size(&self.cluster, None, ChainOf::Volume(tracked.id())).await?;
