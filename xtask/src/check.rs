@@ -2,7 +2,7 @@
 //!
 //! Cargo itself limits linting and compiling to those crates; this module selects their tests.
 
-use crate::steps;
+use crate::{lints, steps};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -24,20 +24,22 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
     steps::finish("the check", || {
         steps::require_nextest()?;
         let changed = changed_files(root, base)?;
-        steps::lint(root)?;
+        lints::quick(root)?;
         let Some(filter) = test_filter(root, &changed) else {
             println!("no crate differs from {base}, so no tests run");
-            return Ok(());
+            return lints::of_sources(root);
         };
         println!("testing {filter}");
         steps::build(root)?;
-        if changed.iter().any(|file| is_console_source(file) || file.starts_with("crates/services/mgmt/")) {
-            crate::web::lint(root)?;
-        }
-        if changed.iter().any(|file| is_plug_in_source(file) || file.starts_with("crates/services/mgmt/")) {
-            crate::integrations::check_types(root)?;
-        }
-        steps::gate_tests(root, &["--no-tests=warn".to_owned(), "-E".to_owned(), filter])
+        let affects = |is_source: fn(&str) -> bool| {
+            changed.iter().any(|file| is_source(file) || file.starts_with("crates/services/mgmt/"))
+        };
+        let lints = || {
+            let console = affects(is_console_source).then(|| crate::web::lint(root));
+            let plug_ins = affects(is_plug_in_source).then(|| crate::integrations::check_types(root));
+            steps::all([Some(lints::of_sources(root)), console, plug_ins].into_iter().flatten())
+        };
+        lints::beside(lints, || steps::gate_tests(root, &["--no-tests=warn".to_owned(), "-E".to_owned(), filter]))
     })
 }
 
@@ -99,9 +101,7 @@ fn package_of(root: &Path, file: &str) -> Option<String> {
     let file = if is_console_source(file) { "crates/services/console/build.rs" } else { file };
     Path::new(file).ancestors().skip(1).find_map(|dir| {
         let manifest = std::fs::read_to_string(root.join(dir).join("Cargo.toml")).ok()?;
-        let package = manifest.lines().skip_while(|line| *line != "[package]");
-        let name = package.into_iter().find_map(|line| line.strip_prefix("name = "))?;
-        Some(name.trim_matches('"').to_owned())
+        crate::layers::package_name(&manifest).map(str::to_owned)
     })
 }
 

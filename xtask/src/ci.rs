@@ -1,18 +1,18 @@
-//! `cargo xtask ci`, the gate: lints, then every test that is not soak-only, at small sizes and with fixed seeds.
+//! `cargo xtask ci`, the gate: lints and every test that is not soak-only, at small sizes and with fixed seeds.
 
-use crate::steps;
+use crate::{lints, steps};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the gate; stops at the first step that fails.
+/// Runs the gate.
 pub fn run(root: &Path) -> ExitCode {
     steps::finish("the gate", || {
         steps::require_nextest()?;
-        steps::lint(root)?;
+        lints::quick(root)?;
         steps::build(root)?;
-        crate::web::lint(root)?;
-        crate::integrations::check_types(root)?;
-        steps::gate_tests(root, &[])
+        let lints =
+            || steps::all([lints::of_sources(root), crate::web::lint(root), crate::integrations::check_types(root)]);
+        lints::beside(lints, || steps::gate_tests(root, &[]))
     })
 }
 

@@ -4,10 +4,13 @@ mod check;
 mod ci;
 mod fuzz;
 mod integrations;
+mod layers;
+mod lints;
 mod package;
 mod requirements;
 mod schema;
 mod shared_cluster;
+mod slowest;
 mod soak;
 mod steps;
 mod tidy;
@@ -46,7 +49,7 @@ const USAGE: &str = "usage: cargo xtask TASK
                       run fuzz targets
   package [OPTIONS]   build the Debian package and the RPM
   schema              add new types and variants to the schema lock
-  tidy                check file lengths, headers and line widths
+  tidy                check the layers of crates, file lengths, headers and line widths
   requirements        check docs/requirements.md against the tests";
 
 /// Prints how xtask is called and returns the exit code of a usage error.

@@ -97,7 +97,7 @@ fn tests(soak: &Soak<'_>, _: Duration) -> Outcome {
         let source = std::fs::read_to_string(soak.root.join(path)).unwrap_or_default();
         manual_tests(&source).iter().for_each(|name| filter += &format!(" - test(/(^|::){name}$/)"));
     }
-    steps::run_tests(&mut nextest(soak, &filter))
+    steps::run_tests(&mut nextest(soak, &filter), "soak")
 }
 
 /// The tests in `source` that are ignored for a reason other than the soak, such as measurements. Nextest cannot select
@@ -141,7 +141,7 @@ fn fuzz(soak: &Soak<'_>, time: Duration) -> Outcome {
 }
 
 fn chaos(soak: &Soak<'_>, time: Duration) -> Outcome {
-    steps::run_tests(nextest(soak, CHAOS_TEST).env("CAIRN_CHAOS_SECONDS", time.as_secs().max(90).to_string()))
+    steps::run_tests(nextest(soak, CHAOS_TEST).env("CAIRN_CHAOS_SECONDS", time.as_secs().max(90).to_string()), "soak")
 }
 
 #[cfg(test)]

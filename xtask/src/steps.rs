@@ -1,9 +1,9 @@
 //! The steps that the gate, the quick check and the soak have in common.
 
 use crate::shared_cluster::SharedCluster;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::Mutex;
 use std::time::Instant;
 
 /// The result of a step: why it failed, if it did.
@@ -15,6 +15,9 @@ const PROFILE: &str = "tested";
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 6;
+
+/// The steps that have ended, with their times.
+static TIMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// The current time, for time budgets and reports only.
 #[expect(clippy::disallowed_methods, reason = "steps are timed by the wall clock")]
@@ -30,7 +33,7 @@ pub fn built(name: &str) -> PathBuf {
 
 /// Cargo without the variables that describe xtask's own package. The build script of `ring` watches them, so it would
 /// run again, and everything above it would be recompiled, in each checkout and after each direct call of Cargo.
-fn plain_cargo() -> Command {
+pub fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
@@ -53,8 +56,16 @@ pub fn timed(name: &str, work: impl FnOnce() -> Outcome) -> Outcome {
     println!("== {name}");
     let started = now();
     let outcome = work();
-    println!("== {name}: {:.0} s", started.elapsed().as_secs_f64());
+    let line = format!("{name}: {:.0} s", started.elapsed().as_secs_f64());
+    println!("== {line}");
+    TIMES.lock().expect("no panic holds it").push(line);
     outcome.map_err(|why| format!("{name} failed: {why}"))
+}
+
+/// Joins the failures of steps that do not stop each other.
+pub fn all(outcomes: impl IntoIterator<Item = Outcome>) -> Outcome {
+    let failures: Vec<String> = outcomes.into_iter().filter_map(Result::err).collect();
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
 /// Runs a command, which must succeed.
@@ -66,10 +77,13 @@ pub fn run(command: &mut Command) -> Outcome {
     }
 }
 
-/// Prints the final line of a command and returns its exit code.
+/// Prints the time of each step and the verdict of a command, and returns its exit code.
 pub fn finish(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
     let started = now();
-    match work() {
+    let outcome = work();
+    println!("== the steps");
+    TIMES.lock().expect("no panic holds it").iter().for_each(|line| println!("  {line}"));
+    match outcome {
         Ok(()) => {
             println!("{name} passed in {:.0} s", started.elapsed().as_secs_f64());
             ExitCode::SUCCESS
@@ -81,19 +95,6 @@ pub fn finish(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
     }
 }
 
-/// Formatting, style, the requirements map, shellcheck, flake8, ruff, perlcritic and clippy.
-pub fn lint(root: &Path) -> Outcome {
-    timed("format", || run(Command::new("cargo").args(["fmt", "--all", "--check"]).current_dir(root)))?;
-    timed("style and requirements", || {
-        let problems = [crate::tidy::check(root), crate::requirements::check(root)].concat();
-        if problems.is_empty() { Ok(()) } else { Err(format!("\n{}", problems.join("\n"))) }
-    })?;
-    timed("shellcheck", || shellcheck(root))?;
-    timed("flake8", || flake8(root))?;
-    crate::integrations::lint(root)?;
-    timed("clippy", || run(cargo(root, "clippy").args(["--all-targets", "--quiet", "--", "-D", "warnings"])))
-}
-
 /// True when a linter is missing, which only CI treats as a failure.
 pub fn is_skipped(linter: &str) -> bool {
     let skipped = Command::new(linter).arg("--version").output().is_err() && !cairn_testkit::is_ci();
@@ -101,29 +102,6 @@ pub fn is_skipped(linter: &str) -> bool {
         println!("skipped: {linter} is not installed");
     }
     skipped
-}
-
-fn flake8(root: &Path) -> Outcome {
-    if is_skipped("flake8") {
-        return Ok(());
-    }
-    run(Command::new("flake8").arg("--").args(crate::tracked(root, ".py")).current_dir(root))
-}
-
-fn shellcheck(root: &Path) -> Outcome {
-    if is_skipped("shellcheck") {
-        return Ok(());
-    }
-    let scripts = crate::tracked(root, "").into_iter().filter(|path| is_shell_script(&root.join(path)));
-    run(Command::new("shellcheck").arg("--").args(scripts).current_dir(root))
-}
-
-fn is_shell_script(path: &Path) -> bool {
-    let mut head = Vec::new();
-    let _ = std::fs::File::open(path).and_then(|file| file.take(64).read_to_end(&mut head));
-    let head = String::from_utf8_lossy(&head);
-    let interpreter = head.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
-    interpreter.split(['/', ' ']).any(|word| word == "sh" || word == "bash")
 }
 
 /// Builds the executables and the tests, installs the packages of the console's tests, and generates the Python
@@ -154,11 +132,14 @@ pub fn nextest(root: &Path, profile: &str) -> Command {
     command
 }
 
-/// Runs a [`nextest`] command, then lists the tests that could not run on this machine.
-pub fn run_tests(nextest: &mut Command) -> Outcome {
+/// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.
+pub fn run_tests(nextest: &mut Command, profile: &str) -> Outcome {
     let log = built("skipped");
     let _ = std::fs::remove_file(&log);
+    let report = crate::root().join("target/nextest").join(profile).join("junit.xml");
+    let _ = std::fs::remove_file(&report);
     let outcome = run(nextest.env(cairn_testkit::SKIP_LOG, &log));
+    crate::slowest::print(&report);
     std::fs::read_to_string(&log).unwrap_or_default().lines().for_each(|line| println!("skipped: {line}"));
     outcome
 }
@@ -169,21 +150,10 @@ pub fn gate_tests(root: &Path, arguments: &[String]) -> Outcome {
         let cluster = SharedCluster::start(&built("cairn"))?;
         let mut nextest = nextest(root, "default");
         nextest.args(arguments).env_remove(cairn_testkit::SOAK_SEED).env(cairn_testkit::SHARED_CLUSTER, cluster.dir());
-        let outcome = run_tests(&mut nextest);
+        // A test's own cluster would write gigabytes of zeros. The shared cluster and those of the soak still do.
+        nextest.env("CAIRN_ZERO_FILL", "off");
+        let outcome = run_tests(&mut nextest, "default");
         let stopped = cluster.stop(outcome.is_err());
         outcome.and(stopped)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shell_scripts_are_recognized_by_their_first_line() {
-        let root = crate::root();
-        assert!(is_shell_script(&root.join(".ci/run")));
-        assert!(is_shell_script(&root.join(".githooks/pre-commit")));
-        assert!(!is_shell_script(&root.join("Cargo.toml")));
-    }
 }

@@ -9,13 +9,13 @@ const COLUMNS_MAX: usize = 120;
 
 /// Gives a line per breach.
 pub fn check(root: &Path) -> Vec<String> {
-    let mut problems = Vec::new();
+    let mut problems = crate::layers::check(root);
     for path in crate::tracked(root, ".rs") {
         let Ok(text) = std::fs::read_to_string(root.join(&path)) else { continue };
         let name = path.display();
         let lines = text.lines().count();
         if lines > LINES_MAX {
-            problems.push(format!("{name}: {lines} lines, a room to divide (at most {LINES_MAX})"));
+            problems.push(format!("{name}: {lines} lines; split it (at most {LINES_MAX})"));
         }
         // Tests and generated entry points explain themselves; every other file says what it is for.
         let is_test =

@@ -5,7 +5,7 @@
 //! lacks a write, that write was never acknowledged. A replica loses unflushed writes when its server loses power, and
 //! it may be rebuilt from a replica that did. The server *vouches* for its replica of a chunk if neither can have
 //! happened since a holder last confirmed, with the settled mark, that the replica was complete
-//! (`docs/design/client.md`, "Taking over from a writer that found no room").
+//! (`docs/design/client.md`, "Taking over from a writer that ran out of space").
 
 use cairn_stdx::planted;
 use cairn_types::ChunkId;
