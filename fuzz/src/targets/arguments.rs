@@ -11,14 +11,14 @@ use std::os::unix::ffi::OsStringExt;
 
 pub const TARGET: Target = Target {
     name: "arguments",
-    covers: "every verb's arguments, the words a mount helper gets, lists of mount options, sizes, redundancy schemes, \
+    covers: "every command's arguments, the words a mount helper gets, lists of mount options, sizes, redundancy schemes, \
              failure domains",
     entry: "cairn_cli::Cli::try_parse_from, cairn_fuse::parse_mount_args, cairn_types::parse_size",
     shape: Shape::Text,
     bound: Bound {
         base: 2 << 20,
         factor: 64,
-        why: "clap builds the description of all verbs before it reads the first word; the words are the caller's own",
+        why: "clap builds the description of all commands before it reads the first word; the words are the caller's own",
     },
     run,
     seal: unsealed,

@@ -14,10 +14,10 @@ use std::cell::RefCell;
 
 pub const TARGET: Target = Target {
     name: "cs_core",
-    covers: "a chunk server's core: data requests, calls, orders, copies from other servers, in any order",
+    covers: "a chunk server's core: data requests, calls, orders, replicas from other servers, in any order",
     entry: "cairn_cs::CsCore::step",
     shape: Shape::Script,
-    bound: Bound { base: 16 << 20, factor: 64, why: "what a chunk server keeps: store, windows, copies under way" },
+    bound: Bound { base: 16 << 20, factor: 64, why: "what a chunk server keeps: store, windows, running rebuilds" },
     run,
     seal: unsealed,
     seeds,

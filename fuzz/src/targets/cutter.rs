@@ -15,7 +15,7 @@ pub const TARGET: Target = Target {
     bound: Bound {
         base: (1 << 20) + (64 << 10),
         factor: 4,
-        why: "an authenticated link may have one payload of up to 1 MiB, the largest of the data path, made room for \
+        why: "an authenticated link may have one payload of up to 1 MiB, the largest of the data path, allocated \
               at its first byte",
     },
     run,

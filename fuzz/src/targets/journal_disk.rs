@@ -9,7 +9,7 @@ use cairn_stdx::checksum::crc64;
 
 pub const TARGET: Target = Target {
     name: "journal_disk",
-    covers: "headers and records of a journal: patches of a good one with checksums made good",
+    covers: "headers and records of a journal: patches of a good one with checksums corrected",
     entry: "cairn_journal::Journal::open",
     shape: Shape::Bytes,
     bound: Bound { base: 2 << 20, factor: 4, why: "the whole journal is read" },

@@ -10,7 +10,7 @@ use cairn_wire::mds::{Replica, ReplicaRole};
 
 pub const TARGET: Target = Target {
     name: "listings",
-    covers: "the files of `cs scan`, with their checksum made good, and the metadata that are made anew from them",
+    covers: "the files of `cs scan`, with their checksum corrected, and the metadata that are recovered from them",
     entry: "cairn_cli::verbs::recover::scan::from_file, cairn_meta::recover::recover",
     shape: Shape::Bytes,
     bound: Bound {

@@ -16,7 +16,7 @@ pub const TARGET: Target = Target {
     bound: Bound {
         base: 2 << 20,
         factor: 8,
-        why: "a write of up to 1 MiB has room made for it at its header; replies wait to be sent, up to the limits of \
+        why: "a write of up to 1 MiB is allocated at its header; replies wait to be sent, up to the limits of \
               a connection",
     },
     run,

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 
 pub const TARGET: Target = Target {
     name: "raft_log",
-    covers: "groups and records of the Raft log: patches of a good log, with or without checksums made good",
+    covers: "groups and records of the Raft log: patches of a good log, with or without checksums corrected",
     entry: "cairn_consensus::Consensus::start",
     shape: Shape::Script,
     bound: Bound { factor: 5, why: "an empty entry has 24 bytes on disk and 104 in memory", ..Bound::STRICT },

@@ -12,7 +12,7 @@ use futures::FutureExt;
 
 pub const TARGET: Target = Target {
     name: "snapshot_stream",
-    covers: "the input of `snapshot receive` and the header block of a layer, with their checksums made good",
+    covers: "the input of `snapshot receive` and the header block of a layer, with their checksums corrected",
     entry: "cairn_layers::stream::format::Reader, cairn_wire::layer_header::LayerHeader::decode",
     shape: Shape::Bytes,
     bound: Bound { base: 2 * PAYLOAD_MAX, factor: 4, why: "the buffer of one record is allocated before it is read" },

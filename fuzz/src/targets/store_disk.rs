@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 pub const TARGET: Target = Target {
     name: "store_disk",
     covers: "superblocks, group headers and records, metadata trees, index leaves: patches of a good disk with \
-             checksums made good; then `cairn doctor cs`, `cairn cs scan`, and a chunk server's use of what opened",
+             checksums corrected; then `cairn doctor cs`, `cairn cs scan`, and a chunk server's use of what opened",
     entry: "cairn_store::{Store::start, doctor::check}, cairn_cs::scan::scan",
     shape: Shape::Script,
     bound: Bound::STRICT,
@@ -180,7 +180,7 @@ thread_local! {
     static BASE: RefCell<Option<Base>> = const { RefCell::new(None) };
 }
 
-/// Writes a superblock or group header with its checksum made good.
+/// Writes a superblock or group header with its checksum corrected.
 fn seal_page(disk: &mut SimDisk, slot: u64, mut bytes: Vec<u8>, sealed: bool) {
     if sealed {
         let checksum = crc64(&bytes[16..]);
