@@ -77,3 +77,20 @@ pub fn free_space(path: &Path) -> Option<u64> {
     let output = cairn_env_real::free_bytes(existing).ok()?;
     Some(output)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_or_damaged_options_come_with_the_way_out() {
+        let scratch = tempfile::tempdir().unwrap();
+        for damage in [None, Some(&b"\xff{"[..])] {
+            if let Some(bytes) = damage {
+                std::fs::write(scratch.path().join(OPTIONS_FILE), bytes).unwrap();
+            }
+            let refused = CsOptions::read(scratch.path()).unwrap_err().to_string();
+            assert!(refused.ends_with(RECREATE), "{refused}");
+        }
+    }
+}

@@ -9,9 +9,11 @@ use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace, PATIENCE_
 use cairn_types::{Duration, HostId};
 use cairn_wire::auth::{AuthError, ClusterKey, is_cluster_name};
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionKind, VolumeInfo};
+use futures::future::LocalBoxFuture;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
 /// Who types a verb wants to read soon that too few metadata servers answer. An election takes a second.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -270,16 +272,30 @@ fn told_once(error: ConnectError) -> ConnectError {
 
 /// Runs `work` with a client session made from `config`.
 pub fn block_on_config<T>(config: ClientConfig, work: impl AsyncFnOnce(LocalClient) -> Result<T>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-    let local = tokio::task::LocalSet::new();
-    local.block_on(&runtime, async {
+    let mut value = None;
+    let slot = &mut value;
+    let work = Box::new(move |client| -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move { work(client).await.map(|value| *slot = Some(value)) })
+    });
+    run_session(config, work)?;
+    Ok(value.expect("the work has succeeded"))
+}
+
+/// The part of [`block_on_config`] that is compiled once, and not for each command.
+fn run_session<'a>(
+    config: ClientConfig,
+    work: Box<dyn FnOnce(LocalClient) -> LocalBoxFuture<'a, Result<()>> + 'a>,
+) -> Result<()> {
+    let mut outcome = Ok(());
+    let session = async {
         let client = LocalClient::connect(config).await.map_err(told_once)?;
         let outcome = work(client.clone()).await;
         let closed = client.close().await;
-        let value = outcome?;
-        closed?;
-        Ok(value)
-    })
+        outcome.and(closed.map_err(anyhow::Error::from))
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
+    cairn_env_real::run_local(&runtime, pin!(async { outcome = session.await }));
+    outcome
 }
 
 /// The summary of the cluster.

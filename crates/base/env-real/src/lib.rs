@@ -43,5 +43,5 @@ pub use disk::{Disk, DiskOptions, OpenDiskError};
 pub use file::{InBackground, put_in_place, replace_file, sync_parent};
 pub use level::release_level;
 pub use offline::OfflineDisk;
-pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local};
+pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local, run_local};
 pub use sys::{drop_cached, free_bytes, random_bytes, reserve_range};

@@ -208,11 +208,18 @@ impl<P: Process> State<P> {
 /// When the runtime cannot be built (no descriptors left).
 pub fn block_on_local<F: Future>(future: F) -> io::Result<F::Output> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let output = tokio::task::LocalSet::new().block_on(&runtime, future);
+    let mut output = None;
+    run_local(&runtime, Box::pin(async { output = Some(future.await) }).as_mut());
     // What blocks in a broken device must not be waited for.
     runtime.shutdown_background();
     crate::log::drain();
-    Ok(output)
+    Ok(output.expect("the future has ended"))
+}
+
+/// Runs `task` on `runtime` with a `LocalSet` of its own. It is not generic, so the scheduler's loop is compiled here,
+/// once and fully optimized, whichever crate calls it.
+pub fn run_local(runtime: &tokio::runtime::Runtime, task: std::pin::Pin<&mut dyn Future<Output = ()>>) {
+    tokio::task::LocalSet::new().block_on(runtime, task);
 }
 
 impl<P: Process + 'static> Reactor<P> {

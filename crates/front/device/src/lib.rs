@@ -15,6 +15,7 @@ mod ublk;
 pub use nbd::negotiate as negotiate_nbd;
 
 use cairn_env::block::BlockDevice;
+use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -102,18 +103,20 @@ impl Server {
     ///
     /// # Errors
     /// Those of the kernel.
-    pub async fn start(
+    pub fn start<'a>(
         driver: Driver,
-        id: &str,
+        id: &'a str,
         existing: Option<u32>,
         device: Rc<dyn BlockDevice>,
-        dir: &Path,
-    ) -> io::Result<Self> {
-        let (index, task) = match driver {
-            Driver::Ublk => ublk::start(id, existing, device).await?,
-            Driver::Nbd => nbd::start(id, existing, device, dir).await?,
-        };
-        Ok(Self { driver, id: id.to_owned(), index, task })
+        dir: &'a Path,
+    ) -> LocalBoxFuture<'a, io::Result<Self>> {
+        Box::pin(async move {
+            let (index, task) = match driver {
+                Driver::Ublk => ublk::start(id, existing, device).await?,
+                Driver::Nbd => nbd::start(id, existing, device, dir).await?,
+            };
+            Ok(Self { driver, id: id.to_owned(), index, task })
+        })
     }
 
     /// The number of the kernel's device.

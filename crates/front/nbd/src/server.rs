@@ -6,6 +6,7 @@ use crate::local::LocalStream;
 use crate::notice::Notice;
 use crate::stream::Stream;
 use crate::tls::Tls;
+use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -74,23 +75,27 @@ impl NbdServer {
     }
 
     /// Accepts TCP clients until [`shutdown`](Self::shutdown). A server may have several listeners.
-    pub async fn serve_tcp(&self, listener: TcpListener) {
-        while let Some(accepted) = self.unless_stopped(listener.accept()).await {
-            let admitted = accepted.and_then(|(stream, peer)| Ok((Stream::tcp(stream)?, peer.to_string())));
-            self.admit(admitted).await;
-        }
+    pub fn serve_tcp(&self, listener: TcpListener) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            while let Some(accepted) = self.unless_stopped(listener.accept()).await {
+                let admitted = accepted.and_then(|(stream, peer)| Ok((Stream::tcp(stream)?, peer.to_string())));
+                self.admit(admitted).await;
+            }
+        })
     }
 
     /// Accepts clients of a unix socket until [`shutdown`](Self::shutdown).
-    pub async fn serve_unix(&self, listener: UnixListener) {
-        while let Some(accepted) = self.unless_stopped(listener.accept()).await {
-            let admitted = accepted.and_then(|(stream, _)| {
-                let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
-                let peer = pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}"));
-                Ok((Stream::Unix(LocalStream::new(stream)?), peer))
-            });
-            self.admit(admitted).await;
-        }
+    pub fn serve_unix(&self, listener: UnixListener) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            while let Some(accepted) = self.unless_stopped(listener.accept()).await {
+                let admitted = accepted.and_then(|(stream, _)| {
+                    let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
+                    let peer = pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}"));
+                    Ok((Stream::Unix(LocalStream::new(stream)?), peer))
+                });
+                self.admit(admitted).await;
+            }
+        })
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {

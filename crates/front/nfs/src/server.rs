@@ -10,6 +10,7 @@ use cairn_stdx::checksum::crc32c;
 use cairn_vfs::backend::Backend;
 use cairn_vfs::core::{Core, Settings};
 use cairn_vfs::log::Log;
+use futures::future::LocalBoxFuture;
 use nfs3_types::nfs3::{self, nfsstat3, writeverf3};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -141,17 +142,19 @@ impl Server {
     }
 
     /// Serves until the future is dropped, which closes all connections, or until the client is revoked.
-    pub async fn run(&mut self, listeners: Vec<TcpListener>) {
-        let (mut tasks, permits) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
-        for listener in listeners {
-            tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
-        }
-        while self.changes.key_changed(PREFIX).await.is_ok() {
-            while let Err(error) = self.state.reload().await {
-                tracing::warn!("cannot read the NFS exports: {error}");
-                tokio::time::sleep(4 * RETRY_PAUSE).await;
+    pub fn run(&mut self, listeners: Vec<TcpListener>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (mut tasks, permits) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+            for listener in listeners {
+                tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
             }
-        }
+            while self.changes.key_changed(PREFIX).await.is_ok() {
+                while let Err(error) = self.state.reload().await {
+                    tracing::warn!("cannot read the NFS exports: {error}");
+                    tokio::time::sleep(4 * RETRY_PAUSE).await;
+                }
+            }
+        })
     }
 
     /// Reports the sizes of all files and releases their leases, as far as the cluster answers in time.

@@ -11,6 +11,7 @@ use cairn_client::ClientConfig;
 use cairn_env::Buf;
 use cairn_service::{Batch, Handle, Local, Store, Subscription};
 use cairn_stdx::checksum::crc64;
+use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -86,40 +87,43 @@ impl Node {
     ///
     /// # Errors
     /// When the metadata servers refuse, or the socket cannot be used.
-    pub async fn start(
-        local: &Local,
-        config: &ClientConfig,
+    pub fn start<'a>(
+        local: &'a Local,
+        config: &'a ClientConfig,
         options: NodeOptions,
-    ) -> Result<Self, cairn_service::Error> {
-        let handle = Handle::attach(&local.client, &local.cluster);
-        let changes = handle.subscribe().await?;
-        let link = options.link.local_addr().map_err(cairn_export::Error::Io)?;
-        let (links, incoming) =
-            Links::start(config, local.client.cluster(), options.link).map_err(cairn_export::Error::Io)?;
-        let (id, host) = (format!("{:016x}", random_u64()), config.host_name.clone());
-        let inner = Rc::new(Inner {
-            local: local.clone(),
-            store: handle.store(),
-            me: Gateway { id, host, endpoint: options.endpoint, link },
-            links,
-            plan: watch::Sender::default(),
-            shards: RefCell::default(),
-            keepers: RefCell::default(),
-            is_stopping: Cell::new(false),
-        });
-        inner.read_plan().await?;
-        spawn_local(Rc::clone(&inner).answer(incoming));
-        let (sender, mut calls) = mpsc::unbounded_channel::<crate::objects::Job>();
-        let router = Rc::clone(&inner);
-        spawn_local(async move {
-            while let Some((call, data, reply, permit)) = calls.recv().await {
-                let router = Rc::clone(&router);
-                spawn_local(async move { drop((reply.send(router.route(call, data).await), permit)) });
-            }
-        });
-        let objects = Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), options.shards, options.template);
-        spawn_local(objects.clone().report_bodies_in_use());
-        Ok(Self { membership: spawn_local(Rc::clone(&inner).follow(changes)), inner, objects })
+    ) -> LocalBoxFuture<'a, Result<Self, cairn_service::Error>> {
+        Box::pin(async move {
+            let handle = Handle::attach(&local.client, &local.cluster);
+            let changes = handle.subscribe().await?;
+            let link = options.link.local_addr().map_err(cairn_export::Error::Io)?;
+            let (links, incoming) =
+                Links::start(config, local.client.cluster(), options.link).map_err(cairn_export::Error::Io)?;
+            let (id, host) = (format!("{:016x}", random_u64()), config.host_name.clone());
+            let inner = Rc::new(Inner {
+                local: local.clone(),
+                store: handle.store(),
+                me: Gateway { id, host, endpoint: options.endpoint, link },
+                links,
+                plan: watch::Sender::default(),
+                shards: RefCell::default(),
+                keepers: RefCell::default(),
+                is_stopping: Cell::new(false),
+            });
+            inner.read_plan().await?;
+            spawn_local(Rc::clone(&inner).answer(incoming));
+            let (sender, mut calls) = mpsc::unbounded_channel::<crate::objects::Job>();
+            let router = Rc::clone(&inner);
+            spawn_local(async move {
+                while let Some((call, data, reply, permit)) = calls.recv().await {
+                    let router = Rc::clone(&router);
+                    spawn_local(async move { drop((reply.send(router.route(call, data).await), permit)) });
+                }
+            });
+            let objects =
+                Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), options.shards, options.template);
+            spawn_local(objects.clone().report_bodies_in_use());
+            Ok(Self { membership: spawn_local(Rc::clone(&inner).follow(changes)), inner, objects })
+        })
     }
 
     /// The handle for other threads.

@@ -5,6 +5,7 @@ use crate::lifecycle;
 use crate::metrics::Requests;
 use crate::service::Service;
 use cairn_objects::Objects;
+use futures::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
@@ -82,7 +83,26 @@ pub async fn serve(
     objects: Objects,
     listener: std::net::TcpListener,
     options: Options,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = ()> + Send,
+) -> std::io::Result<()> {
+    serve_boxed(objects, listener, options, Box::pin(stop)).await
+}
+
+/// Not generic and boxed, so that it is compiled in this crate.
+fn serve_boxed(
+    objects: Objects,
+    listener: std::net::TcpListener,
+    options: Options,
+    stop: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, std::io::Result<()>> {
+    Box::pin(accept(objects, listener, options, stop))
+}
+
+async fn accept(
+    objects: Objects,
+    listener: std::net::TcpListener,
+    options: Options,
+    stop: BoxFuture<'_, ()>,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;

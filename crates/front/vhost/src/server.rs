@@ -2,6 +2,7 @@
 
 use crate::disk::Disk;
 use crate::session::Session;
+use futures::future::LocalBoxFuture;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -13,38 +14,40 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
 
 /// Serves `disk` until the future is dropped. Requests in flight at that time are left for the next server to repeat.
-pub async fn serve(listener: UnixListener, disk: Disk) -> Infallible {
-    let mut next = None;
-    loop {
-        let stream = match next.take() {
-            Some(stream) => stream,
-            None => accept(&listener).await,
-        };
-        let who = peer(&stream);
-        tracing::info!("{}: {who} connected", disk.name);
-        let mut session = Session::new(disk.clone());
-        let outcome = {
-            let mut running = pin!(session.run(&stream));
-            loop {
-                let other = tokio::select! {
-                    biased;
-                    outcome = &mut running => break outcome,
-                    other = accept(&listener) => other,
-                };
-                if let Ok(outcome) = tokio::time::timeout(HANDOVER_MAX, &mut running).await {
-                    next = Some(other);
-                    break outcome;
+pub fn serve(listener: UnixListener, disk: Disk) -> LocalBoxFuture<'static, Infallible> {
+    Box::pin(async move {
+        let mut next = None;
+        loop {
+            let stream = match next.take() {
+                Some(stream) => stream,
+                None => accept(&listener).await,
+            };
+            let who = peer(&stream);
+            tracing::info!("{}: {who} connected", disk.name);
+            let mut session = Session::new(disk.clone());
+            let outcome = {
+                let mut running = pin!(session.run(&stream));
+                loop {
+                    let other = tokio::select! {
+                        biased;
+                        outcome = &mut running => break outcome,
+                        other = accept(&listener) => other,
+                    };
+                    if let Ok(outcome) = tokio::time::timeout(HANDOVER_MAX, &mut running).await {
+                        next = Some(other);
+                        break outcome;
+                    }
+                    tracing::warn!("{}: {} was refused, because {who} uses the disk", disk.name, peer(&other));
                 }
-                tracing::warn!("{}: {} was refused, because {who} uses the disk", disk.name, peer(&other));
+            };
+            match outcome {
+                Ok(()) => tracing::info!("{}: {who} disconnected", disk.name),
+                Err(error) => tracing::warn!("{}: {who} was disconnected: {error}", disk.name),
             }
-        };
-        match outcome {
-            Ok(()) => tracing::info!("{}: {who} disconnected", disk.name),
-            Err(error) => tracing::warn!("{}: {who} was disconnected: {error}", disk.name),
+            drop(stream);
+            session.end().await;
         }
-        drop(stream);
-        session.end().await;
-    }
+    })
 }
 
 async fn accept(listener: &UnixListener) -> UnixStream {

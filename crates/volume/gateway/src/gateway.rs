@@ -11,6 +11,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_service::{Change, Error, Handle, Local, Store, Subscription};
 use cairn_types::{ClusterId, Duration, Instant, VolumeId};
 use cairn_wire::{Frame, LinkId, NetEvent};
+use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -183,37 +184,44 @@ impl Gateway {
     ///
     /// # Errors
     /// When the cluster cannot be reached or is not upgraded, or `link_ip` is not an address of this host.
-    pub async fn start(local: &Local, config: &ClientConfig, options: GatewayOptions) -> Result<Self, Error> {
-        let GatewayOptions { protocol, portals, link_ip } = options;
-        let handle = Handle::attach(&local.client, &local.cluster);
-        let (store, changes) = (handle.store(), handle.subscribe().await?);
-        let id = u64::from_le_bytes(cairn_env_real::random_bytes());
-        let cluster = local.client.cluster().ok_or(Error::Stopped)?;
-        let links = Links::listen(config, cluster, id, SocketAddr::new(link_ip, 0)).map_err(cairn_export::Error::Io)?;
-        let is_nbd = protocol == "nbd";
-        let shared = Rc::new(Shared {
-            own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },
-            wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
-            cluster,
-            local: local.clone(),
-            store,
-            links,
-            protocol,
-            id,
-            ports: RefCell::default(),
-            paths: RefCell::default(),
-            routes: RefCell::default(),
-            last_run: Cell::new(monotonic()),
-            doubtful_before: Cell::new(Instant(0)),
-            is_stopping: Cell::new(false),
-        });
-        shared.read_ports().await?;
-        let weak = Rc::downgrade(&shared);
-        shared.links.on_event(move |event| weak.upgrade().map_or((), |shared| shared.link_event(event)));
-        let mut tasks = JoinSet::new();
-        tasks.spawn_local(Rc::clone(&shared).follow(changes));
-        tasks.spawn_local(Rc::clone(&shared).tick());
-        Ok(Self { shared, _tasks: Rc::new(tasks) })
+    pub fn start<'a>(
+        local: &'a Local,
+        config: &'a ClientConfig,
+        options: GatewayOptions,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
+            let GatewayOptions { protocol, portals, link_ip } = options;
+            let handle = Handle::attach(&local.client, &local.cluster);
+            let (store, changes) = (handle.store(), handle.subscribe().await?);
+            let id = u64::from_le_bytes(cairn_env_real::random_bytes());
+            let cluster = local.client.cluster().ok_or(Error::Stopped)?;
+            let links =
+                Links::listen(config, cluster, id, SocketAddr::new(link_ip, 0)).map_err(cairn_export::Error::Io)?;
+            let is_nbd = protocol == "nbd";
+            let shared = Rc::new(Shared {
+                own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },
+                wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
+                cluster,
+                local: local.clone(),
+                store,
+                links,
+                protocol,
+                id,
+                ports: RefCell::default(),
+                paths: RefCell::default(),
+                routes: RefCell::default(),
+                last_run: Cell::new(monotonic()),
+                doubtful_before: Cell::new(Instant(0)),
+                is_stopping: Cell::new(false),
+            });
+            shared.read_ports().await?;
+            let weak = Rc::downgrade(&shared);
+            shared.links.on_event(move |event| weak.upgrade().map_or((), |shared| shared.link_event(event)));
+            let mut tasks = JoinSet::new();
+            tasks.spawn_local(Rc::clone(&shared).follow(changes));
+            tasks.spawn_local(Rc::clone(&shared).tick());
+            Ok(Self { shared, _tasks: Rc::new(tasks) })
+        })
     }
 
     /// The id of this gateway's port, from 1.

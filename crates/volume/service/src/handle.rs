@@ -6,6 +6,7 @@ use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_export::Cluster;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
+use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -13,6 +14,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 const WORK_MAX: usize = 4096;
 
 type Job = Box<dyn FnOnce(&Local) + Send>;
+type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The client as work sees it on the client's thread.
 #[derive(Clone)]
@@ -83,18 +85,25 @@ impl Handle {
         W: AsyncFnOnce(Local) -> Result<T, E> + Send + 'static,
     {
         let (sender, outcome) = oneshot::channel();
-        let start: Box<dyn FnOnce(Local, tokio::sync::OwnedSemaphorePermit) + Send> = Box::new(|local, permit| {
+        let work = |local| -> LocalTask { Box::pin(async move { drop(sender.send(work(local).await)) }) };
+        let started = self.clone().start(Box::new(work));
+        async move {
+            started.await?;
+            outcome.await.map_err(|_| Error::Stopped)?
+        }
+    }
+
+    /// The part of [`Handle::run`] that is compiled once, and not for each of its many callers.
+    async fn start(self, work: Box<dyn FnOnce(Local) -> LocalTask + Send>) -> Result<(), Error> {
+        let permit = Arc::clone(&self.0.permits).acquire_owned().await.map_err(|_| Error::Stopped)?;
+        self.post(move |local| {
+            let task = work(local.clone());
             tokio::task::spawn_local(async move {
-                let _ = sender.send(work(local).await);
+                task.await;
                 drop(permit);
             });
         });
-        let handle = self.clone();
-        async move {
-            let permit = Arc::clone(&handle.0.permits).acquire_owned().await.map_err(|_| Error::Stopped)?;
-            handle.post(move |local| start(local.clone(), permit));
-            outcome.await.map_err(|_| Error::Stopped)?
-        }
+        Ok(())
     }
 
     /// Runs `job` on the client's thread without waiting for it. It is dropped if the client has stopped.

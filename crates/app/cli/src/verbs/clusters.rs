@@ -11,7 +11,6 @@ use crate::context::Context;
 use crate::exit::DONE;
 use crate::units::{format_time, seconds};
 use anyhow::{Context as _, Result};
-use cairn_bridge::Site;
 use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::peers::{self, NewInvitation, NewPeer, PeerInfo};
 pub(crate) use cairn_command::operations::with_site;

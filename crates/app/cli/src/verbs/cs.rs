@@ -9,12 +9,10 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
 use cairn_cs::journal::JournalFileError;
-use cairn_cs::repository::OPTIONS_FILE;
 use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -533,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_no_device_and_missing_options_come_with_their_form() {
+    fn a_file_is_no_device() {
         let scratch = tempfile::tempdir().unwrap();
         let file = scratch.path().join("backup.tar.gz");
         std::fs::write(&file, "mine").unwrap();
@@ -552,12 +550,5 @@ mod tests {
         assert!(refused.ends_with(
             "backup.tar.gz is not a block device; to keep the store in a file, use -r DIR without --device"
         ));
-        for damage in [None, Some(&b"\xff{"[..])] {
-            if let Some(bytes) = damage {
-                std::fs::write(scratch.path().join(OPTIONS_FILE), bytes).unwrap();
-            }
-            let refused = CsOptions::read(scratch.path()).unwrap_err().to_string();
-            assert!(refused.ends_with(RECREATE), "{refused}");
-        }
     }
 }

@@ -2,7 +2,6 @@
 
 mod serve;
 
-use super::manage::access::audited;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::units::format_time;
@@ -12,7 +11,6 @@ use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Key, Quota};
 use cairn_objects::model::Versioning;
-use cairn_service::Handle;
 use cairn_types::Redundancy;
 use cairn_types::text::escape;
 use cairn_wire::mds::stripes::Encoding;

@@ -19,6 +19,7 @@ use crate::{Cluster, Error};
 use cairn_types::Duration;
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest, JobState};
 use cairn_wire::mds::layers::Chain;
+use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -69,33 +70,37 @@ pub(crate) async fn touched(cluster: &Cluster, chain: &Chain) -> Result<u64, Err
 }
 
 /// Runs jobs for as long as it is polled.
-pub async fn run_agent(cluster: Cluster) {
-    let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
-    // Set while this session may own a job that it does not run.
-    let mut is_unsure = false;
-    loop {
-        let claimed = match running.clone() {
-            running if running.borrow().len() >= 2 * JOBS_MAX => Ok(None),
-            running if is_unsure => find_owned(&cluster, &running).await.inspect(|found| is_unsure = found.is_some()),
-            running => {
-                let is_busy = running.borrow().len() >= JOBS_MAX;
-                claim(&cluster, is_busy).await.inspect_err(|error| is_unsure = error.is_unavailable())
+pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
+        // Set while this session may own a job that it does not run.
+        let mut is_unsure = false;
+        loop {
+            let claimed = match running.clone() {
+                running if running.borrow().len() >= 2 * JOBS_MAX => Ok(None),
+                running if is_unsure => {
+                    find_owned(&cluster, &running).await.inspect(|found| is_unsure = found.is_some())
+                }
+                running => {
+                    let is_busy = running.borrow().len() >= JOBS_MAX;
+                    claim(&cluster, is_busy).await.inspect_err(|error| is_unsure = error.is_unavailable())
+                }
+            };
+            let Ok(Some(job)) = claimed else {
+                cluster.backend().sleep(POLL_EVERY).await;
+                continue;
+            };
+            // It may still be running from an earlier session, and is about to stop.
+            while !running.borrow_mut().insert(job.id) {
+                cluster.backend().sleep(POLL_EVERY).await;
             }
-        };
-        let Ok(Some(job)) = claimed else {
-            cluster.backend().sleep(POLL_EVERY).await;
-            continue;
-        };
-        // It may still be running from an earlier session, and is about to stop.
-        while !running.borrow_mut().insert(job.id) {
-            cluster.backend().sleep(POLL_EVERY).await;
+            let (theirs, running) = (cluster.clone(), Rc::clone(&running));
+            cluster.backend().spawn(Box::pin(async move {
+                run_job(&theirs, &job).await;
+                running.borrow_mut().remove(&job.id);
+            }));
         }
-        let (theirs, running) = (cluster.clone(), Rc::clone(&running));
-        cluster.backend().spawn(Box::pin(async move {
-            run_job(&theirs, &job).await;
-            running.borrow_mut().remove(&job.id);
-        }));
-    }
+    })
 }
 
 async fn claim(cluster: &Cluster, only_repair: bool) -> Result<Option<JobInfo>, Error> {

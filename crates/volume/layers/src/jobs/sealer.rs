@@ -7,6 +7,7 @@ use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::jobs::JobState;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::stripes::SealEffort;
+use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 
 /// A head is sealed when it holds this fraction of the volume's size.
@@ -46,20 +47,24 @@ struct Seen {
 }
 
 /// Queues sealing jobs for as long as it is polled.
-pub async fn run_sealer(cluster: Cluster, policy: SealPolicy) {
-    let mut seen: BTreeMap<VolumeId, Seen> = BTreeMap::new();
-    loop {
-        let begun = cluster.backend().now();
-        if let Ok(volumes) = cluster.encoded_volumes().await {
-            seen.retain(|volume, _| volumes.binary_search(volume).is_ok());
-            for volume in volumes {
-                // What fails now is tried in the next round.
-                cluster.within(LOOK_DEADLINE, look(&cluster, volume, policy, seen.entry(volume).or_default())).await;
+pub fn run_sealer(cluster: Cluster, policy: SealPolicy) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut seen: BTreeMap<VolumeId, Seen> = BTreeMap::new();
+        loop {
+            let begun = cluster.backend().now();
+            if let Ok(volumes) = cluster.encoded_volumes().await {
+                seen.retain(|volume, _| volumes.binary_search(volume).is_ok());
+                for volume in volumes {
+                    // What fails now is tried in the next round.
+                    cluster
+                        .within(LOOK_DEADLINE, look(&cluster, volume, policy, seen.entry(volume).or_default()))
+                        .await;
+                }
             }
+            let took = cluster.backend().now().saturating_since(begun);
+            cluster.backend().sleep(policy.look_every.max(took.min(LOOK_DEADLINE) * PAUSE_FACTOR)).await;
         }
-        let took = cluster.backend().now().saturating_since(begun);
-        cluster.backend().sleep(policy.look_every.max(took.min(LOOK_DEADLINE) * PAUSE_FACTOR)).await;
-    }
+    })
 }
 
 async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mut Seen) -> Result<(), Error> {
