@@ -1,5 +1,5 @@
 # `cargo xtask package` defines cairn_version, and cairn_tree: a directory with the files in their places.
-# They are stripped and compressed already.
+# They have no debug information, and are compressed already.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none

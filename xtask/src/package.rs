@@ -117,7 +117,8 @@ fn stage<'a>(root: &'a Path, format: &Format, binary: &Path, work: &'a Path) -> 
     let tree = work.join("debian/cairn");
     let cairn = tree.join("usr/bin/cairn");
     install(binary, &cairn, 0o755)?;
-    output(Command::new("strip").arg(&cairn))?;
+    // The symbols stay, so that a backtrace names functions.
+    output(Command::new("strip").arg("--strip-debug").arg(&cairn))?;
     let reported = output(Command::new(&cairn).arg("--version"))?;
     let version = reported.strip_prefix("cairn ").ok_or_else(|| format!("{} is not cairn", binary.display()))?;
     // Both formats sort a pre-release before its release only with a tilde.
