@@ -129,7 +129,7 @@ fn a_rotted_image_is_put_aside_and_the_state_comes_from_another_server() {
         cluster.wait_until_healthy(HANGS);
         assert!(cluster.dir().join(label).join("image.damaged").exists(), "it is kept");
     }
-    assert!(says(&cluster, "JRN-1034") && says(&cluster, "JRN-1035"));
+    poll("the events tell of it", HANGS, || (says(&cluster, "JRN-1034") && says(&cluster, "JRN-1035")).then_some(()));
     assert_eq!(names(&tree), 600);
     make_dirs(&tree, 600..700).expect("mkdir");
 

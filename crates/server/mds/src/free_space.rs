@@ -152,8 +152,9 @@ impl<B: Base> MdsCore<B> {
             return effects.log.push(format!("link {link:?} sent a report for {mds} but is not that server"));
         }
         let Report { stopping, state_wanted, .. } = report;
-        self.rooms.reports.insert(mds, report);
-        if stopping {
+        let wanted_before = self.rooms.reports.insert(mds, report).is_some_and(|old| old.state_wanted > 0);
+        // A small image is sent between two periodic looks, and its loss would leave no event.
+        if stopping || (state_wanted > 0 && !wanted_before) {
             self.rooms.looked = None;
         }
         // Consensus does not know of it: its log is whole.
