@@ -21,6 +21,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -204,7 +205,12 @@ impl LocalClient {
         self.0.reactor.trust()
     }
 
-    async fn start(config: ClientConfig, serves_roster: bool) -> Result<Self, ConnectError> {
+    /// Boxed, so that the reactor is compiled once, in this crate.
+    fn start(config: ClientConfig, serves_roster: bool) -> Pin<Box<dyn Future<Output = Result<Self, ConnectError>>>> {
+        Box::pin(Self::start_reactor(config, serves_roster))
+    }
+
+    async fn start_reactor(config: ClientConfig, serves_roster: bool) -> Result<Self, ConnectError> {
         if config.mds.is_empty() {
             return Err(ConnectError::NoServers);
         }

@@ -36,14 +36,19 @@ pub struct Stored<T> {
 }
 
 fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
-    let unreadable = |reason: String| Error::Record { key: key.clone(), reason };
-    let envelope: Envelope<serde_json::Value> =
-        serde_json::from_slice(&value).map_err(|e| unreadable(e.to_string()))?;
-    if envelope.version > T::VERSION {
-        return Err(unreadable(format!("a later release wrote it in version {}", envelope.version)));
+    match unwrap(&value, T::VERSION).and_then(|data| T::deserialize(data).map_err(|error| error.to_string())) {
+        Ok(value) => Ok(Stored { key, value, revision, owner }),
+        Err(reason) => Err(Error::Record { key, reason }),
     }
-    let value = T::deserialize(envelope.data).map_err(|error| unreadable(error.to_string()))?;
-    Ok(Stored { key, value, revision, owner })
+}
+
+/// The data in an envelope, unless its version is above `version_max`.
+fn unwrap(value: &[u8], version_max: u32) -> Result<serde_json::Value, String> {
+    let envelope: Envelope<serde_json::Value> = serde_json::from_slice(value).map_err(|error| error.to_string())?;
+    if envelope.version > version_max {
+        return Err(format!("a later release wrote it in version {}", envelope.version));
+    }
+    Ok(envelope.data)
 }
 
 /// Writes and events that take effect together, and only if all conditions hold.

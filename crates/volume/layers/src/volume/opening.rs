@@ -12,6 +12,7 @@ use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerState};
 use cairn_wire::mds::{LeaseMode, MdsError};
 use futures::channel::mpsc;
+use futures::future::LocalBoxFuture;
 use futures::lock::Mutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -55,7 +56,12 @@ impl Cluster {
         Ok(Volume::new(self.start(ChainOf::Layer(layer), Some(LeaseMode::Exclusive)).await?, false))
     }
 
-    async fn start(&self, of: ChainOf, mode: Option<LeaseMode>) -> Result<Rc<Shared>, Error> {
+    /// Boxed, so that the upkeep of a volume is compiled once, in this crate.
+    fn start(&self, of: ChainOf, mode: Option<LeaseMode>) -> LocalBoxFuture<'_, Result<Rc<Shared>, Error>> {
+        Box::pin(self.load(of, mode))
+    }
+
+    async fn load(&self, of: ChainOf, mode: Option<LeaseMode>) -> Result<Rc<Shared>, Error> {
         let (wake, woken) = mpsc::channel(0);
         let shared = Rc::new(Shared {
             cluster: self.clone(),
