@@ -16,6 +16,7 @@ use cairn_wire::mds::LeaseMode;
 use cairn_wire::mds::layers::{Chain, ChainOf, CutStatus, LayerReply, LayerRequest, LayerState, PendingCut};
 use futures::StreamExt;
 use futures::channel::mpsc;
+use futures::future::LocalBoxFuture;
 use std::rc::{Rc, Weak};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -43,7 +44,11 @@ pub(super) async fn run(cluster: Cluster, volume: Weak<Shared>, mut woken: mpsc:
 }
 
 impl Shared {
-    pub(super) async fn upkeep(self: &Rc<Self>) -> Result<(), Error> {
+    pub(super) fn upkeep(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.upkeep_unboxed())
+    }
+
+    async fn upkeep_unboxed(self: &Rc<Self>) -> Result<(), Error> {
         let _working = self.working.lock().await;
         self.ended()?;
         if !self.cluster.has_layers().await? {
