@@ -329,7 +329,7 @@ impl<P: Process + 'static> Inner<P> {
             let number = self.next_handshake.get();
             self.next_handshake.set(number + 1);
             let (inner, counted) = (Rc::clone(&self), Handshaking(Rc::clone(&self), number));
-            let task = tokio::task::spawn_local(async move {
+            let task = crate::spawn_local(async move {
                 if let Err(reason) = inner.accept_link(socket, counted).await {
                     inner.log_limited(&format!("link from {peer} refused: {reason}"));
                 }
@@ -369,7 +369,7 @@ impl<P: Process + 'static> Inner<P> {
         assert!(!link.is_accepted(), "{link:?} of a connect has the bit of accepted links");
         let inner = Rc::clone(self);
         let (connect_limit, shake_limit) = (state.options.connect_deadline, state.options.handshake_deadline);
-        let task = tokio::task::spawn_local(async move {
+        let task = crate::spawn_local(async move {
             let attempt = async |with_tls: bool| {
                 let connecting =
                     async { Ok(socket::connect(addr).await.map_err(|error| format!("connect: {error}"))?) };
@@ -409,7 +409,7 @@ impl<P: Process + 'static> Inner<P> {
         let state = &mut *self.state();
         let Some(entry) = state.links.table.get_mut(&link) else { return };
         let inner = Rc::clone(self);
-        let reader = tokio::task::spawn_local(async move {
+        let reader = crate::spawn_local(async move {
             let (mut read, mut cutter) = (read, cutter);
             let reason = match inner.step_kept(link, &mut cutter) {
                 Ok(()) => poll_fn(|cx| inner.poll_link(cx, link, &mut read, &mut cutter)).await,
@@ -525,7 +525,7 @@ impl<P: Process + 'static> Inner<P> {
             Flush::Done => {}
             Flush::Full => {
                 let (inner, socket) = (Rc::clone(self), Rc::clone(socket));
-                let writer = tokio::task::spawn_local(async move { inner.write_when_writable(link, socket).await });
+                let writer = crate::spawn_local(async move { inner.write_when_writable(link, socket).await });
                 entry.writer = Some(writer.abort_handle());
             }
             Flush::Failed(reason) => self.fail_link(state, link, reason),

@@ -209,17 +209,11 @@ impl<P: Process> State<P> {
 pub fn block_on_local<F: Future>(future: F) -> io::Result<F::Output> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut output = None;
-    run_local(&runtime, Box::pin(async { output = Some(future.await) }).as_mut());
+    crate::run_local(&runtime, Box::pin(async { output = Some(future.await) }).as_mut());
     // What blocks in a broken device must not be waited for.
     runtime.shutdown_background();
     crate::log::drain();
     Ok(output.expect("the future has ended"))
-}
-
-/// Runs `task` on `runtime` with a `LocalSet` of its own. It is not generic, so the scheduler's loop is compiled here,
-/// once and fully optimized, whichever crate calls it.
-pub fn run_local(runtime: &tokio::runtime::Runtime, task: std::pin::Pin<&mut dyn Future<Output = ()>>) {
-    tokio::task::LocalSet::new().block_on(runtime, task);
 }
 
 impl<P: Process + 'static> Reactor<P> {
@@ -411,7 +405,7 @@ impl<P: Process + 'static> Inner<P> {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let mut task = Box::pin(task);
         let task = poll_fn(move |cx| whole(|| task.as_mut().poll(cx)));
-        self.tasks.borrow_mut().push(tokio::task::spawn_local(task).abort_handle());
+        self.tasks.borrow_mut().push(crate::spawn_local(task).abort_handle());
     }
 
     /// Asks for a turn behind all tasks that are ready now.
@@ -500,7 +494,7 @@ impl<P: Process + 'static> Inner<P> {
             state.stats.turns += 1;
             let now = clock::now();
             if state.awake.turn(now.mono) {
-                tokio::task::spawn_local(Self::let_cores_sleep(Rc::downgrade(self)));
+                crate::spawn_local(Self::let_cores_sleep(Rc::downgrade(self)));
             }
             self.step_completions(state, now);
             for _ in 0..state.deferred.len() {

@@ -66,7 +66,7 @@ pub async fn serve(
         follower.apply(Configuration::load(&store).await?).await;
         for listener in listeners {
             let server = server.clone();
-            tokio::task::spawn_local(async move { server.serve(listener).await });
+            cairn_env_real::spawn_local(async move { server.serve(listener).await });
         }
         on_ready();
         follower.follow(&store, changes).await
@@ -261,7 +261,7 @@ fn chap(account: &Account) -> cairn_iscsi_proto::Account {
 /// Ends a RESERVE(6) that an earlier process of this gateway left. It asks before any session can send a command.
 fn release_stale(unit: &Rc<dyn Unit>, port: u16) {
     let (state, unit) = (unit.reservations(), Rc::clone(unit));
-    tokio::task::spawn_local(async move {
+    cairn_env_real::spawn_local(async move {
         if let Some(stale) = state.await.ok().and_then(|it| it.legacy_holder).filter(|it| it.port == port) {
             let _ = unit.reserve(&Rc::new(stale), cairn_target::reservations::Command::LegacyRelease).await;
         }

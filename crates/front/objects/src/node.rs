@@ -9,6 +9,7 @@ use crate::shard::Shard;
 use crate::{Error, Objects, random_u64};
 use cairn_client::ClientConfig;
 use cairn_env::Buf;
+use cairn_env_real::spawn_local;
 use cairn_service::{Batch, Handle, Local, Store, Subscription};
 use cairn_stdx::checksum::crc64;
 use futures::future::LocalBoxFuture;
@@ -18,7 +19,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a call waits for its shard to have an owner. The session of a dead owner expires after 10 s.

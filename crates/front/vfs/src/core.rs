@@ -269,7 +269,7 @@ impl Core {
     /// Calls [`Core::tick`] once a second. The thread must run a tokio `LocalSet`.
     pub fn start_clock(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
-        tokio::task::spawn_local(async move {
+        cairn_env_real::spawn_local(async move {
             let mut seconds = tokio::time::interval(Duration::from_secs(1));
             seconds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {

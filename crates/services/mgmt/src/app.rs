@@ -56,7 +56,8 @@ impl Core {
         T: Send + 'static,
         W: AsyncFnOnce(Local) -> cairn_admin::Result<T> + Send + 'static,
     {
-        futures::TryFutureExt::err_into(self.handle.run(work))
+        let outcome = self.handle.run(work);
+        async move { Ok(outcome.await?) }
     }
 
     /// Waits until the instance begins to shut down.

@@ -18,6 +18,7 @@ pub use routes::openapi;
 
 /// What a file of routes needs.
 pub(crate) mod prelude {
+    pub(crate) use crate::http::endpoint::routes;
     pub(crate) use crate::http::extract::{Admin, Json, Operator, Path, Query, Viewer};
     pub(crate) use crate::http::page::{Page, PageQuery};
     pub(crate) use crate::http::problem::{ApiResult, Problem};
@@ -26,5 +27,4 @@ pub(crate) mod prelude {
     pub(crate) use serde::{Deserialize, Serialize};
     pub(crate) use utoipa::{IntoParams, ToSchema};
     pub(crate) use utoipa_axum::router::OpenApiRouter;
-    pub(crate) use utoipa_axum::routes;
 }

@@ -245,7 +245,7 @@ impl Gateway {
         let start = || {
             let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity));
             path.is_standby.set(is_standby);
-            tokio::task::spawn_local(crate::roles::run(Rc::clone(&path)));
+            cairn_env_real::spawn_local(crate::roles::run(Rc::clone(&path)));
             path
         };
         let path = Rc::clone(self.shared.paths.borrow_mut().entry(volume).or_insert_with(start));

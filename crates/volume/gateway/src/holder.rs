@@ -145,7 +145,7 @@ impl Holder {
             }
             Action::Reserve(command) => {
                 let (holder, nexus) = (Rc::clone(self), nexus.clone());
-                tokio::task::spawn_local(async move { done(holder.reserve(&nexus, command).await) });
+                cairn_env_real::spawn_local(async move { done(holder.reserve(&nexus, command).await) });
             }
         }
     }
@@ -227,7 +227,7 @@ impl Holder {
         earlier.into_iter().for_each(|(_, link)| self.gateway.close(link));
         self.forwarders.borrow_mut().insert(gateway, (generation, link));
         let holder = Rc::clone(self);
-        tokio::task::spawn_local(async move {
+        cairn_env_real::spawn_local(async move {
             match holder.flush_if_shared().await {
                 Ok(()) => holder.reply(link, 0, ForwardAnswer::Attached, Buf::default()),
                 Err(_) => holder.gateway.close(link),

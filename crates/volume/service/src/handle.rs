@@ -6,6 +6,7 @@ use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_export::Cluster;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
+use std::any::Any;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -14,7 +15,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 const WORK_MAX: usize = 4096;
 
 type Job = Box<dyn FnOnce(&Local) + Send>;
-type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
+type Output = Box<dyn Any + Send>;
+type LocalTask = Pin<Box<dyn Future<Output = Output>>>;
+type Pending = Pin<Box<dyn Future<Output = Result<Output, Error>> + Send>>;
 
 /// The client as work sees it on the client's thread.
 #[derive(Clone)]
@@ -84,26 +87,25 @@ impl Handle {
         E: From<Error> + Send + 'static,
         W: AsyncFnOnce(Local) -> Result<T, E> + Send + 'static,
     {
-        let (sender, outcome) = oneshot::channel();
-        let work = |local| -> LocalTask { Box::pin(async move { drop(sender.send(work(local).await)) }) };
-        let started = self.clone().start(Box::new(work));
-        async move {
-            started.await?;
-            outcome.await.map_err(|_| Error::Stopped)?
-        }
+        let work = |local| -> LocalTask { Box::pin(async move { Box::new(work(local).await) as Output }) };
+        let output = self.clone().run_erased(Box::new(work));
+        async move { *output.await?.downcast::<Result<T, E>>().expect("the output of this work") }
     }
 
     /// The part of [`Handle::run`] that is compiled once, and not for each of its many callers.
-    async fn start(self, work: Box<dyn FnOnce(Local) -> LocalTask + Send>) -> Result<(), Error> {
-        let permit = Arc::clone(&self.0.permits).acquire_owned().await.map_err(|_| Error::Stopped)?;
-        self.post(move |local| {
-            let task = work(local.clone());
-            tokio::task::spawn_local(async move {
-                task.await;
-                drop(permit);
+    fn run_erased(self, work: Box<dyn FnOnce(Local) -> LocalTask + Send>) -> Pending {
+        Box::pin(async move {
+            let permit = Arc::clone(&self.0.permits).acquire_owned().await.map_err(|_| Error::Stopped)?;
+            let (sender, output) = oneshot::channel();
+            self.post(move |local| {
+                let task = work(local.clone());
+                tokio::task::spawn_local(async move {
+                    let _ = sender.send(task.await);
+                    drop(permit);
+                });
             });
-        });
-        Ok(())
+            output.await.map_err(|_| Error::Stopped)
+        })
     }
 
     /// Runs `job` on the client's thread without waiting for it. It is dropped if the client has stopped.

@@ -198,7 +198,7 @@ impl Connection {
         }
         self.abort(|_, lun| lun.is_some_and(|lun| removed.contains_key(&lun)), Aborted::WithStatus);
         let connection = Rc::clone(self);
-        tokio::task::spawn_local(async move { connection.retire(removed.into_values().collect()).await });
+        cairn_env_real::spawn_local(async move { connection.retire(removed.into_values().collect()).await });
     }
 
     /// The number under which this session sees a logical unit.

@@ -80,7 +80,7 @@ impl Connection {
             }
             (action, Some(lun)) => {
                 let job = Job { connection, lun, abort: self.begin(tag) };
-                tokio::task::spawn_local(async move {
+                cairn_env_real::spawn_local(async move {
                     let outcome = job.run(action, size).await.unwrap_or_else(Outcome::from);
                     job.connection.complete(tag, outcome);
                 });

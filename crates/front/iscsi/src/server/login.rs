@@ -49,7 +49,7 @@ pub(super) fn start(server: &Rc<Shared>, stream: TcpStream) {
     evict_if_full(server);
     server.pending.borrow_mut().insert(id, (ends.peer.ip(), Rc::clone(&close)));
     let server = Rc::clone(server);
-    tokio::task::spawn_local(async move {
+    cairn_env_real::spawn_local(async move {
         let session = tokio::select! {
             biased;
             () = close.notified() => None,

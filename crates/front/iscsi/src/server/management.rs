@@ -34,7 +34,7 @@ impl Connection {
             }
         }
         let connection = Rc::clone(self);
-        tokio::task::spawn_local(async move {
+        cairn_env_real::spawn_local(async move {
             let mut response = ManagementResponse::Complete;
             for session in &affected {
                 session.settled().await;

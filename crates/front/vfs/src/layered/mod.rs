@@ -100,7 +100,7 @@ impl Files {
             Ok(volume) => done(Ok(FileContent::plain(&files, volume))),
             // It is in use while this client still has its inode as a layer.
             Err(refusal @ (OpenError::Mds(MdsError::Refused(_)) | OpenError::InUse(_))) => {
-                tokio::task::spawn_local(files.after_refusal(file, mode, (attempts, refusal), done));
+                cairn_env_real::spawn_local(files.after_refusal(file, mode, (attempts, refusal), done));
             }
             Err(error) => done(Err(failure(error.into()))),
         });

@@ -70,7 +70,7 @@ impl Core {
         work: impl AsyncFnOnce(&Rc<Self>, &FileLocks) -> Result<T, Errno> + 'static,
     ) {
         let (core, locks) = (Rc::clone(self), Rc::clone(self.locks.files.borrow_mut().entry(inode).or_default()));
-        tokio::task::spawn_local(async move {
+        cairn_env_real::spawn_local(async move {
             let outcome = work(&core, &locks).await;
             if Rc::strong_count(&locks) == 2 && locks.table.try_lock().is_ok_and(|table| table.0.is_empty()) {
                 core.locks.files.borrow_mut().remove(&inode);

@@ -43,7 +43,7 @@ impl Core {
             return;
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
-        tokio::task::spawn_local(async move {
+        cairn_env_real::spawn_local(async move {
             let is_wanted = || {
                 let is_used = file.is_open() || !file.waiters.borrow().is_empty();
                 is_used && file.holder.get().is_none() && matches!(&*file.lease.borrow(), Lease::Opening)
@@ -109,7 +109,7 @@ impl Core {
             if !matches!(result, Err(FORWARD)) {
                 return done(result);
             }
-            tokio::task::spawn_local(async move {
+            cairn_env_real::spawn_local(async move {
                 match core.forward(&file, action, data).await {
                     Some(Ok(answer)) => finish(&core, answer, done),
                     Some(Err(errno)) => done(Err(errno)),
@@ -157,7 +157,7 @@ impl Core {
         let core = Rc::clone(self);
         Box::new(move |result| {
             let Ok(mut stat) = result else { return done(result) };
-            tokio::task::spawn_local(async move {
+            cairn_env_real::spawn_local(async move {
                 match core.forward(&file, FileAction::Size, Buf::default()).await {
                     Some(Ok((size, _))) => stat.attr.size = size,
                     Some(Err(_)) => {}

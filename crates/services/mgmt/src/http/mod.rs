@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub mod auth;
 pub(crate) mod document;
+pub(crate) mod endpoint;
 pub mod extract;
 pub(crate) mod guard;
 pub(crate) mod idempotency;
