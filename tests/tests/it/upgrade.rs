@@ -1,11 +1,13 @@
 //! A rolling upgrade of real processes, by hand, while a volume is written and read; the end of it, and what is refused
 //! afterwards. In the gate, the older release is the same executable told to behave as one. The soak uses the real
-//! binary of 0.1.0.
+//! binaries of the published releases.
 
 use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs, voters};
+use crate::compat::release::{self, V0_1_0, V0_2_0};
 use cairn_tests::cluster::scratch;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, pause, poll};
+use cairn_types::Level;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,21 +20,27 @@ const BLOCK: usize = 4096;
 const BLOCKS: u64 = 32;
 const STRIDE: u64 = 1 << 20;
 
-/// An executable, and the level that it is told to run at.
+/// An executable, and the level that it runs at.
 #[derive(Clone)]
 struct Release {
     program: PathBuf,
-    level: Option<u32>,
+    level: u32,
+    /// It must be told to behave as that level.
+    is_emulated: bool,
 }
 
 impl Release {
     fn current() -> Self {
-        Self { program: process::binary(), level: None }
+        Self { program: process::binary(), level: Level::CURRENT.0, is_emulated: false }
+    }
+
+    fn real(published: release::Release) -> Self {
+        Self { program: published.binary(), level: published.level, is_emulated: false }
     }
 
     /// Makes `node` start this release from now on.
     fn install(&self, node: &mut Node) {
-        (node.program, node.level) = (self.program.clone(), self.level);
+        (node.program, node.level) = (self.program.clone(), self.is_emulated.then_some(self.level));
     }
 }
 
@@ -108,9 +116,10 @@ impl Load {
 
 fn restart(node: &mut Node, name: &str, words: &[&str], release: &Release) {
     node.stop(name);
+    let installed = (node.program.clone(), node.level);
     release.install(node);
     node.start(name, words);
-    Release::current().install(node);
+    (node.program, node.level) = installed;
 }
 
 /// Restarts a server with a release and waits until everybody is there.
@@ -131,30 +140,74 @@ fn levels(node: &Node) -> (u64, Vec<Option<u64>>) {
     (all["level"].as_u64().expect("a number"), servers.map(|member| member["level"].as_u64()).collect())
 }
 
-/// A new leader knows the release of a server once it has heard from it.
-fn wait_for_levels(node: &Node, expected: &(u64, Vec<Option<u64>>)) {
-    poll(&format!("the levels are {expected:?}"), HANGS, || (levels(node) == *expected).then_some(()));
+/// Waits until the cluster and its servers have these levels. A new leader knows that of a server once it has heard
+/// from it.
+fn wait_for_levels(node: &Node, cluster: u32, servers: u32) {
+    let expected = (cluster.into(), vec![Some(servers.into()); 5]);
+    poll(&format!("the levels are {expected:?}"), HANGS, || (levels(node) == expected).then_some(()));
 }
 
 #[test]
 fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finalized() {
-    upgrade_from(&Release { level: Some(2), ..Release::current() });
+    let previous = Release { level: Level::OLDEST_PEER.0, is_emulated: true, ..Release::current() };
+    upgrade_through(&[previous, Release::current()]);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_2_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
+    upgrade_through(&[Release::real(V0_2_0), Release::current()]);
 }
 
 #[test]
 #[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_1_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
-    upgrade_from(&Release { program: crate::compat::release::binary(), level: None });
+    upgrade_through(&[Release::real(V0_1_0), Release::real(V0_2_0), Release::current()]);
 }
 
-/// Makes a cluster with `old`, which is of level 2, and upgrades it.
-fn upgrade_from(old: &Release) {
-    let new = &Release::current();
-    let scratch = scratch();
-    let addrs = free_addrs(7);
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_1_0_is_upgraded_in_one_step_while_it_is_stopped() {
+    let (old, new, scratch) = (Release::real(V0_1_0), Release::current(), scratch());
     let mut node = Node::new(scratch.path(), "etc");
-    old.install(&mut node);
-    first_mds(&mut node, &addrs[0]);
+    let (export, load) = create(&mut node, &old);
+    new.install(&mut node);
+    node.cairn(&["stat"]).must_fail("a client that is two levels ahead", 3, "level");
+    let servers = ["cs1", "cs2", "cs3", "mds1", "mds2", "mds3"];
+    ["nbd"].iter().chain(&servers).for_each(|name| node.stop(name));
+    for name in servers {
+        node.run(name.trim_end_matches(char::is_numeric), name);
+    }
+    node.wait_for("every server is back", |stat| voters(stat) == 3 && active(stat) == 3);
+    node.start("nbd", &serve(&export));
+    load.goes_on();
+    wait_for_levels(&node, old.level, new.level);
+    finalize(&node, &new, &load);
+    load.end();
+}
+
+/// Makes a cluster with the first release, and upgrades it to each of the others in turn.
+fn upgrade_through(releases: &[Release]) {
+    let scratch = scratch();
+    let mut node = Node::new(scratch.path(), "etc");
+    let (export, load) = create(&mut node, &releases[0]);
+    for pair in releases.windows(2) {
+        upgrade(&mut node, &pair[0], &pair[1], &export, &load);
+        refuses_the_release_before(&mut node, &pair[0], &pair[1], &load);
+    }
+    let writes = load.end();
+    eprintln!("{writes} writes were acknowledged meanwhile, and every block held what was written last");
+}
+
+fn serve(export: &str) -> [&str; 5] {
+    ["nbd", "serve", "vol", "--listen", export]
+}
+
+/// Makes a cluster with `release` and loads it. Returns the address of the export too.
+fn create(node: &mut Node, release: &Release) -> (String, Load) {
+    let addrs = free_addrs(7);
+    release.install(node);
+    first_mds(node, &addrs[0]);
     for number in 2..=3 {
         let repository = format!("mds{number}");
         node.done(&["make-mds", "-a", &addrs[number - 1], "-r", &repository]);
@@ -162,18 +215,21 @@ fn upgrade_from(old: &Release) {
         node.wait_for("a metadata server votes", |stat| voters(stat) == number);
     }
     for number in 1..=3 {
-        add_cs(&mut node, number, &addrs[2 + number]);
+        add_cs(node, number, &addrs[2 + number]);
     }
     node.wait_for("three chunk servers are active", |stat| active(stat) == 3);
     node.done(&["volume", "create", "vol", "1G", "--replicas", "3:2", "--chunk-size", "4M"]);
-    let serve = ["nbd", "serve", "vol", "--listen", &addrs[6]];
-    node.start("nbd", &serve);
-    new.install(&mut node);
+    node.start("nbd", &serve(&addrs[6]));
     let port = addrs[6].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     let load = Load::start(port);
     load.goes_on();
-    let at = |level: u64| vec![Some(level); 5];
-    wait_for_levels(&node, &(2, at(2)));
+    (addrs[6].clone(), load)
+}
+
+/// Upgrades a cluster that runs `old` by one level.
+fn upgrade(node: &mut Node, old: &Release, new: &Release, export: &str, load: &Load) {
+    new.install(node);
+    wait_for_levels(node, old.level, old.level);
     node.cairn(&["upgrade", "--finalize"]).must_fail("nothing new runs", 1, "nothing to finalize");
 
     // In no good order, and some of them back.
@@ -187,33 +243,33 @@ fn upgrade_from(old: &Release) {
         ("mds3", new),
         ("cs3", new),
     ] {
-        roll(&mut node, name, release, &load);
+        roll(node, name, release, load);
     }
     let text = poll("a leader refuses", HANGS, || {
         let outcome = node.cairn(&["upgrade", "--finalize"]);
         assert_ne!(outcome.code, 0, "not everybody is there yet: {}", outcome.text());
         Some(outcome.stderr)
     });
-    assert!(["is at level 2", "nothing to finalize"].iter().any(|part| text.contains(part)), "{text}");
+    assert!(text.contains(&format!("is at level {}", old.level)) || text.contains("nothing to finalize"), "{text}");
     for name in ["mds2", "cs1"] {
-        roll(&mut node, name, new, &load);
+        roll(node, name, new, load);
     }
-    wait_for_levels(&node, &(2, at(3)));
+    wait_for_levels(node, old.level, new.level);
     node.cairn(&["upgrade", "--finalize"]).must_fail("the export is old", 1, "nbd");
-    restart(&mut node, "nbd", &serve, new);
+    restart(node, "nbd", &serve(export), new);
     load.goes_on();
-    // Sessions that just ended are counted for some seconds.
-    poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
-    wait_for_levels(&node, &(3, at(3)));
-    load.goes_on();
-    assert!(node.done(&["get-event"]).contains("the cluster is now at level 3"));
-
-    refuses_the_release_before(&mut node, old, &load);
-    let writes = load.end();
-    eprintln!("{writes} writes were acknowledged meanwhile, and every block held what was written last");
+    finalize(node, new, load);
 }
 
-fn refuses_the_release_before(node: &mut Node, old: &Release, load: &Load) {
+fn finalize(node: &Node, new: &Release, load: &Load) {
+    // Sessions that just ended are counted for some seconds.
+    poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
+    wait_for_levels(node, new.level, new.level);
+    load.goes_on();
+    assert!(node.done(&["get-event"]).contains(&format!("the cluster is now at level {}", new.level)));
+}
+
+fn refuses_the_release_before(node: &mut Node, old: &Release, new: &Release, load: &Load) {
     for (name, part) in
         [("mds3", "Start the newer release; nothing is lost"), ("cs2", "start it with the newer release")]
     {
@@ -226,6 +282,7 @@ fn refuses_the_release_before(node: &mut Node, old: &Release, load: &Load) {
         load.goes_on();
     }
     old.install(node);
-    node.cairn(&["stat"]).must_fail("a client of the release before", 3, "the cluster was upgraded to level 3");
-    Release::current().install(node);
+    let refusal = format!("the cluster was upgraded to level {}", new.level);
+    node.cairn(&["stat"]).must_fail("a client of the release before", 3, &refusal);
+    new.install(node);
 }

@@ -1,13 +1,10 @@
-//! A script of commands gives the exit codes and JSON fields that it gave with release 0.1.0.
+//! Scripts of commands give the exit codes and JSON fields that they gave with each release.
 
-use super::{assert_none, snapshot};
-use crate::by_hand::{Node, PASSWORD, active, first_mds, free_addrs};
-use cairn_tests::cluster::scratch;
-use cairn_tests::nbd::NbdClient;
-use cairn_tests::process::{HANGS, poll};
-use serde_json::Value;
-use std::collections::BTreeSet;
-use std::path::Path;
+use super::release::{V0_1_0, V0_2_0};
+use super::script::{Script, fields, record};
+use super::snapshot::{Facts, assert_kept, assert_verdicts};
+use crate::by_hand::{PASSWORD, active, first_mds};
+use cairn_tests::process::Outcome;
 
 /// Every mount option of release 0.1.0.
 const MOUNT_OPTIONS: &str = "log=log,fsname=f,threads=2,lease-wait=5,lease_wait=5,subtype=s,comment=c,context=c,x,\
@@ -16,71 +13,6 @@ const MOUNT_OPTIONS: &str = "log=log,fsname=f,threads=2,lease-wait=5,lease_wait=
     nostrictatime,lazytime,nolazytime,diratime,nodiratime,dirsync,default_permissions,defaults,auto,noauto,user,nouser,\
     users,owner,group,_netdev,nofail,fail,silent,loud,foreground";
 
-/// Runs commands, and collects their exit codes and the paths and types of their JSON fields.
-struct Script {
-    node: Node,
-    addrs: Vec<String>,
-    facts: BTreeSet<String>,
-}
-
-impl Script {
-    /// Runs `line`, in which `ADDR0`, `ADDR1` and so on stand for addresses. `label` tells apart two runs of one line.
-    fn run_with(&mut self, label: &str, line: &str, input: &str) {
-        let addr = |word: &str| word.split_once("ADDR").map(|(at, n)| at.to_owned() + &self.addrs[number(n)]);
-        let words: Vec<String> = line.split(' ').map(|word| addr(word).unwrap_or_else(|| word.to_owned())).collect();
-        let outcome = self.node.with_password(&words.iter().map(String::as_str).collect::<Vec<_>>(), input);
-        let step = format!("{line}{label}");
-        eprintln!("{step}: exit {}\n{}", outcome.code, outcome.stderr);
-        self.facts.insert(format!("{step}: exit {}", outcome.code));
-        if line.ends_with("-o json") {
-            for value in serde_json::Deserializer::from_str(&outcome.stdout).into_iter() {
-                let value = value.unwrap_or_else(|error| panic!("{step}: {error}\n{}", outcome.stdout));
-                fields(&format!("{step}: $"), &value, &mut self.facts);
-            }
-        }
-    }
-
-    fn run(&mut self, lines: &[&str]) {
-        lines.iter().for_each(|line| self.run_with("", line, ""));
-    }
-
-    /// Records the exit code of a process that was started under `name`.
-    fn ends(&mut self, name: &str, step: &str) {
-        let status = poll(step, HANGS, || self.node.child(name).try_wait().expect("wait"));
-        self.node.running.retain(|(other, _)| other != name);
-        self.facts.insert(format!("{step}: exit {}", status.code().unwrap_or(-1)));
-    }
-
-    fn terminate(&mut self, name: &str) {
-        cairn_tests::process::signal(self.node.child(name).id(), libc::SIGTERM);
-        self.ends(name, &format!("{name} after SIGTERM"));
-    }
-}
-
-fn number(text: &str) -> usize {
-    text.parse().expect("a number")
-}
-
-/// Adds a fact for the presence of each field, and one for its type unless it is null.
-fn fields(path: &str, value: &Value, facts: &mut BTreeSet<String>) {
-    facts.insert(path.to_owned());
-    let kind = match value {
-        Value::Null => return,
-        Value::Bool(_) => "boolean",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(items) => {
-            items.iter().for_each(|item| fields(&format!("{path}[]"), item, facts));
-            "array"
-        }
-        Value::Object(members) => {
-            members.iter().for_each(|(name, member)| fields(&format!("{path}.{name}"), member, facts));
-            "object"
-        }
-    };
-    facts.insert(format!("{path} is {kind}"));
-}
-
 fn without_a_cluster(script: &mut Script) {
     script.run(&["--version", "no-such-command", "stat --no-such-flag", "volume", "-c bad/name stat"]);
     script.run(&["-c unknown stat", "mds run -r missing", "cs run -r missing", "doctor cs missing", "sim"]);
@@ -88,8 +20,8 @@ fn without_a_cluster(script: &mut Script) {
 }
 
 /// The mount helper refuses an unknown option with 2. Known ones get as far as the unknown cluster, which is 1.
-fn as_mount_helper(script: &mut Script, root: &Path) {
-    let helper = root.join("mount.fuse.cairn");
+fn as_mount_helper(script: &mut Script) {
+    let helper = script.root().join("mount.fuse.cairn");
     std::os::unix::fs::symlink(&script.node.program, &helper).expect("link the mount helper");
     let program = std::mem::replace(&mut script.node.program, helper);
     script.run(&[&format!("cairn://unknown mnt -o {MOUNT_OPTIONS}"), "cairn://unknown mnt -o no-such-option"]);
@@ -128,12 +60,11 @@ fn change_things(script: &mut Script) {
 fn look_around(script: &mut Script) {
     let addr = script.addrs[4].clone();
     script.node.start("nbd serve", &["nbd", "serve", "a", "--listen", &addr]);
-    let port = addr.parse::<std::net::SocketAddr>().expect("an address").port();
-    let mut nbd = poll("the export serves", HANGS, || NbdClient::connect(port, "a").ok());
-    nbd.write_durable_at(&[7; 4096], 0).expect("write");
+    let _connection = script.write(&addr, "a");
     for line in ["stat", "list-services", "list-services -M -C", "upgrade", "get-config", "get-event", "volume list"] {
         script.run(&[line, &format!("{line} -o json")]);
     }
+    add_reported_figures(script);
     script.run(&["volume info a -o json", "get-attr -p / -o json", "kv get k -o json", "kv list -o json"]);
     // One of the three has the only replica, and its answer lists what would be lost.
     for cs in ["1025", "1026", "1027"] {
@@ -147,7 +78,16 @@ fn look_around(script: &mut Script) {
     script.ends("nbd serve", "nbd serve after revoke");
 }
 
-fn with_stopped_servers(script: &mut Script, root: &Path) {
+/// From 0.2.0 on, `stat` has the I/O figures of the servers that have just reported, and latencies while there is I/O.
+fn add_reported_figures(script: &mut Script) {
+    script.node.wait_for("the servers report their I/O", |stat| {
+        fields("stat -o json: $", stat, &mut script.facts);
+        stat.get("io").is_none() || [stat, &stat["mds"][0], &stat["cs"][0]].iter().all(|it| it["io"].is_object())
+    });
+    script.ignore("_latency_us is");
+}
+
+fn with_stopped_servers(script: &mut Script) {
     ["cs1", "cs2", "cs3", "mds1"].into_iter().for_each(|name| script.terminate(name));
     script.run_with(" (no server runs)", "stat", "");
     script.run(&["doctor cs cs1 --deep", "cs set-location -r cs1 --rack r9", "cs scan -w scan cs3"]);
@@ -161,19 +101,39 @@ fn with_stopped_servers(script: &mut Script, root: &Path) {
     }
     script.run(&["recover-metadata -r new -a ADDR5 --dry-run cs1 cs2 scan -o json"]);
     script.run(&["recover-metadata -r new -a ADDR5 --from-backup backup cs1 cs2 scan -o json"]);
-    assert!(root.join("new/mds.json").exists(), "the script got as far as a recovery");
+    assert!(script.root().join("new/mds.json").exists(), "the script got as far as a recovery");
 }
 
 #[test]
-fn exit_codes_and_json_fields_are_those_of_0_1_0() {
-    let scratch = scratch();
-    let mut script = Script { node: Node::new(scratch.path(), "etc"), addrs: free_addrs(6), facts: BTreeSet::new() };
+fn exit_codes_and_json_fields_of_the_basic_commands_are_kept() {
+    let mut script = Script::new(6);
     without_a_cluster(&mut script);
-    as_mount_helper(&mut script, scratch.path());
+    as_mount_helper(&mut script);
     set_up(&mut script);
     change_things(&mut script);
     look_around(&mut script);
-    with_stopped_servers(&mut script, scratch.path());
-    let recorded = snapshot("commands.txt", &script.facts);
-    assert_none("this held with release 0.1.0 and no longer does", recorded.difference(&script.facts));
+    with_stopped_servers(&mut script);
+    assert_kept("commands.txt", V0_1_0, &script.facts);
+}
+
+#[test]
+fn exit_codes_and_json_fields_of_the_services_are_kept() {
+    let mut script = Script::new(15);
+    script.run_file("peers.txt");
+    script.run_file("services.txt");
+    assert_kept("services.txt", V0_2_0, &script.facts);
+}
+
+#[test]
+fn a_json_field_may_be_added_and_nothing_may_change() {
+    let facts = |text: &str| {
+        let (code, stdout) = text.split_once(' ').expect("an exit code and the output");
+        let outcome = Outcome { code: code.parse().expect("a number"), stdout: stdout.into(), stderr: String::new() };
+        let mut facts = Facts::new();
+        record("list", true, &outcome, &mut facts);
+        facts
+    };
+    let allowed = [("\"id\"", "\"new\": 1, \"id\""), ("7", "8"), ("null", "\"known\"")];
+    let broken = [("0 ", "1 "), ("\"id\"", "\"number\""), ("7", "\"7\""), ("7", "null"), (", \"error\": null", "")];
+    assert_verdicts(r#"0 [{"id": 7, "error": null}]"#, facts, &allowed, &broken);
 }

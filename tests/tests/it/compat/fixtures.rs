@@ -2,7 +2,8 @@
 //!
 //! `tests/fixtures/make.py` made the archives. Each has an `expected.json` that says what it contains.
 
-use super::{assert_none, released, workspace};
+use super::release::{Release, V0_1_0, V0_2_0};
+use super::{assert_none, workspace};
 use crate::by_hand::{Node, active, free_addrs, voters};
 use crate::{needs, needs_fuse};
 use cairn_tests::cluster::scratch;
@@ -211,7 +212,7 @@ fn describe_tree(mount: &Path, dir: &Path, files: &mut Map<String, Value>) {
     }
 }
 
-/// The counterpart of `describe` in `make.py`.
+/// The counterpart of `describe` in `tests/fixtures/tools/content.py`.
 fn describe(path: &Path) -> Value {
     let found = fs::symlink_metadata(path).expect("stat");
     let mut entry = json!({
@@ -238,7 +239,7 @@ fn describe(path: &Path) -> Value {
 fn opens(name: &str, level: u32) {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack(&released(name));
+    let mut fixture = Fixture::unpack(&V0_1_0.file(name));
     assert_eq!(fixture.expected["level"], level);
     fixture.start();
     fixture.check_and_upgrade();
@@ -259,11 +260,10 @@ fn a_cluster_that_0_1_0_left_at_level_1_opens_and_is_upgraded() {
     opens("level-1.tar.xz", 1);
 }
 
-#[test]
-fn a_metadata_backup_and_a_scan_file_of_0_1_0_restore_the_cluster() {
+fn is_restored(release: Release, name: &str) {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack(&released("clean.tar.xz"));
+    let mut fixture = Fixture::unpack(&release.file(name));
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
@@ -273,10 +273,20 @@ fn a_metadata_backup_and_a_scan_file_of_0_1_0_restore_the_cluster() {
 }
 
 #[test]
+fn a_metadata_backup_and_a_scan_file_of_0_1_0_restore_the_cluster() {
+    is_restored(V0_1_0, "clean.tar.xz");
+}
+
+#[test]
+fn a_metadata_backup_and_a_scan_file_of_0_2_0_restore_the_cluster() {
+    is_restored(V0_2_0, "layers.tar.xz");
+}
+
+#[test]
 fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack(&workspace().join("tests/fixtures/0.2.0/layers.tar.xz"));
+    let mut fixture = Fixture::unpack(&V0_2_0.file("layers.tar.xz"));
     fixture.start();
     fixture.check_static_content();
     for stream in ["full.stream", "incremental.stream"] {
@@ -304,7 +314,7 @@ fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
 fn cloned_sealed_and_encrypted_files_of_0_2_0_open() {
     needs!("tar", "xz");
     needs_fuse!();
-    let mut fixture = Fixture::unpack(&workspace().join("tests/fixtures/0.2.0/file-layers.tar.xz"));
+    let mut fixture = Fixture::unpack(&V0_2_0.file("file-layers.tar.xz"));
     fixture.start();
     fixture.check_static_content();
     fixture.node.start("agent", &["agent"]);
@@ -313,4 +323,30 @@ fn cloned_sealed_and_encrypted_files_of_0_2_0_open() {
     fixture.stop();
     fixture.start();
     fixture.check_static_content();
+}
+
+/// The comparison shares its code with the maker of the fixture, so it is a Python program too.
+#[test]
+fn two_peered_clusters_of_0_2_0_open_with_every_kind_of_record_and_are_upgraded() {
+    needs!("tar", "xz", "python3", "unshare", "ip");
+    needs_fuse!();
+    let can_unshare =
+        process::run(Command::new("unshare").args(["--net", "--mount", "--pid", "--fork", "true"]), HANGS);
+    if can_unshare.code != 0 {
+        return process::skip("peers keep their addresses, which needs a network namespace");
+    }
+    let scratch = scratch();
+    let mut check = Command::new(workspace().join("tests/fixtures/check_peers.py"));
+    check.arg(process::binary()).arg(V0_2_0.file("peers.tar.xz")).arg(scratch.path()).arg(Level::CURRENT.0.to_string());
+    process::die_with_test(&mut check, libc::SIGKILL);
+    eprintln!("{}", process::run(&mut check, HANGS).must_succeed("check_peers.py"));
+}
+
+#[test]
+fn the_comparison_of_the_peered_clusters_notices_a_lost_or_changed_record() {
+    needs!("python3");
+    let examples = "import doctest, tools.comparison; print(doctest.testmod(tools.comparison))";
+    let mut python = Command::new("python3");
+    python.args(["-B", "-c", examples]).current_dir(workspace().join("tests/fixtures"));
+    assert_eq!(process::run(&mut python, HANGS).must_succeed("doctest").trim(), "TestResults(failed=0, attempted=5)");
 }

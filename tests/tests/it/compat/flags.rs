@@ -1,12 +1,9 @@
-//! Every command, flag, argument and default of release 0.1.0 is still there. Both sides are read from `-h`.
+//! Every command, flag, argument and default of each release is still there. Both sides are read from `-h`.
 
-use super::{assert_none, snapshot};
+use super::release::V0_1_0;
+use super::snapshot::{EXISTS, Facts, REQUIRES, assert_kept, breaks};
 use cairn_tests::process::{self, HANGS};
-use std::collections::BTreeSet;
 use std::process::Command;
-
-/// Separates a command from something that a caller must give it. Such facts may go away, but not be added.
-const REQUIRES: &str = ": requires ";
 
 /// The entries under all headings for which `wanted` is true: what is typed, and the description on one line.
 fn entries(help: &str, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
@@ -45,7 +42,7 @@ fn value_facts(subject: String, description: &str) -> Vec<String> {
 
 /// The facts that the help of one command states.
 fn facts_of(command: &str, help: &str) -> Vec<String> {
-    let mut facts = vec![format!("{command}: exists")];
+    let mut facts = vec![format!("{command}{EXISTS}")];
     let usage = help.lines().find(|line| line.starts_with("Usage: ")).expect("a usage line");
     let required = usage.split(' ').filter(|word| word.starts_with('-') || word.starts_with("<-"));
     facts.extend(required.map(|flag| format!("{command}{REQUIRES}{flag}")));
@@ -66,7 +63,7 @@ fn facts_of(command: &str, help: &str) -> Vec<String> {
     facts
 }
 
-fn collect(command: &str, facts: &mut BTreeSet<String>) {
+fn collect(command: &str, facts: &mut Facts) {
     let mut cairn = Command::new(process::binary());
     cairn.args(command.split(' ').skip(1)).arg("-h").env("COLUMNS", "100").env("NO_COLOR", "1");
     let help = process::run(&mut cairn, HANGS).must_succeed(command);
@@ -78,19 +75,11 @@ fn collect(command: &str, facts: &mut BTreeSet<String>) {
     }
 }
 
-/// What would make a command line fail, or mean something else, that worked with `old`.
-fn breaks(old: &BTreeSet<String>, new: &BTreeSet<String>) -> Vec<String> {
-    let lost = old.difference(new).filter(|fact| !fact.contains(REQUIRES));
-    let was_there = |(command, _): (&str, &str)| old.contains(&format!("{command}: exists"));
-    let required = new.difference(old).filter(|fact| fact.split_once(REQUIRES).is_some_and(was_there));
-    lost.map(|fact| format!("lost: {fact}")).chain(required.map(|fact| format!("new:  {fact}"))).collect()
-}
-
 #[test]
-fn every_command_and_flag_of_0_1_0_is_still_there() {
-    let mut found = BTreeSet::new();
+fn every_command_and_flag_of_each_release_is_still_there() {
+    let mut found = Facts::new();
     collect("cairn", &mut found);
-    assert_none("command lines of release 0.1.0 no longer work", breaks(&snapshot("flags.txt", &found), &found));
+    assert_kept("flags.txt", V0_1_0, &found);
 }
 
 #[test]

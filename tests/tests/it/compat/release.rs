@@ -1,54 +1,92 @@
-//! The real binary of release 0.1.0.
+//! The published releases, and their real binaries.
 
+use super::workspace;
 use cairn_tests::process::{self, HANGS};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const COMMIT: &str = "9f413fbc48cea6ef05a555f085749a418c534f07";
-/// Names a binary of the release, so that none is built.
-const VARIABLE: &str = "CAIRN_BIN_0_1_0";
+pub const V0_1_0: Release = Release { version: "0.1.0", level: 2, commit: "9f413fbc48cea6ef05a555f085749a418c534f07" };
+pub const V0_2_0: Release = Release { version: "0.2.0", level: 3, commit: "6231cd45c6749c3501c2dc7f36ba727bede09af0" };
+/// Oldest first.
+pub const ALL: [Release; 2] = [V0_1_0, V0_2_0];
 
-/// Returns the binary that `CAIRN_BIN_0_1_0` names, or the one in the user's cache, which is built on first use.
-pub fn binary() -> PathBuf {
-    let path = std::env::var_os(VARIABLE).map_or_else(cached, PathBuf::from);
-    let path = path.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    assert_is_released(&path);
-    path
+#[derive(Clone, Copy)]
+pub struct Release {
+    pub version: &'static str,
+    pub level: u32,
+    commit: &'static str,
 }
 
-/// Checks the version that a binary reports.
-pub fn assert_is_released(binary: &Path) {
-    let version = process::run(Command::new(binary).arg("--version"), HANGS).must_succeed("--version");
-    assert_eq!(version.trim(), "cairn 0.1.0", "{} is another release", binary.display());
-}
-
-fn cached() -> PathBuf {
-    let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME or XDG_CACHE_HOME is set")).join(".cache");
-    let cache = std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty()).map_or_else(home, PathBuf::from);
-    let dir = cache.join("cairn/release-0.1.0");
-    std::fs::create_dir_all(&dir).expect("create the cache directory");
-    let lock = File::create(dir.join("lock")).expect("create the lock file");
-    lock.lock().expect("lock the cache directory");
-    let binary = dir.join("cairn");
-    if !binary.exists() {
-        build(&dir.join("source"), &binary);
+impl Release {
+    /// The release that a binary reports as its version, if that is a published one.
+    pub fn of(binary: &Path) -> Option<Self> {
+        let version = process::run(Command::new(binary).arg("--version"), HANGS).must_succeed("--version");
+        ALL.into_iter().find(|release| version.trim() == format!("cairn {}", release.version))
     }
-    binary
+
+    /// This release and all later ones.
+    pub fn and_later(self) -> impl Iterator<Item = Self> {
+        ALL.into_iter().skip_while(move |release| release.version != self.version)
+    }
+
+    /// A file of this release in `tests/fixtures`.
+    pub fn file(self, name: &str) -> PathBuf {
+        workspace().join("tests/fixtures").join(self.version).join(name)
+    }
+
+    /// Returns the binary that a variable such as `CAIRN_BIN_0_2_0` names, or the one in the user's cache, which is
+    /// built on first use.
+    pub fn binary(self) -> PathBuf {
+        let path = std::env::var_os(self.variable()).map_or_else(|| self.cached(), PathBuf::from);
+        let path = path.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        let found = Self::of(&path).map(|release| release.version);
+        assert_eq!(found, Some(self.version), "{} is another release", path.display());
+        path
+    }
+
+    /// Checks that the working tree has these paths as this release had them.
+    pub fn assert_has_sources(self, paths: &[&str]) {
+        let what = format!("comparing {paths:?} with release {}", self.version);
+        process::run(git().args(["diff", "--stat", "--exit-code", self.commit, "--"]).args(paths), HANGS)
+            .must_succeed(&what);
+    }
+
+    fn variable(self) -> String {
+        format!("CAIRN_BIN_{}", self.version.replace('.', "_"))
+    }
+
+    fn cached(self) -> PathBuf {
+        let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME or XDG_CACHE_HOME is set")).join(".cache");
+        let cache = std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty()).map_or_else(home, PathBuf::from);
+        let dir = cache.join(format!("cairn/release-{}", self.version));
+        std::fs::create_dir_all(&dir).expect("create the cache directory");
+        let lock = File::create(dir.join("lock")).expect("create the lock file");
+        lock.lock().expect("lock the cache directory");
+        let binary = dir.join("cairn");
+        if !binary.exists() {
+            self.build(&dir.join("source"), &binary);
+        }
+        binary
+    }
+
+    /// Builds the release from the history of this repository.
+    fn build(self, source: &Path, binary: &Path) {
+        std::fs::create_dir_all(source).expect("create the source directory");
+        let archive = source.join("source.tar");
+        let what = format!("git archive (in a shallow clone, run `git fetch --unshallow` or set {})", self.variable());
+        process::run(git().args(["archive", self.commit, "-o"]).arg(&archive), HANGS).must_succeed(&what);
+        process::run(Command::new("tar").arg("-xf").arg(&archive).current_dir(source), HANGS).must_succeed("tar");
+        let mut cargo = Command::new("cargo");
+        cargo.args(["build", "--locked", "--bin", "cairn", "--target-dir", "target"]).current_dir(source);
+        process::run(&mut cargo, 5 * HANGS).must_succeed(&format!("the build of release {}", self.version));
+        std::fs::rename(source.join("target/debug/cairn"), binary).expect("keep the binary");
+        std::fs::remove_dir_all(source).expect("remove the build directory");
+    }
 }
 
-/// Builds the release from the history of this repository.
-fn build(source: &Path, binary: &Path) {
-    std::fs::create_dir_all(source).expect("create the source directory");
-    let archive = source.join("source.tar");
+fn git() -> Command {
     let mut git = Command::new("git");
-    git.args(["-c", "safe.directory=*", "archive", COMMIT, "-o"]).arg(&archive).current_dir(super::workspace());
-    let what = format!("git archive (in a shallow clone, run `git fetch --unshallow` or set {VARIABLE})");
-    process::run(&mut git, HANGS).must_succeed(&what);
-    process::run(Command::new("tar").arg("-xf").arg(&archive).current_dir(source), HANGS).must_succeed("tar");
-    let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--bin", "cairn", "--target-dir", "target"]).current_dir(source);
-    process::run(&mut cargo, 5 * HANGS).must_succeed("the build of release 0.1.0");
-    std::fs::rename(source.join("target/debug/cairn"), binary).expect("keep the binary");
-    std::fs::remove_dir_all(source).expect("remove the build directory");
+    git.args(["-c", "safe.directory=*"]).current_dir(workspace());
+    git
 }

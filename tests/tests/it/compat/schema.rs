@@ -3,7 +3,7 @@
 //! postcard identifies fields and variants by position. A lock has one line for each struct and one for each enum
 //! variant, with its index. So a new type or a variant at the end only adds lines, and any other change loses one.
 
-use super::{assert_none, read_lines, released, workspace, write_lines};
+use super::{assert_none, read_lines, release, workspace, write_lines};
 use cairn_meta::schema::{RecordVisitor, visit_records};
 use cairn_meta::{record, recover};
 use cairn_wire::{auth, cs, mds};
@@ -225,14 +225,16 @@ fn show(format: &Format) -> String {
 #[test]
 fn stored_and_sent_types_match_the_schema_lock() {
     let additions = workspace().join("tests/fixtures/schema.lock");
-    let (old, added) = (read_lines(&released("schema.lock")), read_lines(&additions));
+    let old: BTreeSet<String> = release::ALL.iter().flat_map(|it| read_lines(&it.file("schema.lock"))).collect();
+    let added = read_lines(&additions);
     let (found, locked) = (Schema::of(trace_all), &old | &added);
     let new = found.difference(&locked).map(|line| format!("new:  {line}"));
     if !locked.is_subset(&found) {
         let lost = locked.difference(&found).map(|line| format!("lost: {line}"));
         assert_none("a format changed; only new types and variants at the end are allowed", lost.chain(new));
     } else if std::env::var_os("CAIRN_UPDATE_SCHEMA").is_some() {
-        write_lines(&additions, "Added since release 0.1.0. `cargo xtask schema` adds lines.", found.difference(&old));
+        let comment = "Added since the last release. `cargo xtask schema` adds lines.";
+        write_lines(&additions, comment, found.difference(&old));
     } else {
         assert_none("these additions are allowed; lock them with `cargo xtask schema`", new);
     }
