@@ -8,6 +8,7 @@ mod install;
 mod metrics;
 mod openapi;
 mod packaging;
+mod peers;
 mod python_client;
 pub mod release;
 mod schema;
