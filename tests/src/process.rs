@@ -99,6 +99,14 @@ pub fn run_verb(command: &mut Command, input: &str) -> Outcome {
     run_with_input(command, input, HANGS)
 }
 
+/// Repeats a command that is refused until something else has happened, and returns its output. A server that was too
+/// busy to answer is no refusal: the product must wait for it.
+pub fn until_accepted(what: &str, mut command: impl FnMut() -> Outcome) -> String {
+    let is_busy =
+        |outcome: &Outcome| ["stopped answering", "no answer within"].iter().any(|it| outcome.stderr.contains(it));
+    poll(what, HANGS, || Some(command()).filter(|outcome| outcome.code == 0 || is_busy(outcome))).must_succeed(what)
+}
+
 /// [`run`] with something on standard input.
 pub fn run_with_input(command: &mut Command, input: &str, limit: Duration) -> Outcome {
     use std::os::unix::process::ExitStatusExt;

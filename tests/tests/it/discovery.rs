@@ -85,7 +85,7 @@ fn a_host_finds_its_cluster_through_zeroconf_once_that_is_switched_on() {
     let [_first, second] = nodes(scratch.path(), &network, "methods = zeroconf\n");
     let found = poll("the cluster is announced", HANGS, || Some(second.cairn(&["discover"])).filter(|it| it.code == 0));
     assert!(found.stdout == "hand\n" && found.stderr.contains("warning: zeroconf is on"), "{found:?}");
-    poll("auth-node finds it", HANGS, || (second.with_password(&["auth-node"], PASSWORD).code == 0).then_some(()));
+    cairn_tests::process::until_accepted("auth-node finds it", || second.with_password(&["auth-node"], PASSWORD));
 
     // This is how every other test and every quickstart runs.
     std::fs::remove_file(scratch.path().join("etc1/discovery.conf")).expect("remove the settings");

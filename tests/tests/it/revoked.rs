@@ -19,7 +19,7 @@ fn revoke(cluster: &Cluster, purpose: &str) {
     let id = client.expect("it is a client")["id"].to_string();
     let begun = process::now();
     // It asks to be run again where a chunk server takes long.
-    poll("the client is revoked", HANGS, || (cluster.cairn(&["revoke", &id]).code == 0).then_some(()));
+    cairn_tests::process::until_accepted("the client is revoked", || cluster.cairn(&["revoke", &id]));
     eprintln!("revoked within {:.1} s", begun.elapsed().as_secs_f64());
 }
 

@@ -46,7 +46,7 @@ fn tls_is_switched_on_in_an_old_cluster_while_it_serves_and_a_capture_shows_no_d
     servers.run("mds", "mds1");
     servers.wait_for("the new release serves", |stat| voters(stat) == 1);
     servers.cairn(&["node", "tls", "on"]).must_fail("before the upgrade", 1, "--finalize");
-    poll("the upgrade is finalized", HANGS, || (servers.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
+    cairn_tests::process::until_accepted("the upgrade is finalized", || servers.cairn(&["upgrade", "--finalize"]));
     add_cs(&mut servers, 1, &cs);
     servers.wait_for("the chunk server is active", |stat| active(stat) == 1);
     servers.done(&["volume", "create", "disk", "16M", "--replicas", "1"]);

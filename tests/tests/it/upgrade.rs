@@ -263,7 +263,7 @@ fn upgrade(node: &mut Node, old: &Release, new: &Release, export: &str, load: &L
 
 fn finalize(node: &Node, new: &Release, load: &Load) {
     // Sessions that just ended are counted for some seconds.
-    poll("the upgrade is finalized", HANGS, || (node.cairn(&["upgrade", "--finalize"]).code == 0).then_some(()));
+    cairn_tests::process::until_accepted("the upgrade is finalized", || node.cairn(&["upgrade", "--finalize"]));
     wait_for_levels(node, new.level, new.level);
     load.goes_on();
     assert!(node.done(&["get-event"]).contains(&format!("the cluster is now at level {}", new.level)));

@@ -1,5 +1,6 @@
 //! The members of a multi-cluster: finding volumes in them, and running commands there.
 
+use crate::net::link::IfBusy;
 use crate::net::message::{CommandOutput, Location, Reply, Request, RouteRequest, RouteResponse, expect_reply};
 use crate::peers;
 use crate::site::{Site, optional};
@@ -74,7 +75,7 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
 pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<CommandOutput> {
     let mut link = match cluster == site.name().await? {
         true => site.connect_home().await?,
-        false => site.connect(&site.peer_named(cluster).await?).await?,
+        false => site.connect_with(&site.peer_named(cluster).await?, IfBusy::Wait).await?,
     };
     expect_reply!(link.call_and_wait(&Request::Command { words }).await?, Reply::Output(it) => it)
 }
@@ -97,6 +98,6 @@ pub async fn bring_here(site: &Site, name: &str) -> Result<Option<String>> {
 
 /// Has a member answer a request to the API.
 pub async fn route(site: &Site, cluster: &str, request: RouteRequest) -> Result<RouteResponse> {
-    let mut link = site.connect(&site.peer_named(cluster).await?).await?;
+    let mut link = site.connect_with(&site.peer_named(cluster).await?, IfBusy::Wait).await?;
     expect_reply!(link.call_and_wait(&Request::Route(request)).await?, Reply::Routed(it) => it)
 }

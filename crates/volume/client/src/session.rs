@@ -82,7 +82,8 @@ pub(crate) enum Failure {
     /// It was not reached, or did not let this client in.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// It let this client in, and then left a call unanswered, as it does while its disk stalls.
+    /// It let this client in, and then left a call unanswered, as it does while its disk stalls. It stays so while
+    /// it is too slow for a new handshake.
     #[error("the server stopped answering")]
     Stalled,
     /// It knows no leader.
@@ -457,7 +458,11 @@ impl Session {
         match self.link {
             Link::Connecting { link, since } if io.now.saturating_since(since) > CONNECT_MAX => {
                 io.close(link);
-                self.unlinked(io, "the connection attempt timed out".into());
+                let addr = self.addrs[self.next_addr % self.addrs.len()];
+                match self.failures.get(&addr) {
+                    Some(Failure::Stalled) => self.turn_to_next(io, Failure::Stalled),
+                    _ => self.unlinked(io, "the connection attempt timed out".into()),
+                }
             }
             Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
             Link::Up { link, heard, .. } => {

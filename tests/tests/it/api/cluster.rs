@@ -72,7 +72,8 @@ fn servers_clients_and_parameters_are_changed_with_the_guards_of_the_command_lin
     assert_eq!(api.post("/servers/1028/drain", json!({})).expect(202)["draining"], true);
     assert_eq!(api.delete("/servers/1028/drain").expect(200)["draining"], false);
     set(json!({"mds.recovery.hold": 0})).expect(200);
-    poll("the server is dropped", HANGS, || (api.delete("/servers/1028").status == 200).then_some(()));
+    poll("the server is dropped", HANGS, || Some(api.delete("/servers/1028")).filter(|it| it.status != 409))
+        .expect(200);
     assert_eq!((state(), api.list("/hosts").len()), (json!("dropped"), 3));
 
     let numbers = |query: &str| -> Vec<u64> {

@@ -84,9 +84,9 @@ fn replication_resumes_after_the_link_is_cut_and_raises_its_alert() {
     let (a, b) = (one.site(1), two.site(1));
     let _bridges =
         [(&a, 0), (&b, 1)].map(|(site, index)| site.start(&format!("bridge --listen {}", network.hosts()[index].addr)));
-    let invite = || Some(a.run("peer invite --name b")).filter(|it| it.code == 0).map(|it| it.stdout);
-    let add = format!("peer add --name a {}", poll("the first bridge runs", HANGS, invite).trim());
-    poll("the second bridge runs", HANGS, || (b.run(&add).code == 0).then_some(()));
+    let token = cairn_tests::process::until_accepted("the first bridge runs", || a.run("peer invite --name b"));
+    let add = format!("peer add --name a {}", token.trim());
+    cairn_tests::process::until_accepted("the second bridge runs", || b.run(&add));
 
     let content = a.volume("big", 32 * MIB);
     a.done("replication create big --to b --every 10s --bandwidth-limit 1M");

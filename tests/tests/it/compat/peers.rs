@@ -129,7 +129,7 @@ fn a_cluster_of_the_real_release_0_2_0_and_an_upgraded_peer_keep_replicating() {
     peers.upgrade_second_cluster();
     peers.exchange();
     // Sessions that just ended are counted for some seconds.
-    poll("the upgrade is finalized", HANGS, || (peers.attempt(NEW, "upgrade --finalize").code == 0).then_some(()));
+    cairn_tests::process::until_accepted("the upgrade is finalized", || peers.attempt(NEW, "upgrade --finalize"));
     let levels = [OLD, NEW].map(|it| peers.done(it, "upgrade -o json").parse::<Value>().expect("JSON")["level"].take());
     assert_eq!(levels, [V0_2_0.level, Level::CURRENT.0]);
     peers.exchange();

@@ -67,9 +67,7 @@ fn a_follower_prints_each_event_once_across_a_change_of_leader() {
     let mut events = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).expect("JSON"));
     let first = events.next().expect("the newest event")["number"].as_u64().expect("a number");
     cluster.kill(&cluster.leader());
-    poll("the parameter is set", HANGS, || {
-        (cluster.cairn(&["set-config", "mds.wd.verify_chunks=7"]).code == 0).then_some(())
-    });
+    cluster.cairn(&["set-config", "mds.wd.verify_chunks=7"]).must_succeed("set-config during an election");
     let is_last = |(event, number): (serde_json::Value, u64)| {
         assert_eq!(event["number"], number);
         event["text"].as_str().is_some_and(|text| text.contains("verify_chunks=7"))

@@ -265,14 +265,15 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
 /// running, they are stalled or have just started, so it is asked again.
 async fn begin_removal(client: &LocalClient, id: MdsId) -> Result<()> {
     let request = MdsRequest::MdsRemove { mds: id };
-    for _ in 1..REMOVAL_LOOKS_MAX {
+    let deadline = tokio::time::Instant::now() + REMOVAL_LOOK_EVERY * REMOVAL_LOOKS_MAX;
+    loop {
+        let may_wait = tokio::time::Instant::now() < deadline;
         match client.call(request.clone()).await {
-            Err(MdsError::Refused(_)) if majority_runs_without(client, id).await? => {}
+            Err(MdsError::Refused(_)) if may_wait && majority_runs_without(client, id).await? => {}
             answer => return Ok(answer.map(drop)?),
         }
         tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
     }
-    Ok(client.call(request).await.map(drop)?)
 }
 
 async fn majority_runs_without(client: &LocalClient, id: MdsId) -> Result<bool> {

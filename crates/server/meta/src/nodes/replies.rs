@@ -6,34 +6,41 @@
 use super::legacy_wording;
 use crate::command::Answer;
 use cairn_types::Level;
-use cairn_wire::mds::MdsError;
+use cairn_wire::mds::{MdsError, MdsReply};
 
 /// The weight of a refusal, and the longest text that is remembered of one, in bytes.
 const REFUSAL_SIZE: usize = 2048;
 /// The first byte of an encoded `Err`.
 const ERROR_TAG: u8 = 1;
+/// The first bytes of `Ok(MdsReply::CsTurnedAway { .. })`.
+const TURNED_AWAY_TAG: [u8; 2] = [0, 22];
 
 /// Encodes a reply as a cluster at `level` remembers it.
 pub(crate) fn encode(answer: &Answer, level: Level) -> Vec<u8> {
     if level < Level::FREE_WORDING {
         return legacy_wording::encode_remembered(answer, level);
     }
-    let Err(mut error) = answer.as_ref().map_err(Clone::clone) else { return cairn_wire::encode(answer) };
-    if let MdsError::Refused(text) | MdsError::Invalid(text) | MdsError::NoSpace(text) = &mut error {
+    let mut refusal = match answer {
+        Err(_) | Ok(MdsReply::CsTurnedAway { .. }) => answer.clone(),
+        Ok(_) => return cairn_wire::encode(answer),
+    };
+    if let Err(MdsError::Refused(text) | MdsError::Invalid(text) | MdsError::NoSpace(text))
+    | Ok(MdsReply::CsTurnedAway { reason: text }) = &mut refusal
+    {
         text.truncate(text.floor_char_boundary(REFUSAL_SIZE));
     }
-    cairn_wire::encode(&Answer::Err(error))
+    cairn_wire::encode(&refusal)
 }
 
 /// What an encoded reply counts towards the limit of its session.
 pub(crate) fn weight(reply: &[u8], level: Level) -> usize {
-    if level >= Level::FREE_WORDING && reply.first() == Some(&ERROR_TAG) { REFUSAL_SIZE } else { reply.len() }
+    let is_refusal = reply.first() == Some(&ERROR_TAG) || reply.starts_with(&TURNED_AWAY_TAG);
+    if level >= Level::FREE_WORDING && is_refusal { REFUSAL_SIZE } else { reply.len() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cairn_wire::mds::MdsReply;
 
     fn weight_at(level: Level, answer: Answer) -> usize {
         weight(&encode(&answer, level), level)
@@ -44,6 +51,7 @@ mod tests {
         let refusal = |level, text: &str| weight_at(level, Err(MdsError::Refused(text.to_owned())));
         assert_eq!(refusal(Level::SERVICES, "no") + 4, refusal(Level::SERVICES, "no way"));
         assert_eq!(refusal(Level::FREE_WORDING, "no"), refusal(Level::FREE_WORDING, "no way"));
+        assert_eq!(weight_at(Level::FREE_WORDING, Ok(MdsReply::CsTurnedAway { reason: "no".into() })), REFUSAL_SIZE);
         assert_eq!(weight_at(Level::FREE_WORDING, Ok(MdsReply::Done)), weight_at(Level::SERVICES, Ok(MdsReply::Done)));
     }
 

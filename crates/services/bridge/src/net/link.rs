@@ -21,8 +21,9 @@ pub(crate) const PAYLOAD_MAX: usize = 64 << 20;
 pub(crate) const LIMITS: (usize, usize) = (16 << 20, PAYLOAD_MAX);
 pub(crate) const STRANGER_LIMITS: (usize, usize) = (16 << 10, 0);
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long a command keeps trying a bridge that accepts connections and is too busy for the handshake.
-const BUSY_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long a command keeps trying a bridge that accepts connections and is too busy for the handshake. A client
+/// of the API, which waits for a minute, still gets the error.
+const BUSY_TIME_MAX: Duration = Duration::from_secs(30);
 const CALL_TIME_MAX: Duration = Duration::from_secs(120);
 /// A connection whose other end acknowledges nothing for this long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
