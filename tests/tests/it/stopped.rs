@@ -1,4 +1,4 @@
-//! Front ends that are stopped (SIGSTOP) for longer than their lease lasts, and go on.
+//! Processes that are stopped (SIGSTOP) and go on: front ends for longer than their lease lasts, and metadata servers.
 
 use crate::needs_fuse;
 use cairn_tests::cluster::Cluster;
@@ -181,4 +181,21 @@ fn a_stopped_export_and_mount_write_no_more_when_others_took_over() {
     let found = poll("the first server serves again", HANGS, || read_once(port, "demo", 0).ok());
     assert_eq!(found, [7; BLOCK]);
     wait_for_log(&cluster, "nbd", "another client may have written to it in between");
+}
+
+#[test]
+fn a_command_waits_for_metadata_servers_that_are_stalled_and_says_so() {
+    let cluster = Cluster::start(HANGS);
+    let signal = |number| (1..=3).for_each(|n| process::signal(cluster.processes()[&format!("mds{n}")], number));
+    signal(libc::SIGSTOP);
+    let mut command = cluster.command(process::binary());
+    command.args(["volume", "create", "late", "1M"]).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("start cairn");
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let first = lines.next().expect("a line").expect("text");
+    signal(libc::SIGCONT);
+    assert!(first.contains("running but do not answer"), "{first}");
+    let rest: Vec<String> = lines.map_while(Result::ok).collect();
+    assert!(child.wait().expect("wait").success(), "{rest:?}");
+    cluster.cairn(&["volume", "info", "late"]).must_succeed("volume info");
 }

@@ -47,8 +47,6 @@ pub(crate) const REPAIRS_MAX: usize = 16;
 
 /// How long [`crate::LocalClient::connect`] tries at most, unless the metadata servers are merely busy.
 pub const PATIENCE_MAX: Duration = Duration::from_secs(15);
-/// How long it waits for metadata servers that are running and stall: as long as a call does.
-pub(crate) const BUSY_PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a write does when the cluster is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -235,10 +235,9 @@ impl ClientCore {
         self.session.lacks_majority()
     }
 
-    /// True when the metadata servers seem to be slow and not gone: one has let this client in and then stalled, and a
-    /// majority of them may still be running.
-    pub fn finds_servers_busy(&self) -> bool {
-        self.session.has_seen_stall && !self.session.lacks_majority()
+    /// The known metadata servers, if one of them has left a handshake or a call unanswered.
+    pub(crate) fn servers_after_timeout(&self) -> Vec<std::net::SocketAddr> {
+        self.session.servers_after_timeout().to_vec()
     }
 
     /// True after [`ClientCore::shutdown`] has run its course.

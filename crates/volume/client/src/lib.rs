@@ -25,6 +25,7 @@ pub mod roster;
 mod servers;
 mod session;
 mod shell;
+mod stall;
 mod timers;
 mod unflushed;
 mod volume;

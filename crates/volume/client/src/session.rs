@@ -82,10 +82,6 @@ pub(crate) enum Failure {
     /// It was not reached, or did not let this client in.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// It let this client in, and then left a call unanswered, as it does while its disk stalls. It stays so while
-    /// it is too slow for a new handshake.
-    #[error("the server stopped answering")]
-    Stalled,
     /// It knows no leader.
     #[error("{0} responds, but has no quorum")]
     Leaderless(NodeId),
@@ -158,8 +154,8 @@ pub(crate) struct Session {
     failures: BTreeMap<SocketAddr, Failure>,
     /// Attempts to reach a server that failed since the last success.
     pub(crate) failed_attempts: u64,
-    /// A server has let this client in and then stalled.
-    pub(crate) has_seen_stall: bool,
+    /// A server has left a handshake or a call unanswered.
+    has_timed_out: bool,
     /// Why the session could not be opened, when a server said so.
     pub(crate) refused: Option<MdsError>,
 }
@@ -207,7 +203,7 @@ impl Session {
             revoked: None,
             failures: BTreeMap::new(),
             failed_attempts: 0,
-            has_seen_stall: false,
+            has_timed_out: false,
             refused: None,
         }
     }
@@ -458,11 +454,8 @@ impl Session {
         match self.link {
             Link::Connecting { link, since } if io.now.saturating_since(since) > CONNECT_MAX => {
                 io.close(link);
-                let addr = self.addrs[self.next_addr % self.addrs.len()];
-                match self.failures.get(&addr) {
-                    Some(Failure::Stalled) => self.turn_to_next(io, Failure::Stalled),
-                    _ => self.unlinked(io, "the connection attempt timed out".into()),
-                }
+                self.has_timed_out = true;
+                self.unlinked(io, "the connection attempt timed out".into());
             }
             Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
             Link::Up { link, heard, .. } => {
@@ -475,8 +468,8 @@ impl Session {
                         .is_some_and(|oldest| io.now.saturating_since(oldest.max(heard)) > SILENCE_MAX);
                 if owed {
                     io.close(link);
-                    self.has_seen_stall = true;
-                    self.turn_to_next(io, Failure::Stalled);
+                    self.has_timed_out = true;
+                    self.unlinked(io, "the server stopped answering".into());
                 }
             }
             _ => {}
@@ -527,6 +520,11 @@ impl Session {
         self.addrs.iter().all(|addr| self.failures.contains_key(addr)) && self.answering() <= self.failures.len() / 2
     }
 
+    /// All servers that are tried, once one of them has timed out; none before.
+    pub(crate) fn servers_after_timeout(&self) -> &[SocketAddr] {
+        if self.has_timed_out { &self.addrs } else { &[] }
+    }
+
     /// The link is up.
     pub(crate) fn on_up(&mut self, io: &mut Io<'_>, link: LinkId, peer: NodeId) {
         let Link::Connecting { link: expected, .. } = self.link else { return };
@@ -547,11 +545,7 @@ impl Session {
     }
 
     fn unlinked(&mut self, io: &mut Io<'_>, reason: LinkError) {
-        self.turn_to_next(io, reason.into());
-    }
-
-    fn turn_to_next(&mut self, io: &mut Io<'_>, why: Failure) {
-        self.note_failure(why);
+        self.note_failure(reason.into());
         self.failed_attempts += 1;
         self.next_addr = self.next_addr.wrapping_add(1);
         self.reconnect_later(io);

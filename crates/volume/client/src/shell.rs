@@ -5,11 +5,12 @@
 
 use crate::close_report::CloseError;
 use crate::cluster::ClusterFiles;
-use crate::config::{BUSY_PATIENCE, ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
+use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
 use crate::core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};
 use crate::frozen::{FrozenDone, FrozenRead};
 use crate::reporting::Reporting;
 use crate::roster::{self, Follower};
+use crate::stall;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::trust::Trust;
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
@@ -256,8 +257,7 @@ impl LocalClient {
                 Self(inner).after_turn();
             }
         });
-        let outcome = client.wait_until_connected(connected, config.patience).await;
-        if let Err(error) = outcome.unwrap_or_else(|| Err(client.unreachable(config.cluster_name))) {
+        if let Err(error) = client.wait_until_connected(connected, config.patience, config.cluster_name).await {
             client.0.reactor.stop();
             return Err(error);
         }
@@ -270,28 +270,37 @@ impl LocalClient {
         Ok(client)
     }
 
-    /// How it went to connect; none when nobody has let this client in for too long.
+    /// Waits for the outcome of connecting, and gives up when nobody has let this client in for too long.
     async fn wait_until_connected(
         &self,
         mut connected: oneshot::Receiver<Result<(), ConnectError>>,
         patience: Duration,
-    ) -> Option<Result<(), ConnectError>> {
-        let mut waited = Duration::ZERO;
-        let limit = || match self.0.reactor.peek(ClientCore::finds_servers_busy) {
-            true if patience.is_zero() => Duration::ZERO,
-            true => BUSY_PATIENCE,
-            false => PATIENCE_MAX,
-        };
-        while waited < limit() {
-            if let Ok(outcome) = tokio::time::timeout(CONNECT_LOOK_EVERY, &mut connected).await {
-                return outcome.ok();
+        cluster: String,
+    ) -> Result<(), ConnectError> {
+        let (begun, mut is_stall) = (tokio::time::Instant::now(), false);
+        let (mut waited, mut look_after) = (Duration::ZERO, CONNECT_LOOK_EVERY);
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(look_after, &mut connected).await {
+                return outcome.unwrap_or_else(|_| Err(self.unreachable(cluster)));
             }
-            waited += CONNECT_LOOK_EVERY;
-            if waited >= patience && self.0.reactor.peek(ClientCore::lacks_majority) {
-                return None;
+            waited += look_after;
+            if waited < PATIENCE_MAX && (waited < patience || !self.0.reactor.peek(ClientCore::lacks_majority)) {
+                continue;
             }
+            let servers = self.0.reactor.peek(ClientCore::servers_after_timeout);
+            if patience.is_zero() || !stall::majority_accepts(servers).await {
+                return connected.try_recv().unwrap_or_else(|_| Err(self.unreachable(cluster)));
+            }
+            if begun.elapsed() >= stall::WAIT_MAX {
+                let (_, reason, refused) = self.0.reactor.peek(ClientCore::failures);
+                return Err(ConnectError::Unreachable { cluster, reason: reason + stall::HINT, refused });
+            }
+            if !std::mem::replace(&mut is_stall, true) && !self.0.serves_roster {
+                cairn_env_real::log::write_line(&stall::notice());
+            }
+            // Each probe is a connection that a stalled server will have to accept, so they are rare.
+            look_after = stall::PROBE_EVERY;
         }
-        None
     }
 
     /// Why no metadata server serves this client, one by one, and what to do.

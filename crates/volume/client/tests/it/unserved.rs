@@ -8,15 +8,15 @@ use cairn_types::{HostId, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::{MdsError, MdsReply, SessionKind};
 use cairn_wire::{Effects, Event, Frame, FrameKind, NetEffect, NetEvent, Now, Process};
 
-/// What a client hears when of its metadata servers only these run, and answer so or not at all.
-fn heard(effect: NetEffect, running: &[usize], answer: Option<&MdsError>) -> Option<NetEvent> {
+/// What a client hears when of its metadata servers only these run, and answer so.
+fn heard(effect: NetEffect, running: &[usize], answer: &MdsError) -> Option<NetEvent> {
     match effect {
         NetEffect::Connect { link, addr: to } => Some(match running.iter().find(|place| addr(**place) == to) {
             Some(place) => NetEvent::Up { link, peer: NodeId::Mds(MdsId(*place as u64)), level: Level::CURRENT },
             None => NetEvent::Down { link, reason: "connection refused".into() },
         }),
         NetEffect::Send { link, id, .. } => {
-            let refused: Result<MdsReply, MdsError> = Err(answer?.clone());
+            let refused: Result<MdsReply, MdsError> = Err(answer.clone());
             let (kind, prefix) = (FrameKind::MdsReply, cairn_wire::encode(&refused));
             Some(NetEvent::Frame { link, frame: Frame { kind, id, prefix, payload: Buf::default() } })
         }
@@ -26,10 +26,10 @@ fn heard(effect: NetEffect, running: &[usize], answer: Option<&MdsError>) -> Opt
 
 /// A client that has tried three metadata servers for five seconds, of which these run, and none leads.
 fn unserved(running: &[usize]) -> ClientCore {
-    answered(running, Some(&MdsError::NotLeader { leader: None }))
+    answered(running, &MdsError::NotLeader { leader: None })
 }
 
-fn answered(running: &[usize], answer: Option<&MdsError>) -> ClientCore {
+fn answered(running: &[usize], answer: &MdsError) -> ClientCore {
     let config = CoreConfig {
         mds: (1..=3).map(addr).collect(),
         host: HostId([1; 16]),
@@ -64,18 +64,9 @@ fn who_is_not_served_hears_which_metadata_servers_answer_and_which_do_not() {
 
 #[test]
 fn who_is_told_by_the_leader_that_it_cannot_serve_now_hears_why() {
-    let core = answered(&[1, 2, 3], Some(&MdsError::Unavailable("the log is full until it is compacted".into())));
+    let core = answered(&[1, 2, 3], &MdsError::Unavailable("the log is full until it is compacted".into()));
     let (_, words, _) = core.failures();
     let expected = " responds: the metadata servers cannot answer now: the log is full until it is compacted";
     assert!(words.ends_with(expected) && !words.contains("; "), "{words}");
     assert!(!core.lacks_majority() && core.answering() == 1);
-}
-
-#[test]
-fn servers_that_stall_are_busy_unless_too_few_of_them_run() {
-    let core = answered(&[1, 2, 3], None);
-    assert!(core.failures().1.ends_with("the server stopped answering"));
-    assert!(core.finds_servers_busy() && !core.lacks_majority());
-    assert!(!answered(&[2], None).finds_servers_busy());
-    assert!(!unserved(&[1, 2, 3]).finds_servers_busy(), "these answer");
 }
