@@ -48,6 +48,8 @@ fn cargo(words: &[&str]) -> Command {
 fn every_crate_can_be_packaged() {
     let scratch = scratch();
     let mut package = cargo(&["package", "--workspace", "--locked", "--allow-dirty", "--target-dir"]);
+    // Each crate is built by itself, which takes 20 GiB with debug information.
+    package.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     process::run(package.arg(scratch.path()), 5 * HANGS).must_succeed("cargo package");
     assert!(scratch.path().join(format!("package/cairn-{}.crate", env!("CARGO_PKG_VERSION"))).is_file());
 }
