@@ -28,6 +28,8 @@ mod polling;
 pub mod raw_keys;
 pub mod reactor;
 mod ring;
+pub mod runtime;
+pub mod simulated;
 mod socket;
 mod sys;
 mod task;

@@ -116,7 +116,7 @@ pub fn stderr_sink() -> LogSink {
 
 /// Logs one line at the level `info`. Without [`init`] it goes straight to standard error.
 pub fn write_line(line: &str) {
-    if INSTALLED.get().is_some() {
+    if INSTALLED.get().is_some() || crate::simulated::host().is_some() {
         tracing::info!("{line}");
     } else {
         emit(Level::INFO, line);

@@ -16,7 +16,7 @@ pub fn is_enabled() -> bool {
         std::env::var_os("CAIRN_METRICS").is_none_or(|value| value != "off")
             && crate::release_level() >= Level::SERVICES
     });
-    *ENABLED
+    crate::simulated::host().is_none() && *ENABLED
 }
 
 /// Sleeps until the wall clock is next `offset` past a whole second, and for at least a quarter of a second.

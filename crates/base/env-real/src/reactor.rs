@@ -5,6 +5,8 @@
 //! that had arrived: it collects disk completions, steps [`Event::Turn`], carries out the effects of all steps in
 //! order, writes every link that has output and submits the ring once.
 
+mod driven;
+
 use crate::awake::{self, Awake};
 use crate::clock;
 use crate::disk::Disk;
@@ -132,7 +134,10 @@ fn whole<R>(work: impl FnOnce() -> R) -> R {
     struct Interrupted;
     impl Drop for Interrupted {
         fn drop(&mut self) {
-            std::process::abort();
+            // The simulator reports the panic as a broken invariant.
+            if crate::simulated::host().is_none() {
+                std::process::abort();
+            }
         }
     }
     let interrupted = Interrupted;
@@ -223,10 +228,7 @@ impl<P: Process + 'static> Reactor<P> {
     /// # Errors
     /// When a listener cannot be used or a disk cannot be added.
     pub fn start(config: ReactorConfig, process: P) -> io::Result<Reactor<P>> {
-        sys::tune_allocator();
-        sys::raise_file_limit();
-        let timer = Timer::new()?;
-        sys::ask_for_short_slices(SLICE);
+        let node = config.identity.node;
         let inner = Rc::new(Inner {
             trust: Trust::of(&config.identity.key)?,
             ring_ready: OnceCell::new(),
@@ -260,6 +262,15 @@ impl<P: Process + 'static> Reactor<P> {
             tasks: RefCell::default(),
         });
         let reactor = Reactor(inner);
+        if let Some(host) = crate::simulated::host() {
+            reactor.0.state().step(clock::now(), Event::Start);
+            host.drive(node, Box::new(driven::Adapter(Rc::clone(&reactor.0))));
+            return Ok(reactor);
+        }
+        sys::tune_allocator();
+        sys::raise_file_limit();
+        let timer = Timer::new()?;
+        sys::ask_for_short_slices(SLICE);
         for disk in config.disks {
             reactor.add_disk(disk)?;
         }
@@ -434,6 +445,7 @@ impl<P: Process + 'static> Inner<P> {
         // Hooks often hold a handle to this reactor; with them it would never be freed, nor its disks unlocked.
         self.hooks.borrow_mut().clear();
         self.stop_signal.notify_waiters();
+        self.schedule_turn();
     }
 
     /// Serves turns for ever.

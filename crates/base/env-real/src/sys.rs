@@ -55,6 +55,10 @@ pub fn page_size() -> u64 {
 /// `N` random bytes of the operating system: nonces, and seeds for the cores' [`Rng`](cairn_stdx::Rng).
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0u8; N];
+    if let Some(host) = crate::simulated::host() {
+        host.fill(&mut bytes);
+        return bytes;
+    }
     let mut filled = 0;
     while filled < N {
         // SAFETY: the pointer and length describe the unfilled rest of `bytes`.

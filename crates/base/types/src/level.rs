@@ -21,6 +21,8 @@ impl Level {
     pub const SERVICES: Self = Self(3);
     /// The wording of a refusal has no effect on the metadata.
     pub const FREE_WORDING: Self = Self(4);
+    /// The metadata say whether a volume may have been written since a client held it.
+    pub const CONTINUITY: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

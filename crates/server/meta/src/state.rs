@@ -322,7 +322,7 @@ impl<K: Kv> Meta<K> {
             VolumeRename { volume, name } => self.volume_rename(volume, name, now_ns),
             LeaseAcquire { volume, mode } => {
                 self.refuse_if_layered(volume)?;
-                self.lease_acquire(client, volume, mode)
+                self.lease_acquire(client, volume, mode).inspect(|_| self.may_write(volume, mode))
             }
             Layer(request) => self.layer_call(client, request),
             Catalog(request) => self.catalog_call(request, now_ns),

@@ -53,6 +53,7 @@ pub(crate) struct OpenAs {
     mode: LeaseMode,
     rule: SizeRule,
     is_layer: bool,
+    is_quiet: bool,
 }
 
 /// News that belong to no call.
@@ -384,14 +385,20 @@ impl ClientCore {
     /// already. `rule` replaces that of the opens before. [`LeaseMode::Exclusive`] is [`OpenError::InUse`] while the
     /// volume is open here as [`LeaseMode::Shared`].
     pub fn open(&mut self, now: Now, id: VolumeId, mode: LeaseMode, rule: SizeRule, done: OpenDone, out: &mut Effects) {
-        self.open_now(now, id, OpenAs { mode, rule, is_layer: false }, done, out);
+        self.open_now(now, id, OpenAs { mode, rule, is_layer: false, is_quiet: false }, done, out);
         self.settle(now, out);
     }
 
     /// As [`ClientCore::open`] for the data volume of one layer, which is only a part of what its block volume holds.
     /// `cairn-layers` puts the parts together. The cluster must be at [`cairn_types::Level::SERVICES`].
     pub fn open_layer(&mut self, now: Now, id: VolumeId, mode: LeaseMode, done: OpenDone, out: &mut Effects) {
-        self.open_now(now, id, OpenAs { mode, rule: SizeRule::Fixed, is_layer: true }, done, out);
+        self.open_now(now, id, OpenAs { mode, rule: SizeRule::Fixed, is_layer: true, is_quiet: false }, done, out);
+        self.settle(now, out);
+    }
+
+    /// As [`ClientCore::open_layer`], by [`cairn_wire::mds::layers::LayerRequest::AcquireQuietly`].
+    pub fn open_layer_quietly(&mut self, now: Now, id: VolumeId, mode: LeaseMode, done: OpenDone, out: &mut Effects) {
+        self.open_now(now, id, OpenAs { mode, rule: SizeRule::Fixed, is_layer: true, is_quiet: true }, done, out);
         self.settle(now, out);
     }
 
@@ -415,7 +422,7 @@ impl ClientCore {
     }
 
     fn open_now(&mut self, now: Now, id: VolumeId, how: OpenAs, done: OpenDone, out: &mut Effects) {
-        let OpenAs { mode, rule, is_layer } = how;
+        let OpenAs { mode, rule, is_layer, is_quiet } = how;
         if self.is_shutting_down() {
             self.done.push(Completion::Open(done, Err(OpenError::Closed)));
             return;
@@ -447,7 +454,7 @@ impl ClientCore {
         self.by_id.insert(id, key);
         self.with_volume(now, out, key, |volume, ctx| {
             volume.set_key(key);
-            volume.is_layer = is_layer;
+            (volume.is_layer, volume.is_quiet) = (is_layer, is_quiet);
             volume.add_opener(ctx, rule, done);
             volume.acquire(ctx);
         });

@@ -13,7 +13,7 @@ use crate::roster::{self, Follower};
 use crate::stall;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::trust::Trust;
-use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes};
+use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes, runtime};
 use cairn_stdx::Rng;
 use cairn_types::{ClientId, ClusterId, Duration, Epoch, Level, NodeId, VolumeId};
 use cairn_wire::auth::AuthError;
@@ -277,10 +277,10 @@ impl LocalClient {
         patience: Duration,
         cluster: String,
     ) -> Result<(), ConnectError> {
-        let (begun, mut is_stall) = (tokio::time::Instant::now(), false);
+        let (begun, mut is_stall) = (cairn_env_real::clock::monotonic(), false);
         let (mut waited, mut look_after) = (Duration::ZERO, CONNECT_LOOK_EVERY);
         loop {
-            if let Ok(outcome) = tokio::time::timeout(look_after, &mut connected).await {
+            if let Ok(outcome) = runtime::timeout(look_after, &mut connected).await {
                 return outcome.unwrap_or_else(|_| Err(self.unreachable(cluster)));
             }
             waited += look_after;
@@ -291,7 +291,7 @@ impl LocalClient {
             if patience.is_zero() || !stall::majority_accepts(servers).await {
                 return connected.try_recv().unwrap_or_else(|_| Err(self.unreachable(cluster)));
             }
-            if begun.elapsed() >= stall::WAIT_MAX {
+            if runtime::since(begun) >= stall::WAIT_MAX {
                 let (_, reason, refused) = self.0.reactor.peek(ClientCore::failures);
                 return Err(ConnectError::Unreachable { cluster, reason: reason + stall::HINT, refused });
             }
@@ -492,6 +492,17 @@ impl LocalClient {
         self.0.reactor.with(|core, now, out| core.open_layer(now, data, mode, done, out));
     }
 
+    /// See [`ClientCore::open_layer_quietly`].
+    pub fn open_layer_quietly_with(
+        &self,
+        data: VolumeId,
+        mode: LeaseMode,
+        done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
+    ) {
+        let done = self.attaching(SizeRule::Fixed, done);
+        self.0.reactor.with(|core, now, out| core.open_layer_quietly(now, data, mode, done, out));
+    }
+
     /// See [`ClientCore::read_frozen`].
     pub fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
         self.0.reactor.with(|core, now, out| core.read_frozen(now, read, done, out));
@@ -574,7 +585,7 @@ impl LocalClient {
             let _ = done.send(());
         });
         self.0.reactor.with(|core, now, out| core.shutdown(now, told, out));
-        let ended = tokio::time::timeout(CLOSE_DEADLINE, closed).await;
+        let ended = runtime::timeout(CLOSE_DEADLINE, closed).await;
         let left = || self.0.reactor.peek(|core| core.left().check());
         let outcome = if ended.is_ok() { left() } else { Err(CloseError::BrokeOff) };
         self.0.reactor.stop();

@@ -33,19 +33,24 @@ pub fn attach(client: &LocalClient) -> Cluster {
 /// The client, and the master keys that it has unwrapped.
 struct Real(LocalClient, RefCell<BTreeMap<KeyId, MasterKey>>);
 
+fn as_lease(done: LeaseDone) -> impl FnOnce(Result<LocalVolume, OpenError>) {
+    |opened| done(opened.map(|volume| Box::new(RealLease(volume.unmeasured())) as _))
+}
+
 impl Backend for Real {
     fn call(&self, request: MdsRequest, done: CallDone) {
         self.0.call_with(request, done);
     }
 
     fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone) {
-        let done = |opened: Result<LocalVolume, OpenError>| {
-            done(opened.map(|volume| Box::new(RealLease(volume.unmeasured())) as _))
-        };
         match as_layer {
-            true => self.0.open_layer_with(data, mode, done),
-            false => self.0.open_with(data, mode, SizeRule::Fixed, done),
+            true => self.0.open_layer_with(data, mode, as_lease(done)),
+            false => self.0.open_with(data, mode, SizeRule::Fixed, as_lease(done)),
         }
+    }
+
+    fn open_quietly(&self, data: VolumeId, mode: LeaseMode, done: LeaseDone) {
+        self.0.open_layer_quietly_with(data, mode, as_lease(done));
     }
 
     fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
@@ -61,11 +66,11 @@ impl Backend for Real {
     }
 
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(tokio::time::sleep(duration))
+        Box::pin(cairn_env_real::runtime::sleep(duration))
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>) {
-        tokio::task::spawn_local(task);
+        cairn_env_real::runtime::spawn_boxed(task);
     }
 
     fn random_marker(&self) -> Marker {

@@ -4,7 +4,7 @@ use crate::read::Unreachable;
 use crate::volume::OpenVolumes;
 use crate::{Backend, Error};
 use cairn_env::block::BlockError;
-use cairn_types::{Duration, LayerId, Level};
+use cairn_types::{Duration, Instant, LayerId, Level};
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::FutureExt;
@@ -12,10 +12,13 @@ use futures::channel::oneshot;
 use std::cell::Cell;
 use std::rc::Rc;
 
+/// How long a client goes on without continuity before it asks whether the cluster has been upgraded.
+const LEVEL_AGE_MAX: Duration = Duration::from_secs(300);
+
 struct Inner {
     backend: Box<dyn Backend>,
-    /// The level of a cluster never falls, so it is asked for only until it is high enough.
-    has_layers: Cell<bool>,
+    /// The level of a cluster never falls, so it is asked for only until it is high enough. With it, when that was.
+    level: Cell<(Level, Instant)>,
     open: OpenVolumes,
     unreachable: Unreachable,
 }
@@ -76,7 +79,7 @@ impl Cluster {
     pub fn new(backend: impl Backend + 'static) -> Self {
         Self(Rc::new(Inner {
             backend: Box::new(backend),
-            has_layers: Cell::new(false),
+            level: Cell::new((Level::FIRST, Instant(0))),
             open: OpenVolumes::default(),
             unreachable: Unreachable::default(),
         }))
@@ -108,13 +111,25 @@ impl Cluster {
     /// # Errors
     /// [`Error::Mds`].
     pub async fn has_layers(&self) -> Result<bool, Error> {
-        if !self.0.has_layers.get() {
+        self.reaches(Level::SERVICES, Duration::ZERO).await
+    }
+
+    /// Whether the metadata keep the continuity of volumes. It may deny that for some minutes after an upgrade.
+    pub(crate) async fn has_continuity(&self) -> Result<bool, Error> {
+        Ok(self.has_layers().await? && self.reaches(Level::CONTINUITY, LEVEL_AGE_MAX).await?)
+    }
+
+    async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
+        let (known, asked) = self.0.level.get();
+        if known < wanted && self.backend().now().saturating_since(asked) >= age_max {
             match callback(|done| self.backend().call(MdsRequest::Levels, done)).await?? {
-                MdsReply::Levels { cluster, .. } => self.0.has_layers.set(cluster >= Level::SERVICES),
+                MdsReply::Levels { cluster, .. } => {
+                    self.0.level.set((cluster.max(self.0.level.get().0), self.backend().now()));
+                }
                 other => return Err(Error::unexpected(&other)),
             }
         }
-        Ok(self.0.has_layers.get())
+        Ok(self.0.level.get().0 >= wanted)
     }
 
     /// Calls the metadata servers.

@@ -25,4 +25,4 @@ pub use backend::{Backend, CipherFuture, Lease, LeaseDone};
 pub use cairn_cipher::Xts;
 pub use cluster::Cluster;
 pub use error::Error;
-pub use volume::{FileHolder, Volume};
+pub use volume::{FileHolder, Intent, Volume};

@@ -1,6 +1,7 @@
 //! Follows the change feed of the metadata servers. All subscriptions of one client share one request.
 
 use crate::{Error, Handle, Local};
+use cairn_env_real::runtime;
 use cairn_wire::mds::services::{Change, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::sync::Arc;
@@ -58,7 +59,7 @@ async fn follow(local: Local, mut position: u64, sender: broadcast::Sender<Arc<C
                 }
             }
             Err(error) if matches!(error.mds(), Some(MdsError::SessionRevoked(_))) => return,
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(_) => runtime::sleep(RETRY_PAUSE).await,
         }
     }
 }
@@ -74,7 +75,7 @@ impl Handle {
                 let position = ask(&local, None).await?.position;
                 let sender = broadcast::Sender::new(BACKLOG_MAX);
                 let weak = sender.downgrade();
-                tokio::task::spawn_local(follow(local, position, sender));
+                runtime::spawn(follow(local, position, sender));
                 Ok::<_, Error>(weak)
             })
         };

@@ -3,6 +3,7 @@
 use crate::feed::Hub;
 use crate::{Error, Store};
 use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
+use cairn_env_real::runtime;
 use cairn_export::Cluster;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -47,7 +48,7 @@ impl std::fmt::Debug for Handle {
 }
 
 fn serve(local: Local, mut jobs: mpsc::UnboundedReceiver<Job>) {
-    tokio::task::spawn_local(async move {
+    runtime::spawn(async move {
         while let Some(job) = jobs.recv().await {
             job(&local);
         }
@@ -99,7 +100,7 @@ impl Handle {
             let (sender, output) = oneshot::channel();
             self.post(move |local| {
                 let task = work(local.clone());
-                tokio::task::spawn_local(async move {
+                runtime::spawn(async move {
                     let _ = sender.send(task.await);
                     drop(permit);
                 });

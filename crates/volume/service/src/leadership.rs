@@ -1,6 +1,7 @@
 //! Elects one instance of a service through an ephemeral key.
 
 use crate::{Batch, Error, Handle, Local, Record, Stored};
+use cairn_env_real::runtime;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ impl Leadership {
     pub async fn lost(&self) {
         let store = self.handle.store();
         loop {
-            tokio::time::sleep(CHECK_PERIOD).await;
-            match tokio::time::timeout(CHECK_MAX, store.get::<Leader>(&self.key)).await {
+            runtime::sleep(CHECK_PERIOD).await;
+            match runtime::timeout(CHECK_MAX, store.get::<Leader>(&self.key)).await {
                 Ok(Ok(Some(held))) if held.revision == self.revision => {}
                 _ => return,
             }
@@ -76,6 +77,6 @@ impl Drop for Leadership {
     fn drop(&mut self) {
         let (store, resign) = (self.handle.store(), self.batch().delete(&self.key));
         // If this fails, the key goes with the session or is taken again by this client.
-        self.handle.post(|_| drop(tokio::task::spawn_local(async move { store.commit(resign).await })));
+        self.handle.post(|_| runtime::spawn(async move { drop(store.commit(resign).await) }));
     }
 }

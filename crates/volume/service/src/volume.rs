@@ -2,6 +2,7 @@
 
 use crate::{Error, Handle, Local};
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
+use cairn_env_real::runtime;
 use cairn_export::Volume;
 use cairn_wire::mds::layers::ChainOf;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ impl SharedVolume {
     /// Shares a volume of this thread. Call it inside the client's `LocalSet`.
     pub fn new(volume: Volume) -> Self {
         let (sender, mut jobs) = mpsc::unbounded_channel::<Job>();
-        tokio::task::spawn_local(async move {
+        runtime::spawn(async move {
             while let Some(job) = jobs.recv().await {
                 job(&volume);
             }
@@ -82,7 +83,7 @@ impl SharedVolume {
     pub async fn close(self) -> Result<(), BlockError> {
         let close = |volume: &Volume, sender: oneshot::Sender<Result<(), BlockError>>| {
             let volume = volume.clone();
-            tokio::task::spawn_local(async move { sender.send(volume.close().await.map_err(Into::into)) });
+            runtime::spawn(async move { drop(sender.send(volume.close().await.map_err(Into::into))) });
         };
         self.ask(close).await?
     }

@@ -201,6 +201,23 @@ pub enum LayerRequest {
     CutPrepared { volume: VolumeId, next: VolumeId },
     /// A request about a file.
     File(FileLayerRequest),
+    /// As `Acquire`, but it leaves the [`Continuity`] as it is. The holder sends `BeginWrites` before it writes.
+    AcquireQuietly { data: VolumeId, mode: super::LeaseMode },
+    /// The holder of a block volume is about to write. With `resumes`, it does so only if that still is the
+    /// [`Continuity::writer`], and leaves that as it is. The reply has the continuity from then on.
+    BeginWrites { volume: VolumeId, resumes: Option<u64> },
+    /// The continuity of a block volume.
+    Continuity { volume: VolumeId },
+}
+
+/// Tells whether the content of a block volume may have changed since a client held it. Both numbers are log indexes,
+/// or zero. Snapshots, seals and merges change neither.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Continuity {
+    /// When the last writer took the volume, or it was rolled back, replaced or shrunk. Writers compare this.
+    pub writer: u64,
+    /// The same, or when that writer last resumed. Readers compare this.
+    pub content: u64,
 }
 
 /// Replies to [`LayerRequest`]. New variants go at the end.
@@ -224,6 +241,13 @@ pub enum LayerReply {
     Jobs(Vec<u64>),
     /// The layers of a file.
     File(FileLayers),
+    /// The continuity of a volume.
+    Continuity(Continuity),
+}
+
+/// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.
+pub fn readers_prefix(volume: VolumeId) -> String {
+    format!("volume-reader/{}/", volume.0)
 }
 
 impl LayerRequest {
@@ -231,6 +255,6 @@ impl LayerRequest {
     pub fn is_read(&self) -> bool {
         use LayerRequest::*;
         matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
-            || matches!(self, File(FileLayerRequest::Get { .. }))
+            || matches!(self, File(FileLayerRequest::Get { .. }) | Continuity { .. })
     }
 }

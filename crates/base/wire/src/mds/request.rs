@@ -577,6 +577,11 @@ impl MdsRequest {
             | Self::VolumesGone { .. }
             | Self::CsMissing { .. }
             | Self::Probe { .. } => Level::BUSY,
+            Self::Layer(
+                layers::LayerRequest::AcquireQuietly { .. }
+                | layers::LayerRequest::BeginWrites { .. }
+                | layers::LayerRequest::Continuity { .. },
+            ) => Level::CONTINUITY,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::SessionOpen { .. }

@@ -24,6 +24,11 @@ impl<K: Kv> Meta<K> {
         self.row(&keys::one(keys::CUT, id))
     }
 
+    /// Who has asked for the pending cut of a volume.
+    pub(crate) fn cut_requester(&self, volume: VolumeId) -> Option<ClientId> {
+        Some(self.cut(self.extras(volume).cut?)?.requester)
+    }
+
     /// The pending cut of a volume and its part in it.
     pub(super) fn cut_member(&self, volume: VolumeId) -> Option<(u64, CutMember)> {
         let id = self.extras(volume).cut?;

@@ -22,6 +22,7 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, Layer, VolumeExtras};
+use crate::volume::continuity;
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{LayerReply, LayerRequest, LayerState};
 use cairn_wire::mds::services::Change;
@@ -49,7 +50,9 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn layer_call(&mut self, client: ClientId, request: LayerRequest) -> Answer {
         use LayerRequest::*;
         match request {
-            Acquire { data, mode } => self.layer_acquire(client, data, mode),
+            Acquire { data, mode } => self.layer_acquire(client, data, mode).inspect(|_| self.may_write(data, mode)),
+            AcquireQuietly { data, mode } => self.layer_acquire(client, data, mode),
+            BeginWrites { volume, resumes } => continuity::begin_writes(self, client, volume, resumes),
             CutBegin { members, marker } => self.cut_begin(client, members, marker),
             CutPoll { cut } => self.cut_poll(cut),
             CutReady { volume, next, epoch } => self.cut_ready(client, volume, next, epoch),
@@ -68,7 +71,7 @@ impl<K: Kv> Meta<K> {
             }
             File(request) => self.file_layer_call(client, request),
             ReceiveAbort { layer } => self.receive_abort(client, layer),
-            Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. } => {
+            Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. } | Continuity { .. } => {
                 self.layer_query(&request)
             }
         }

@@ -33,6 +33,7 @@ impl<K: Kv> Meta<K> {
             }
             LayerRequest::SnapshotList { volume, after, limit } => self.snapshot_list(*volume, after.as_ref(), *limit),
             LayerRequest::File(FileLayerRequest::Get { file }) => self.file_layers(*file),
+            LayerRequest::Continuity { volume } => crate::volume::continuity::read(self, *volume),
             other => Err(MdsError::Invalid(format!("not a query: {other:?}"))),
         }
     }

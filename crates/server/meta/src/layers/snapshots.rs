@@ -98,6 +98,7 @@ impl<K: Kv> Meta<K> {
     pub(super) fn replace_head(&mut self, volume: VolumeId, parent: LayerId) {
         let old = self.extras(volume).head;
         self.new_head(volume, parent);
+        crate::volume::continuity::raise(self, volume);
         if let Some(old) = old {
             let below = self.drop_layer(old);
             self.reconsider(below, true);
@@ -142,6 +143,7 @@ impl<K: Kv> Meta<K> {
         }
         self.delete(&keys::bytes(keys::NAME, &inode.text));
         self.change_extras(volume, |extras| *extras = Default::default());
+        crate::volume::continuity::forget(self, volume);
         self.globals.volumes -= 1;
         inode.text.clear();
         self.put_inode(InodeId(volume.0), &inode);

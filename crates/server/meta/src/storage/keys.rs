@@ -117,6 +117,8 @@ pub const UNHEALTHY_CURSOR: u8 = b'3';
 pub const STRIPE_COUNTS: u8 = b'4';
 /// Size of a file when a cut that has not ended froze this layer: layer.
 pub const PIN: u8 = b'8';
+/// Whether the content of a block volume has changed: volume.
+pub const CONTINUITY: u8 = b'9';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

@@ -8,6 +8,7 @@ use crate::redundancy::out_of_space::Usage;
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::layers::Continuity;
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
 use serde::{Serialize, de::DeserializeOwned};
@@ -40,6 +41,7 @@ records! {
     ChunkId,
     ChunkVersion,
     ClusterEvent,
+    Continuity,
     Damage,
     Dentry,
     Exclusion,

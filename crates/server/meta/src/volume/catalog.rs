@@ -303,7 +303,8 @@ impl<K: Kv> Meta<K> {
         if cut.is_some() && !is_layered && (size < inode.size || size > LAYERED_SIZE_MAX) {
             return Err(MdsError::Refused(format!("a snapshot of {volume} is being taken; try again")));
         }
-        if size < inode.size {
+        let shrinks = size < inode.size;
+        if shrinks {
             if !shrink {
                 return Err(MdsError::Refused(format!(
                     "{volume} has {} bytes; shrinking discards the data past the new end and requires `cairn volume \
@@ -323,6 +324,9 @@ impl<K: Kv> Meta<K> {
         self.resize(client, volume, &mut inode, size);
         inode.touch(now_ns);
         self.put_inode(InodeId(volume.0), &inode);
+        if shrinks {
+            super::continuity::raise(self, volume);
+        }
         Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
     }
 
@@ -336,6 +340,7 @@ impl<K: Kv> Meta<K> {
             return self.delete_layered(volume, inode, head);
         }
         self.change_extras(volume, |extras| *extras = VolumeExtras::default());
+        super::continuity::forget(self, volume);
         self.delete(&keys::bytes(keys::NAME, &inode.text));
         inode.nlink = 0;
         self.put_inode(InodeId(volume.0), &inode);

@@ -39,7 +39,7 @@ impl<K: Kv> Meta<K> {
         if self.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
             return Err(MdsError::Refused("only client sessions hold leases".into()));
         }
-        self.refuse_if_head_is_locked(client, volume)?;
+        self.refuse_if_head_is_locked(client, volume, mode)?;
         self.lease_settle(&mut inode.lease);
         let others: Vec<ClientId> = match mode {
             LeaseMode::Exclusive => inode.lease.holders().filter(|holder| *holder != client).collect(),

@@ -5,10 +5,10 @@
 use crate::state::Meta;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
-use cairn_types::{ClientId, GlobalId, VolumeId};
-use cairn_wire::mds::layers::LayerState;
+use cairn_types::{ClientId, GlobalId, Level, VolumeId};
+use cairn_wire::mds::layers::{LayerState, readers_prefix};
 use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
-use cairn_wire::mds::{MdsError, MdsReply};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 
 /// Aliases of one global id that are looked at. All but one name deleted volumes.
 const ALIASES_MAX: u32 = 64;
@@ -42,15 +42,41 @@ impl<K: Kv> Meta<K> {
         !self.service_entries(ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).is_empty()
     }
 
-    /// The same for the data volume of a lease. Only the head of a volume is covered.
-    pub(crate) fn refuse_if_head_is_locked(&self, client: ClientId, data: VolumeId) -> Result<(), MdsError> {
+    /// The volume whose head has this data volume.
+    fn head_of(&self, data: VolumeId) -> Option<VolumeId> {
         match self.role(data) {
-            None => self.refuse_if_locked(client, data),
-            Some(DataRole::Layer(id)) => match self.layer(id) {
-                Ok(layer) if layer.state == LayerState::Head => self.refuse_if_locked(client, layer.volume),
-                _ => Ok(()),
-            },
-            Some(_) => Ok(()),
+            None => Some(data),
+            Some(DataRole::Layer(id)) => {
+                self.layer(id).ok().filter(|it| it.state == LayerState::Head).map(|it| it.volume)
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Refuses the lease of a head while its volume is locked. Readers that step aside for a snapshot also keep writers
+    /// out, except the one that takes the snapshot.
+    pub(crate) fn refuse_if_head_is_locked(
+        &self,
+        client: ClientId,
+        data: VolumeId,
+        mode: LeaseMode,
+    ) -> Result<(), MdsError> {
+        let Some(volume) = self.head_of(data) else { return Ok(()) };
+        self.refuse_if_locked(client, volume)?;
+        if mode == LeaseMode::Shared || self.level() < Level::CONTINUITY || self.cut_requester(volume) == Some(client) {
+            return Ok(());
+        }
+        let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
+        match self.service_entries(request).iter().filter_map(|it| it.owner).find(|reader| *reader != client) {
+            Some(holder) => Err(MdsError::Held { volume: data, holder, alive: self.session_alive(holder) }),
+            None => Ok(()),
+        }
+    }
+
+    /// A lease was granted to a client that does not say whether it will write.
+    pub(crate) fn may_write(&mut self, data: VolumeId, mode: LeaseMode) {
+        if let Some(volume) = self.head_of(data).filter(|_| mode == LeaseMode::Exclusive) {
+            super::continuity::raise(self, volume);
         }
     }
 

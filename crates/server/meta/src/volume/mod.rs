@@ -2,6 +2,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod chunks;
+pub(crate) mod continuity;
 pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;

@@ -125,6 +125,8 @@ pub(crate) struct Volume {
     pub(crate) rule: SizeRule,
     /// The lease is asked for as that of a layer.
     pub(crate) is_layer: bool,
+    /// And without raising the continuity of its volume.
+    pub(crate) is_quiet: bool,
     chunk_blocks: u64,
     state: State,
     /// Handles given out.
@@ -210,6 +212,7 @@ impl Volume {
             size: 0,
             rule,
             is_layer: false,
+            is_quiet: false,
             chunk_blocks: 1,
             state: State::Acquiring { deadline, again: ACQUIRE_AGAIN },
             refs: 0,
@@ -303,6 +306,7 @@ impl Volume {
     /// Asks for the lease.
     pub(crate) fn acquire(&mut self, ctx: &mut Ctx<'_>) {
         let request = match self.is_layer {
+            true if self.is_quiet => MdsRequest::Layer(LayerRequest::AcquireQuietly { data: self.id, mode: self.mode }),
             true => MdsRequest::Layer(LayerRequest::Acquire { data: self.id, mode: self.mode }),
             false => MdsRequest::LeaseAcquire { volume: self.id, mode: self.mode },
         };

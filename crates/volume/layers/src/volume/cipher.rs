@@ -21,7 +21,7 @@ impl Cluster {
     /// [`Error::Open`] when the lease is not granted, [`Error::Mds`] when there is no such volume or snapshot, or when
     /// it is encrypted and this host does not have its key.
     pub async fn open(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
-        self.unlock(self.open_without_io(of, read_only).await?).await
+        self.unlock(self.open_for_io(of, read_only).await?).await
     }
 
     /// Gives an encrypted volume its cipher.
@@ -42,7 +42,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::open`], except that no key is needed.
     pub async fn open_stored(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
-        let volume = self.open_without_io(of, read_only).await?;
+        let volume = self.open_for_io(of, read_only).await?;
         if volume.encryption().is_some() { volume.with_cipher(None) } else { Ok(volume) }
     }
 

@@ -5,13 +5,16 @@
 //! the metadata and carries out cuts ([`upkeep`]).
 
 mod cipher;
+mod continuity;
 mod file;
 mod gate;
 mod limits;
 mod opening;
 mod ops;
+mod place;
 mod upkeep;
 
+pub use continuity::Intent;
 pub use file::FileHolder;
 pub(crate) use opening::OpenVolumes;
 

@@ -3,6 +3,7 @@
 //! The metadata servers wake it by recalling the lease. A recall can be lost, so it also looks by itself.
 
 use super::Shared;
+use super::place::Place;
 use crate::blocks::marker_block;
 use crate::cluster::Backoff;
 use crate::open_layer::OpenLayer;
@@ -202,6 +203,7 @@ impl Shared {
 
     /// A reader cannot make a cut. It gives its lease back until the requester has made it, and then takes the new one.
     async fn step_aside(self: &Rc<Self>, cut: &PendingCut) -> Result<(), Error> {
+        let _place = Place::keep(&self.cluster, self.of).await?;
         let gate = self.close_gate();
         self.cluster.within(PAUSE_MAX, gate.drained()).await.ok_or(Error::Stale)?;
         self.view().open[0].release().await;

@@ -1,0 +1,78 @@
+//! Tells the metadata who writes to a volume, and asks them whether anybody has. Design: `docs/design/access.md`.
+//!
+//! Leases are taken without raising the continuity. So every open that may write passes through here first.
+
+use super::Volume;
+use crate::{Cluster, Error};
+use cairn_client::OpenError;
+use cairn_types::VolumeId;
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::layers::{ChainOf, Continuity, LayerReply, LayerRequest};
+
+/// Why a volume is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    /// To read it.
+    Read,
+    /// To write to it.
+    Write,
+    /// To go on as this [`Continuity::writer`]. The caller must not write unless the continuity still names it.
+    Resume(u64),
+    /// To keep others from it. The caller must not change its content.
+    Hold,
+}
+
+fn pick(reply: LayerReply) -> Result<Continuity, LayerReply> {
+    if let LayerReply::Continuity(continuity) = reply { Ok(continuity) } else { Err(reply) }
+}
+
+impl Cluster {
+    /// The continuity of a block volume; none before the cluster is upgraded.
+    ///
+    /// # Errors
+    /// [`Error::Mds`].
+    pub async fn continuity(&self, volume: VolumeId) -> Result<Option<Continuity>, Error> {
+        if !self.has_continuity().await? {
+            return Ok(None);
+        }
+        self.ask(LayerRequest::Continuity { volume }, pick).await.map(Some)
+    }
+
+    /// As [`Cluster::open`] for a block volume. It also returns the continuity under the new lease.
+    ///
+    /// # Errors
+    /// As [`Cluster::open`].
+    pub async fn open_to(&self, volume: VolumeId, intent: Intent) -> Result<(Volume, Option<Continuity>), Error> {
+        // A host without the key must not count as a writer.
+        let open = self.unlock(self.open_without_io(ChainOf::Volume(volume), intent == Intent::Read).await?).await?;
+        let continuity = self.declare(&open, volume, intent).await?;
+        Ok((open, continuity))
+    }
+
+    pub(super) async fn open_for_io(&self, of: ChainOf, read_only: bool) -> Result<Volume, Error> {
+        let open = self.open_without_io(of, read_only).await?;
+        if let (ChainOf::Volume(volume), false) = (of, read_only) {
+            self.declare(&open, volume, Intent::Write).await?;
+        }
+        Ok(open)
+    }
+
+    async fn declare(&self, open: &Volume, volume: VolumeId, intent: Intent) -> Result<Option<Continuity>, Error> {
+        if !self.has_continuity().await? {
+            return Ok(None);
+        }
+        let request = match intent {
+            Intent::Read | Intent::Hold => LayerRequest::Continuity { volume },
+            Intent::Write => LayerRequest::BeginWrites { volume, resumes: None },
+            Intent::Resume(writer) => LayerRequest::BeginWrites { volume, resumes: Some(writer) },
+        };
+        match self.ask(request, pick).await {
+            // The answer counts only if the lease has outlasted it.
+            Ok(continuity) if !open.is_lost() => Ok(Some(continuity)),
+            Ok(_) | Err(Error::Mds(MdsError::StaleEpoch { .. })) => Err(OpenError::Fenced(volume).into()),
+            // A file has no continuity.
+            Err(error) if error.is_not_found() && !open.is_lost() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
