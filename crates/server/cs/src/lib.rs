@@ -8,6 +8,7 @@
 
 mod blocks;
 pub mod core;
+pub mod device;
 pub mod journal;
 mod lineage;
 mod links;

@@ -179,6 +179,26 @@ pub enum RepositoryError {
         /// What was found on it.
         what: String,
     },
+    /// The disk of a raw store is not attached.
+    #[error("no disk of this host holds the store of {}; {}, its last name, {state}. Attach the disk, or replace it \
+             with `cairn disk replace`", .dir.display(), .last.display())]
+    NoDevice {
+        /// The directory.
+        dir: PathBuf,
+        /// The name that the disk had last.
+        last: PathBuf,
+        /// What is there now.
+        state: &'static str,
+    },
+    /// A raw store was copied to another disk.
+    #[error("{} all hold the store of {}; detach the copies",
+            .devices.iter().map(|it| it.display().to_string()).collect::<Vec<_>>().join(", "), .dir.display())]
+    SeveralDevices {
+        /// The directory.
+        dir: PathBuf,
+        /// The disks.
+        devices: Vec<PathBuf>,
+    },
     /// A tier there is not.
     #[error("there is no tier {0}; tiers are 0 to 3")]
     Tier(u8),
@@ -294,6 +314,7 @@ impl Repository {
             let (theirs, ours) = (identity.cluster_name, cluster_name.to_owned());
             return Err(RepositoryError::OtherCluster { dir: dir.to_owned(), theirs, ours });
         }
+        crate::device::follow(dir, &identity)?;
         if !dir.join("store").exists() {
             return Err(RepositoryError::NotACs { dir: dir.to_owned(), missing: "store" });
         }
@@ -489,19 +510,41 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
     made
 }
 
-/// Makes all that belongs into the directory of a chunk server, which is locked and holds none.
-fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
-    let (dir, store) = (&make.dir, make.dir.join("store"));
-    let identity = CsIdentity {
+/// Makes a new directory for the store with this uuid on a device, whose directory was lost. The device is not
+/// written. The cluster knows the server by its store. The server must have had no journal.
+///
+/// # Errors
+/// When the directory cannot be written, or belongs to a server.
+pub fn adopt(make: &MakeCs, device: &Path, store: [u8; 16]) -> Result<(), RepositoryError> {
+    let (dir, link, options) = (&make.dir, make.dir.join("store"), make.dir.join(OPTIONS_FILE));
+    std::fs::create_dir_all(dir).map_err(system("create", dir))?;
+    let _lock = lock(dir)?;
+    if dir.join("cs.conf").exists() {
+        return Err(RepositoryError::Exists { dir: dir.clone() });
+    }
+    let _ = std::fs::remove_file(&link);
+    std::os::unix::fs::symlink(cairn_env_real::stable_name(device), &link).map_err(system("link", &link))?;
+    cairn_env_real::replace_file(&options, make.options.as_bytes(), 0o644).map_err(system("write", &options))?;
+    write_identity(dir, &new_identity(make, store))
+}
+
+fn new_identity(make: &MakeCs, store: [u8; 16]) -> CsIdentity {
+    CsIdentity {
         cluster: make.cluster,
         cluster_name: make.cluster_name.clone(),
         cs: make.replaces,
-        store: cairn_env_real::random_bytes::<16>(),
+        store,
         host: make.host,
         host_is_given: make.host_is_given,
         tier: make.tier,
         journal: None,
-    };
+    }
+}
+
+/// Makes all that belongs into the directory of a chunk server, which is locked and holds none.
+fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
+    let (dir, store) = (&make.dir, make.dir.join("store"));
+    let identity = new_identity(make, cairn_env_real::random_bytes());
     // Without `cs.conf` a store here is what an interrupted attempt left.
     match std::fs::remove_file(&store) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(system("remove", &store)(error)),
@@ -538,6 +581,7 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
     }
     // Last of all: only now is the directory one of a chunk server.
     write_identity(dir, &identity)?;
+    cairn_env_real::sync_parent(dir).map_err(system("sync the parent of", dir))?;
     Ok(identity)
 }
 

@@ -92,7 +92,7 @@ pub enum CsRunError {
     #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} auth-node` first")]
     NoMds(String),
     /// The address cannot be listened on.
-    #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else { "" })]
+    #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else if .source.kind() == io::ErrorKind::AddrNotAvailable { " (if this host has a new address, run `cairn node address NEW_ADDRESS`)" } else { "" })]
     Listen {
         /// The address.
         addr: SocketAddr,

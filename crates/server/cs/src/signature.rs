@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 const EDGE_BYTES: u64 = 2 << 20;
 const SLOT: usize = cairn_types::BLOCK_SIZE;
 /// Slots where copies of a store's superblock lie (`docs/formats/store.md`).
-const SUPERBLOCK_SLOTS: [usize; 4] = [0, 1, 256, 257];
+pub(crate) const SUPERBLOCK_SLOTS: [usize; 4] = [0, 1, 256, 257];
 
 /// `MD_SB_MAGIC` of `md(4)`.
 const MD: &[u8] = &0xa92b_4efc_u32.to_le_bytes();

@@ -162,6 +162,9 @@ impl<B: Base> MdsCore<B> {
         if matches!(self.calls.peer(link), Some(NodeId::Mds(_)))
             && let MdsRequest::Service(ServiceRequest::Report { source, body }) = call.request
         {
+            if source == crate::group::ADDRESS_REPORT {
+                return self.address_reported(link, &body);
+            }
             return self.member_metrics(now, source, body);
         }
         if self.calls.writes.len() + self.calls.reads.len() + self.calls.removals.len() >= CALLS_MAX {

@@ -11,7 +11,7 @@ use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
 use crate::probe::Probes;
 use crate::reports::Reports;
-use cairn_consensus::{Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
+use cairn_consensus::{Change, Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
 use cairn_meta::{Command, CommandError, Meta, MetaEffect};
 use cairn_stdx::Rng;
@@ -309,7 +309,11 @@ impl<B: Base> MdsCore<B> {
         match committed.kind {
             CommittedKind::Noop => {}
             CommittedKind::Change { change, members } => {
-                effects.log.push(format!("configuration change {change:?}"));
+                effects.log.push(match change {
+                    Change::AddVoter(member) => format!("{} is a voter", member.id),
+                    Change::AddLearner(member) => format!("{} is a learner", member.id),
+                    Change::Remove(id) => format!("{id} has left the group"),
+                });
                 self.members_changed(change, &members, effects);
             }
             CommittedKind::Command(_) => {

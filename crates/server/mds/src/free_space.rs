@@ -101,6 +101,7 @@ impl<B: Base> MdsCore<B> {
             return;
         }
         self.rooms.looked = Some(now.mono);
+        self.follow_moves(effects);
         let room = self.meta.kv().base().room();
         let before = std::mem::replace(&mut self.rooms.own, room);
         let (free, dir) = (format_size(room.free), &self.config.repository);

@@ -9,14 +9,18 @@ use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_consensus::{Change, Members};
 use cairn_stdx::planted;
-use cairn_types::{Duration, Instant, MdsId, NodeId};
-use cairn_wire::mds::{MdsError, MdsInfo, MdsReply};
+use cairn_types::{ClientId, Duration, Instant, Level, MdsId, NodeId};
+use cairn_wire::mds::services::ServiceRequest;
+use cairn_wire::mds::{Call, MdsError, MdsInfo, MdsReply, MdsRequest};
 use cairn_wire::{Effects, FrameKind, LinkId, NetEffect};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// Pause between two attempts to reach a peer.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The source of the report in which a follower tells the leader its new address.
+pub(crate) const ADDRESS_REPORT: &str = "address";
 
 struct Peer {
     addr: SocketAddr,
@@ -149,6 +153,39 @@ impl<B: Base> MdsCore<B> {
         let registry: Vec<_> = self.meta.members().collect();
         for info in registry {
             self.group.know(&info);
+        }
+    }
+
+    /// True when a leader is known, and all that is known to be committed is applied.
+    pub fn is_caught_up(&self) -> bool {
+        let status = self.consensus.status();
+        status.leader.is_some() && self.applied >= status.committed
+    }
+
+    /// Forgets the moves that the state has recorded, and tells the leader of this server's own until it has. The
+    /// leader answers over the link that this server opens, so it hears a server at an address that it does not know.
+    pub(crate) fn follow_moves(&mut self, effects: &mut Effects) {
+        if self.group.moved.is_empty() || !self.is_caught_up() {
+            return;
+        }
+        let members: Vec<MdsInfo> = self.meta.members().collect();
+        self.group.moved.retain(|id, addr| members.iter().any(|info| info.mds == *id && info.addr != *addr));
+        let link = self.consensus.status().leader.and_then(|leader| self.group.link(leader));
+        // Release 0.2.0 would take the report for metrics.
+        let link = link.filter(|link| self.calls.level(*link) > Some(Level::SERVICES));
+        if let Some((link, addr)) = link.zip(self.group.moved.get(&self.config.id)) {
+            let report = ServiceRequest::Report { source: ADDRESS_REPORT.to_owned(), body: cairn_wire::encode(addr) };
+            let request = MdsRequest::Service(report);
+            let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
+            effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
+        }
+    }
+
+    /// A server has told its new address, which the leader then records.
+    pub(crate) fn address_reported(&mut self, link: LinkId, body: &[u8]) {
+        if let (Some(NodeId::Mds(mds)), Ok(addr)) = (self.calls.peer(link), cairn_wire::decode("address", body)) {
+            self.group.moved.insert(mds, addr);
+            self.refresh_group();
         }
     }
 

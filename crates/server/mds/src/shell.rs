@@ -67,7 +67,7 @@ pub enum RunError {
         id: u64,
     },
     /// The address.
-    #[error("listen on {addr}: {source}; is another process using that port?")]
+    #[error("listen on {addr}: {source}{}", listen_advice(.source))]
     Listen {
         /// Where.
         addr: SocketAddr,
@@ -80,6 +80,16 @@ pub enum RunError {
     /// The server cannot go on.
     #[error("{0}")]
     Fatal(String),
+}
+
+fn listen_advice(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => "; is another process using that port?",
+        std::io::ErrorKind::AddrNotAvailable => {
+            "; if this host has a new address, run `cairn node address NEW_ADDRESS`"
+        }
+        _ => "",
+    }
 }
 
 /// Images that may be found damaged in one run of the process; then the disk itself is not to be trusted.
@@ -231,7 +241,10 @@ impl Process for Watched {
         }
         if now.mono >= self.looked + SERVERS_PERIOD {
             self.looked = now.mono;
-            self.remember_servers();
+            // An old state may name an address to which a server has just moved back.
+            if core.is_caught_up() || self.repository.borrow().identity.moved.is_empty() {
+                self.remember_servers();
+            }
         }
     }
 }

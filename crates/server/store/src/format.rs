@@ -16,7 +16,15 @@ const FIRST_AFTER: Run = Run { start: SUPERBLOCK_SLOTS[1][1] + 1, end: SUPERBLOC
 /// # Errors
 /// [`SuperblockError::Magic`] when it is of no store, another one when it is of a damaged or newer store.
 pub fn cluster_of(slot: &[u8]) -> Result<ClusterId, SuperblockError> {
-    Superblock::decode(slot).map(|superblock| superblock.cluster)
+    identity_of(slot).map(|identity| identity.cluster)
+}
+
+/// The cluster and the uuid in a superblock.
+///
+/// # Errors
+/// [`SuperblockError`] when the slot is none.
+pub fn identity_of(slot: &[u8]) -> Result<StoreConfig, SuperblockError> {
+    Superblock::decode(slot).map(|it| StoreConfig { cluster: it.cluster, store_uuid: it.store_uuid })
 }
 
 /// What to write to turn a device of so many bytes into an empty store. The caller executes the operations in

@@ -42,7 +42,7 @@ pub use api::{
     StoreOptions, StoreOutput, StoreReply, StoreRequest, StoreStats,
 };
 pub use chunks::ChunkInfo;
-pub use format::{cluster_of, format};
+pub use format::{cluster_of, format, identity_of};
 pub use layout::superblock::{LABEL_BYTES, SuperblockError};
 pub use layout::{CHUNK_BLOCKS_MAX, FORMAT_VERSION, LEAF_BLOCKS, SLOTS_MAX, SLOTS_MIN, TAG_BYTES_MAX, VERSION_MAX};
 pub use read::ZERO_BLOCK_CHECKSUM;
