@@ -23,6 +23,7 @@ mod file_calls;
 mod file_layers;
 mod firewall;
 mod first_hour;
+mod forward_ports;
 mod fsx;
 mod full;
 mod full_mds;

@@ -23,6 +23,8 @@ impl Level {
     pub const FREE_WORDING: Self = Self(4);
     /// The metadata say whether a volume may have been written since a client held it.
     pub const CONTINUITY: Self = Self(4);
+    /// The cluster has parameters for the ports on which gateways and mounts listen for each other.
+    pub const FORWARD_PORTS: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

@@ -11,6 +11,8 @@ use cairn_types::VolumeId;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
+/// The outcome of [`Backend::listen`].
+pub type Listening<'a> = std::pin::Pin<Box<dyn Future<Output = std::io::Result<cairn_target::Links>> + 'a>>;
 /// Called once with the answer of the metadata servers.
 pub type CallDone = Box<dyn FnOnce(Result<MdsReply, MdsError>)>;
 /// Called once with an open volume, or why there is none.
@@ -118,8 +120,8 @@ pub trait Backend {
     ///
     /// # Errors
     /// When no port can be bound.
-    fn listen(&self, _mount: u64) -> std::io::Result<cairn_target::Links> {
-        Err(std::io::ErrorKind::Unsupported.into())
+    fn listen(&self, _mount: u64) -> Listening<'_> {
+        Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })
     }
 
     /// The wall clock, nanoseconds since 1970: times of files come from it.

@@ -1,6 +1,6 @@
 //! The real client as a [`Backend`].
 
-use crate::backend::{Backend, CallDone, Job, OpenDone, Runner, Volume};
+use crate::backend::{Backend, CallDone, Job, Listening, OpenDone, Runner, Volume};
 use crate::layered::{FileContent, Files};
 use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
 use cairn_service::{Handle, Store};
@@ -9,7 +9,7 @@ use cairn_types::VolumeId;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest};
 use std::cell::OnceCell;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::rc::Rc;
 
 /// The client's thread, as the mount reaches it.
@@ -88,10 +88,11 @@ impl Backend for ClientBackend {
         self.sharing.is_some()
     }
 
-    fn listen(&self, mount: u64) -> io::Result<Links> {
-        let ((config, ip), cluster) =
-            self.sharing.as_ref().zip(self.client.cluster()).ok_or(io::ErrorKind::Unsupported)?;
-        Links::listen(config, cluster, mount, SocketAddr::new(*ip, 0))
+    fn listen(&self, mount: u64) -> Listening<'_> {
+        Box::pin(async move {
+            let (config, ip) = self.sharing.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+            Links::listen_in_range(&self.client, config, mount, *ip).await
+        })
     }
 
     fn is_served(&self) -> bool {

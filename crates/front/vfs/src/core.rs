@@ -21,7 +21,7 @@ use crate::sharing::Peers;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::mpsc;
@@ -173,7 +173,7 @@ pub struct Core {
     pub(crate) acls: AclCache,
     /// Files whose blocks are to be counted.
     pub(crate) estimated: RefCell<BTreeSet<InodeId>>,
-    pub(crate) peers: OnceCell<Option<Rc<Peers>>>,
+    pub(crate) peers: tokio::sync::OnceCell<Rc<Peers>>,
     /// Files of which the kernel has cached pages that came from another mount.
     pub(crate) forwarded_pages: RefCell<BTreeSet<InodeId>>,
     told_new: RefCell<FixedMap<InodeId, Told>>,
@@ -246,7 +246,7 @@ impl Core {
             locks: Locks::default(),
             acls: AclCache::default(),
             estimated: RefCell::default(),
-            peers: OnceCell::new(),
+            peers: tokio::sync::OnceCell::new(),
             forwarded_pages: RefCell::default(),
             told_new: RefCell::default(),
             told_old: RefCell::default(),

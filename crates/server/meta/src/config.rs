@@ -41,6 +41,20 @@ pub const PARAMETERS: &[Parameter] = &[
         doc: "Accepted for compatibility and without effect: discarded blocks are always freed.",
     },
     Parameter {
+        key: "gen.forward_port",
+        default: 0,
+        min: 0,
+        max: 65_535,
+        doc: "First TCP port on which gateways, mounts and NFS servers listen for each other; 0: any free port.",
+    },
+    Parameter {
+        key: "gen.forward_port_count",
+        default: 64,
+        min: 1,
+        max: 4096,
+        doc: "Number of ports from gen.forward_port on; each gateway, mount and NFS server of a host takes one.",
+    },
+    Parameter {
         key: "mds.alloc.fill_margin",
         default: 5,
         min: 0,
@@ -130,9 +144,14 @@ pub const PARAMETERS: &[Parameter] = &[
     },
 ];
 
-/// The parameters of a cluster at `level`. Those that begin with `gen.` came with level 3.
+/// The parameters of a cluster at `level`.
 fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
-    PARAMETERS.iter().filter(move |parameter| level >= Level::SERVICES || !parameter.key.starts_with("gen."))
+    let since = |key: &str| match key {
+        _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
+        _ if key.starts_with("gen.") => Level::SERVICES,
+        _ => Level(0),
+    };
+    PARAMETERS.iter().filter(move |parameter| level >= since(parameter.key))
 }
 
 /// All parameters with their values.

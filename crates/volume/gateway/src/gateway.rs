@@ -196,7 +196,7 @@ impl Gateway {
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
             let cluster = local.client.cluster().ok_or(Error::Stopped)?;
             let links =
-                Links::listen(config, cluster, id, SocketAddr::new(link_ip, 0)).map_err(cairn_export::Error::Io)?;
+                Links::listen_in_range(&local.client, config, id, link_ip).await.map_err(cairn_export::Error::Io)?;
             let is_nbd = protocol == "nbd";
             let shared = Rc::new(Shared {
                 own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },

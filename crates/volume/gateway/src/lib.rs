@@ -5,6 +5,7 @@
 //! others forward to it.
 
 mod device;
+mod forward_ports;
 mod forwarder;
 mod gateway;
 mod holder;
@@ -21,6 +22,7 @@ mod split;
 mod unit;
 
 pub use device::UnitDevice;
+pub use forward_ports::ForwardPorts;
 pub use gateway::{Gateway, GatewayOptions};
 pub use links::{Links, node_of};
 pub use local::LocalUnit;

@@ -1,6 +1,7 @@
 //! Links between gateways, authenticated with the cluster key.
 
-use cairn_client::ClientConfig;
+use crate::forward_ports::{self, ForwardPorts};
+use cairn_client::{ClientConfig, LocalClient};
 use cairn_env::Buf;
 use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
 use cairn_types::{ClientId, ClusterId, NodeId};
@@ -8,7 +9,7 @@ use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEffect, NetEvent, Now, Pr
 use serde::Serialize;
 use std::cell::Cell;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 
 /// Collects events, so that they are handled outside the reactor's step.
 #[derive(Default)]
@@ -38,8 +39,21 @@ pub fn node_of(gateway: u64) -> NodeId {
 impl Links {
     /// Listens on `addr`. Fails if that cannot be bound.
     pub fn listen(config: &ClientConfig, cluster: ClusterId, gateway: u64, addr: SocketAddr) -> io::Result<Self> {
-        let listener = TcpListener::bind(addr)
-            .map_err(|error| io::Error::new(error.kind(), format!("listen for other gateways on {addr}: {error}")))?;
+        Self::start(config, cluster, gateway, forward_ports::bind(addr)?)
+    }
+
+    /// Listens on one of the [`ForwardPorts`] of `ip`. Fails if none can be bound.
+    pub async fn listen_in_range(
+        client: &LocalClient,
+        config: &ClientConfig,
+        gateway: u64,
+        ip: IpAddr,
+    ) -> io::Result<Self> {
+        let listener = ForwardPorts::of(client).await?.bind(ip)?;
+        Self::start(config, client.cluster().ok_or(io::ErrorKind::NotConnected)?, gateway, listener)
+    }
+
+    fn start(config: &ClientConfig, cluster: ClusterId, gateway: u64, listener: TcpListener) -> io::Result<Self> {
         let addr = listener.local_addr()?;
         let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
         let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };

@@ -216,6 +216,7 @@ fn is_abandoned() -> bool {
 }
 
 fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()> {
+    cairn_target::ForwardPorts::of_process()?;
     let runner = ClientRunner(connect(context, options)?);
     let mounted = match context.own_ip() {
         Ok(ip) => {

@@ -75,6 +75,7 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nfs")? };
     let own_ip = context.own_ip()?;
+    cairn_target::ForwardPorts::of_process()?;
     block_on_config(config.clone(), async |client| {
         serve(client.clone(), ClientBackend::new(client).sharing(config, own_ip), &addresses).await
     })

@@ -69,7 +69,7 @@ impl Core {
     async fn find_holder(self: &Rc<Self>, inode: InodeId) -> Option<Holder> {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
             let (peers, request) =
-                (self.peers()?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
+                (self.listen().await?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
             let answer = tokio::time::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
             if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
                 let ask = |done: Done<bool>| {
@@ -127,7 +127,7 @@ impl Core {
             let answer = completion(|done| self.call_done(MdsRequest::GetAttr { inode }, done)).await;
             return answer.err().filter(|errno| *errno != Errno::EIO).map(Err);
         }
-        let (holder, peers, store) = (file.holder.get()?, self.peers()?, self.backend.store()?);
+        let (holder, peers, store) = (file.holder.get()?, self.peers.get()?, self.backend.store()?);
         let asked = peers.ask(holder, FileRequest { inode, action, checksum: crc32c(&data) }, data);
         let answer = tokio::select! {
             biased;

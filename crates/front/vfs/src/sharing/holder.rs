@@ -30,14 +30,19 @@ impl Core {
         cairn_env_real::spawn_local(async move {
             let key = key(file.inode, core.id);
             // No port is opened in a cluster that is not upgraded.
-            let outcome = match store.get::<Holder>(&key).await.map(|_| core.peers()) {
+            let peers = match store.get::<Holder>(&key).await {
+                Ok(_) => Ok(core.listen().await),
+                Err(error) => Err(error),
+            };
+            let has_no_port = matches!(peers, Ok(None));
+            let outcome = match peers {
                 Ok(Some(peers)) if file.is_announced.get() => {
                     let holder = Holder { mount: core.id, addr: peers.links.addr, accepts_writes: !core.writeback };
                     store.commit(Batch::new().put_ephemeral(key, &holder)).await.map(drop)
                 }
                 outcome => outcome.map(drop),
             };
-            if outcome.is_err_and(|error| error.is_unavailable()) {
+            if has_no_port || outcome.is_err_and(|error| error.is_unavailable()) {
                 // The next recall tries again.
                 file.is_announced.set(false);
             }

@@ -36,20 +36,20 @@ pub(crate) struct Peers {
 }
 
 impl Core {
-    /// The links of this mount. It begins to listen only when a file is first shared.
-    pub(super) fn peers(self: &Rc<Self>) -> Option<Rc<Peers>> {
-        let start = || {
-            let failed = |error: &std::io::Error| self.log.line(format_args!("cannot share open files: {error}"));
-            let links = self.backend.listen(self.id).inspect_err(failed).ok()?;
+    /// The links of this mount. It begins to listen only when a file is first shared, and tries again after a failure.
+    pub(super) async fn listen(self: &Rc<Self>) -> Option<Rc<Peers>> {
+        let failed = |error: &std::io::Error| self.log.line(format_args!("cannot share open files: {error}"));
+        let start = async || {
+            let links = self.backend.listen(self.id).await?;
             let core = Rc::downgrade(self);
             links.on_event(move |event| core.upgrade().map_or((), |core| core.link_event(event)));
-            Some(Rc::new(Peers { links, holders: RefCell::default(), last_id: Cell::new(0) }))
+            Ok(Rc::new(Peers { links, holders: RefCell::default(), last_id: Cell::new(0) }))
         };
-        self.peers.get_or_init(start).clone()
+        self.peers.get_or_try_init(start).await.inspect_err(failed).ok().cloned()
     }
 
     fn link_event(self: &Rc<Self>, event: NetEvent) {
-        let (Some(peers), link) = (self.peers(), event.link()) else { return };
+        let (Some(peers), link) = (self.peers.get().cloned(), event.link()) else { return };
         let holder = peers.holders.borrow().iter().find(|peer| peer.link == link).cloned();
         match (event, holder) {
             (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => self.serve_guest(peers, link, frame),

@@ -271,7 +271,7 @@ fn the_key_value_store_compares_and_lists() {
 fn parameters_are_checked_and_misspelt_ones_explained() {
     let mut world = World::new();
     let session = world.session();
-    for level in [cairn_types::Level::BUSY, cairn_types::Level::SERVICES] {
+    for level in [Level::BUSY, Level::SERVICES, Level::FORWARD_PORTS] {
         world.call(session, MdsRequest::LevelRaise { level }).unwrap();
     }
     let set = |world: &mut World, key: &str, value: &str| {

@@ -31,8 +31,8 @@ pub struct ServeArgs {
     /// Private key of the certificate, in PEM format.
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Address at which the other gateways reach this one, `IP[:PORT]`. Default: any port of the address that leads to
-    /// the metadata servers.
+    /// Address at which the other gateways reach this one, `IP[:PORT]`. Default: the address that leads to the metadata
+    /// servers, and one of the cluster's forwarding ports.
     #[arg(long, value_name = "ADDR")]
     link: Option<String>,
     /// Number of shards, if this gateway creates the store with its first bucket. It cannot be changed afterwards.
@@ -76,7 +76,8 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     if link.ip().is_unspecified() {
         return Err(usage("--link needs an address that other hosts can connect to"));
     }
-    let link = TcpListener::bind(link).with_context(|| format!("listen on {link}"))?;
+    let own_link = (link.port() != 0).then(|| TcpListener::bind(link)).transpose();
+    let own_link = own_link.with_context(|| format!("listen on {link}"))?;
     let listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
     let endpoint = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
     // As a service it may start together with the whole cluster.
@@ -101,6 +102,10 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
             return Err(MdsError::NotFound(format!("template `{name}`")).into());
         }
         cairn_admin::keys::prepare_s3(&local, args.encrypt.as_deref()).await?;
+        let link = match own_link {
+            Some(link) => link,
+            None => cairn_target::ForwardPorts::of(&client).await?.bind(link.ip())?,
+        };
         let template = args.template.clone();
         let node = Node::start(
             &local,
