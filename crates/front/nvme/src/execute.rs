@@ -12,28 +12,23 @@ use cairn_target::reservations::Refusal;
 use cairn_target::{Abort, Nexus, UnitError};
 use std::rc::Rc;
 
-/// The first half of a fused Compare and Write, which waits for the second.
+/// The first half of a fused Compare and Write, until the session yields the second, which it does next.
 pub(crate) struct FusedCompare {
     ticket: Ticket,
     command: Command,
-    sequence: u64,
     offset: u64,
     data: Buf,
 }
 
 /// Starts a command of an I/O queue. The connection gets its reply, perhaps before this returns.
 pub(crate) fn execute(connection: &Rc<Connection>, controller: &Rc<Controller>, request: Request) {
-    let Request { ticket, command, data, sequence } = request;
+    let Request { ticket, command, data, .. } = request;
     let namespace = controller.subsystem.namespaces.borrow().get(&command.namespace()).cloned();
     let mut io = io::decode(&command, data, namespace.as_ref().map(|it| it.geometry()).as_ref());
     if let Ok(Io::Block(BlockOp::Write { fua, .. } | BlockOp::WriteZeroes { fua, .. })) = &mut io {
         *fua |= !controller.state.borrow().has_write_cache();
     }
-    let mut compare = connection.fused.take();
-    if let Some(orphan) = compare.take_if(|first| command.fuse() != 2 || first.sequence + 1 != sequence) {
-        connection.complete(orphan.ticket, &Status::ABORTED_MISSING_FUSED.into());
-    }
-    match (io, namespace, compare) {
+    match (io, namespace, connection.fused.take()) {
         (Ok(Io::Block(BlockOp::Write { offset, data, fua })), Some(namespace), Some(first))
             if (first.command.namespace(), first.offset, first.data.len())
                 == (command.namespace(), offset, data.len()) =>
@@ -47,9 +42,9 @@ pub(crate) fn execute(connection: &Rc<Connection>, controller: &Rc<Controller>, 
         }
         (Err(status), ..) => connection.complete(ticket, &status.into()),
         (_, None, _) => connection.complete(ticket, &Status::INVALID_NAMESPACE.into()),
-        _ if command.fuse() == 2 => connection.complete(ticket, &Status::ABORTED_MISSING_FUSED.into()),
+        _ if command.fuse() == 2 => connection.complete(ticket, &Status::ABORTED_FAILED_FUSED.into()),
         (Ok(Io::Compare { offset, data }), ..) if command.fuse() == 1 => {
-            connection.fused.set(Some(FusedCompare { ticket, command, sequence, offset, data }));
+            connection.fused.set(Some(FusedCompare { ticket, command, offset, data }));
         }
         (Ok(Io::Block(op)), Some(namespace), _) => {
             connection.begin_operation(controller);

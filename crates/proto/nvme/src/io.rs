@@ -6,7 +6,7 @@ use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 
 /// Most data of a fused Compare and Write, in bytes.
-const FUSED_SIZE_MAX: u64 = 4096;
+pub(crate) const FUSED_SIZE_MAX: u64 = 4096;
 
 /// A valid I/O command. Offsets and lengths are in bytes.
 #[derive(Debug)]
@@ -120,7 +120,10 @@ fn ranges(command: &Command, data: &[u8], namespace: &NamespaceInfo) -> Result<V
 
 fn reservation(command: &Command, data: &[u8]) -> Result<ReservationCommand, Status> {
     use {ReservationCommand::*, ReservationType::*};
-    command.expect_data_size(if command.opcode() == nvm::RESERVATION_RELEASE { 8 } else { 16 })?;
+    // Release has only one key, but older Linux kernels send 16 bytes with every reservation command.
+    if (command.opcode(), command.data_size()) != (nvm::RESERVATION_RELEASE, 8) {
+        command.expect_data_size(16)?;
+    }
     let options = command.dword(10);
     let (key, ignores_key) = (u64_at(data, 0), options & 8 != 0);
     let checked_key = (!ignores_key).then_some(key);
@@ -166,4 +169,25 @@ pub fn reservation_report(
         put(entry, 16, &registrant.host_id);
     }
     Reply::padded(&report, size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::SGL_IN_CAPSULE;
+
+    #[test]
+    fn release_and_clear_take_their_key_in_8_or_16_bytes() {
+        let send = |opcode, options, size: usize| {
+            let command = Command::new(opcode, 1).with(10, options).addressed(0, SGL_IN_CAPSULE, size as u32);
+            reservation(&command, &[7u64.to_le_bytes(), [0; 8]].concat()[..size])
+        };
+        for size in [8, 16] {
+            let release = ReservationCommand::Release { key: 7, kind: ReservationType::WriteExclusive };
+            assert_eq!(send(nvm::RESERVATION_RELEASE, 1 << 8, size), Ok(release));
+            assert_eq!(send(nvm::RESERVATION_RELEASE, 1, size), Ok(ReservationCommand::Clear { key: 7 }));
+        }
+        assert_eq!(send(nvm::RESERVATION_RELEASE, 1, 4), Err(Status::SGL_LENGTH_INVALID));
+        assert_eq!(send(nvm::RESERVATION_ACQUIRE, 1 << 8, 8), Err(Status::SGL_LENGTH_INVALID));
+    }
 }

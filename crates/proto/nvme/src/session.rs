@@ -3,12 +3,16 @@
 //! Memory: a command that needs a large buffer waits, at the cost of its 64 bytes, until the session may hold that
 //! much. The session stops taking input only while it holds memory that is freed without further input.
 
+mod fused;
+
 use crate::command::{SGL_IN_CAPSULE, SGL_TRANSPORT, array_at, u16_at, u32_at};
+use crate::io::FUSED_SIZE_MAX;
 use crate::limits::*;
 use crate::pdu::{self, Digests, Encoder, Header, Span, kind};
 use crate::{Command, Reply, Status};
 use cairn_env::{Buf, BufMut, Output};
 use cairn_stdx::checksum::crc32c;
+use fused::{Complete, Outcome, Pairs};
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -94,6 +98,7 @@ pub struct Request {
     /// [`Command::data_size`] bytes if it sends data, otherwise empty.
     pub data: Buf,
     /// Its position in the submission queue. Requests that wait for data or memory are overtaken by later ones.
+    /// The halves of a fused operation come only together: the first, and directly after it the second.
     pub sequence: u64,
 }
 
@@ -132,9 +137,12 @@ pub struct Session {
     transfers: BTreeMap<u16, Transfer>,
     tag_next: u16,
     waiting: VecDeque<(Command, u64)>,
+    pairs: Pairs,
+    /// The second half of the fused operation whose first half was the last request.
+    second_half: Option<Complete>,
     received: u64,
     outstanding: usize,
-    /// Bytes of the buffers that are being filled.
+    /// Bytes of the buffers that are being filled, or that wait for the other half of a fused operation.
     receiving: usize,
     /// Bytes of the data of requests that have a ticket.
     executing: usize,
@@ -155,6 +163,8 @@ impl Session {
             transfers: BTreeMap::new(),
             tag_next: 0,
             waiting: VecDeque::new(),
+            pairs: Pairs::default(),
+            second_half: None,
             received: 0,
             outstanding: 0,
             receiving: 0,
@@ -250,8 +260,37 @@ impl Session {
         self.charge();
     }
 
-    fn refuse(&mut self, command: &Command, status: Status) -> Step {
+    fn refuse(&mut self, command: &Command, sequence: u64, status: Status) -> Step {
         self.respond(command.id(), &status.into());
+        if !self.is_fused(command) {
+            return Step::Progress;
+        }
+        let outcome = self.pairs.settle(command.fuse(), sequence, Err(Status::ABORTED_FAILED_FUSED));
+        self.conclude(outcome)
+    }
+
+    fn is_io_queue(&self) -> bool {
+        matches!(self.queue, Some((1.., _)))
+    }
+
+    fn is_fused(&self, command: &Command) -> bool {
+        self.is_io_queue() && matches!(command.fuse(), 1 | 2)
+    }
+
+    fn conclude(&mut self, outcome: Option<Outcome>) -> Step {
+        match outcome {
+            Some(Outcome::Run(first, second)) => {
+                self.receiving -= first.memory + second.memory;
+                self.executing += second.memory;
+                self.second_half = Some(second);
+                return self.release(first);
+            }
+            Some(Outcome::Abort(half, status)) => {
+                self.receiving -= half.memory;
+                self.respond(half.command.id(), &status.into());
+            }
+            None => self.charge(),
+        }
         Step::Progress
     }
 
@@ -268,6 +307,10 @@ impl Session {
 
     fn step(&mut self, input: &mut &[u8]) -> Result<Step, ProtocolError> {
         let Some(encoder) = self.encoder else { return self.greet(input) };
+        if let Some(second) = self.second_half.take() {
+            self.executing -= second.memory;
+            return Ok(self.release(second));
+        }
         if let Some(&(command, sequence)) = self.waiting.front()
             && self.may_hold(command.data_size())
         {
@@ -282,7 +325,9 @@ impl Session {
             return Ok(Step::Blocked);
         };
         let step = match header.kind {
-            kind::COMMAND => self.take_command(Command(array_at(input, pdu::COMMON_HEADER_SIZE)), data_size)?,
+            kind::COMMAND => {
+                self.take_command(encoder, Command(array_at(input, pdu::COMMON_HEADER_SIZE)), data_size)?
+            }
             _ => self.take_data_header(Span::parse(input), data_size)?,
         };
         if !matches!(step, Step::Blocked) {
@@ -314,7 +359,7 @@ impl Session {
         Ok(Step::Progress)
     }
 
-    fn take_command(&mut self, command: Command, in_capsule: usize) -> Result<Step, ProtocolError> {
+    fn take_command(&mut self, encoder: Encoder, command: Command, in_capsule: usize) -> Result<Step, ProtocolError> {
         let (depth_max, in_capsule_max, size_max) = match self.queue {
             None => (UNCONNECTED_DEPTH_MAX, UNCONNECTED_SIZE_MAX, UNCONNECTED_SIZE_MAX),
             Some(_) => (usize::from(QUEUE_DEPTH_MAX), IN_CAPSULE_SIZE_MAX, TRANSFER_SIZE_MAX),
@@ -332,6 +377,10 @@ impl Session {
         self.outstanding += 1;
         self.received += 1;
         let sequence = self.received;
+        if self.is_io_queue() {
+            let orphan = self.pairs.capsule(&command, sequence);
+            self.conclude(orphan);
+        }
         if in_capsule > 0 {
             let transfer = self.allocate(command, sequence, in_capsule);
             self.payload = Some(Payload { transfer, tag: None, start: 0, end: in_capsule });
@@ -339,13 +388,18 @@ impl Session {
         }
         Ok(match (command.data_size(), command.0[39]) {
             (0, _) => self.ready(command, sequence, Buf::default(), 0),
-            (size, SGL_TRANSPORT) if size > size_max => self.refuse(&command, Status::INVALID_FIELD),
+            (size, SGL_TRANSPORT) if size > size_max => self.refuse(&command, sequence, Status::INVALID_FIELD),
+            // A half does not wait for memory: its partner may hold some that the commands in between wait for.
+            (size, SGL_TRANSPORT) if self.is_fused(&command) => match size as u64 {
+                ..=FUSED_SIZE_MAX => self.begin(encoder, command, sequence),
+                _ => self.refuse(&command, sequence, Status::INVALID_FIELD),
+            },
             (_, SGL_TRANSPORT) => {
                 self.waiting.push_back((command, sequence));
                 Step::Progress
             }
-            (_, SGL_IN_CAPSULE) => self.refuse(&command, Status::SGL_LENGTH_INVALID),
-            _ => self.refuse(&command, Status::SGL_TYPE_INVALID),
+            (_, SGL_IN_CAPSULE) => self.refuse(&command, sequence, Status::SGL_LENGTH_INVALID),
+            _ => self.refuse(&command, sequence, Status::SGL_TYPE_INVALID),
         })
     }
 
@@ -374,6 +428,16 @@ impl Session {
     }
 
     fn ready(&mut self, command: Command, sequence: u64, data: Buf, memory: usize) -> Step {
+        let complete = Complete { command, sequence, data, memory };
+        if !self.is_fused(&command) {
+            return self.release(complete);
+        }
+        self.receiving += memory;
+        let outcome = self.pairs.settle(command.fuse(), sequence, Ok(complete));
+        self.conclude(outcome)
+    }
+
+    fn release(&mut self, Complete { command, sequence, data, memory }: Complete) -> Step {
         self.executing += memory;
         self.charge();
         Step::Ready(Request { ticket: Ticket { id: command.id(), memory }, command, data, sequence })
@@ -421,8 +485,8 @@ impl Session {
         let Transfer { command, sequence, buffer, is_corrupt, .. } = transfer;
         self.receiving -= end;
         match tag.map_or_else(|| in_capsule_offset(&command, end), |_| Ok(0)) {
-            _ if is_corrupt => self.refuse(&command, Status::TRANSIENT_TRANSPORT_ERROR),
-            Err(status) => self.refuse(&command, status),
+            _ if is_corrupt => self.refuse(&command, sequence, Status::TRANSIENT_TRANSPORT_ERROR),
+            Err(status) => self.refuse(&command, sequence, status),
             Ok(offset) => self.ready(command, sequence, buffer.freeze().slice(offset, command.data_size()), end),
         }
     }

@@ -152,3 +152,45 @@ fn data_behind_commands_that_wait_for_memory_still_arrives() {
     requests(&mut session, &mut &[][..]);
     assert_eq!(drain(&mut session)[28], kind::R2T);
 }
+
+/// A half of a fused operation with the id `fuse`; without `data`, its four bytes are solicited.
+fn half(fuse: u8, data: &[u8]) -> Vec<u8> {
+    let descriptor = if data.is_empty() { SGL_TRANSPORT } else { SGL_IN_CAPSULE };
+    let mut command = Command::new(if fuse == 1 { nvm::COMPARE } else { nvm::WRITE }, 1);
+    command.0[1] |= fuse;
+    encoded(|output| BOTH.command(output, &command.addressed(fuse.into(), descriptor, 4), &[Buf::copy_from(data)]))
+}
+
+#[test]
+fn fused_commands_are_paired_in_the_order_of_their_capsules() {
+    let data_of = |command: u16, tag| {
+        let span = Span { command, tag, offset: 0, size: 4 };
+        encoded(|output| BOTH.transfer(output, kind::H2C_DATA, 0, span, &[Buf::copy_from(b"data")]))
+    };
+    let mut corrupt = data_of(1, 0);
+    corrupt[28] ^= 1;
+    let (first, second, flush) = (half(1, b"same"), half(2, b"next"), capsule(nvm::FLUSH, 0, &[]));
+    let (late_first, late_second) = (half(1, &[]), half(2, &[]));
+    let (write, large) = (capsule(nvm::WRITE, 4, &[]), capsule(nvm::WRITE, TRANSFER_SIZE_MAX, &[]));
+    let (missing, failed) = (Status::ABORTED_MISSING_FUSED, Status::ABORTED_FAILED_FUSED);
+    let check = |pdus: &[&Vec<u8>], order: &[u64], refusals: &[(u16, Status)]| {
+        let pool = MemoryPool::new(0);
+        let (mut session, stream) = (connected(&pool), pdus.iter().copied().flatten().copied().collect::<Vec<u8>>());
+        let found = requests(&mut session, &mut &stream[..]);
+        assert_eq!(found.iter().map(|it| it.sequence).collect::<Vec<_>>(), order);
+        let output = drain(&mut session);
+        let responses = output.chunks(28).filter(|pdu| pdu[0] == kind::RESPONSE);
+        assert_eq!(responses.map(|it| (u16_at(it, 20), Status(u16_at(it, 22) >> 1))).collect::<Vec<_>>(), refusals);
+        found.into_iter().for_each(|it| session.finish(it.ticket, &Reply::result(0)));
+        drain(&mut session);
+        assert_eq!((pool.used() % TRANSFER_SIZE_MAX, session.executing), (0, 0));
+    };
+    check(&[&write, &first, &data_of(7, 0), &second], &[1, 2, 3], &[]);
+    check(&[&late_first, &second, &flush, &data_of(1, 0)], &[3, 1, 2], &[]);
+    check(&[&first, &late_second, &first, &second, &data_of(2, 0)], &[3, 4, 1, 2], &[]);
+    check(&[&late_first, &late_second, &data_of(2, 1), &data_of(1, 0)], &[1, 2], &[]);
+    check(&[&large, &large, &first, &late_second, &data_of(2, 1)], &[3, 4], &[]);
+    check(&[&first, &large, &second], &[], &[(1, missing), (2, missing)]);
+    check(&[&late_first, &first, &second, &data_of(1, 0)], &[2, 3], &[(1, missing)]);
+    check(&[&late_first, &second, &corrupt], &[], &[(1, Status::TRANSIENT_TRANSPORT_ERROR), (2, failed)]);
+}
