@@ -8,6 +8,7 @@
 extern crate cairn_command;
 
 mod confirm;
+mod daemon;
 mod password;
 pub mod verbs;
 
@@ -211,6 +212,7 @@ pub enum Verb {
 /// The whole program; gives the exit code.
 pub fn main() -> i32 {
     cairn_env_real::log::init();
+    daemon::protect_mount();
     let code = run();
     cairn_env_real::log::drain();
     code
@@ -238,6 +240,7 @@ fn run() -> i32 {
 }
 
 fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
+    daemon::protect(&cli.verb);
     let context = context::Context::new(cli);
     if let Some(address) = &cli.msm {
         return verbs::msm::route(&context, address, &cli.verb);

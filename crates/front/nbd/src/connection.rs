@@ -269,7 +269,7 @@ impl Connection {
         }
         state.tls_next = false;
         let tls = self.tls.as_ref().expect("the session starts TLS only when it was told there is some");
-        match Transport::start_tls(tls.config.clone(), state.input.take_all()) {
+        match Transport::start_tls(tls.files.config(), state.input.take_all()) {
             Ok(transport) => state.transport = transport,
             Err(error) => state.fail_write(io::Error::other(error)),
         }

@@ -1,0 +1,22 @@
+//! SIGHUP, and TLS certificates that are renewed while a server runs. Guide: `docs/guide/security.md`.
+//!
+//! Every listener that takes certificate files holds a [`ServerTls`]. One thread reads those files again at each SIGHUP
+//! and every few seconds. Files that cannot be used never replace a certificate, and no connection is closed.
+
+mod files;
+mod tls;
+mod watcher;
+
+pub use files::TlsError;
+pub use tls::{Certificate, ServerTls};
+pub use watcher::certificates_in_use;
+
+/// A certificate is reported when it expires within this time. ACME clients renew 30 days before the end.
+pub const EXPIRY_WARNING_SECONDS: u64 = 28 * 86_400;
+
+/// Keeps SIGHUP from ending this process. The signal is caught, because a child would inherit one that is ignored.
+pub fn survive_hangup() {
+    if let Err(error) = signal_hook::flag::register(signal_hook::consts::SIGHUP, Default::default()) {
+        tracing::warn!("SIGHUP will end this process: {error}");
+    }
+}
