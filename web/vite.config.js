@@ -33,6 +33,8 @@ const precompress = {
 };
 
 export default defineConfig({
+  // The server adapts the relative URLs of the page to the view, and src/lib/root.ts derives all others.
+  base: "./",
   plugins: [licenses, precompress],
   build: {
     target: "es2022",

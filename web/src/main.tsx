@@ -3,7 +3,9 @@
 import { QueryClientProvider } from "@tanstack/react-query";
 import { StrictMode } from "react";
 import { createRoot } from "react-dom/client";
+import { Router } from "wouter";
 import { queryClient } from "./api/client";
+import { ROOT } from "./lib/root";
 import { App } from "./shell/App";
 import "./styles/base.css";
 import "./styles/components.css";
@@ -11,7 +13,9 @@ import "./styles/components.css";
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>
     <QueryClientProvider client={queryClient}>
-      <App />
+      <Router base={ROOT}>
+        <App />
+      </Router>
     </QueryClientProvider>
   </StrictMode>,
 );

@@ -40,12 +40,12 @@ fn the_console_is_small_and_served_with_a_policy_at_every_view() {
     assert_eq!(page.headers["cache-control"], "no-cache");
     let policy = page.headers["content-security-policy"].to_str().expect("text");
     assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
-    assert_eq!(api.get_root("/volumes/a.b?range=1h").text, page.text);
+    assert_eq!(api.get_root("/volumes/a.b?range=1h").text, page.text.replace("\"./", "\"../"));
     for (method, path) in [("GET", "/api/v1/nothing"), ("GET", "/assets/nothing.js"), ("POST", "/volumes")] {
         assert_ne!(api.send(method, path, None).text, page.text, "{method} {path}");
     }
 
-    let files: Vec<&str> = page.text.split('"').filter(|value| value.starts_with('/')).collect();
+    let files: Vec<&str> = page.text.split('"').filter(|it| it.starts_with("./")).map(|it| &it[1..]).collect();
     assert!(files.iter().any(|file| file.ends_with(".js")), "{files:?}");
     let mut total = page.text.len();
     for file in files {

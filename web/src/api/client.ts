@@ -4,6 +4,7 @@ import { type Query, QueryClient, type UseQueryOptions, useQuery } from "@tansta
 import createClient from "openapi-fetch";
 import { useState } from "react";
 import { sentence } from "../lib/format";
+import { ROOT } from "../lib/root";
 import { Store } from "../lib/store";
 import { managedCluster } from "./manager";
 import type { components, paths } from "../../generated/schema";
@@ -12,7 +13,12 @@ export type Schemas = components["schemas"];
 
 const PREFIX = "/api/v1";
 /** A manager serves the API of each of its clusters below a path of its own. */
-export const BASE = managedCluster === null ? PREFIX : `/clusters/${encodeURIComponent(managedCluster)}${PREFIX}`;
+const CLUSTER = managedCluster === null ? "" : `/clusters/${encodeURIComponent(managedCluster)}`;
+/** With the origin, because `fetch` refuses a URL that inherits a user and a password from the page's address. */
+export const BASE = location.origin + ROOT + CLUSTER + PREFIX;
+
+/** Shows the server that a request is the console's own, whatever a proxy does to the header `Host`. */
+export const HEADERS = { "Cairn-Console": "1" };
 
 /** The document's paths without the common prefix. */
 type Paths = { [P in keyof paths as P extends `${typeof PREFIX}${infer Rest}` ? Rest : P]: paths[P] };
@@ -22,6 +28,7 @@ const READ_TIMEOUT_MS = 30_000;
 
 export const api = createClient<Paths>({
   baseUrl: BASE,
+  headers: HEADERS,
   fetch: (request) =>
     fetch(request, request.method === "GET" ? { signal: AbortSignal.timeout(READ_TIMEOUT_MS) } : undefined),
 });
@@ -62,9 +69,11 @@ export async function call<T>(request: Promise<{ data?: T; error?: unknown; resp
     throw new ApiError(0, isTimeout ? "The request timed out." : "The management service did not answer.");
   });
   if (response.ok) return data as T;
-  if (response.status === 401 && !response.url.endsWith("/session")) refusals.set(refusals.get() + 1);
-  const detail = (error as Partial<Schemas["Problem"]> | undefined)?.detail;
-  throw new ApiError(response.status, detail ?? `The server answered with status ${response.status}.`);
+  const problem = error as Partial<Schemas["Problem"]> | undefined;
+  // Behind a proxy that has a password of its own, the server asks for a login with 403.
+  const status = problem?.code === "unauthenticated" ? 401 : response.status;
+  if (status === 401 && !response.url.endsWith("/session")) refusals.set(refusals.get() + 1);
+  throw new ApiError(status, problem?.detail ?? `The server answered with status ${status}.`);
 }
 
 export function messageOf(error: unknown): string {

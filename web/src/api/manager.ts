@@ -1,6 +1,8 @@
 // The console of a multi-system manager. It shows all clusters, or one of them through the manager.
 
-const KEY = "cairn-cluster";
+import { ROOT } from "../lib/root";
+
+const KEY = `cairn-cluster${ROOT}`;
 
 /** The cluster that this tab shows through a manager. */
 export const managedCluster = sessionStorage.getItem(KEY);
@@ -9,7 +11,7 @@ export const managedCluster = sessionStorage.getItem(KEY);
 export function chooseCluster(name: string | null): void {
   if (name === null) sessionStorage.removeItem(KEY);
   else sessionStorage.setItem(KEY, name);
-  location.assign("/");
+  location.assign(`${ROOT}/`);
 }
 
 /** True for a session at a manager. */

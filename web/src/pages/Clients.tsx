@@ -1,7 +1,6 @@
 // Client sessions: mounts, exports, agents and services.
 
 import { Link } from "wouter";
-import { navigate } from "wouter/use-browser-location";
 import { type Schemas, api, call } from "../api/client";
 import { clientUrl, useClients } from "../api/queries";
 import { Performance } from "../charts/Performance";
@@ -9,6 +8,7 @@ import { useRateColumns } from "../charts/rates";
 import { useParameter } from "../lib/browser";
 import { cairn } from "../lib/command";
 import { count, plural } from "../lib/format";
+import { ROOT, navigate } from "../lib/root";
 import { Action, ActionDialog } from "../ui/dialogs";
 import { Facts } from "../ui/display";
 import { Search } from "../ui/fields";
@@ -98,7 +98,7 @@ function Revoke({ client: { id, host, purpose, leases } }: { client: Client }) {
       run={async () => {
         const revoked = await call(api.DELETE("/clients/{id}", { params: { path: { id } } }));
         const missed = revoked.unreachable_servers.map((server) => `CS#${server}`).join(", ");
-        if (location.pathname === clientUrl(id)) navigate("/clients", { replace: true });
+        if (location.pathname === ROOT + clientUrl(id)) navigate("/clients", { replace: true });
         return `Revoked CL#${id}.${missed && ` These disks are unreachable and have not fenced it: ${missed}.`}`;
       }}
     >

@@ -3,6 +3,7 @@
 import { type FormEvent, useEffect, useState } from "react";
 import { messageOf, queryClient, servedByManager } from "../api/client";
 import { logIn } from "../api/session";
+import { ICON } from "../lib/root";
 import { useStore } from "../lib/store";
 import { Segments } from "../ui/Button";
 import { TextField, useField } from "../ui/fields";
@@ -31,7 +32,7 @@ export function Login({ notice }: { notice?: string }) {
   return (
     <main className="login">
       <div className="row">
-        <img src="/favicon.svg" alt="" width={24} height={24} />
+        <img src={ICON} alt="" width={24} height={24} />
         <h1>{isManager ? "Log in to the manager" : "Log in to Cairn"}</h1>
       </div>
       <form className="panel stack" onSubmit={submit}>

@@ -1,9 +1,10 @@
 // The first page of a multi-system manager: all of its clusters.
 
 import { useQuery } from "@tanstack/react-query";
-import { BASE, type Schemas, call } from "../api/client";
+import { BASE, HEADERS, type Schemas, call } from "../api/client";
 import { chooseCluster } from "../api/manager";
 import type { Session } from "../api/session";
+import { ICON } from "../lib/root";
 import { Fleet, WitnessLog } from "../pages/protection/fleet";
 import { Overlays } from "../ui/dialogs";
 import { Loaded, Page, Panel } from "../ui/layout";
@@ -15,7 +16,7 @@ const EVENTS_SHOWN = 200;
 /** The manager's own routes are not in a cluster's OpenAPI document, but their types are. */
 function useManager<T>(path: string) {
   const get = async () => {
-    const response = await fetch(BASE + path);
+    const response = await fetch(BASE + path, { headers: HEADERS });
     const body: unknown = await response.json();
     return { data: body as T, error: body, response };
   };
@@ -29,7 +30,7 @@ export function ManagerShell({ session }: { session: Session }) {
     <div className="shell">
       <aside className="sidebar" aria-label="Console">
         <div className="brand">
-          <img src="/favicon.svg" alt="Cairn" width={24} height={24} />
+          <img src={ICON} alt="Cairn" width={24} height={24} />
           <strong>Multi-system manager</strong>
         </div>
         <Account session={session} />

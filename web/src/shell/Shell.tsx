@@ -2,7 +2,6 @@
 
 import { Component, type ReactNode, useEffect, useRef } from "react";
 import { Link, useLocation } from "wouter";
-import { navigate } from "wouter/use-browser-location";
 import { messageOf } from "../api/client";
 import { chooseCluster, managedCluster } from "../api/manager";
 import { useAlerts, useCluster } from "../api/queries";
@@ -10,6 +9,7 @@ import { type Session, logOut, useMay, useSeesCluster } from "../api/session";
 import { lostSince, useChanges } from "../api/stream";
 import { setTheme, theme, useSettled } from "../lib/browser";
 import { dateTime } from "../lib/format";
+import { ICON, navigate } from "../lib/root";
 import { useStore } from "../lib/store";
 import { ChangeOwnPassword } from "../pages/access/Users";
 import { Button, Segments } from "../ui/Button";
@@ -59,7 +59,7 @@ function Brand() {
   const { data, error } = useCluster();
   return (
     <div className="brand">
-      <img src="/favicon.svg" alt="Cairn" width={24} height={24} />
+      <img src={ICON} alt="Cairn" width={24} height={24} />
       <div>
         <div className="clip">
           <strong>{data?.name ?? "Cairn"}</strong>

@@ -9,6 +9,7 @@ pub mod admin;
 mod body;
 pub mod catalog;
 mod error;
+mod health;
 mod index;
 mod keys;
 mod links;

@@ -16,6 +16,7 @@ mod digests;
 mod documents;
 #[doc(hidden)] // Public for its fuzz target.
 pub mod form;
+mod health;
 mod lifecycle;
 mod metrics;
 mod ops;

@@ -5,6 +5,7 @@ use crate::call::{Peer, header, parameter, parameters, set};
 use crate::digests::{Digests, hex};
 use crate::error::{Failure, Result};
 use crate::form::{FIELDS_SIZE_MAX, FILE_SIZE_MAX, Form};
+use crate::health::Health;
 use crate::metrics::Requests;
 use crate::relay::Relay;
 use crate::signatures::{self, CLOCK_SKEW_MAX};
@@ -171,6 +172,7 @@ pub struct Service {
     requests: Requests,
     domains: Domains,
     buffers: Buffers,
+    health: Health,
     next_request: AtomicU64,
 }
 
@@ -195,10 +197,23 @@ impl Service {
         s3.set_route(Relay(builder(CLOCK_SKEW_MAX as u32).build()));
         let (s3, s3_for_forms) = (s3.build(), builder(FORM_AGE_MAX).build());
         let next_request = AtomicU64::new(u64::from_le_bytes(cairn_env_real::random_bytes()));
-        Self { objects, s3, s3_for_forms, requests, domains, buffers: Buffers::default(), next_request }
+        Self {
+            objects,
+            s3,
+            s3_for_forms,
+            requests,
+            domains,
+            buffers: Buffers::default(),
+            health: Health::default(),
+            next_request,
+        }
     }
 
     pub async fn answer(&self, request: Request<Incoming>, peer: Peer) -> Response<Body> {
+        let bucket_in_host = || header(request.headers(), "host").and_then(|host| self.domains.bucket_of(host));
+        if Health::is_asked(&request) && bucket_in_host().is_none() {
+            return self.health.answer(&self.objects).await;
+        }
         let (method, sent) = (request.method().clone(), content_length(request.headers()));
         let mut timer = self.requests.begin(&method);
         let expects_continue = request.headers().contains_key(names::EXPECT);

@@ -3,6 +3,10 @@
 //! The sources are in `web/`. Files below `assets/` have a hash in their names and are cached for good. Every other
 //! unknown path is a view of the console and gets `index.html`, which is never cached. Nothing is compressed at run
 //! time. An executable that was built without the console answers with a page that says how to get it.
+//!
+//! The page names its files relative to the view, so it works below any path prefix that a proxy removes.
+
+use std::borrow::Cow;
 
 /// The console loads its own files and calls its own origin. Nothing else runs, and no other site can frame it.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
@@ -26,7 +30,7 @@ pub struct Response {
     /// Lowercase names, and values.
     pub headers: Vec<(&'static str, &'static str)>,
     /// The content, in the coding that the headers name.
-    pub body: &'static [u8],
+    pub body: Cow<'static, [u8]>,
 }
 
 /// Answers a GET request for `path`. `accept_encoding` is the request's header of that name, or empty.
@@ -36,6 +40,7 @@ pub fn respond(path: &str, accept_encoding: &str) -> Response {
 
 fn respond_from(files: &Files, path: &str, accept_encoding: &str) -> Response {
     let find = |name: &str| files.iter().find(|(other, _)| *other == name).map(|(_, content)| *content);
+    let depth = path.matches('/').count().saturating_sub(1);
     let path = path.trim_start_matches('/');
     let is_asset = path.starts_with("assets/");
     let name = if is_asset || find(path).is_some() { path } else { "index.html" };
@@ -47,11 +52,15 @@ fn respond_from(files: &Files, path: &str, accept_encoding: &str) -> Response {
     };
     let caching = if is_asset { "public, max-age=31536000, immutable" } else { "no-cache" };
     let mut response = response(200, media_type(name), caching, content);
+    if name == "index.html" && depth > 0 {
+        let page = String::from_utf8_lossy(content).replace("=\"./", &format!("=\"{}", "../".repeat(depth)));
+        return Response { body: page.into_bytes().into(), ..response };
+    }
     response.headers.push(("vary", "accept-encoding"));
     let mut accepted = CODINGS.iter().filter(|(coding, _)| accepts(accept_encoding, coding));
     if let Some((coding, body)) = accepted.find_map(|(coding, end)| Some((*coding, find(&format!("{name}{end}"))?))) {
         response.headers.push(("content-encoding", coding));
-        response.body = body;
+        response.body = body.into();
     }
     response
 }
@@ -64,7 +73,7 @@ fn response(status: u16, media_type: &'static str, caching: &'static str, body: 
         ("x-content-type-options", "nosniff"),
         ("referrer-policy", "same-origin"),
     ];
-    Response { status, headers, body }
+    Response { status, headers, body: body.into() }
 }
 
 fn media_type(name: &str) -> &'static str {
@@ -107,11 +116,19 @@ mod tests {
     fn every_view_gets_the_page_which_is_not_cached() {
         for path in ["/", "/index.html", "/volumes/7", "/volumes/a.js", "/../../etc/passwd"] {
             let response = respond_from(BUILT, path, "gzip");
-            assert_eq!((response.status, response.body), (200, &b"page"[..]), "{path}");
+            assert_eq!((response.status, &*response.body), (200, &b"page"[..]), "{path}");
             assert_eq!(header(&response, "cache-control"), Some("no-cache"));
             assert_eq!(header(&response, "content-encoding"), None);
         }
         assert_eq!(header(&respond_from(BUILT, "/favicon.svg", ""), "content-type"), Some("image/svg+xml"));
+    }
+
+    #[test]
+    fn the_page_names_its_files_relative_to_the_view() {
+        let files: &Files = &[("index.html", b"src=\"./assets/a.js\"")];
+        for (path, up) in [("/", "./"), ("/volumes", "./"), ("/volumes/", "../"), ("/exports/iscsi/db", "../../")] {
+            assert_eq!(*respond_from(files, path, "").body, *format!("src=\"{up}assets/a.js\"").as_bytes(), "{path}");
+        }
     }
 
     #[test]
@@ -132,7 +149,11 @@ mod tests {
             ("", None, "script"),
         ] {
             let response = respond_from(BUILT, "/assets/index-1a2b.js", accepted);
-            assert_eq!((header(&response, "content-encoding"), response.body), (coding, body.as_bytes()), "{accepted}");
+            assert_eq!(
+                (header(&response, "content-encoding"), &*response.body),
+                (coding, body.as_bytes()),
+                "{accepted}"
+            );
         }
     }
 
@@ -140,6 +161,6 @@ mod tests {
     fn a_build_without_the_console_says_how_to_get_it() {
         let response = respond_from(&[], "/", "gzip");
         assert_eq!(response.status, 501);
-        assert!(String::from_utf8_lossy(response.body).contains("Node.js"));
+        assert!(String::from_utf8_lossy(&response.body).contains("Node.js"));
     }
 }

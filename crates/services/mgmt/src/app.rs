@@ -6,7 +6,7 @@ use crate::http::server::{self, Tls};
 use crate::http::{audit, idempotency, streams::Streams, throttle::Throttle};
 use crate::routes::{self, alerts, iscsi, metrics, nvme};
 use cairn_service::{Handle, Local, Store};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -41,6 +41,8 @@ pub struct Core {
     pub addr: SocketAddr,
     /// True when it serves HTTPS.
     pub is_tls: bool,
+    /// The proxies whose `X-Forwarded-For` is believed.
+    pub(crate) trusted_proxies: Vec<IpAddr>,
     pub(crate) streams: Streams,
     pub(crate) logins: Throttle,
     stop: watch::Sender<bool>,
@@ -84,13 +86,20 @@ pub struct AppState {
 pub struct App(Arc<AppState>);
 
 impl App {
-    pub(crate) fn new(handle: Handle, cache: Cache, addr: SocketAddr, is_tls: bool) -> Self {
+    pub(crate) fn new(
+        handle: Handle,
+        cache: Cache,
+        addr: SocketAddr,
+        is_tls: bool,
+        trusted_proxies: Vec<IpAddr>,
+    ) -> Self {
         let core = Core {
             store: handle.store(),
             handle,
             cache,
             addr,
             is_tls,
+            trusted_proxies,
             streams: Streams::default(),
             logins: Throttle::default(),
             stop: watch::Sender::new(false),
@@ -127,12 +136,26 @@ pub async fn serve(
     tls: Option<Tls>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
+    serve_behind(Vec::new(), handle, listener, tls, stop).await
+}
+
+/// As [`serve`]. A request from one of `proxies` counts as coming from the client that its `X-Forwarded-For` names.
+///
+/// # Errors
+/// As [`serve`].
+pub async fn serve_behind(
+    proxies: Vec<IpAddr>,
+    handle: Handle,
+    listener: TcpListener,
+    tls: Option<Tls>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
     let mut stop = std::pin::pin!(stop);
     let (cache, changes) = tokio::select! {
         loaded = Cache::load(&handle) => loaded?,
         () = &mut stop => return Ok(()),
     };
-    let app = App::new(handle, cache, listener.local_addr()?, tls.is_some());
+    let app = App::new(handle, cache, listener.local_addr()?, tls.is_some(), proxies);
     let mut tasks = JoinSet::new();
     let router = routes::router(&app);
     tasks.spawn(crate::tunnel::run(app.clone(), router.clone()));

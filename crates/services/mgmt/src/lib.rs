@@ -12,7 +12,7 @@ mod member_api;
 mod routes;
 mod tunnel;
 
-pub use app::{App, AppState, Core, ServeError, serve};
+pub use app::{App, AppState, Core, ServeError, serve, serve_behind};
 pub use member_api::MemberApi;
 pub use routes::openapi;
 

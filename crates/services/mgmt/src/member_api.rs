@@ -54,7 +54,7 @@ impl Instance {
                 return Err(error);
             }
         };
-        let app = App::new(handle.clone(), cache, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), true);
+        let app = App::new(handle.clone(), cache, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), true, Vec::new());
         let router = routes::router(&app);
         Ok(Self { handle, router, follower: spawn_local(async move { cache::follow(&app, changes).await }) })
     }

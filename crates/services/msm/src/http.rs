@@ -12,7 +12,9 @@ use cairn_bridge::manager::{Call, ManagerToken, PIECE_SIZE_MAX};
 use cairn_env::Buf;
 use cairn_env_real::clock::wall_ns;
 use cairn_mgmt::http::auth::check_origin;
+use cairn_mgmt::http::cookie::SessionCookie;
 use cairn_mgmt::http::problem::{ApiResult, Problem};
+use cairn_mgmt::http::proxy;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -40,7 +42,11 @@ struct Web {
 }
 
 pub(crate) fn router(manager: Arc<Manager>) -> Router {
-    Router::new().fallback(handle).with_state(Arc::new(Web { manager, sessions: Mutex::default() }))
+    // A manager depends on nothing else, so it is healthy whenever it answers.
+    let routes = Router::new().route("/healthz", axum::routing::get(|| std::future::ready("ok\n"))).fallback(handle);
+    routes
+        .layer(axum::middleware::from_fn(proxy::adapt))
+        .with_state(Arc::new(Web { manager, sessions: Mutex::default() }))
 }
 
 async fn handle(State(web): State<Arc<Web>>, request: Request) -> Response {
@@ -62,15 +68,6 @@ fn text<'a>(parts: &'a Parts, name: &str) -> Option<&'a str> {
     parts.headers.get(name)?.to_str().ok()
 }
 
-fn cookie_digest(parts: &Parts) -> Option<String> {
-    let mut pairs = text(parts, "cookie")?.split(';');
-    pairs.find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('=')).map(ManagerToken::digest)
-}
-
-fn set_cookie(value: &str, seconds: u64) -> [(header::HeaderName, String); 1] {
-    [(header::SET_COOKIE, format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict; Secure"))]
-}
-
 /// As a cluster describes a session. `manager` tells the console where it is.
 fn describe(Caller { name, role }: &Caller) -> Json<Value> {
     Json(json!({"user": name, "role": role, "token": name, "tag": null, "expires_ns": null, "manager": true}))
@@ -81,11 +78,19 @@ impl Web {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn cookies<'a>(&self, parts: &'a Parts) -> SessionCookie<'a> {
+        SessionCookie::new(COOKIE, &self.manager.key.fingerprint(), &parts.headers)
+    }
+
+    fn cookie_digests(&self, parts: &Parts) -> Vec<String> {
+        self.cookies(parts).values().into_iter().map(ManagerToken::digest).collect()
+    }
+
     /// The caller, and the digest of the token behind the request.
     fn authenticate(&self, parts: &Parts) -> ApiResult<(Caller, String)> {
-        let digest = match text(parts, "authorization").and_then(|value| value.split_once(' ')) {
-            Some((_, token)) => ManagerToken::parse(token).ok().map(|token| ManagerToken::digest(&token.secret)),
-            None => cookie_digest(parts).and_then(|digest| {
+        let digest = match proxy::bearer_token(&parts.headers) {
+            Some(token) => ManagerToken::parse(token).ok().map(|token| ManagerToken::digest(&token.secret)),
+            None => self.cookie_digests(parts).into_iter().find_map(|digest| {
                 let is_meant = |it: &&Session| it.digest == digest && it.expires_ns > wall_ns();
                 self.sessions().iter().find(is_meant).map(|it| it.token_digest.clone())
             }),
@@ -95,7 +100,7 @@ impl Web {
             .ok_or_else(|| Problem::unauthenticated("log in, or send a user's token as `Authorization: Bearer TOKEN`"))
     }
 
-    fn log_in(&self, body: &[u8]) -> ApiResult<Response> {
+    fn log_in(&self, parts: &Parts, body: &[u8]) -> ApiResult<Response> {
         let login: Value = serde_json::from_slice(body).unwrap_or_default();
         let no_token = || Problem::unauthenticated("a manager has no passwords; log in with a token");
         let token = ManagerToken::parse(login["token"].as_str().ok_or_else(no_token)?).ok();
@@ -106,7 +111,7 @@ impl Web {
         let (mut sessions, expires_ns) = (self.sessions(), wall_ns() + SESSION_SECONDS * 1_000_000_000);
         sessions.push_front(Session { digest: ManagerToken::digest(&secret), token_digest, expires_ns });
         sessions.truncate(SESSIONS_MAX);
-        Ok((set_cookie(&secret, SESSION_SECONDS), describe(&caller)).into_response())
+        Ok((self.cookies(parts).set(&secret, SESSION_SECONDS, true), describe(&caller)).into_response())
     }
 
     async fn api(&self, cluster: Option<&str>, route: &str, request: Request) -> ApiResult<Response> {
@@ -118,15 +123,15 @@ impl Web {
             check_origin(&parts.headers)?;
         }
         if route == "/session" && parts.method == Method::POST {
-            return self.log_in(&body);
+            return self.log_in(&parts, &body);
         }
         let (caller, token_digest) = self.authenticate(&parts)?;
         match (cluster, parts.method.as_str(), route) {
             (_, "GET", "/session") => Ok(describe(&caller).into_response()),
             (_, "DELETE", "/session") => {
-                let digest = cookie_digest(&parts);
-                self.sessions().retain(|it| Some(&it.digest) != digest.as_ref());
-                Ok((StatusCode::NO_CONTENT, set_cookie("", 0), ()).into_response())
+                let digests = self.cookie_digests(&parts);
+                self.sessions().retain(|it| !digests.contains(&it.digest));
+                Ok((StatusCode::NO_CONTENT, self.cookies(&parts).set("", 0, true), ()).into_response())
             }
             (None, "GET", "/overview") => Ok(Json(self.manager.overview()).into_response()),
             (None, "GET", "/witness/log") => Ok(Json(self.manager.witness_log()).into_response()),

@@ -1,9 +1,9 @@
 // The dialogs that change an iSCSI target.
 
-import { navigate } from "wouter/use-browser-location";
 import { type Schemas, api, call } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { parseList, plural } from "../../lib/format";
+import { navigate } from "../../lib/root";
 import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";

@@ -1,9 +1,9 @@
 // The dialogs that change an NVMe/TCP subsystem.
 
-import { navigate } from "wouter/use-browser-location";
 import { type Schemas, api, call } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { parseList } from "../../lib/format";
+import { navigate } from "../../lib/root";
 import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";

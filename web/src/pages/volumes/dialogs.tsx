@@ -1,10 +1,10 @@
 // The dialogs that create, change and delete a volume.
 
-import { navigate } from "wouter/use-browser-location";
 import { type Schemas, api, call } from "../../api/client";
 import { useKeys, useTemplates, volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
 import { bytes, exactSize, plural } from "../../lib/format";
+import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
 import { ActionDialog } from "../../ui/dialogs";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";

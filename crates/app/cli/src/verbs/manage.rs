@@ -13,7 +13,7 @@ use cairn_types::format_size;
 use cairn_types::text::escape;
 use cairn_wire::mds::SessionKind;
 use clap::{Args, Subcommand};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 const PORT_DEFAULT: u16 = 2580;
@@ -54,6 +54,9 @@ pub struct MgmtArgs {
     /// Serves plain HTTP beyond loopback. Passwords and tokens then cross the network unencrypted.
     #[arg(long, conflicts_with = "tls_cert")]
     insecure_no_tls: bool,
+    /// Address of a reverse proxy whose `X-Forwarded-For` header names the client; several allowed.
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    trusted_proxy: Vec<IpAddr>,
     /// Prints the OpenAPI document and exits. It needs no cluster.
     #[arg(long)]
     print_openapi: bool,
@@ -94,7 +97,8 @@ fn serve(context: &Context, args: &MgmtArgs) -> Result<()> {
     let handle = Handle::spawn(config)?;
     eprintln!("the management service of cluster {} listens on {url}", context.name()?);
     let stop = async { drop(super::nbd::stop_signal().await) };
-    let served = runtime.block_on(cairn_mgmt::serve(handle.clone(), listener, tls, stop));
+    let proxies = args.trusted_proxy.iter().map(IpAddr::to_canonical).collect();
+    let served = runtime.block_on(cairn_mgmt::serve_behind(proxies, handle.clone(), listener, tls, stop));
     let closed = handle.shutdown();
     runtime.shutdown_background();
     served?;

@@ -1,9 +1,11 @@
 //! Authentication, and the rules of access that hold for all routes.
 
+use super::cookie::{self, SessionCookie};
 use super::extract::require;
 use super::problem::{ApiResult, Problem};
+use super::proxy;
 use crate::Core;
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, Method};
 use cairn_admin::access::{Caller, Role, sessions, tokens};
 
 /// Name of the session cookie.
@@ -36,11 +38,14 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
 /// The only routes with which a viewer changes something: its own session and its own password.
 const SELF_SERVICE_ROUTES: [&str; 2] = ["/session", "/session/password"];
 
-/// The value of the session cookie.
+/// The value of the session cookie with the plain name.
 pub fn session_cookie(headers: &HeaderMap) -> Option<&str> {
-    let lines =
-        headers.get_all(header::COOKIE).into_iter().filter_map(|line| std::str::from_utf8(line.as_bytes()).ok());
-    lines.flat_map(|line| line.split(';')).find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+    cookie::find(headers, COOKIE)
+}
+
+/// The session cookies of this cluster.
+pub(crate) fn cookies<'a>(core: &Core, headers: &'a HeaderMap) -> SessionCookie<'a> {
+    SessionCookie::new(COOKIE, &core.cache.cluster_id().to_string(), headers)
 }
 
 /// Returns the caller, and the secret that the caller has presented.
@@ -64,33 +69,31 @@ async fn quorum_is_lost(core: &Core) {
 }
 
 async fn read_credential(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {
-    if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
-        let token =
-            parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map_or("", |(_, token)| token.trim());
+    if let Some(token) = proxy::bearer_token(headers) {
         let caller = tokens::authenticate(&core.store, token).await?;
         let caller =
             caller.ok_or_else(|| Problem::unauthenticated("the bearer token is unknown, expired or deleted"))?;
         return Ok((caller, token.to_owned()));
     }
-    let missing = || Problem::unauthenticated("send `Authorization: Bearer TOKEN`, or log in at /api/v1/session");
-    let cookie = session_cookie(headers).ok_or_else(missing)?;
+    let values = cookies(core, headers).values();
+    if values.is_empty() {
+        return Err(Problem::unauthenticated("send `Authorization: Bearer TOKEN`, or log in at /api/v1/session"));
+    }
     if !method.is_safe() {
         check_origin(headers)?;
     }
-    let caller = sessions::authenticate(&core.store, cookie).await?;
-    Ok((caller.ok_or_else(|| Problem::unauthenticated("the session has ended; log in again"))?, cookie.to_owned()))
+    for value in values {
+        if let Some(caller) = sessions::authenticate(&core.store, value).await? {
+            return Ok((caller, value.to_owned()));
+        }
+    }
+    Err(Problem::unauthenticated("the session has ended; log in again"))
 }
 
 /// Refuses a request that a page of another origin made a browser send. `SameSite` alone would let other ports and
 /// sibling domains through. Browsers send at least one of the two headers with every request that is not safe.
 pub fn check_origin(headers: &HeaderMap) -> ApiResult<()> {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let is_own = match (text("sec-fetch-site"), text("origin")) {
-        (Some(site), _) => matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, host)| Some(host) == text("host")),
-        (None, None) => true,
-    };
+    let is_own = proxy::is_same_origin(headers);
     if is_own { Ok(()) } else { Err(Problem::forbidden("a page of another origin cannot use the session")) }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub mod auth;
+pub mod cookie;
 pub(crate) mod document;
 pub(crate) mod endpoint;
 pub mod extract;
@@ -10,6 +11,7 @@ pub(crate) mod idempotency;
 pub(crate) mod members;
 pub mod page;
 pub mod problem;
+pub mod proxy;
 pub mod server;
 mod stall;
 pub(crate) mod streams;

@@ -3,13 +3,13 @@
 use super::stall::StallLimit;
 use crate::App;
 use axum::Router;
+use cairn_reload::ServerTls;
+pub use cairn_reload::TlsError;
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -28,42 +28,19 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug)]
 pub struct Peer(pub IpAddr);
 
-/// Why TLS could not be set up.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file is unreadable or lacks what it should hold.
-    #[error("read {what} from {path}: {reason}")]
-    Read {
-        /// What was looked for.
-        what: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
-    /// The certificate and the key do not match, or are of an unsupported kind.
-    #[error("use the certificate and key")]
-    Config(#[from] rustls::Error),
-}
-
 /// The certificate and key of the server.
 #[derive(Clone)]
 pub struct Tls(tokio_rustls::TlsAcceptor);
 
 impl Tls {
-    /// Loads a certificate chain and its key from PEM files.
+    /// Loads a certificate chain and its key from PEM files, now and whenever they change.
     ///
     /// # Errors
     /// [`TlsError`].
     pub fn load(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let chain = read_pem("a certificate", certificate, |pem| {
-            CertificateDer::from_pem_slice(pem)?;
-            CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()
-        })?;
-        let key = read_pem("a private key", key, PrivateKeyDer::from_pem_slice)?;
-        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config =
-            builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?;
+        let files = ServerTls::load(certificate, key, None)?;
+        let mut config = rustls::ServerConfig::clone(&files.config());
+        config.cert_resolver = files;
         Ok(Self(Arc::new(config).into()))
     }
 
@@ -71,16 +48,6 @@ impl Tls {
     pub fn into_acceptor(self) -> tokio_rustls::TlsAcceptor {
         self.0
     }
-}
-
-fn read_pem<T>(
-    what: &'static str,
-    path: &Path,
-    parse: impl FnOnce(&[u8]) -> Result<T, rustls::pki_types::pem::Error>,
-) -> Result<T, TlsError> {
-    let failed = |reason: String| TlsError::Read { what, path: path.into(), reason };
-    let text = std::fs::read(path).and_then(|bytes| cairn_types::text::decode(&bytes));
-    parse(text.map_err(|error| failed(error.to_string()))?.as_bytes()).map_err(|error| failed(error.to_string()))
 }
 
 /// Serves until the instance shuts down, then waits for the requests in progress.
@@ -124,7 +91,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 async fn serve(app: &App, router: Router, socket: Box<dyn Connection>, peer: Peer) {
     let router = TowerToHyperService::new(router);
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(peer);
+        let client = super::proxy::client_address(peer.0, request.headers(), &app.trusted_proxies);
+        request.extensions_mut().insert(Peer(client));
         router.call(request)
     });
     let mut builder = hyper::server::conn::http1::Builder::new();

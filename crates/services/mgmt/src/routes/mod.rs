@@ -7,6 +7,7 @@ mod config;
 mod drives;
 mod events;
 mod ha;
+mod health;
 pub(crate) mod iscsi;
 mod jobs;
 mod keys;
@@ -28,13 +29,13 @@ mod users;
 mod volume_list;
 mod volumes;
 
-use crate::http::{document, guard::guard, members};
+use crate::http::{document, guard::guard, members, proxy};
 use crate::prelude::*;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 
 /// The path below which the API lies.
@@ -86,8 +87,10 @@ pub(crate) fn router(app: &App) -> Router {
         .merge(metrics::root_routes())
         .route_layer(from_fn_with_state(app.clone(), guard))
         .route(&format!("{BASE}/openapi.json"), axum::routing::get(document))
+        .merge(health::root_routes())
         .method_not_allowed_fallback(wrong_method)
         .layer(map_response(add_headers))
+        .layer(from_fn(proxy::adapt))
         .fallback(fallback)
         .with_state(app.clone())
 }

@@ -1,14 +1,13 @@
 //! Logging in and out.
 
-use crate::http::auth::{COOKIE, session_cookie};
+use crate::http::auth::cookies;
+use crate::http::cookie::SetCookies;
 use crate::http::server::Peer;
 use crate::prelude::*;
 use axum::Extension;
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::HeaderMap;
 use cairn_admin::access::{Caller, Role, sessions, tokens, users};
 use cairn_service::Batch;
-
-type SetCookie = [(HeaderName, String); 1];
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new().routes(routes!(log_in, get_session, log_out)).routes(routes!(change_password))
@@ -52,11 +51,6 @@ impl From<Caller> for Session {
     }
 }
 
-fn set_cookie(core: &Core, value: &str, seconds: u64) -> SetCookie {
-    let secure = if core.is_tls { "; Secure" } else { "" };
-    [(header::SET_COOKIE, format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"))]
-}
-
 /// Checks a password, or without a user a token, within the rate limit.
 async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &str) -> ApiResult<Option<Caller>> {
     let attempt = core.logins.begin(cairn_env_real::clock::monotonic().0, address, user)?;
@@ -77,8 +71,9 @@ async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &s
 async fn log_in(
     app: App,
     Extension(peer): Extension<Peer>,
+    headers: HeaderMap,
     Json(login): Json<Login>,
-) -> ApiResult<(SetCookie, Json<Session>)> {
+) -> ApiResult<(SetCookies, Json<Session>)> {
     let (caller, wrong) = match (login.user, login.password, login.token) {
         (Some(user), Some(password), None) => {
             (verify(&app, peer, Some(&user), &password).await?, "wrong user or password")
@@ -91,7 +86,7 @@ async fn log_in(
     let mut caller = caller.ok_or_else(|| Problem::unauthenticated(wrong))?;
     let value = sessions::open(&app.store, &mut caller).await?;
     tracing::info!("{} logged in from {}", caller.name(), peer.0);
-    Ok((set_cookie(&app, &value, sessions::LIFETIME_SECONDS), Json(caller.into())))
+    Ok((cookies(&app, &headers).set(&value, sessions::LIFETIME_SECONDS, app.is_tls), Json(caller.into())))
 }
 
 /// Shows who is logged in, or whose token this is.
@@ -102,9 +97,12 @@ async fn get_session(Viewer(caller): Viewer) -> Json<Session> {
 
 /// Logs out.
 #[utoipa::path(delete, path = "/session", tag = "session", responses((status = 204)))]
-async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCode, SetCookie, ())> {
-    sessions::close(&app.store, session_cookie(&headers).unwrap_or_default()).await?;
-    Ok((StatusCode::NO_CONTENT, set_cookie(&app, "", 0), ()))
+async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCode, SetCookies, ())> {
+    let cookies = cookies(&app, &headers);
+    for value in cookies.values() {
+        sessions::close(&app.store, value).await?;
+    }
+    Ok((StatusCode::NO_CONTENT, cookies.set("", 0, app.is_tls), ()))
 }
 
 /// Changes the caller's own password. All sessions that were opened with the old one end.
