@@ -53,6 +53,26 @@ await has_fired
 kill -CONT "$supervisor"
 echo device >>/share/passed
 
+# A device that cannot be stopped is fed while nothing runs, and while no agent runs. Its feeder is locked in memory.
+cairn ha stop stubborn --wait
+await rmmod softdog
+dmesg -C
+modprobe softdog soft_noboot=1 nowayout=1
+cairn ha start stubborn --wait
+grep -q "^VmLck:.*[1-9]" "/proc/$supervisor/status"
+cairn ha stop stubborn --wait
+kill $agent
+wait $agent
+sleep 28
+not has_fired
+test -e "/proc/$supervisor/fd/0"
+cairn agent 2>/tmp/agent.log &
+agent=$!
+await not test -e "/proc/$supervisor/fd/0"
+await shows up
+cairn ha start stubborn --wait
+not has_fired
+
 cairn ha set-config WATCHDOG_ACTION=reboot
 cairn ha stop stubborn --wait
 cairn ha start stubborn --wait

@@ -5,6 +5,7 @@
 mod address;
 mod agent;
 mod announce;
+mod device;
 mod domain;
 mod drivers;
 mod process;

@@ -1,10 +1,11 @@
 //! The supervisor process. It reads orders from standard input and writes reports to standard output, one JSON
-//! object a line. It never talks to the cluster, and outlives its agent until all resources have stopped.
+//! object a line. It never talks to the cluster, and outlives its agent until all resources have stopped. If a
+//! watchdog device cannot be stopped, it stays to feed that until another supervisor starts.
 
+use super::device::{IdleDevices, Timer, lock_memory};
 use super::drivers::{Gateways, Job};
 use super::process::{Runner, now};
-use super::watchdog::{self, Timer};
-use super::{Host, Settings, boot_id};
+use super::{Host, Settings, boot_id, watchdog};
 use crate::Millis;
 use crate::cores::supervisor::{Action, Device, Effect, Journal, Supervisor};
 use crate::cores::{Orders, Policy, Report};
@@ -12,6 +13,7 @@ use crate::model::Resource;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Write};
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,6 +49,7 @@ struct Shell {
     /// The journal, while it could not be stored.
     unsaved: Option<Saved>,
     timer: Option<Timer>,
+    idle: IdleDevices,
     /// The previous supervisor was killed, and may have left the watchdog armed or tripped.
     has_inherited: bool,
     is_isolated: Rc<Cell<bool>>,
@@ -73,6 +76,7 @@ impl Host {
         // An earlier supervisor may still be stopping its resources.
         let lock = self.lock_file("supervisor.lock")?;
         lock.lock()?;
+        lock_memory_for(&settings);
         let journal = self.journal()?;
         let (events, receiver) = mpsc::unbounded_channel();
         read_orders(events.clone())?;
@@ -88,11 +92,18 @@ impl Host {
             boot_id: boot_id()?,
             unsaved: None,
             timer: None,
+            idle: IdleDevices::new(self, &boot_id()?),
             is_isolated: Rc::default(),
             watchdog_task: None,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        tokio::task::LocalSet::new().block_on(&runtime, shell.run(receiver))
+        tokio::task::LocalSet::new().block_on(&runtime, shell.run(receiver, lock))
+    }
+}
+
+fn lock_memory_for(settings: &Settings) {
+    if settings.watchdog || settings.watchdog_command.is_some() {
+        lock_memory();
     }
 }
 
@@ -118,10 +129,33 @@ fn write_reports() -> io::Result<std::sync::mpsc::Sender<Report>> {
     std::thread::Builder::new().name("reports".to_owned()).spawn(write).map(|_| sender)
 }
 
+/// Gives up the lock, and feeds until another supervisor has taken it.
+#[expect(unsafe_code, reason = "dup2(2)")]
+async fn feed_until_succeeded(idle: &mut IdleDevices, lock: File) -> io::Result<()> {
+    use std::os::fd::AsRawFd;
+    tracing::warn!("this process stays to feed a watchdog device that cannot be stopped");
+    // An agent that still runs starts the next supervisor when the reports end.
+    let null = File::options().write(true).open("/dev/null")?;
+    // SAFETY: both descriptors are open, and standard output stays open.
+    unsafe { libc::dup2(null.as_raw_fd(), libc::STDOUT_FILENO) };
+    loop {
+        lock.unlock()?;
+        idle.feed();
+        tokio::time::sleep(TICK).await;
+        if matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
+            return Ok(());
+        }
+    }
+}
+
 impl Shell {
-    async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>) -> io::Result<()> {
+    async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>, lock: File) -> io::Result<()> {
         let (reports, mut terminate) = (write_reports()?, signal(SignalKind::terminate())?);
         let (mut reported, mut is_orphaned) = (None, false);
+        // A device that guarded resources must go on starving until they have stopped.
+        if !self.has_inherited {
+            self.idle.inherit().await;
+        }
         while !(is_orphaned && self.core.is_idle()) {
             let event = tokio::select! {
                 event = events.recv() => event,
@@ -145,6 +179,7 @@ impl Shell {
             effects.into_iter().for_each(|effect| self.apply(effect));
             // A start reports a fault of the device.
             let _ = self.drive_device();
+            self.idle.feed();
             let report = Some(self.core.report());
             if report != reported {
                 reported.clone_from(&report);
@@ -154,6 +189,13 @@ impl Shell {
         if let Some(task) = self.watchdog_task.take() {
             let _ = task.await;
         }
+        if !self.idle.is_empty() {
+            tokio::select! {
+                outcome = feed_until_succeeded(&mut self.idle, lock) => outcome?,
+                _ = terminate.recv() => tracing::warn!("the watchdog device resets this host unless an agent starts"),
+            }
+        }
+        self.idle.close();
         Ok(())
     }
 
@@ -182,8 +224,9 @@ impl Shell {
     /// `ha join` may have changed the settings. Those of running resources stay, so that they can be stopped.
     fn reload_settings(&mut self, action: &Action) {
         let Ok(Some(mut settings)) = self.host.settings() else { return };
+        lock_memory_for(&settings);
         if !settings.watchdog || settings.watchdog_device != self.settings.watchdog_device {
-            let _ = self.timer.take().map(Timer::disarm);
+            self.timer.take().into_iter().for_each(|timer| self.idle.release(timer));
         }
         if *action == Action::Check {
             settings.libvirt_uri = settings.libvirt_uri.or(self.settings.libvirt_uri.take());
@@ -259,7 +302,7 @@ impl Shell {
         if let Some(path) = path.filter(|_| self.timer.is_none())
             && (has_inherited || matches!(device, Device::Feed { .. }))
         {
-            self.timer = Some(Timer::open(path).map_err(failed)?);
+            self.timer = Some(self.idle.acquire(path).map_err(failed)?);
         }
         match (device, &mut self.timer) {
             // A device that refuses the timeout is armed all the same, and must not reset a host that has its lease.
@@ -267,7 +310,10 @@ impl Shell {
                 timer.feed(seconds).or_else(|error| timer.keep().and(Err(error))).map_err(failed)
             }
             (Device::Starve, Some(timer)) if self.is_isolated.get() => timer.keep().map_err(failed),
-            (Device::Disarm, timer) => timer.take().map_or(Ok(()), Timer::disarm).map_err(failed),
+            (Device::Disarm, timer) => {
+                timer.take().into_iter().for_each(|timer| self.idle.release(timer));
+                Ok(())
+            }
             _ => Ok(()),
         }
     }

@@ -1,12 +1,9 @@
-//! The watchdog's actions and its device. Each needs the host's consent in its [`Settings`].
+//! The watchdog's actions. Each needs the host's consent in its [`Settings`].
 
 use super::process::{self, Runner};
 use super::{Host, Settings, trusted_program};
 use crate::cores::Policy;
 use crate::model::WatchdogAction;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
@@ -77,44 +74,5 @@ pub async fn recover(host: &Host, settings: &Settings) {
     };
     if let Err(error) = outcome {
         tracing::warn!("could not undo the watchdog's action: {error}");
-    }
-}
-
-/// An open watchdog device. Dropping it leaves it armed.
-pub struct Timer {
-    file: File,
-    seconds: u64,
-}
-
-impl Timer {
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::options().write(true).open(path)?, seconds: 0 })
-    }
-
-    #[expect(unsafe_code, reason = "ioctl(2) of the watchdog API")]
-    pub fn feed(&mut self, seconds: u64) -> io::Result<()> {
-        const WDIOC_SETTIMEOUT: libc::Ioctl = libc::_IOWR::<libc::c_int>(b'W' as u32, 6);
-        if self.seconds != seconds {
-            let mut granted = seconds as libc::c_int;
-            // SAFETY: the request reads and writes one int, and the pointer is valid for the call.
-            if unsafe { libc::ioctl(self.file.as_raw_fd(), WDIOC_SETTIMEOUT, &mut granted) } != 0 {
-                return Err(io::Error::last_os_error());
-            }
-            if granted as u64 > seconds {
-                return Err(io::Error::other(format!("its timeout cannot be {seconds} s; raise LOCK_TIMEOUT")));
-            }
-            self.seconds = seconds;
-        }
-        self.keep()
-    }
-
-    /// Restarts the timer with its present timeout.
-    pub fn keep(&mut self) -> io::Result<()> {
-        self.file.write_all(b"1")
-    }
-
-    /// The "magic close" of the watchdog API.
-    pub fn disarm(mut self) -> io::Result<()> {
-        self.file.write_all(b"V")
     }
 }
