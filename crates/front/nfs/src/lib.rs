@@ -9,11 +9,13 @@ pub mod config;
 mod connection;
 mod export;
 mod mount;
+mod portmap;
 mod procedures;
 mod replay;
 mod rpc;
 mod server;
 
+pub use portmap::PORT as PORT_MAPPER_PORT;
 pub use server::Server;
 
 /// The registered port of NFS.

@@ -4,7 +4,7 @@ use crate::config::PREFIX;
 use crate::export::ExportRecord;
 use crate::replay::Replies;
 use crate::rpc::{self, Call, Failure, Outcome};
-use crate::{connection, mount, procedures};
+use crate::{connection, mount, portmap, procedures};
 use cairn_service::{Error, Handle, Store, Subscription};
 use cairn_stdx::checksum::crc32c;
 use cairn_vfs::backend::Backend;
@@ -26,7 +26,6 @@ const CONNECTIONS_MAX: usize = 4096;
 const LEASE_WAIT_SECONDS: u64 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const STOP_MAX: Duration = Duration::from_secs(3);
-const PORT_MAPPER: u32 = 100_000;
 
 pub(crate) struct State {
     pub files: Rc<Core>,
@@ -86,21 +85,13 @@ impl State {
     }
 
     async fn route(&self, client: SocketAddr, record: &[u8]) -> Outcome {
-        let mut call = Call::read(record)?;
+        let call = Call::read(record)?;
         match (call.program, call.version, call.procedure) {
-            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 0) | (PORT_MAPPER, 2, 0) => Ok(Vec::new()),
+            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 0) => Ok(Vec::new()),
             (nfs3::PROGRAM, 3, _) => procedures::run(self, client, call).await,
             (nfs3_types::mount::PROGRAM, 3, _) => mount::run(self, client, call).await,
             (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, ..) => Err(Failure::Version(3)),
-            // GETPORT (RFC 1833, section 3).
-            (PORT_MAPPER, 2, 3) => {
-                let arguments = &mut call.arguments;
-                let wanted: (u32, u32, u32) = (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
-                let is_served = matches!(wanted, (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 6));
-                Ok(rpc::pack(&if is_served { u32::from(self.port) } else { 0 }))
-            }
-            (PORT_MAPPER, 2, _) => Err(Failure::Procedure),
-            (PORT_MAPPER, ..) => Err(Failure::Version(2)),
+            (portmap::PROGRAM, ..) => portmap::run(call, self.port),
             _ => Err(Failure::Program),
         }
     }
@@ -146,6 +137,9 @@ impl Server {
         Box::pin(async move {
             let (mut tasks, permits) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
             for listener in listeners {
+                if let Some(address) = listener.local_addr().ok().filter(|it| it.port() == portmap::PORT) {
+                    tasks.spawn_local(portmap::serve_udp(address, self.state.port));
+                }
                 tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
             }
             while self.changes.key_changed(PREFIX).await.is_ok() {

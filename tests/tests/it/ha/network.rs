@@ -147,6 +147,17 @@ fn an_nfs_portal_answers_on_its_floating_address() {
     let mut reply = [0; 28];
     stream.read_exact(&mut reply).expect("a reply");
     assert_eq!(reply[..], [0x8000_0018_u32, 9, 1, 0, 0, 0, 0].map(u32::to_be_bytes).concat());
+
+    let get_port = [9_u32, 0, 2, 100_000, 2, 3, 0, 0, 0, 0, 100_005, 3, 6, 0].map(u32::to_be_bytes).concat();
+    let mut mapper = on(&network.hosts()[3], || TcpStream::connect(("10.77.0.64", 111))).expect("connect");
+    mapper.write_all(&[&0x8000_0038_u32.to_be_bytes()[..], &get_port].concat()).expect("send");
+    let mut record = [0; 32];
+    mapper.read_exact(&mut record).expect("a reply");
+    assert_eq!(record[28..], 2049_u32.to_be_bytes());
+    let socket = on(&network.hosts()[3], || std::net::UdpSocket::bind("0.0.0.0:0")).expect("bind");
+    socket.set_read_timeout(Some(cairn_tests::process::HANGS)).expect("set a timeout");
+    socket.send_to(&get_port, ("10.77.0.64", 111)).and_then(|_| socket.recv(&mut reply)).expect("a datagram");
+    assert_eq!(reply[..], record[4..]);
 }
 
 fn start_servers(site: &mut Site, index: usize) {

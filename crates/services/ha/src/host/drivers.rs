@@ -15,6 +15,7 @@ use std::rc::Rc;
 use tokio::process::{Child, Command};
 
 const LISTEN_LOOK_MS: u64 = 100;
+const PORT_MAPPER_PORT: u16 = 111;
 
 /// The gateways of portals, by resource. They are children of the supervisor, and die with it.
 pub type Gateways = Rc<RefCell<BTreeMap<String, Child>>>;
@@ -104,6 +105,17 @@ impl Job {
                     .map_err(|error| format!("listen on {listen}: {error}"))?;
                 let mut command = self.host.cairn();
                 command.args([protocol.name(), "serve", "--listen", &listen.to_string()]).args(args);
+                if protocol == Protocol::Nfs && listen.port() != PORT_MAPPER_PORT {
+                    let mapper = SocketAddr::new(listen.ip(), PORT_MAPPER_PORT);
+                    match std::net::TcpListener::bind(mapper) {
+                        Ok(_) => _ = command.args(["--listen", &mapper.to_string()]),
+                        Err(error) => tracing::warn!(
+                            "clients of {} must name its port, because it cannot listen on {mapper}: {error}; is \
+                             rpcbind running?",
+                            self.resource.name
+                        ),
+                    }
+                }
                 process::log_to(&mut command, &self.log("out"));
                 self.gateways.borrow_mut().insert(self.resource.name.clone(), process::spawn(&mut command)?);
                 while self.runner.or_cancelled(tokio::net::TcpStream::connect(listen)).await?.is_err() {
