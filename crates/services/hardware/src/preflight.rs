@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 const ROUND_TRIP_MICROS_MAX: u64 = 2000;
-const WEAR_PERCENT_MAX: u64 = 80;
+const WEAR_PERCENT_MAX: u64 = crate::health::WORN_PERCENT;
 /// One Gbit/s serves two hard disks. Any server needs that much, and 10 Gbit/s is enough for a host.
 const MBITS_PER_HARD_DISK: u64 = 500;
 const MBITS_MIN: u64 = 1000;

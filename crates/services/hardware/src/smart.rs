@@ -8,16 +8,54 @@ use serde_json::Value;
 const SMARTCTL: Tool = Tool { program: "smartctl", package: "smartmontools", seconds_max: 60 };
 const DRIVES_MAX: usize = 512;
 const TEXT_CHARS_MAX: usize = 200;
-/// The ATA attributes that raise a warning when they are not zero.
-const COUNTERS: [(u64, &str); 4] = [
-    (5, "reallocated sectors"),
-    (196, "reallocation events"),
-    (197, "pending sectors"),
-    (198, "uncorrectable sectors"),
+/// The ATA attributes that raise a warning when they are not zero: their meaning, their usual number, and the names
+/// that smartctl gives them. Vendors reuse the numbers, for example 198 for the amount of data read.
+const COUNTERS: [(&str, u64, &[&str]); 4] = [
+    (
+        "reallocated sectors",
+        5,
+        &[
+            "Reallocated_Sector_Ct",
+            "Reallocated_Block_Count",
+            "Reallocate_NAND_Blk_Cnt",
+            "Realloc_Flash_Blocks_Ct",
+            "Retired_Block_Count",
+            "New_Bad_Blk_Count",
+            "New_Bad_Block_Count",
+            "Later_Bad_Block",
+        ],
+    ),
+    ("reallocation events", 196, &["Reallocated_Event_Count"]),
+    ("pending sectors", 197, &["Current_Pending_Sector", "Pending_Sector_Count", "Total_Pending_Sectors"]),
+    (
+        "uncorrectable sectors",
+        198,
+        &[
+            "Offline_Uncorrectable",
+            "Total_Offl_Uncorrectabl",
+            "Uncorrectable_Sector_Ct",
+            "Offline_UErr_Media_Scan",
+            "Uncor_Read_Error_Ct",
+            "Total_Unc_Read_Failures",
+        ],
+    ),
 ];
 /// ATA attributes whose normalized value is the percentage of an SSD's life that is left, the most reliable first.
-const LIFE_LEFT: [&str; 4] =
-    ["Percent_Lifetime_Remain", "SSD_Life_Left", "Media_Wearout_Indicator", "Wear_Leveling_Count"];
+const LIFE_LEFT: [&str; 9] = [
+    "Percent_Lifetime_Remain",
+    "Percent_Life_Remaining",
+    "Perc_Rated_Life_Remain",
+    "Life_Remaining_Percent",
+    "Remaining_Lifetime_Perc",
+    "SSD_Life_Left",
+    "SSD_Life_Left_Perc",
+    "Media_Wearout_Indicator",
+    "Wear_Leveling_Count",
+];
+/// ATA attributes whose raw value is the percentage that is used.
+const LIFE_USED: [&str; 2] = ["Percent_Lifetime_Used", "Perc_Rated_Life_Used"];
+/// In smartctl's exit status: a command to the drive failed.
+const COMMAND_FAILED: u64 = 1 << 2;
 
 /// What a drive says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,12 +117,35 @@ fn count(attribute: &Value) -> Option<u64> {
     raw["string"].as_str().and_then(|text| text.split(' ').next()?.parse().ok()).or(raw["value"].as_u64())
 }
 
+fn is_counter(attribute: &Value, id: u64, names: &[&str]) -> bool {
+    match attribute["name"].as_str() {
+        // As attribute 183, it often counts reductions of the link speed.
+        Some("Runtime_Bad_Block") => id == 5 && attribute["id"] == id,
+        Some(name) => names.contains(&name),
+        None => attribute["id"] == id,
+    }
+}
+
+fn wear_percent(json: &Value) -> Option<u64> {
+    // As attribute 230, Media_Wearout_Indicator counts up on some drives and down on others.
+    let attributes = || items(&json["ata_smart_attributes"]["table"]).filter(|it| it["id"] != 230);
+    let named = |name: &&str| attributes().find(|it| it["name"] == *name);
+    let stated = [
+        &json["nvme_smart_health_information_log"]["percentage_used"],
+        &json["scsi_percentage_used_endurance_indicator"],
+    ];
+    let left = || LIFE_LEFT.iter().find_map(named)?["value"].as_u64();
+    let used = stated.iter().find_map(|it| it.as_u64()).or_else(|| LIFE_USED.iter().find_map(named).and_then(count));
+    used.or_else(|| Some(100u64.saturating_sub(left()?))).or(json["endurance_used"]["current_percent"].as_u64())
+}
+
 /// Interprets the output of `smartctl --json` for one drive.
 pub fn parse(name: String, output: &[u8]) -> Reading {
     let json: Value = serde_json::from_slice(output).unwrap_or_default();
     let (nvme, passed) = (&json["nvme_smart_health_information_log"], json["smart_status"]["passed"].as_bool());
     let attributes = || items(&json["ata_smart_attributes"]["table"]);
-    let ata = COUNTERS.map(|(id, what)| (what, attributes().find(|it| it["id"] == id).and_then(count)));
+    let ata = COUNTERS
+        .map(|(what, id, names)| (what, attributes().filter(|it| is_counter(it, id, names)).filter_map(count).max()));
     let others = [("media errors", &nvme["media_errors"]), ("grown defects", &json["scsi_grown_defect_list"])];
     let counters = ata.into_iter().chain(others.map(|(what, value)| (what, value.as_u64())));
     let mut warnings: Vec<String> =
@@ -93,9 +154,10 @@ pub fn parse(name: String, output: &[u8]) -> Reading {
         nvme["critical_warning"].as_u64().filter(|bits| *bits != 0).map(|it| format!("critical warning {it:#04x}")),
     );
     warnings.extend((passed == Some(false)).then(|| "the drive predicts its failure".to_owned()));
-    let life_left = LIFE_LEFT.iter().find_map(|name| attributes().find(|it| it["name"] == *name)?["value"].as_u64());
-    let wear = [&nvme["percentage_used"], &json["scsi_percentage_used_endurance_indicator"]];
-    let is_readable = passed.is_some() || attributes().next().is_some() || nvme.is_object();
+    let has_failed = json["smartctl"]["exit_status"].as_u64().is_some_and(|status| status & COMMAND_FAILED != 0);
+    // A verdict without the counters says nothing about them.
+    let has_verdict = passed.is_some() && !(has_failed && json["device"]["protocol"] != "SCSI");
+    let is_readable = has_verdict || attributes().next().is_some() || nvme.is_object();
     let message = items(&json["smartctl"]["messages"]).find_map(|message| text(&message["string"]));
     Reading {
         name,
@@ -103,7 +165,7 @@ pub fn parse(name: String, output: &[u8]) -> Reading {
         serial: text(&json["serial_number"]).unwrap_or_default(),
         capacity: json["user_capacity"]["bytes"].as_u64().or(json["nvme_total_capacity"].as_u64()),
         temperature: json["temperature"]["current"].as_i64().filter(|_| is_readable),
-        wear_percent: wear.iter().find_map(|it| it.as_u64()).or(life_left.map(|left| 100u64.saturating_sub(left))),
+        wear_percent: wear_percent(&json),
         warnings,
         error: (!is_readable).then(|| message.unwrap_or_else(|| "SMART is switched off or not supported".to_owned())),
     }
@@ -124,11 +186,36 @@ mod tests {
             let table = json!([{"id": id, "raw": {"value": value, "string": string}}]);
             read(json!({"smart_status": {"passed": true}, "ata_smart_attributes": {"table": table}})).warnings
         };
-        for (id, what) in COUNTERS {
+        for (what, id, _) in COUNTERS {
             assert_eq!(with(id, 8, "8"), [format!("{what}: 8")]);
             assert!(with(id, 2000 << 32, "0 (2000 0)").is_empty());
         }
         assert!(with(1, 123_456, "123456").is_empty());
+    }
+
+    #[test]
+    fn attributes_are_read_by_their_names() {
+        let with = |id: u64, name: &str| {
+            let table = json!([{"id": id, "name": name, "value": 3, "raw": {"value": 96, "string": "96"}}]);
+            let reading = read(json!({"ata_smart_attributes": {"table": table}}));
+            (reading.warnings.join(", "), reading.wear_percent)
+        };
+        for (id, name, warning, wear) in [
+            (197, "Current_Pending_Sector", "pending sectors: 96", None),
+            (5, "Retired_Block_Count", "reallocated sectors: 96", None),
+            (170, "Reallocated_Sector_Ct", "reallocated sectors: 96", None),
+            (5, "Runtime_Bad_Block", "reallocated sectors: 96", None),
+            (183, "Runtime_Bad_Block", "", None),
+            (196, "Total_Spare_Block_Cnt", "", None),
+            (197, "Not_In_Use", "", None),
+            (198, "Host_Reads_GiB", "", None),
+            (233, "Flash_Writes_GiB", "", None),
+            (230, "Media_Wearout_Indicator", "", None),
+            (231, "SSD_Life_Left", "", Some(97)),
+            (202, "Percent_Lifetime_Used", "", Some(96)),
+        ] {
+            assert_eq!(with(id, name), (warning.to_owned(), wear), "{name}");
+        }
     }
 
     #[test]
@@ -147,6 +234,9 @@ mod tests {
     fn a_drive_that_cannot_be_read_is_not_called_healthy() {
         let refused = read(json!({"smartctl": {"messages": [{"string": "Permission denied"}]}}));
         assert_eq!(refused.error.as_deref(), Some("Permission denied"));
+        let partly =
+            json!({"smartctl": {"exit_status": 4}, "device": {"protocol": "ATA"}, "smart_status": {"passed": true}});
+        assert!(read(partly).error.is_some());
         for output in [&b""[..], b"[1]", b"\xff", br#"{"ata_smart_attributes": 3}"#] {
             assert!(parse("sda".into(), output).error.is_some());
         }
