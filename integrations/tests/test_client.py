@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 
-from cairn_client import CairnError, Client, connect, pages, unwrap, volumes
+from cairn_client import CairnError, Client, connect, pages, streams, unwrap, volumes
 from cairn_client.generated.api.volumes import create_volume, list_volumes
 from cairn_client.generated.models import NewVolume, NewVolumeTags
 from support import ADMIN, DEAD_URL, URL, api, new_token
@@ -88,6 +88,13 @@ class ClientTest(unittest.TestCase):
         page = unwrap(asyncio.run(list_volumes.asyncio(client=plain, tag=[self.key])))
         self.assertEqual([volume.name for volume in page.items], [name])
         self.assertIn("Client", self.failure("invalid", lambda: asyncio.run(list_volumes.asyncio(client=ADMIN))))
+
+    def test_the_stream_of_metrics_yields_figures(self):
+        with contextlib.closing(streams.metrics(ADMIN)) as figures:
+            first, second = next(figures), next(figures)
+        self.assertEqual(first.scope, "cluster")
+        self.assertLessEqual(first.time, second.time)
+        self.failure("not_found", lambda: next(streams.metrics(ADMIN, "volume", self.key)))
 
     def test_errors_name_their_cause_and_never_the_token(self):
         token_id, token = new_token()
