@@ -1,5 +1,6 @@
 # Prometheus alert rules for Cairn. They expect the job `cairn` and the target label `cluster`, as in prometheus.yml.
 # Every management instance exports the same series, so the rules aggregate over instances.
+# The comment above a rule names the built-in rule that it covers.
 # Test: promtool test rules cairn.test.yml
 groups:
   - name: cairn
@@ -18,6 +19,7 @@ groups:
         annotations:
           summary: "The management instance {{ $labels.instance }} does not respond."
           command: "cairn -c {{ $labels.cluster }} explain"
+      # metadata-unavailable
       - alert: CairnMetadataUnavailable
         expr: max by (cluster) (cairn_cluster_reachable) == 0
         for: 1m
@@ -25,6 +27,7 @@ groups:
         annotations:
           summary: "The metadata servers do not answer."
           command: "cairn -c {{ $labels.cluster }} explain"
+      # chunks-offline
       - alert: CairnChunksOffline
         expr: max by (cluster) (cairn_cluster_chunks{state="offline"}) > 0
         for: 1m
@@ -32,6 +35,7 @@ groups:
         annotations:
           summary: "Some chunks have no reachable replica, so their reads and writes wait."
           command: "cairn -c {{ $labels.cluster }} explain chunks-offline"
+      # writes-blocked
       - alert: CairnWritesBlocked
         expr: max by (cluster) (cairn_cluster_chunks{state="blocked"}) > 0
         for: 1m
@@ -39,6 +43,7 @@ groups:
         annotations:
           summary: "Some chunks have fewer replicas than the minimum, so their writes wait."
           command: "cairn -c {{ $labels.cluster }} explain writes-blocked"
+      # io-latency
       - alert: CairnIoLatency
         expr: |
           max by (cluster) (
@@ -50,6 +55,7 @@ groups:
         annotations:
           summary: "Reads or writes take more than 1 second on average."
           command: "cairn -c {{ $labels.cluster }} explain io-latency"
+      # repair-suspended
       - alert: CairnRepairSuspended
         expr: max by (cluster) (cairn_cluster_repair_suspended) == 1
         for: 1m
@@ -57,6 +63,7 @@ groups:
         annotations:
           summary: "Automatic repair is suspended because too many servers are offline."
           command: "cairn -c {{ $labels.cluster }} explain repair-suspended"
+      # chunk-server-down
       - alert: CairnChunkServerDown
         expr: max by (cluster, disk, host) (cairn_disk_state{state="inactive"}) == 1
         for: 1m
@@ -71,6 +78,7 @@ groups:
         annotations:
           summary: "CS#{{ $labels.disk }} on {{ $labels.host }} is offline or has failed."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.disk }}"
+      # disk-errors
       - alert: CairnDiskErrors
         expr: max by (cluster, disk, host) (cairn_disk_flag{flag!="h"}) == 1
         for: 1m
@@ -85,6 +93,7 @@ groups:
         annotations:
           summary: "CS#{{ $labels.disk }} on {{ $labels.host }} has found corrupt blocks."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.disk }}"
+      # disk-slow
       - alert: CairnDiskSlow
         expr: |
           max by (cluster, disk, host) (
@@ -96,6 +105,7 @@ groups:
         annotations:
           summary: "CS#{{ $labels.disk }} on {{ $labels.host }} takes more than 200 milliseconds on average."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.disk }}"
+      # metadata-server-down
       - alert: CairnMetadataServerDown
         expr: max by (cluster, mds, address) (cairn_mds_up) == 0
         for: 1m
@@ -103,6 +113,7 @@ groups:
         annotations:
           summary: "MDS#{{ $labels.mds }} at {{ $labels.address }} is down."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.mds }}"
+      # metadata-disk-full
       - alert: CairnMetadataDiskFull
         expr: max by (cluster, mds, address) (cairn_mds_low_space) == 1
         for: 1m
@@ -110,6 +121,7 @@ groups:
         annotations:
           summary: "MDS#{{ $labels.mds }} at {{ $labels.address }} is low on disk space."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.mds }}"
+      # cluster-full
       - alert: CairnClusterFilling
         expr: max by (cluster) (cairn_cluster_used_bytes / cairn_cluster_capacity_bytes) >= 0.8
         for: 5m
@@ -124,6 +136,7 @@ groups:
         annotations:
           summary: "The cluster is at least 95% full."
           command: "cairn -c {{ $labels.cluster }} explain cluster-full"
+      # chunk-server-full
       - alert: CairnChunkServerFull
         expr: max by (cluster, disk, host) (cairn_disk_used_bytes / cairn_disk_capacity_bytes) >= 0.95
         for: 1m
@@ -131,6 +144,7 @@ groups:
         annotations:
           summary: "CS#{{ $labels.disk }} on {{ $labels.host }} is at least 95% full."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.disk }}"
+      # space-forecast
       - alert: CairnSpaceForecast
         expr: max by (cluster) (predict_linear(cairn_cluster_allocatable_bytes[1d], 14 * 86400)) < 0
         for: 60m
@@ -138,6 +152,7 @@ groups:
         annotations:
           summary: "At the growth of the last day, the cluster will be full within 14 days."
           command: "cairn -c {{ $labels.cluster }} explain space-forecast"
+      # chunks-degraded
       - alert: CairnChunksDegraded
         expr: max by (cluster) (cairn_cluster_chunks{state=~"degraded|urgent"}) > 0
         for: 30m
@@ -145,6 +160,7 @@ groups:
         annotations:
           summary: "Some chunks have fewer replicas than configured."
           command: "cairn -c {{ $labels.cluster }} explain chunks-degraded"
+      # replicas-damaged
       - alert: CairnReplicasDamaged
         expr: max by (cluster) (cairn_cluster_damaged_replicas) > 0
         for: 5m
@@ -152,6 +168,7 @@ groups:
         annotations:
           summary: "Replicas with corrupt blocks have not been replaced."
           command: "cairn -c {{ $labels.cluster }} explain replicas-damaged"
+      # health-unknown
       - alert: CairnHealthUnknown
         expr: max by (cluster) (cairn_cluster_health{state="unknown"}) == 1
         for: 2m
@@ -159,3 +176,192 @@ groups:
         annotations:
           summary: "The health of the cluster is unknown."
           command: "cairn -c {{ $labels.cluster }} explain health-unknown"
+  # These follow the built-in alerts, so they have their hold times and their severities.
+  - name: cairn-built-in
+    rules:
+      # allocation-failing
+      - alert: CairnAllocationFailing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="allocation-failing"})
+        annotations:
+          summary: "A new chunk could not be placed within the last 75 seconds."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # ha-resource-down
+      - alert: CairnHaResourceDown
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="ha-resource-down"})
+        annotations:
+          summary: "An HA resource has failed too often, fits on no node, or cannot be stopped."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # s3-gateway-missing
+      - alert: CairnS3GatewayMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="s3-gateway-missing"})
+        annotations:
+          summary: "The S3 store has buckets, and no gateway is running."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # iscsi-gateway-missing
+      - alert: CairnIscsiGatewayMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="iscsi-gateway-missing"})
+        annotations:
+          summary: "A started iSCSI target has no running gateway on its addresses."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # nvme-gateway-missing
+      - alert: CairnNvmeGatewayMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="nvme-gateway-missing"})
+        annotations:
+          summary: "An NVMe subsystem is started, and no gateway is running."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # gateway-down
+      - alert: CairnGatewayDown
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="gateway-down"})
+        annotations:
+          summary: "An NFS server, or one of several iSCSI, NVMe/TCP or S3 gateways, is not running."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # certificate-expiring
+      - alert: CairnCertificateExpiring
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="certificate-expiring"})
+        annotations:
+          summary: "The certificate of a management, S3 or NBD server expires within 28 days."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # ha-node-down
+      - alert: CairnHaNodeDown
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="ha-node-down"})
+        annotations:
+          summary: "An HA node that is not drained has no running agent."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # drive-failing
+      - alert: CairnDriveFailing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="drive-failing"})
+        annotations:
+          summary: "A drive reports bad sectors, media errors or its own failure through SMART."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # drive-worn
+      - alert: CairnDriveWorn
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="drive-worn"})
+        annotations:
+          summary: "An SSD has used 80% of its rated endurance."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # quota-reached
+      - alert: CairnQuotaReached
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="quota-reached"})
+        annotations:
+          summary: "90% of the capacity quota is used."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # repair-stuck
+      - alert: CairnRepairStuck
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="repair-stuck"})
+        annotations:
+          summary: "Chunks lack replicas, and there is no place to rebuild them."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # placement-unmet
+      - alert: CairnPlacementUnmet
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="placement-unmet"})
+        annotations:
+          summary: "The root directory or a volume needs more failure domains than the cluster has."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # no-chunk-servers
+      - alert: CairnNoChunkServers
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="no-chunk-servers"})
+        annotations:
+          summary: "The cluster has no chunk server."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # chunk-server-flapping
+      - alert: CairnChunkServerFlapping
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="chunk-server-flapping"})
+        annotations:
+          summary: "A chunk server keeps disconnecting and returning."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # metadata-server-lagging
+      - alert: CairnMetadataServerLagging
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metadata-server-lagging"})
+        annotations:
+          summary: "A metadata server responds, but is stale or resynchronizing."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # replication-late
+      - alert: CairnReplicationLate
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="replication-late"})
+        annotations:
+          summary: "The newest recovery point of a volume is older than twice its interval and 10 seconds."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # replication-diverged
+      - alert: CairnReplicationDiverged
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="replication-diverged"})
+        annotations:
+          summary: "A volume is writable in two clusters after a forced failover."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # mirror-degraded
+      - alert: CairnMirrorDegraded
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="mirror-degraded"})
+        annotations:
+          summary: "The two sides of a synchronously replicated volume are not connected."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # failover-unavailable
+      - alert: CairnFailoverUnavailable
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="failover-unavailable"})
+        annotations:
+          summary: "A synchronously replicated volume has no witness, so it does not fail over by itself."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # peer-unreachable
+      - alert: CairnPeerUnreachable
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="peer-unreachable"})
+        annotations:
+          summary: "The bridge cannot reach a peer."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # policy-failing
+      - alert: CairnPolicyFailing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="policy-failing"})
+        annotations:
+          summary: "The last run of a snapshot policy failed for a volume."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # drain-stalled
+      - alert: CairnDrainStalled
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="drain-stalled"})
+        annotations:
+          summary: "A chunk server is being removed, but no replica is being copied."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # agent-missing
+      - alert: CairnAgentMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="agent-missing"})
+        annotations:
+          summary: "Jobs are waiting, and no agent is running."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # job-failed
+      - alert: CairnJobFailed
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-failed"})
+        annotations:
+          summary: "A job of the last 7 days has failed and was not retried."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # recovery-hold
+      - alert: CairnRecoveryHold
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="recovery-hold"})
+        annotations:
+          summary: "The hold that a metadata recovery sets is still in place."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # upgrade-unfinished
+      - alert: CairnUpgradeUnfinished
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="upgrade-unfinished"})
+        annotations:
+          summary: "The metadata leader runs a newer release, and the upgrade is not finalized."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # channel-failing
+      - alert: CairnChannelFailing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="channel-failing"})
+        annotations:
+          summary: "Messages to a channel, or to one of its recipients, cannot be delivered."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # metrics-missing
+      - alert: CairnMetricsMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metrics-missing"})
+        annotations:
+          summary: "A chunk server is in service, but reports no metrics while others do."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # chunk-server-full
+      - alert: CairnChunkServerFilling
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="chunk-server-full",severity="warning"})
+        annotations:
+          summary: "A chunk server is at least 80% full."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # metadata-disk-full
+      - alert: CairnMetadataDisksFull
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metadata-disk-full",severity="critical"})
+        annotations:
+          summary: "No majority of the metadata servers has free space."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"

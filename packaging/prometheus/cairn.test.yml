@@ -414,3 +414,561 @@ tests:
             exp_annotations:
               summary: "The health of the cluster is unknown."
               command: "cairn -c bad explain health-unknown"
+  - name: CairnAllocationFailing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="allocation-failing",rule="allocation-failing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="allocation-failing",rule="allocation-failing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnAllocationFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnAllocationFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "allocation-failing"}
+            exp_annotations:
+              summary: "A new chunk could not be placed within the last 75 seconds."
+              command: "cairn -c bad explain allocation-failing"
+  - name: CairnHaResourceDown
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="ha-resource-down",rule="ha-resource-down",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="ha-resource-down",rule="ha-resource-down",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnHaResourceDown, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnHaResourceDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "ha-resource-down"}
+            exp_annotations:
+              summary: "An HA resource has failed too often, fits on no node, or cannot be stopped."
+              command: "cairn -c bad explain ha-resource-down"
+  - name: CairnS3GatewayMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="s3-gateway-missing",rule="s3-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="s3-gateway-missing",rule="s3-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnS3GatewayMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnS3GatewayMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "s3-gateway-missing"}
+            exp_annotations:
+              summary: "The S3 store has buckets, and no gateway is running."
+              command: "cairn -c bad explain s3-gateway-missing"
+  - name: CairnIscsiGatewayMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="iscsi-gateway-missing",rule="iscsi-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="iscsi-gateway-missing",rule="iscsi-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnIscsiGatewayMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnIscsiGatewayMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "iscsi-gateway-missing"}
+            exp_annotations:
+              summary: "A started iSCSI target has no running gateway on its addresses."
+              command: "cairn -c bad explain iscsi-gateway-missing"
+  - name: CairnNvmeGatewayMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="nvme-gateway-missing",rule="nvme-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="nvme-gateway-missing",rule="nvme-gateway-missing",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnNvmeGatewayMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnNvmeGatewayMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "nvme-gateway-missing"}
+            exp_annotations:
+              summary: "An NVMe subsystem is started, and no gateway is running."
+              command: "cairn -c bad explain nvme-gateway-missing"
+  - name: CairnGatewayDown
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="gateway-down",rule="gateway-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="gateway-down",rule="gateway-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnGatewayDown, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnGatewayDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "gateway-down"}
+            exp_annotations:
+              summary: "An NFS server, or one of several iSCSI, NVMe/TCP or S3 gateways, is not running."
+              command: "cairn -c bad explain gateway-down"
+  - name: CairnCertificateExpiring
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="certificate-expiring",rule="certificate-expiring",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="certificate-expiring",rule="certificate-expiring",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnCertificateExpiring, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnCertificateExpiring
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "certificate-expiring"}
+            exp_annotations:
+              summary: "The certificate of a management, S3 or NBD server expires within 28 days."
+              command: "cairn -c bad explain certificate-expiring"
+  - name: CairnHaNodeDown
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="ha-node-down",rule="ha-node-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="ha-node-down",rule="ha-node-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnHaNodeDown, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnHaNodeDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "ha-node-down"}
+            exp_annotations:
+              summary: "An HA node that is not drained has no running agent."
+              command: "cairn -c bad explain ha-node-down"
+  - name: CairnDriveFailing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="drive-failing",rule="drive-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="drive-failing",rule="drive-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnDriveFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnDriveFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "drive-failing"}
+            exp_annotations:
+              summary: "A drive reports bad sectors, media errors or its own failure through SMART."
+              command: "cairn -c bad explain drive-failing"
+  - name: CairnDriveWorn
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="drive-worn",rule="drive-worn",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="drive-worn",rule="drive-worn",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnDriveWorn, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnDriveWorn
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "drive-worn"}
+            exp_annotations:
+              summary: "An SSD has used 80% of its rated endurance."
+              command: "cairn -c bad explain drive-worn"
+  - name: CairnQuotaReached
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="quota-reached",rule="quota-reached",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="quota-reached",rule="quota-reached",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnQuotaReached, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnQuotaReached
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "quota-reached"}
+            exp_annotations:
+              summary: "90% of the capacity quota is used."
+              command: "cairn -c bad explain quota-reached"
+  - name: CairnRepairStuck
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="repair-stuck",rule="repair-stuck",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="repair-stuck",rule="repair-stuck",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnRepairStuck, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnRepairStuck
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "repair-stuck"}
+            exp_annotations:
+              summary: "Chunks lack replicas, and there is no place to rebuild them."
+              command: "cairn -c bad explain repair-stuck"
+  - name: CairnPlacementUnmet
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="placement-unmet",rule="placement-unmet",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="placement-unmet",rule="placement-unmet",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnPlacementUnmet, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnPlacementUnmet
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "placement-unmet"}
+            exp_annotations:
+              summary: "The root directory or a volume needs more failure domains than the cluster has."
+              command: "cairn -c bad explain placement-unmet"
+  - name: CairnNoChunkServers
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="no-chunk-servers",rule="no-chunk-servers",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="no-chunk-servers",rule="no-chunk-servers",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnNoChunkServers, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnNoChunkServers
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "no-chunk-servers"}
+            exp_annotations:
+              summary: "The cluster has no chunk server."
+              command: "cairn -c bad explain no-chunk-servers"
+  - name: CairnChunkServerFlapping
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="chunk-server-flapping",rule="chunk-server-flapping",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="chunk-server-flapping",rule="chunk-server-flapping",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnChunkServerFlapping, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnChunkServerFlapping
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "chunk-server-flapping"}
+            exp_annotations:
+              summary: "A chunk server keeps disconnecting and returning."
+              command: "cairn -c bad explain chunk-server-flapping"
+  - name: CairnMetadataServerLagging
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="metadata-server-lagging",rule="metadata-server-lagging",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="metadata-server-lagging",rule="metadata-server-lagging",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMetadataServerLagging, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMetadataServerLagging
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "metadata-server-lagging"}
+            exp_annotations:
+              summary: "A metadata server responds, but is stale or resynchronizing."
+              command: "cairn -c bad explain metadata-server-lagging"
+  - name: CairnReplicationLate
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="replication-late",rule="replication-late",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="replication-late",rule="replication-late",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnReplicationLate, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnReplicationLate
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "replication-late"}
+            exp_annotations:
+              summary: "The newest recovery point of a volume is older than twice its interval and 10 seconds."
+              command: "cairn -c bad explain replication-late"
+  - name: CairnReplicationDiverged
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="replication-diverged",rule="replication-diverged",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="replication-diverged",rule="replication-diverged",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnReplicationDiverged, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnReplicationDiverged
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "replication-diverged"}
+            exp_annotations:
+              summary: "A volume is writable in two clusters after a forced failover."
+              command: "cairn -c bad explain replication-diverged"
+  - name: CairnMirrorDegraded
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="mirror-degraded",rule="mirror-degraded",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="mirror-degraded",rule="mirror-degraded",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMirrorDegraded, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMirrorDegraded
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "mirror-degraded"}
+            exp_annotations:
+              summary: "The two sides of a synchronously replicated volume are not connected."
+              command: "cairn -c bad explain mirror-degraded"
+  - name: CairnFailoverUnavailable
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="failover-unavailable",rule="failover-unavailable",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="failover-unavailable",rule="failover-unavailable",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnFailoverUnavailable, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnFailoverUnavailable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "failover-unavailable"}
+            exp_annotations:
+              summary: "A synchronously replicated volume has no witness, so it does not fail over by itself."
+              command: "cairn -c bad explain failover-unavailable"
+  - name: CairnPeerUnreachable
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="peer-unreachable",rule="peer-unreachable",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="peer-unreachable",rule="peer-unreachable",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnPeerUnreachable, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnPeerUnreachable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "peer-unreachable"}
+            exp_annotations:
+              summary: "The bridge cannot reach a peer."
+              command: "cairn -c bad explain peer-unreachable"
+  - name: CairnPolicyFailing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="policy-failing",rule="policy-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="policy-failing",rule="policy-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnPolicyFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnPolicyFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "policy-failing"}
+            exp_annotations:
+              summary: "The last run of a snapshot policy failed for a volume."
+              command: "cairn -c bad explain policy-failing"
+  - name: CairnDrainStalled
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="drain-stalled",rule="drain-stalled",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="drain-stalled",rule="drain-stalled",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnDrainStalled, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnDrainStalled
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "drain-stalled"}
+            exp_annotations:
+              summary: "A chunk server is being removed, but no replica is being copied."
+              command: "cairn -c bad explain drain-stalled"
+  - name: CairnAgentMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="agent-missing",rule="agent-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="agent-missing",rule="agent-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnAgentMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnAgentMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "agent-missing"}
+            exp_annotations:
+              summary: "Jobs are waiting, and no agent is running."
+              command: "cairn -c bad explain agent-missing"
+  - name: CairnJobFailed
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="job-failed",rule="job-failed",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="job-failed",rule="job-failed",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnJobFailed, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnJobFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "job-failed"}
+            exp_annotations:
+              summary: "A job of the last 7 days has failed and was not retried."
+              command: "cairn -c bad explain job-failed"
+  - name: CairnRecoveryHold
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="recovery-hold",rule="recovery-hold",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="recovery-hold",rule="recovery-hold",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnRecoveryHold, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnRecoveryHold
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "recovery-hold"}
+            exp_annotations:
+              summary: "The hold that a metadata recovery sets is still in place."
+              command: "cairn -c bad explain recovery-hold"
+  - name: CairnUpgradeUnfinished
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="upgrade-unfinished",rule="upgrade-unfinished",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="upgrade-unfinished",rule="upgrade-unfinished",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnUpgradeUnfinished, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnUpgradeUnfinished
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "upgrade-unfinished"}
+            exp_annotations:
+              summary: "The metadata leader runs a newer release, and the upgrade is not finalized."
+              command: "cairn -c bad explain upgrade-unfinished"
+  - name: CairnChannelFailing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="channel-failing",rule="channel-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="channel-failing",rule="channel-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnChannelFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnChannelFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "channel-failing"}
+            exp_annotations:
+              summary: "Messages to a channel, or to one of its recipients, cannot be delivered."
+              command: "cairn -c bad explain channel-failing"
+  - name: CairnMetricsMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="metrics-missing",rule="metrics-missing",severity="unknown"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="metrics-missing",rule="metrics-missing",severity="unknown"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="unknown"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMetricsMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMetricsMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: unknown, cluster: "bad", alert: "metrics-missing"}
+            exp_annotations:
+              summary: "A chunk server is in service, but reports no metrics while others do."
+              command: "cairn -c bad explain metrics-missing"
+  - name: CairnChunkServerFilling
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="chunk-server-full",rule="chunk-server-full",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="chunk-server-full",rule="chunk-server-full",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnChunkServerFilling, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnChunkServerFilling
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "chunk-server-full"}
+            exp_annotations:
+              summary: "A chunk server is at least 80% full."
+              command: "cairn -c bad explain chunk-server-full"
+  - name: CairnMetadataDisksFull
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="metadata-disk-full",rule="metadata-disk-full",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="metadata-disk-full",rule="metadata-disk-full",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMetadataDisksFull, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMetadataDisksFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "metadata-disk-full"}
+            exp_annotations:
+              summary: "No majority of the metadata servers has free space."
+              command: "cairn -c bad explain metadata-disk-full"

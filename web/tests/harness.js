@@ -15,7 +15,8 @@ export function setting(name) {
   return process.env[name];
 }
 
-export function launch() {
+/** `rules` may replace the rules that resolve host names. */
+export function launch(rules = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") {
   return chromium.launch({
     executablePath: setting("CHROMIUM"),
     timeout: HANG_MS,
@@ -24,7 +25,7 @@ export function launch() {
       "--disable-gpu",
       "--disable-quic",
       "--no-proxy-server",
-      "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+      `--host-resolver-rules=${rules}`,
     ],
   });
 }

@@ -1,6 +1,8 @@
 //! Alerts, their delivery and `cairn explain`.
 
+mod delivery;
 mod prometheus;
+mod services;
 mod sinks;
 
 use cairn_tests::api::Api;
@@ -38,6 +40,10 @@ fn wait_for_alert(api: &Api, id: &str) -> Value {
     poll(&format!("{id} is raised"), HANGS, || {
         Some(api.get("/alerts")).filter(|it| it.status == 200).and_then(|it| find(it.json()))
     })
+}
+
+fn wait_for_end(api: &Api, id: &str) {
+    poll(&format!("{id} ends"), HANGS, || api.list("/alerts").iter().all(|alert| alert["id"] != id).then_some(()));
 }
 
 /// Checks that an alert and then its OK have arrived, once each. A stalled machine may cause further pairs.

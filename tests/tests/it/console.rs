@@ -92,3 +92,49 @@ fn an_operator_runs_the_cluster_from_the_console() {
     process::die_with_test(&mut node, libc::SIGTERM);
     print!("{}", process::run(&mut node, HANGS).must_succeed("browser.js"));
 }
+
+#[test]
+fn two_consoles_work_in_one_browser_behind_nginx() {
+    needs!("node", "chromium", "nginx", "openssl");
+    if !has_packages() {
+        return;
+    }
+    let (mut cluster, other) = (Cluster::shared(), Cluster::start(HANGS));
+    let token = |cluster: &Cluster| std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read a token");
+    let [inner, plain, tls] = [(); 3].map(|()| cairn_testkit::reserve_port());
+    cluster
+        .run_by_hand("proxied", &["mgmt", "--listen", &format!("127.0.0.1:{inner}"), "--trusted-proxy", "127.0.0.1"]);
+    let dir = other.beside("nginx");
+    std::fs::create_dir(&dir).expect("make a directory");
+    let (first, second) = (format!("http://127.0.0.1:{inner}"), Api::of(&other).url);
+    let temporary =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};")).concat();
+    let config = format!(
+        "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {temporary}
+         server {{ listen 127.0.0.1:{plain}; listen 127.0.0.1:{tls} ssl; ssl_certificate crt; ssl_certificate_key key;
+           auth_basic staff; auth_basic_user_file users;
+           location /storage/one/ {{ proxy_pass {first}/; }} location /two/ {{ proxy_pass {second}/; }} }} }}"
+    );
+    std::fs::write(dir.join("nginx.conf"), config).expect("write");
+    std::fs::write(dir.join("users"), "staff:{PLAIN}secret\n").expect("write");
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -keyout key -out crt";
+    process::run(Command::new("openssl").args(request.split(' ')).current_dir(&dir), HANGS).must_succeed("openssl");
+    let mut nginx = Command::new(process::find_tool("nginx").expect("it was found above"));
+    process::die_with_test(nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(&dir), libc::SIGKILL);
+    let mut nginx = nginx.spawn().expect("start nginx");
+    for port in [inner, tls] {
+        process::poll("it listens", HANGS, || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
+    }
+
+    let mut node = other.command("node");
+    node.arg("tests/proxy.js")
+        .current_dir(web())
+        .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
+        .env("CAIRN_TEST_PORTS", format!("{plain} {tls}"))
+        .env("CAIRN_TEST_TOKENS", format!("{} {}", token(&cluster).trim(), token(&other).trim()));
+    process::die_with_test(&mut node, libc::SIGTERM);
+    let outcome = process::run(&mut node, HANGS);
+    nginx.kill().and_then(|()| nginx.wait()).expect("stop nginx");
+    outcome.must_succeed("proxy.js");
+    assert!(cluster.stop_by_hand("proxied").success());
+}

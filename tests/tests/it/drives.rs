@@ -104,7 +104,7 @@ pub fn send_diskinfo(cluster: &Cluster, pending: u32) {
     let sda = json!({
         "model_name": "HDD 4000", "serial_number": "Z1", "user_capacity": {"bytes": 4u64 << 40},
         "temperature": {"current": 31}, "smart_status": {"passed": true},
-        "ata_smart_attributes": {"table": [{"id": 197, "raw": {"value": pending, "string": pending.to_string()}}]},
+        "ata_smart_attributes": {"table": [{"id": 197, "name": "Current_Pending_Sector", "raw": {"value": pending, "string": pending.to_string()}}]},
     });
     let nvme = json!({"smart_status": {"passed": true}, "nvme_smart_health_information_log": {"percentage_used": 93}});
     let script = format!(
@@ -135,4 +135,9 @@ fn a_smart_warning_reaches_the_list_the_api_and_the_alerts() {
     assert!(cluster.cairn(&["explain"]).stdout.contains("HDD 4000, serial Z1"));
     send_diskinfo(&cluster, 0);
     assert!(!cluster.cairn(&["explain"]).stdout.contains("HDD 4000"));
+
+    let is_worn = |alert: &serde_json::Value| alert["rule"] == "drive-worn";
+    let worn = poll("the SSD is reported as worn", HANGS, || api.list("/alerts").into_iter().find(is_worn));
+    cluster.cairn(&["alert", "forget", worn["id"].as_str().expect("an id")]).must_succeed("forget");
+    assert_eq!(api.list("/drives").len(), 1);
 }

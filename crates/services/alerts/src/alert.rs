@@ -58,16 +58,23 @@ pub enum Subject {
     HaNode(String),
     /// A physical drive, as `HOST.NAME`.
     Drive(String),
+    /// A gateway or another listener, as `KIND.ADDRESS`.
+    Service(String),
 }
 
 fn is_in_drive_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._-".contains(c)
 }
 
+/// A name that can be typed and used in a URL.
+pub(crate) fn typable(name: &str) -> String {
+    name.replace(|c| !is_in_drive_name(c), "-")
+}
+
 impl Subject {
     /// The subject of a drive. Its name can be typed and used in a URL.
     pub(crate) fn drive(drive: &cairn_hardware::health::Drive) -> Self {
-        Self::Drive(format!("{}.{}", drive.host, drive.name).replace(|c| !is_in_drive_name(c), "-"))
+        Self::Drive(typable(&format!("{}.{}", drive.host, drive.name)))
     }
 
     /// Parses `cluster`, `CS#1025`, `cs:1025`, `1025`, `MDS#2`, `2`, `job:7` or `channel:ops`, in either case.
@@ -91,6 +98,7 @@ impl Subject {
             "resource" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaGroup(id.to_owned())),
             "node" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaNode(id.to_owned())),
             "drive" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Drive(id.to_owned())),
+            "service" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Service(id.to_owned())),
             _ => None,
         }
     }
@@ -102,7 +110,11 @@ impl Subject {
             Self::ChunkServer(cs) => format!("{rule}:{}", cs.0),
             Self::MetadataServer(mds) => format!("{rule}:{}", mds.0),
             Self::Job(id) => format!("{rule}:{id}"),
-            Self::Channel(name) | Self::HaGroup(name) | Self::HaNode(name) | Self::Drive(name) => {
+            Self::Channel(name)
+            | Self::HaGroup(name)
+            | Self::HaNode(name)
+            | Self::Drive(name)
+            | Self::Service(name) => {
                 format!("{rule}:{name}")
             }
         }
@@ -120,6 +132,7 @@ impl fmt::Display for Subject {
             Self::HaGroup(name) => write!(f, "resource {name}"),
             Self::HaNode(name) => write!(f, "node {name}"),
             Self::Drive(name) => write!(f, "drive {name}"),
+            Self::Service(name) => write!(f, "service {name}"),
         }
     }
 }

@@ -57,6 +57,7 @@ pub fn view() -> View {
         drives: Vec::new(),
         protection: Default::default(),
         unserved: Default::default(),
+        services: Vec::new(),
         figures: None,
     }
 }

@@ -1,13 +1,14 @@
 //! Builds the [`View`], reading again only what may have changed.
 
+use crate::channel::Channel;
 use crate::error::or_empty;
-use crate::records::{self, DELIVERY, Delivery};
+use crate::records::{self, CHANNELS, DELIVERY, Delivery};
 use crate::timeline::SECOND_NS;
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
-use cairn_service::{Change, Changes, Handle, Local};
+use cairn_service::{Change, Changes, Handle, Local, Store};
 use cairn_types::InodeId;
 use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub struct Observer {
     has_current_groups: bool,
     protection: Option<crate::Protection>,
     unserved: Option<crate::Unserved>,
+    services: Option<Vec<crate::Service>>,
     /// With the time at which they are read again, because old reports expire.
     drives: Option<(Vec<Drive>, Instant)>,
     groups: Vec<Group>,
@@ -61,6 +63,7 @@ impl Observer {
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
         self.protection.take_if(|_| crate::Protection::is_touched(changes));
         self.unserved.take_if(|_| crate::Unserved::is_touched(changes));
+        self.services.take_if(|_| crate::Service::is_touched(changes));
         self.drives.take_if(|_| changes.touches(health::PREFIX));
         any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
     }
@@ -75,9 +78,7 @@ impl Observer {
         })?;
         *self = observer;
         let ha = cairn_ha::status::Status::read_if_used(&handle.store()).await?;
-        let deliveries = or_empty(records::by_name::<Delivery>(&handle.store(), DELIVERY).await)?;
-        let failing = deliveries.into_iter().filter(|(_, delivery)| delivery.failures > 0);
-        let failing_channels = failing.filter_map(|(name, it)| Some(FailingChannel { name, error: it.last_error? }));
+        let failing_channels = or_empty(failing_channels(&handle.store()).await)?;
         let protection = match &self.protection {
             Some(known) => known.clone(),
             None => self.protection.insert(or_empty(crate::Protection::read(&handle.store()).await)?).clone(),
@@ -93,8 +94,11 @@ impl Observer {
                 self.drives.insert((health::list(&handle.store()).await?, Instant::now() + DRIVES_PERIOD)).0.clone()
             }
         };
-        let failing_channels = failing_channels.collect();
-        Ok(self.view.insert(View { failing_channels, ha, protection, unserved, drives, figures, ..view }))
+        let services = match &self.services {
+            Some(known) => known.clone(),
+            None => self.services.insert(or_empty(crate::Service::list(&handle.store()).await)?).clone(),
+        };
+        Ok(self.view.insert(View { failing_channels, ha, protection, unserved, drives, services, figures, ..view }))
     }
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
@@ -137,6 +141,7 @@ impl Observer {
             drives: Vec::new(),
             protection: Default::default(),
             unserved: Default::default(),
+            services: Vec::new(),
             figures: None,
         })
     }
@@ -187,6 +192,19 @@ impl Observer {
         self.next_scan = Some(Instant::now() + SCAN_PERIOD * pages);
         Ok(())
     }
+}
+
+/// A channel fails until something has reached all its recipients, also while it has nothing to send.
+async fn failing_channels(store: &Store) -> Result<Vec<FailingChannel>, cairn_service::Error> {
+    let mut failing = Vec::new();
+    for (name, delivery) in records::by_name::<Delivery>(store, DELIVERY).await? {
+        if let Some(error) = delivery.last_error
+            && store.get::<Channel>(&format!("{CHANNELS}{name}")).await?.is_some_and(|it| it.value.enabled)
+        {
+            failing.push(FailingChannel { name, error });
+        }
+    }
+    Ok(failing)
 }
 
 async fn event_page(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<ClusterEvent>, Error> {

@@ -7,8 +7,9 @@ use crate::observer::Observer;
 use crate::records::{self, ACTIVE, CHANNELS, DELIVERY, Delivery, HOLDS, Hold, LEADER_KEY, Presence, SILENCES};
 use crate::{
     ActiveAlert, Alert, ChannelChange, ChannelInfo, ChannelKind, Error, Finding, NewSilence, RULES, Rule, RuleInfo,
-    Severity, Silence,
+    Service, Severity, Silence, Subject,
 };
+use cairn_hardware::health::{self, Drive};
 use cairn_service::{Batch, Handle, Store, Stored};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use serde::Serialize;
@@ -41,9 +42,9 @@ impl AlertList {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = ChannelTest)]
 pub struct TestOutcome {
-    /// True when the receiver accepted it.
+    /// True when the receiver accepted it, for at least one recipient.
     pub delivered: bool,
-    /// Why it did not.
+    /// Why it did not, or which recipients it refused.
     pub error: Option<String>,
 }
 
@@ -91,6 +92,32 @@ impl Alerts {
         let silences = self.silences().await?;
         let mark = |alert| ActiveAlert { silenced: silences.iter().any(|it| it.covers(&alert, now)), alert };
         Ok(AlertList { alerts: alerts.into_iter().map(mark).collect(), monitored })
+    }
+
+    /// Forgets the drive or the stopped service that the alert with this id is about, so that its alerts end.
+    pub async fn forget(&self, id: &str) -> Result<(), Error> {
+        let (rule, name) = id.split_once(':').unwrap_or((id, ""));
+        let unknown = || Error::NotFound(format!("`{id}` is about no known drive or service; see `cairn alert list`"));
+        match rule {
+            "drive-failing" | "drive-worn" => {
+                let is_it = |drive: &Drive| Subject::drive(drive).alert_id(rule) == id;
+                // A drive that has disappeared may share its name with another.
+                let drives = health::list(&self.store).await?.into_iter().filter(is_it);
+                let drive = drives.max_by_key(|it| (it.has_warning(), it.wear_percent)).ok_or_else(unknown)?;
+                Ok(health::forget(&self.store, self.audit.clone(), &drive).await?)
+            }
+            "gateway-down" | "certificate-expiring" => {
+                let all = Service::list(&self.store).await?;
+                match all.iter().find(|service| service.name() == name).ok_or_else(unknown)? {
+                    Service { is_up: true, .. } => Err(Error::Refused(format!("the service {name} is running"))),
+                    service => Ok(service.forget(&self.store, self.audit.clone()).await?),
+                }
+            }
+            _ => Err(Error::Invalid(format!(
+                "`{id}` is not an alert about a drive or a service, so it ends with its cause; `cairn alert silence` \
+                 holds back its messages"
+            ))),
+        }
     }
 
     /// All rules with the hold times that apply in this cluster.
@@ -182,9 +209,10 @@ impl Alerts {
         let key = format!("{DELIVERY}{name}");
         let mut delivery = self.store.get::<Delivery>(&key).await?.map(|it| it.value).unwrap_or_default();
         let mut batch = self.audit.clone().expect(&old.key, old.revision).put(&old.key, &new);
-        if !new.enabled && delivery.failures > 0 {
-            // Nobody retries for a disabled channel, so nobody else would end its failure.
-            delivery = Delivery { sending: false, failures: 0, ..delivery };
+        let is_elsewhere = Channel { min_severity: old.value.min_severity, ..new.clone() } != old.value;
+        // The failure was that of other settings. An attempt that is under way records its own outcome.
+        if is_elsewhere && delivery.last_error.is_some() && !(delivery.sending && new.enabled) {
+            delivery = Delivery { last_delivery: delivery.last_delivery, ..Delivery::default() };
             batch = batch.put(key, &delivery);
         }
         self.store.commit(batch).await?;
@@ -195,8 +223,10 @@ impl Alerts {
     pub async fn remove_channel(&self, name: &str) -> Result<(), Error> {
         let channel = self.channel(name).await?;
         self.store.commit(self.audit.clone().delete(channel.key).delete(format!("{DELIVERY}{name}"))).await?;
-        for part in self.store.list::<Presence>(&records::notified_prefix(name)).await?.chunks(TRANSACTION_ITEMS_MAX) {
-            self.store.commit(part.iter().fold(Batch::new(), |batch, it| batch.delete(&it.key))).await?;
+        for prefix in [records::notified_prefix(name), records::deferred_prefix(name)] {
+            for part in self.store.list::<Presence>(&prefix).await?.chunks(TRANSACTION_ITEMS_MAX) {
+                self.store.commit(part.iter().fold(Batch::new(), |batch, it| batch.delete(&it.key))).await?;
+            }
         }
         Ok(())
     }
@@ -208,14 +238,29 @@ impl Alerts {
             id: format!("test:{}", crate::random_id()),
             rule: "test".to_owned(),
             severity: Severity::Ok,
-            subject: crate::Subject::Channel(name.to_owned()).to_string(),
+            subject: Subject::Channel(name.to_owned()).to_string(),
             host: None,
             summary: format!("Test of channel {name} from {}", cairn_client::cluster::host_name()),
             since: now,
             changed: now,
             explanation: Finding::new(Severity::Ok, "An operator sent a test message.", "No action is needed."),
         };
-        let error = deliver::send(&channel, Message::new(cluster, name, vec![alert])).await.err();
-        Ok(TestOutcome { delivered: error.is_none(), error })
+        let outcome = match deliver::send(&channel, Message::new(cluster, name, vec![alert])).await {
+            Ok(receipt) => TestOutcome { delivered: true, error: receipt.error },
+            Err(failure) => TestOutcome { delivered: false, error: Some(failure.error) },
+        };
+        // With a message pending, the next attempt tells whether the channel works.
+        let is_idle =
+            |it: &Stored<Delivery>| it.value.last_error.is_some() && it.value.failures == 0 && !it.value.sending;
+        if outcome.error.is_none()
+            && let Some(old) = self.store.get::<Delivery>(&format!("{DELIVERY}{name}")).await?.filter(is_idle)
+        {
+            let working = Delivery { last_error: None, retry_at: None, ..old.value };
+            match self.store.commit(Batch::new().expect(&old.key, old.revision).put(&old.key, &working)).await {
+                Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(outcome)
     }
 }

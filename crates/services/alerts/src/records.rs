@@ -22,6 +22,18 @@ pub fn notified_prefix(channel: &str) -> String {
     format!("alerts/notified/{channel}/")
 }
 
+/// The prefix of the alerts that some recipients of a channel have yet to get.
+pub fn deferred_prefix(channel: &str) -> String {
+    format!("alerts/deferred/{channel}/")
+}
+
+/// The latest change of an alert, which a mail server has asked to be sent again later for some recipients.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Deferred {
+    pub alert: Alert,
+    pub to: Vec<String>,
+}
+
 /// A record whose existence is all that matters.
 #[derive(Serialize, Deserialize)]
 pub struct Presence {}
@@ -40,6 +52,9 @@ pub struct Delivery {
     pub failures: u32,
     pub last_error: Option<String>,
     pub last_delivery: Option<u64>,
+    /// The receiver has asked not to be called before this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_at: Option<u64>,
 }
 
 /// A management instance, as the others find it while the metadata servers do not answer.
@@ -55,6 +70,7 @@ impl Record for Channel {}
 impl Record for Presence {}
 impl Record for Hold {}
 impl Record for Delivery {}
+impl Record for Deferred {}
 impl Record for Instance {}
 
 /// The records with a prefix, by the rest of their keys.
@@ -121,5 +137,8 @@ mod tests {
         check::<Hold>(HOLDS);
         check::<Delivery>(DELIVERY);
         check::<Instance>(INSTANCES);
+        check::<Deferred>("alerts/deferred/");
+        check::<crate::Service>("alerts/services/known/");
+        check::<crate::services::Forgotten>("alerts/services/forgotten/");
     }
 }

@@ -35,6 +35,8 @@ pub struct View {
     pub protection: crate::Protection,
     /// What has no running gateway.
     pub unserved: crate::Unserved,
+    /// Gateways and TLS listeners.
+    pub services: Vec<crate::Service>,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -10,11 +10,13 @@ pub mod exports;
 pub mod http;
 mod member_api;
 mod routes;
+mod service_metrics;
 mod tunnel;
 
 pub use app::{App, AppState, Core, ServeError, serve, serve_behind};
 pub use member_api::MemberApi;
 pub use routes::openapi;
+pub use service_metrics::metric_catalogue;
 
 /// What a file of routes needs.
 pub(crate) mod prelude {

@@ -35,15 +35,17 @@ fn every_metric_that_a_rule_uses_is_exported() {
     let used: BTreeSet<&str> = words.filter(|word| word.starts_with("cairn_")).collect();
     assert!(used.len() > 10, "{used:?}");
     let api = Api::of(&cluster);
-    // It has samples only while a disk has a fault.
-    let conditional = "cairn_disk_flag";
-    assert!(cluster.cairn(&["metrics", "catalogue"]).must_succeed("catalogue").contains(conditional));
+    // They have samples only while something is wrong.
+    let conditional = ["cairn_alert_active", "cairn_disk_flag"];
+    let catalogue = cluster.json(&["metrics", "catalogue"]).expect("the catalogue");
+    let is_listed = |name: &&str| catalogue.as_array().expect("a list").iter().any(|it| it["name"] == *name);
+    assert!(conditional.iter().all(is_listed), "{catalogue}");
     // The latency of the cluster has samples once a client has done something.
     let mut nbd = cluster.nbd();
     poll("every metric of the rules is in /metrics", HANGS, || {
         nbd.read_at(&mut [0; 512], 0).expect("read");
         let metrics = api.get_root("/metrics").text;
         let exported: BTreeSet<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
-        used.difference(&exported).eq([&conditional]).then_some(())
+        used.difference(&exported).all(|name| conditional.contains(name)).then_some(())
     });
 }

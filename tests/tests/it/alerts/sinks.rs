@@ -22,17 +22,28 @@ impl Sink {
         sink
     }
 
-    /// Keeps each mail with its headers.
+    /// Keeps each mail with its headers, after a line `Rcpt: ` for each recipient. It refuses the recipient `left`, and
+    /// defers `grey` the first time.
     pub fn smtp() -> Self {
-        Self::start(|mut stream, received| {
-            let mut lines = BufReader::new(stream).lines();
+        let has_deferred = std::cell::Cell::new(false);
+        Self::start(move |mut stream, received| {
+            let (mut lines, mut envelope) = (BufReader::new(stream).lines(), String::new());
             stream.write_all(b"220 sink\r\n")?;
             while let Some(line) = lines.next() {
-                if line? == "DATA" {
+                let line = line?;
+                if let Some(to) = line.strip_prefix("RCPT TO:") {
+                    if to.starts_with("<left@") || (to.starts_with("<grey@") && !has_deferred.replace(true)) {
+                        stream.write_all(if to.starts_with("<left@") { b"550 gone\r\n" } else { b"451 wait\r\n" })?;
+                        continue;
+                    }
+                    envelope += &format!("Rcpt: {to}\n");
+                }
+                if line == "DATA" {
                     stream.write_all(b"354 go on\r\n")?;
                     let mail: Vec<_> = lines.by_ref().map_while(Result::ok).take_while(|line| line != ".").collect();
                     // Undoes the folding of headers and the soft line breaks of quoted-printable.
-                    received.lock().expect("not poisoned").push(mail.join("\n").replace("=\n", "").replace("\n ", " "));
+                    let mail = mail.join("\n").replace("=\n", "").replace("\n ", " ");
+                    received.lock().expect("not poisoned").push(format!("{envelope}{mail}"));
                 }
                 stream.write_all(b"250 ok\r\n")?;
             }
@@ -40,7 +51,8 @@ impl Sink {
         })
     }
 
-    /// Keeps each request with its headers, and answers with `statuses` and then with 200.
+    /// Keeps each request with its headers, and answers with `statuses` and then with 200. 429 asks for a
+    /// pause of 4 seconds.
     pub fn http(statuses: &'static [u16]) -> Self {
         Self::start(move |mut stream, received| {
             let (mut reader, mut request) = (BufReader::new(stream), String::new());
@@ -50,7 +62,8 @@ impl Sink {
             let mut received = received.lock().expect("not poisoned");
             let status = statuses.get(received.len()).unwrap_or(&200);
             received.push(request);
-            write!(stream, "HTTP/1.1 {status} X\r\nLocation: /moved\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+            let extra = if *status == 429 { "Retry-After: 4" } else { "Location: /moved" };
+            write!(stream, "HTTP/1.1 {status} X\r\n{extra}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
         })
     }
 

@@ -38,12 +38,11 @@ fn fetch_page(addr: &str, token: &str) -> String {
 fn every_metric_of_each_release_keeps_its_type_and_labels() {
     let mut script = Script::new(9);
     script.run_file("peers.txt");
-    let mut found = catalogue_facts(&script.node.done(&["metrics", "catalogue"]));
-    // The catalogue lacks the metrics of policies, peers and replication. Which others a page has depends on the load.
+    let found = catalogue_facts(&script.node.done(&["metrics", "catalogue"]));
     let is_listed = |fact: &String| found.iter().any(|listed| listed.split(':').next() == fact.split(':').next());
     let mut unlisted = page_facts(&fetch_page(&script.addrs[8], &script.variables["TOKEN"]));
     unlisted.retain(|fact| !is_listed(fact));
-    found.extend(unlisted);
+    assert!(unlisted.is_empty(), "the catalogue lacks {unlisted:?}");
     assert_kept("metrics.txt", V0_2_0, &found);
 }
 

@@ -1,9 +1,10 @@
 // Active alerts, and the rules that raise them.
 
-import type { Schemas } from "../../api/client";
+import { type Schemas, api, call } from "../../api/client";
 import { useAlerts } from "../../api/queries";
+import { cairn } from "../../lib/command";
 import { duration, sentence } from "../../lib/format";
-import { Action } from "../../ui/dialogs";
+import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge, None, When } from "../../ui/display";
 import { Finding, Prose } from "../../ui/Findings";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
@@ -59,6 +60,13 @@ function Item({ alert }: { alert: Alert }) {
           </span>
         </div>
         <Finding finding={alert.explanation} folded />
+        {/^(drive|service) /.test(alert.subject) && (
+          <div>
+            <Action needs="operator" label={`Forget ${alert.subject}`} dialog={<Forget alert={alert} />}>
+              Forget
+            </Action>
+          </div>
+        )}
       </div>
       {alert.silenced ? (
         <Badge>Silenced</Badge>
@@ -72,6 +80,22 @@ function Item({ alert }: { alert: Alert }) {
         </Action>
       )}
     </li>
+  );
+}
+
+function Forget({ alert: { id, subject } }: { alert: Alert }) {
+  return (
+    <ActionDialog
+      title={`Forget the ${subject}`}
+      submit="Forget"
+      command={cairn("alert forget", [id])}
+      run={async () => {
+        await call(api.POST("/alerts/{id}/forget", { params: { path: { id } } }));
+        return `Forgot the ${subject}.`;
+      }}
+    >
+      <p>Do this if it is gone for good. Its alerts end, and it is watched again if it returns.</p>
+    </ActionDialog>
   );
 }
 

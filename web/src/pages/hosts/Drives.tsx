@@ -51,7 +51,7 @@ export function Drives() {
             label="Drive health"
             columns={COLUMNS}
             rows={[...all].sort((a, b) => rank(a) - rank(b) || a.host.localeCompare(b.host))}
-            rowKey={({ host_id, name }) => `${host_id}/${name}`}
+            rowKey={({ host_id, name, serial }) => `${host_id}/${name} ${serial}`}
             empty={empty}
           />
         )}

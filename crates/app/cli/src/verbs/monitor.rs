@@ -87,7 +87,10 @@ pub fn run(context: &Context, command: &MonitorCommand) -> Result<()> {
         MonitorCommand::Metrics(MetricsCommand::History(args)) => history(context, args),
         MonitorCommand::Metrics(MetricsCommand::Retention(args)) => retention(context, args),
         MonitorCommand::Metrics(MetricsCommand::Catalogue) => {
-            println!("{}", cairn_telemetry::prometheus::catalogue().trim_end());
+            match cairn_mgmt::metric_catalogue() {
+                all if context.json() => println!("{:#}", json!(all.describe())),
+                all => println!("{}", all.catalogue().trim_end()),
+            }
             Ok(())
         }
     }

@@ -144,6 +144,12 @@ async fn serve(
         keepers.spawn_local(async move { keeper.keep(volume).await });
     }
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
+    if config.tls.is_some() {
+        // For the alert about its certificate.
+        let address = addrs.first().copied().unwrap_or(([0, 0, 0, 0], 0).into());
+        let store = cairn_service::Handle::attach(client, &cluster).store();
+        tokio::task::spawn_local(cairn_alerts::announce(store, "nbd", address));
+    }
     let server = NbdServer::with_config(exports, config);
     // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
     let mut stop = std::pin::pin!(stop_signal());

@@ -5,7 +5,7 @@ use crate::context::{Context, block_on_config};
 use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_nfs::config::{self, Export, NewExport};
-use cairn_nfs::{PORT_DEFAULT, Server};
+use cairn_nfs::{PORT_DEFAULT, PORT_MAPPER_PORT, Server};
 use cairn_service::Handle;
 use cairn_vfs::client::ClientBackend;
 use cairn_wire::mds::{MdsError, SessionKind};
@@ -129,9 +129,12 @@ async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketA
         let failed = || format!("listen on {address}; is another server using that port?");
         listeners.push(TcpListener::bind(address).await.with_context(failed)?);
     }
-    let port = listeners.first().context("no address to listen on")?.local_addr()?.port();
+    let bound = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
+    let main = bound.iter().find(|it| it.port() != PORT_MAPPER_PORT).or(bound.first());
+    let main = *main.context("no address to listen on")?;
     let handle = Handle::attach(&client, &cairn_export::attach(&client));
-    let mut server = Server::start(&handle, Rc::new(backend), port).await?;
+    let mut server = Server::start(&handle, Rc::new(backend), main.port()).await?;
+    tokio::task::spawn_local(cairn_alerts::announce(handle.store(), "nfs", main));
     for listener in &listeners {
         eprintln!("serving NFS on {}", listener.local_addr()?);
     }

@@ -1,23 +1,66 @@
 //! Delivery by mail.
 
-use super::Message;
+use super::{Failure, Message, Receipt};
 use crate::MailSecurity;
 use crate::channel::{Channel, is_host_name};
+use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0};
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
-use lettre::{SmtpTransport, Transport};
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{Certificate, CertificateStore, SmtpConnection, TlsParameters};
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
+use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
 
 type Error = Box<dyn std::error::Error>;
 
-pub(super) fn send(channel: &Channel, message: &Message) -> Result<(), String> {
-    let attempt = || Ok::<_, Error>(transport(channel)?.send(&compose(channel, message)?)?);
-    attempt().map(drop).map_err(|error| error.to_string())
+pub(super) fn send(channel: &Channel, message: &Message) -> Result<Receipt, Failure> {
+    let attempt = || {
+        let (mail, mut connection) = (compose(channel, message)?, connect(channel)?);
+        let outcome = transact(&mut connection, &channel.to, &mail);
+        connection.abort();
+        outcome
+    };
+    attempt().map_err(|error: Error| error.to_string().into())
+}
+
+/// Sends to every recipient that the server takes (RFC 5321, section 3.3). The library gives up at the first refusal.
+fn transact(connection: &mut SmtpConnection, to: &[String], mail: &lettre::Message) -> Result<Receipt, Error> {
+    let (content, server) = (mail.formatted(), connection.server_info());
+    let has_utf8 = server.supports_feature(Extension::SmtpUtfEight);
+    let mut options = Vec::new();
+    if !content.is_ascii() {
+        options.extend(has_utf8.then_some(MailParameter::SmtpUtfEight));
+        let body = MailParameter::Body(MailBodyParameter::EightBitMime);
+        options.extend(server.supports_feature(Extension::EightBitMime).then_some(body));
+    }
+    connection.command(Mail::new(mail.envelope().from().cloned(), options))?;
+    let (mut refusals, mut deferred) = (Vec::new(), Vec::new());
+    for recipient in to {
+        let address = recipient.parse::<Mailbox>()?.email;
+        if !has_utf8 && !address.to_string().is_ascii() {
+            refusals.push(format!("{address} (the server lacks SMTPUTF8)"));
+            continue;
+        }
+        match connection.command(Rcpt::new(address.clone(), Vec::new())) {
+            Ok(_) => {}
+            Err(error) if error.status().is_none() => return Err(error.into()),
+            Err(error) => {
+                deferred.extend(error.is_transient().then(|| recipient.clone()));
+                refusals.push(format!("{address} ({error})"));
+            }
+        }
+    }
+    let error =
+        format!("the mail server refused {} of {} recipients: {}", refusals.len(), to.len(), refusals.join(", "));
+    if refusals.len() == to.len() {
+        return Err(error.into());
+    }
+    connection.command(Data)?;
+    connection.message(&content)?;
+    Ok(Receipt { error: (!refusals.is_empty()).then_some(error), deferred })
 }
 
 pub(super) fn compose(channel: &Channel, message: &Message) -> Result<lettre::Message, Error> {
-    let from: lettre::message::Mailbox = channel.from.as_deref().unwrap_or_default().parse()?;
+    let from: Mailbox = channel.from.as_deref().unwrap_or_default().parse()?;
     // RFC 3834: keeps vacation responders quiet.
     let automatic = HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());
     let mut mail = lettre::Message::builder()
@@ -34,7 +77,7 @@ pub(super) fn compose(channel: &Channel, message: &Message) -> Result<lettre::Me
     Ok(mail.body(message.text())?)
 }
 
-fn transport(channel: &Channel) -> Result<SmtpTransport, Error> {
+fn connect(channel: &Channel) -> Result<SmtpConnection, Error> {
     let server = channel.server.clone().unwrap_or_default();
     let parameters = || {
         let builder = TlsParameters::builder(server.clone());
@@ -46,18 +89,17 @@ fn transport(channel: &Channel) -> Result<SmtpTransport, Error> {
             None => builder.build_rustls(),
         }
     };
-    let tls = match channel.security.unwrap_or_default() {
-        MailSecurity::Starttls => Tls::Required(parameters()?),
-        MailSecurity::Tls => Tls::Wrapper(parameters()?),
-        MailSecurity::None => Tls::None,
-    };
-    let mut builder =
-        SmtpTransport::builder_dangerous(&server).port(channel.mail_port()).tls(tls).timeout(Some(super::STEP_TIMEOUT));
-    if let Some(host) = Some(cairn_client::cluster::host_name()).filter(|host| is_host_name(host)) {
-        builder = builder.hello_name(ClientId::Domain(host));
+    let security = channel.security.unwrap_or_default();
+    let host = Some(cairn_client::cluster::host_name()).filter(|host| is_host_name(host));
+    let hello = host.map_or_else(ClientId::default, ClientId::Domain);
+    let wrapper = (security == MailSecurity::Tls).then(parameters).transpose()?;
+    let address = (server.as_str(), channel.mail_port());
+    let mut connection = SmtpConnection::connect(address, Some(super::STEP_TIMEOUT), &hello, wrapper.as_ref(), None)?;
+    if security == MailSecurity::Starttls {
+        connection.starttls(&parameters()?, &hello)?;
     }
     if let (Some(username), Some(password)) = (&channel.username, &channel.password) {
-        builder = builder.credentials(Credentials::new(username.clone(), password.0.clone()));
+        connection.auth(DEFAULT_MECHANISMS, &Credentials::new(username.clone(), password.0.clone()))?;
     }
-    Ok(builder.build())
+    Ok(connection)
 }

@@ -9,18 +9,20 @@
 //!
 //! A new leader that finds `sending` set waits for step 3. A message is repeated only if its sender dies or is cut off
 //! between steps 2 and 3, or if the receiver takes it without confirming.
+//!
+//! Recipients whom a mail server defers get the message later, on their own, whenever there is no news for all.
 
 use super::{Engine, RETRY_PAUSE, backoff};
 use crate::channel::Channel;
-use crate::deliver::{self, Message, SEND_TIMEOUT};
-use crate::records::{self, DELIVERY, Delivery, notified_prefix};
+use crate::deliver::{self, Failure, Message, RETRY_AFTER_MAX, SEND_TIMEOUT};
+use crate::records::{self, DELIVERY, Deferred, Delivery, deferred_prefix, notified_prefix};
 use crate::{Alert, Severity};
 use cairn_service::{Batch, Error, Stored};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Alerts in one message, which must be recorded in one transaction.
 const ALERTS_MAX: usize = 100;
@@ -31,6 +33,13 @@ const CLAIM_POLL_PERIOD: Duration = Duration::from_millis(500);
 /// The active alerts by id, each with whether it is silenced.
 pub type Situation = Arc<BTreeMap<String, (Alert, bool)>>;
 
+/// What one attempt sends.
+struct Parcel {
+    alerts: Vec<Alert>,
+    /// The recipients, if this is a repetition for those who were deferred.
+    only_to: Option<Vec<String>>,
+}
+
 #[derive(Clone)]
 pub struct Courier {
     pub engine: Engine,
@@ -40,8 +49,9 @@ pub struct Courier {
 
 impl Courier {
     pub async fn run(self, mut situation: watch::Receiver<Situation>) {
+        let mut repetitions = 0;
         loop {
-            match self.round(&mut situation).await {
+            match self.round(&mut situation, &mut repetitions).await {
                 Ok(()) => continue,
                 Err(Error::Stopped) => return,
                 Err(Error::Conflict { .. }) => {}
@@ -55,25 +65,39 @@ impl Courier {
         format!("{DELIVERY}{}", self.channel.value.name)
     }
 
-    /// Waits until there is something to send, and makes one attempt.
-    async fn round(&self, situation: &mut watch::Receiver<Situation>) -> Result<(), Error> {
+    /// Waits until there is something to send, and makes one attempt. `repetitions` counts those for deferred
+    /// recipients since the last news.
+    async fn round(&self, situation: &mut watch::Receiver<Situation>, repetitions: &mut u32) -> Result<(), Error> {
         let (store, channel, key) = (self.engine.handle.store(), &self.channel.value, self.delivery_key());
         let (delivery, revision) = self.await_claim().await?;
+        let asked = delivery.retry_at.map_or(0, |at| at.saturating_sub(crate::now()));
+        sleep(Duration::from_secs(asked).min(RETRY_AFTER_MAX)).await;
         let notified = records::by_name(&store, &notified_prefix(&channel.name)).await?;
+        let mut deferred = repetition(records::by_name(&store, &deferred_prefix(&channel.name)).await?, *repetitions);
         let guarded = self.fence.clone().expect(&key, revision).expect(&self.channel.key, self.channel.revision);
-        let alerts = loop {
+        let due = Instant::now() + backoff(*repetitions + 1);
+        let parcel = loop {
             let alerts = news(&situation.borrow_and_update(), &notified, channel.min_severity, crate::now());
             if !alerts.is_empty() {
-                break alerts;
+                *repetitions = 0;
+                break Parcel { alerts, only_to: None };
             }
             if delivery.failures > 0 || delivery.sending {
                 let idle = Delivery { sending: false, failures: 0, ..delivery };
                 return store.commit(guarded.put(&key, &idle)).await.map(drop);
             }
-            situation.changed().await.map_err(|_| Error::Stopped)?;
+            if let Some(parcel) = deferred.take_if(|_| Instant::now() >= due) {
+                *repetitions += 1;
+                break parcel;
+            }
+            let changed = match deferred {
+                Some(_) => timeout_at(due, situation.changed()).await.unwrap_or(Ok(())),
+                None => situation.changed().await,
+            };
+            changed.map_err(|_| Error::Stopped)?;
         };
         // A task of its own, so that the outcome is stored even if this term ends meanwhile.
-        let attempt = tokio::spawn(self.clone().attempt(guarded, delivery, alerts));
+        let attempt = tokio::spawn(self.clone().attempt(guarded, delivery, parcel));
         if let failures @ 1.. = attempt.await.map_err(|_| Error::Stopped)?? {
             sleep(backoff(failures)).await;
         }
@@ -92,26 +116,34 @@ impl Courier {
     }
 
     /// Returns the number of consecutive failures.
-    async fn attempt(self, guarded: Batch, before: Delivery, alerts: Vec<Alert>) -> Result<u32, Error> {
-        let (store, channel, key) = (self.engine.handle.store(), &self.channel.value, self.delivery_key());
+    async fn attempt(self, guarded: Batch, before: Delivery, parcel: Parcel) -> Result<u32, Error> {
+        let (store, mut channel, key) = (self.engine.handle.store(), self.channel.value.clone(), self.delivery_key());
+        if let Some(only_to) = &parcel.only_to {
+            channel.to.retain(|recipient| only_to.contains(recipient));
+            if channel.to.is_empty() {
+                return store.commit(self.record(guarded, &parcel, &[])).await.map(|_| 0);
+            }
+        }
         let _in_flight = self.engine.sends.read().await;
         let claim = store.commit(guarded.put(&key, &Delivery { sending: true, ..before.clone() })).await?;
         let mut batch = Batch::new().expect(&key, claim);
-        let after =
-            match deliver::send(channel, Message::new(&self.engine.cluster, &channel.name, alerts.clone())).await {
-                Ok(()) => {
-                    for alert in &alerts {
-                        let key = format!("{}{}", notified_prefix(&channel.name), alert.id);
-                        batch = if alert.severity == Severity::Ok { batch.delete(key) } else { batch.put(key, alert) };
-                    }
-                    Delivery { last_delivery: Some(crate::now()), ..Delivery::default() }
-                }
-                Err(error) => {
-                    tracing::warn!("deliver alerts to channel {}: {error}", channel.name);
-                    let failures = before.failures.saturating_add(1);
-                    Delivery { sending: false, failures, last_error: Some(error), ..before }
-                }
-            };
+        let message = Message::new(&self.engine.cluster, &channel.name, parcel.alerts.clone());
+        let after = match deliver::send(&channel, message).await {
+            Ok(receipt) => {
+                batch = self.record(batch, &parcel, &receipt.deferred);
+                Delivery { last_delivery: Some(crate::now()), last_error: receipt.error, ..Delivery::default() }
+            }
+            Err(Failure { error, retry_after }) => {
+                // The present second has partly passed.
+                let retry_at = (!retry_after.is_zero()).then(|| crate::now() + retry_after.as_secs() + 1);
+                // A repetition has its own pauses, which must not delay news for the others.
+                let failures = before.failures.saturating_add(parcel.only_to.is_none().into());
+                Delivery { sending: false, failures, last_error: Some(error), retry_at, ..before }
+            }
+        };
+        if let Some(error) = &after.last_error {
+            tracing::warn!("deliver alerts to channel {}: {error}", channel.name);
+        }
         let batch = batch.put(&key, &after);
         loop {
             match store.commit(batch.clone()).await {
@@ -120,6 +152,33 @@ impl Courier {
             }
         }
     }
+
+    /// Notes that a parcel has reached all its recipients but the `deferred` ones.
+    fn record(&self, mut batch: Batch, parcel: &Parcel, deferred: &[String]) -> Batch {
+        let name = &self.channel.value.name;
+        for alert in &parcel.alerts {
+            if parcel.only_to.is_none() {
+                let key = format!("{}{}", notified_prefix(name), alert.id);
+                batch = if alert.severity == Severity::Ok { batch.delete(key) } else { batch.put(key, alert) };
+            }
+            let key = format!("{}{}", deferred_prefix(name), alert.id);
+            batch = match deferred {
+                [] => batch.delete(key),
+                to => batch.put(key, &Deferred { alert: alert.clone(), to: to.to_vec() }),
+            };
+        }
+        batch
+    }
+}
+
+/// The deferred alerts of one set of recipients. The sets take turns, so one that never accepts holds up no other.
+fn repetition(deferred: BTreeMap<String, Deferred>, turn: u32) -> Option<Parcel> {
+    let mut sets: BTreeMap<Vec<String>, Vec<Alert>> = BTreeMap::new();
+    deferred.into_values().for_each(|it| sets.entry(it.to).or_default().push(it.alert));
+    let index = (turn as usize).checked_rem(sets.len())?;
+    let (to, mut alerts) = sets.into_iter().nth(index)?;
+    alerts.truncate(ALERTS_MAX);
+    Some(Parcel { alerts, only_to: Some(to) })
 }
 
 /// What a channel has yet to hear, the most severe first. It hears the end of every alert that it was notified of.

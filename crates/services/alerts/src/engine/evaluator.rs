@@ -32,7 +32,7 @@ pub async fn run(engine: &Engine, fence: Batch) -> Result<(), Error> {
     loop {
         let view = observer.look(&engine.handle, (engine.figures)()).await?;
         let now = Moment { elapsed: start.elapsed(), wall: crate::now() };
-        let transitions = tracker.step(now, crate::evaluate(view), view.figures.is_some(), &settings);
+        let transitions = tracker.step(now, view, &settings);
         for part in transitions.chunks(TRANSITIONS_MAX) {
             store.commit(part.iter().fold(fence.clone(), record)).await?;
         }

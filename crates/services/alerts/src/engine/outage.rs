@@ -185,27 +185,57 @@ async fn responds(address: std::net::SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends the alert while the outage lasts, and the OK after it if the alert was delivered.
+/// Sends the alert while the outage lasts, and the OK after it if the alert has reached anybody.
 async fn notify(engine: Engine, channel: Channel, alert: Alert, mut ongoing: watch::Receiver<()>) {
-    let send = async |alert: Alert| {
-        let outcome = deliver::send(&channel, Message::new(&engine.cluster, &channel.name, vec![alert])).await;
-        outcome.inspect_err(|error| tracing::warn!("deliver alerts to channel {}: {error}", channel.name)).is_ok()
-    };
-    let mut failures = 0;
-    while !send(alert.clone()).await {
-        failures += 1;
-        if timeout(backoff(failures), ongoing.changed()).await.is_ok() {
-            return;
-        }
+    let mut sending = Sending::to(&channel);
+    let mut has_ended = None;
+    while has_ended.is_none()
+        && let Some(pause) = sending.attempt(&engine, &alert).await
+    {
+        has_ended = timeout(pause, ongoing.changed()).await.ok();
     }
+    let ended = match has_ended {
+        Some(ended) => ended,
+        None => ongoing.changed().await,
+    };
     // The sender is dropped without a signal when this instance stops during the outage.
-    if ongoing.changed().await.is_err() {
+    if ended.is_err() || !sending.has_reached_some {
         return;
     }
-    for attempt in 1..=ATTEMPTS_MAX {
-        if send(records::resolved(&alert, crate::now())).await {
-            return;
+    let (mut sending, ok) = (Sending::to(&channel), records::resolved(&alert, crate::now()));
+    while sending.attempts < ATTEMPTS_MAX
+        && let Some(pause) = sending.attempt(&engine, &ok).await
+    {
+        sleep(pause).await;
+    }
+}
+
+/// One message on its way. The channel has only the recipients who have yet to get it.
+struct Sending {
+    channel: Channel,
+    attempts: u32,
+    has_reached_some: bool,
+}
+
+impl Sending {
+    fn to(channel: &Channel) -> Self {
+        Self { channel: channel.clone(), attempts: 0, has_reached_some: false }
+    }
+
+    /// Returns the pause before the next attempt, if one is needed.
+    async fn attempt(&mut self, engine: &Engine, alert: &Alert) -> Option<Duration> {
+        self.attempts += 1;
+        let (name, pause) = (self.channel.name.clone(), backoff(self.attempts));
+        match deliver::send(&self.channel, Message::new(&engine.cluster, &name, vec![alert.clone()])).await {
+            Ok(receipt) => {
+                receipt.error.iter().for_each(|error| tracing::warn!("deliver alerts to channel {name}: {error}"));
+                (self.has_reached_some, self.channel.to) = (true, receipt.deferred);
+                (!self.channel.to.is_empty()).then_some(pause)
+            }
+            Err(failure) => {
+                tracing::warn!("deliver alerts to channel {name}: {}", failure.error);
+                Some(pause.max(failure.retry_after))
+            }
         }
-        sleep(backoff(attempt)).await;
     }
 }

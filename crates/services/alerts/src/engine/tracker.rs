@@ -1,7 +1,8 @@
 //! Turns conditions into alerts, with hold times against flapping. Pure: time is an argument.
 
 use crate::records::Settings;
-use crate::{Alert, Condition, Rule};
+use crate::rules::is_masked;
+use crate::{Alert, Condition, View};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -64,18 +65,11 @@ impl Tracker {
         self.pending.values().map(|pending| pending.due).min()
     }
 
-    /// Takes in one evaluation. Without figures, the alerts of the rules that need them stay as they are.
-    pub fn step(
-        &mut self,
-        now: Moment,
-        found: Vec<Condition>,
-        has_figures: bool,
-        settings: &Settings,
-    ) -> Vec<Transition> {
+    /// Takes in one evaluation. An alert that the view can neither confirm nor refute stays as it is.
+    pub fn step(&mut self, now: Moment, view: &View, settings: &Settings) -> Vec<Transition> {
         let mut all: BTreeMap<String, Option<Condition>> = BTreeMap::new();
-        let was_evaluated = |alert: &&Alert| has_figures || !Rule::named(&alert.rule).is_some_and(Rule::needs_figures);
-        all.extend(self.active.values().filter(was_evaluated).map(|alert| (alert.id.clone(), None)));
-        all.extend(found.into_iter().map(|condition| (condition.id(), Some(condition))));
+        all.extend(self.active.values().filter(|it| !is_masked(view, it)).map(|alert| (alert.id.clone(), None)));
+        all.extend(crate::evaluate(view).into_iter().map(|condition| (condition.id(), Some(condition))));
         let (before, mut transitions) = (std::mem::take(&mut self.pending), Vec::new());
         for (id, condition) in all {
             let old = self.active.get(&id);
@@ -130,7 +124,7 @@ mod tests {
         for second in 0..200 {
             view.timeline.now_ns += 1_000_000_000;
             states.iter().filter(|(at, _)| *at == second).for_each(|(_, state)| view.stat.cs[0].state = *state);
-            for transition in tracker.step(moment(second), crate::evaluate(&view), false, &Settings::default()) {
+            for transition in tracker.step(moment(second), &view, &Settings::default()) {
                 seen.push(match transition {
                     Transition::Raised(it) => format!("{second}: {} since {}", it.severity.label(), it.since),
                     Transition::Rewritten(_) => format!("{second}: rewritten"),
@@ -161,8 +155,12 @@ mod tests {
     fn a_new_leader_without_figures_keeps_the_alerts_that_need_them() {
         let slow = Alert { id: "disk-slow:1025".into(), rule: "disk-slow".into(), ..crate::fixtures::down_alert(1025) };
         let mut tracker = Tracker::new(BTreeMap::from([(slow.id.clone(), slow)]));
-        let mut step =
-            |second, has_figures| tracker.step(moment(second), Vec::new(), has_figures, &Settings::default());
+        let disks = view().stat.cs.iter().map(|cs| (cs.cs, crate::Latency::default())).collect();
+        let figures = crate::Figures { disks, ..Default::default() };
+        let mut step = |second, has_figures: bool| {
+            let view = View { figures: has_figures.then(|| figures.clone()), ..view() };
+            tracker.step(moment(second), &view, &Settings::default())
+        };
         assert!(step(0, false).is_empty() && step(100, false).is_empty() && step(101, true).is_empty());
         assert!(matches!(step(131, true)[..], [Transition::Resolved(_)]));
     }

@@ -41,6 +41,10 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
             let drive = view.drives.iter().find(|drive| Subject::drive(drive) == *subject)?;
             (format!("The drive {} on {} has the health {}.{verdict}", drive.name, drive.host, drive.health), None)
         }
+        Subject::Service(service) => {
+            let is_up = view.services.iter().find(|it| it.name() == *service)?.is_up;
+            (format!("The service {service} is {}.{verdict}", if is_up { "running" } else { "not running" }), None)
+        }
         Subject::Channel(_) => return None,
     };
     found.extend(extra.map(|finding| finding.for_cluster(&stat.name)));

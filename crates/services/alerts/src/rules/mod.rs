@@ -4,10 +4,12 @@ mod data;
 mod drives;
 mod gateways;
 mod ha;
+mod masked;
 mod mirrors;
 mod performance;
 mod protection;
 mod servers;
+mod services;
 mod upkeep;
 
 use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
@@ -17,6 +19,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 pub use gateways::Unserved;
+pub(crate) use masked::is_masked;
 pub use protection::Protection;
 pub(crate) use upkeep::{failed_job, is_same_work};
 
@@ -198,6 +201,10 @@ pub static RULES: &[Rule] = &[
         "A started iSCSI target has no running gateway on its addresses."),
     rule("nvme-gateway-missing", &[Critical], 30, Check::State(gateways::nvme),
         "An NVMe subsystem is started, and no gateway is running."),
+    rule("gateway-down", &[Warning], 30, Check::State(services::down),
+        "An NFS server, or one of several iSCSI, NVMe/TCP or S3 gateways, is not running."),
+    rule("certificate-expiring", &[Warning, Critical], 5, Check::State(services::certificates),
+        "The certificate of a management, S3 or NBD server expires within 28 days. Critical within 7 days."),
     rule("ha-node-down", &[Warning], 30, Check::State(ha::nodes),
         "An HA node that is not drained has no running agent."),
     rule("chunk-server-down", &[Warning, Critical], 30, Check::State(servers::down),
@@ -210,6 +217,8 @@ pub static RULES: &[Rule] = &[
         "A chunk server has a disk flag. Critical for any flag but a checksum error."),
     rule("drive-failing", &[Warning], 5, Check::State(drives::failing),
         "A drive reports bad sectors, media errors or its own failure through SMART."),
+    rule("drive-worn", &[Warning, Critical], 5, Check::State(drives::worn),
+        "An SSD has used 80% of its rated endurance. Critical at 95%."),
     rule("cluster-full", &[Warning, Critical], MINUTE, Check::State(data::cluster_full),
         "The cluster is 80% full. Critical at 95%."),
     rule("chunk-server-full", &[Warning, Critical], MINUTE, Check::State(data::server_full),
@@ -257,7 +266,7 @@ pub static RULES: &[Rule] = &[
     rule("upgrade-unfinished", &[Warning], 24 * 60 * MINUTE, Check::State(upkeep::upgrade),
         "The metadata leader runs a newer release, and the upgrade is not finalized."),
     rule("channel-failing", &[Warning], 5 * MINUTE, Check::State(upkeep::channels),
-        "Messages to a channel cannot be delivered."),
+        "Messages to a channel, or to one of its recipients, cannot be delivered."),
     rule("health-unknown", &[Unknown], 30, Check::State(servers::health_unknown),
         "The metadata leader has not heard from every chunk server since its election."),
     rule("metrics-missing", &[Unknown], 2 * MINUTE, Check::Figures(performance::missing),

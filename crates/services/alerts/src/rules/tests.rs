@@ -25,6 +25,17 @@ fn drive(view: &mut View, health: &'static str) {
     view.drives.push(cairn_hardware::health::Drive { host, name, health, ..Default::default() });
 }
 
+fn worn(view: &mut View, percent: u64) {
+    drive(view, "ok");
+    view.drives[0].wear_percent = Some(percent);
+}
+
+fn service(view: &mut View, kind: &str, is_up: bool, days_left: Option<u64>) {
+    let certificate = days_left.map(|days| crate::ServedCertificate { path: "/a".into(), expires: days * 86_400 });
+    let address = ([10, 0, 0, view.services.len() as u8], 1).into();
+    view.services.push(crate::Service { kind: kind.into(), host: "node1".into(), address, certificate, is_up });
+}
+
 fn mirror(view: &mut View, state: &'static str, obstacle: Option<&str>) {
     let failover_obstacle = obstacle.map(str::to_owned);
     view.protection.mirrors.push(cairn_bridge::mirror::Mirror { state, failover_obstacle, ..Default::default() });
@@ -75,6 +86,16 @@ const CASES: &[Case] = &[
     (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
     (|v| drive(v, "warning"), "drive-failing:node1.bus-0 WARNING"),
     (|v| drive(v, "unknown"), ""),
+    (|v| worn(v, 79), ""),
+    (|v| worn(v, 80), "drive-worn:node1.bus-0 WARNING"),
+    (|v| worn(v, 120), "drive-worn:node1.bus-0 CRITICAL"),
+    (|v| service(v, "s3", false, None), ""),
+    (|v| service(v, "nfs", false, None), "gateway-down:nfs.10.0.0.0-1 WARNING"),
+    (|v| { service(v, "iscsi", true, None); service(v, "iscsi", false, None) }, "gateway-down:iscsi.10.0.0.1-1 WARNING"),
+    (|v| service(v, "mgmt", true, Some(29)), ""),
+    (|v| service(v, "mgmt", true, Some(28)), "certificate-expiring:mgmt.10.0.0.0-1 WARNING"),
+    (|v| service(v, "nbd", true, Some(0)), "certificate-expiring:nbd.10.0.0.0-1 CRITICAL"),
+    (|v| service(v, "nbd", false, Some(0)), ""),
     (|v| v.stat.cs.clear(), "no-chunk-servers WARNING"),
     (|v| v.stat.mds_silent = vec![MdsId(2)], "metadata-server-down:2 CRITICAL"),
     (|v| { v.stat.mds[1].voter = false; ill(v, &[2], false, MdsLag::Stopped) }, "metadata-server-down:2 WARNING"),
@@ -123,6 +144,55 @@ fn each_state_raises_exactly_its_alerts() {
     for (index, (change, expected)) in CASES.iter().enumerate() {
         let name = |it: &Condition| format!("{} {}", it.id(), it.finding.severity.label());
         assert_eq!(conditions(change).iter().map(name).collect::<Vec<_>>().join(", "), *expected, "case {index}");
+    }
+}
+
+/// Trouble, and what then hides it from its rule.
+type Worsening = (fn(&mut View), fn(&mut View));
+
+#[rustfmt::skip]
+const WORSENINGS: &[Worsening] = &[
+    (|v| v.stat.chunks.degraded = 1, |v| v.stat.chunks.blocked = 1),
+    (|v| v.stat.chunks.blocked = 1, |v| v.stat.chunks.offline = 1),
+    (|v| v.stat.chunks.offline = 1, |v| v.stat.counting = true),
+    (|v| v.stat.cs[0].state = CsState::Offline, |v| v.stat.health = ClusterHealth::Unknown),
+    (|v| v.stat.stuck = Some("why".into()), |v| v.stat.brake = Some("why".into())),
+    (|v| v.stat.cs[0].stats.flags = CsFlags::BROKEN, |v| v.stat.cs[0].state = CsState::Offline),
+    (|v| v.stat.cs[0].stats.used = 990, |v| v.stat.cs[0].state = CsState::Inactive),
+    (|v| v.stat.cs[0].state = CsState::Draining, |v| v.stat.cs[0].state = CsState::Failed),
+    (|v| figures(v).disks.get_mut(&CsId(1026)).unwrap().read_us = 3e5, |v| { figures(v).disks.remove(&CsId(1026)); }),
+    (|v| figures(v).cluster.write_us = 1.5e6, |v| v.stat.chunks.offline = 1),
+    (|v| figures(v).cluster.write_us = 1.5e6, |v| v.figures = None),
+    (|v| figures(v).full_at = Some(1), |v| v.stat.used = 4000),
+    (|v| ill(v, &[2], true, MdsLag::None), |v| v.stat.mds_silent = vec![MdsId(2)]),
+    (|v| ill(v, &[2], false, MdsLag::Behind), |v| v.stat.mds_silent = vec![MdsId(2)]),
+    (|v| replication(v, "ok", Some(1)), |v| replication(v, "diverged", Some(1))),
+    (|v| mirror(v, "in-sync", Some("no witness")), |v| mirror(v, "blocked", None)),
+    (|v| mirror(v, "disconnected", None), |v| mirror(v, "copying", None)),
+    (|v| job(v, JobState::Failed), |v| { job(v, JobState::Failed); job(v, JobState::Running) }),
+    (|v| v.ha = cairn_ha::status::example("up", "failed"), |v| v.ha = cairn_ha::status::example("up", "starting")),
+    (|v| service(v, "s3", true, Some(1)), |v| service(v, "s3", false, Some(1))),
+];
+
+#[test]
+fn an_alert_outlasts_what_hides_its_trouble_and_ends_in_a_healthy_cluster() {
+    let mut healthy = view();
+    figures(&mut healthy);
+    for (index, (trouble, hide)) in WORSENINGS.iter().enumerate() {
+        let (alert, mut hidden) = (conditions(trouble).remove(0).into_alert(0, 0), healthy.clone());
+        hide(&mut hidden);
+        assert!(evaluate(&hidden).iter().all(|it| it.id() != alert.id) && is_masked(&hidden, &alert), "case {index}");
+    }
+    for alert in CASES.iter().flat_map(|(change, _)| conditions(change)).map(|it| it.into_alert(0, 0)) {
+        assert!(!is_masked(&healthy, &alert), "{}", alert.id);
+    }
+}
+
+#[test]
+fn the_prometheus_rules_cover_every_built_in_rule() {
+    let file = include_str!("../../../../../packaging/prometheus/cairn.rules.yml");
+    for Rule { name, .. } in RULES {
+        assert!(file.contains(&format!("# {name}\n      - alert: ")), "cairn.rules.yml has no rule for {name}");
     }
 }
 

@@ -114,10 +114,13 @@ pub(super) fn channels(view: &View) -> Vec<Condition> {
         let finding = Finding::new(
             Warning,
             format!("The last delivery to channel {name} failed: {error}."),
-            "Its recipients get no alerts. Delivery is retried, and other channels are not affected.",
+            "Alerts do not reach all its recipients. Delivery is retried, and other channels are not affected.",
         )
         .run("cairn alert channel list", "Check its settings")
-        .run(format!("cairn alert channel test {name}"), "On a management host, send a test message");
+        .run(
+            format!("cairn alert channel test {name}"),
+            "On a management host, send a test message; its delivery ends this alert",
+        );
         Condition::new(Subject::Channel(name.clone()), format!("Alerts cannot be delivered to channel {name}"), finding)
     };
     view.failing_channels.iter().map(condition).collect()

@@ -15,6 +15,8 @@ use tokio::sync::watch;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const FORECAST_PERIOD: Duration = Duration::from_secs(600);
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time over which latencies are averaged.
+const WINDOW_US: f64 = 20e6;
 
 /// What these routes keep in memory.
 pub struct State {
@@ -43,6 +45,7 @@ pub async fn run(app: App) {
     tokio::select! {
         () = engine.clone().run() => {}
         () = follow_forecast(&app, forecast) => {}
+        () = cairn_alerts::announce(app.store.clone(), "mgmt", app.addr) => {}
         () = app.stopping() => {}
     }
     engine.finish().await;
@@ -70,9 +73,13 @@ async fn follow_forecast(app: &App, full_at: watch::Sender<Option<Option<u64>>>)
 
 fn figures(app: &App, full_at: Option<u64>) -> Option<Figures> {
     let snapshot = app.metrics.snapshot()?;
-    let latency = |rates: &Rates| Latency {
-        read_us: rates.read_latency_us().unwrap_or(0.0),
-        write_us: rates.write_latency_us().unwrap_or(0.0),
+    let latency = |rates: &Rates| {
+        // Requests that never end have no latency to average.
+        let is_stalled = rates.busy > 0.99 && rates.iops() + rates.flush_iops + rates.errors_per_s == 0.0;
+        Latency {
+            read_us: rates.read_latency_us().unwrap_or(0.0),
+            write_us: rates.write_latency_us().unwrap_or(if is_stalled { WINDOW_US } else { 0.0 }),
+        }
     };
     let reporting = snapshot.disks.iter().filter(|disk| disk.age_ms.is_some());
     let disks = reporting.filter_map(|disk| Some((cairn_types::CsId(disk.id.parse().ok()?), latency(&disk.window))));
@@ -83,6 +90,7 @@ fn figures(app: &App, full_at: Option<u64>) -> Option<Figures> {
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_alerts))
+        .routes(routes!(forget_alert))
         .routes(routes!(list_alert_rules))
         .routes(routes!(update_alert_rule))
         .routes(routes!(list_silences, create_silence))
@@ -99,6 +107,14 @@ pub fn routes() -> OpenApiRouter<App> {
 async fn list_alerts(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<ActiveAlert>>> {
     let list = app.alerts.operations.list().await?;
     page.of(list.alerts, |it| (Reverse(it.alert.severity), it.alert.id.clone())).map(Json)
+}
+
+/// Forgets the drive or the stopped service that an alert is about, because it is gone for good. The alert then ends.
+#[utoipa::path(post, path = "/alerts/{id}/forget", tag = "alerts", params(("id" = String, Path)),
+    responses((status = 204)))]
+async fn forget_alert(_: Operator, app: App, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    app.alerts.operations.forget(&id).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Lists the alert rules.

@@ -157,9 +157,9 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
         None
     };
     let ha = if jobs.is_some() { timeout(ANSWER_DEADLINE, super::ha::counts(&app)).await.ok().flatten() } else { None };
-    let protection = match live.is_some() && !only_volumes {
-        true => timeout(ANSWER_DEADLINE, super::replication::metrics(&app.store)).await.ok().and_then(Result::ok),
-        false => None,
+    let services = match live.is_some() && !only_volumes {
+        true => crate::service_metrics::render(&app, ANSWER_DEADLINE).await,
+        false => String::new(),
     };
     let permit = Arc::clone(&app.metrics.scrapes).acquire_owned().await;
     let render = move || {
@@ -174,7 +174,7 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
             volumes: volumes.iter().map(|volume| &volume.info).collect(),
             only_volumes,
         };
-        page.render() + &protection.unwrap_or_default()
+        page.render() + &services
     };
     let text = tokio::task::spawn_blocking(render).await.map_err(|error| Problem::internal(error.to_string()))?;
     Ok(([(CONTENT_TYPE, prometheus::CONTENT_TYPE)], text))

@@ -1,4 +1,4 @@
-//! Replication and disaster recovery, and the metrics of policies, peers and replication.
+//! Replication and disaster recovery.
 
 use super::peers::PeerNotes;
 use crate::prelude::*;
@@ -7,7 +7,6 @@ use cairn_bridge::replication::{
     self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
     TestClone,
 };
-use cairn_telemetry::prometheus::Families;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -91,29 +90,4 @@ async fn fail_over(_: Operator, app: App, Json(it): Json<Failover>) -> ApiResult
     responses((status = 200, body = Vec<Switched>)))]
 async fn fail_back(_: Operator, app: App, Json(it): Json<Failback>) -> ApiResult<Json<Vec<Switched>>> {
     app.run(async move |local| replication::failback(&Site::new(&local), it).await).await.map(Json)
-}
-
-/// The series for Prometheus; none in a cluster without policies and peers.
-pub(super) async fn metrics(store: &cairn_service::Store) -> cairn_admin::Result<String> {
-    let (policies, peers, replications) =
-        tokio::try_join!(cairn_policy::list(store), cairn_bridge::peers::last_seen(store), replication::list(store))?;
-    let (mut out, flag) = (Families::default(), |is_set: bool| f64::from(u8::from(is_set)));
-    let runs = || policies.iter().filter_map(|it| Some((vec![it.policy.name.clone()], it.status.as_ref()?)));
-    let family = out.gauge("policy_volumes", &["policy"], "Volumes to which the policy applied in its last run.");
-    runs().for_each(|(labels, run)| family.set(labels, run.volumes as f64));
-    let family = out.gauge("policy_last_run_timestamp_seconds", &["policy"], "When its last run began.");
-    runs().for_each(|(labels, run)| family.set(labels, run.run_ns as f64 / 1e9));
-    let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume.");
-    runs().for_each(|(labels, run)| family.set(labels, flag(run.error.is_some())));
-    let family = out.gauge("peer_up", &["peer"], "1 if the bridge reached the peer when it last tried.");
-    peers.iter().for_each(|peer| family.set(vec![peer.name.clone()], flag(peer.state == "connected")));
-    let names = ["volume", "peer", "role"];
-    let each = || replications.iter().map(|it| (vec![it.volume.clone(), it.peer.clone(), it.role.to_owned()], it));
-    let family = out.gauge("replication_age_seconds", &names, "Age of the newest recovery point.");
-    each().filter_map(|(labels, it)| Some((labels, it.age_seconds?))).for_each(|(it, age)| family.set(it, age as f64));
-    let family = out.gauge("replication_late", &names, "1 if that is too old, or both sides are writable.");
-    each().for_each(|(labels, it)| family.set(labels, flag(matches!(it.state, "late" | "diverged"))));
-    let family = out.counter("replication_sent_bytes", &names, "Bytes sent to the peer.");
-    each().filter(|(_, it)| it.role == "primary").for_each(|(labels, it)| family.set(labels, it.total_bytes as f64));
-    Ok(out.into_text())
 }

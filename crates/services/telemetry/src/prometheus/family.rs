@@ -39,6 +39,20 @@ impl Family {
     }
 }
 
+/// A metric as the catalogue lists it.
+#[derive(Debug, serde::Serialize)]
+pub struct MetricInfo {
+    /// Its name.
+    pub name: String,
+    /// `gauge`, `counter` or `histogram`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The names of its labels.
+    pub labels: Vec<&'static str>,
+    /// What it means.
+    pub help: String,
+}
+
 /// The families of one scrape.
 #[derive(Debug, Default)]
 pub struct Families(Vec<Family>);
@@ -69,12 +83,21 @@ impl Families {
         text
     }
 
+    /// The metrics, without their samples.
+    pub fn describe(&self) -> Vec<MetricInfo> {
+        let describe = |Family { name, kind, help, labels, .. }: &Family| {
+            let suffix = if matches!(kind, MetricType::Counter) { "_total" } else { "" };
+            let (name, kind) = (format!("{name}{suffix}"), kind.as_str().to_owned());
+            MetricInfo { name, kind, labels: labels.clone(), help: help.clone() }
+        };
+        self.0.iter().map(describe).collect()
+    }
+
     /// A Markdown table.
     pub fn catalogue(&self) -> String {
         let mut table = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
-        for Family { name, kind, help, labels, .. } in &self.0 {
-            let suffix = if matches!(kind, MetricType::Counter) { "_total" } else { "" };
-            let _ = writeln!(table, "| `{name}{suffix}` | {} | {} | {help} |", kind.as_str(), labels.join(", "));
+        for MetricInfo { name, kind, labels, help } in self.describe() {
+            let _ = writeln!(table, "| `{name}` | {kind} | {} | {help} |", labels.join(", "));
         }
         table
     }

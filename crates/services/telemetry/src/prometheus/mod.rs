@@ -7,8 +7,8 @@ use cairn_admin::cluster::{health_word, state_word};
 use cairn_metrics::{Counter, Kind, Totals};
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, CsFlags, CsInfo, CsState, MdsInfo, MdsLag, VolumeInfo};
-pub use family::Families;
 use family::Value;
+pub use family::{Families, MetricInfo};
 use prometheus_client::metrics::MetricType;
 use std::collections::BTreeMap;
 
@@ -124,7 +124,8 @@ impl Page<'_> {
         self.families().into_text()
     }
 
-    fn families(&self) -> Families {
+    /// The metrics of the page.
+    pub fn families(&self) -> Families {
         let mut out = Families::default();
         let help = "1 when the metadata servers answer. Otherwise it is 0 and the only series.";
         out.gauge("cluster_reachable", &[], help).set(Vec::new(), flag(self.live.is_some()));
@@ -389,12 +390,5 @@ mod tests {
             Page { live: Some((&stat, &snapshot)), volumes: volumes.iter().collect(), ..Page::default() }.render();
         assert!(text.len() < 20 << 20, "{} bytes", text.len());
         assert!(text.contains("omitted{series=\"io\"} 9000") && text.contains("omitted{series=\"space\"} 90000"));
-    }
-
-    #[test]
-    fn the_published_catalogue_is_that_of_the_code() {
-        let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/guide/metrics.md")).unwrap();
-        assert!(page.ends_with(&catalogue()), "replace the table in docs/guide/metrics.md: `cairn metrics catalogue`");
     }
 }

@@ -35,6 +35,11 @@ pub enum AlertCommand {
     },
     /// Lists the silences.
     Silences,
+    /// Ends an alert about a drive or a stopped service that is gone for good.
+    Forget {
+        /// Id of the alert, as `alert list` shows it.
+        id: String,
+    },
     /// Manages where alerts are delivered: mail, Slack and webhooks.
     #[command(subcommand)]
     Channel(channel::ChannelCommand),
@@ -48,7 +53,7 @@ pub struct SilenceArgs {
     /// Matches only alerts about this subject, such as 1025, MDS#2 or job:7.
     #[arg(long)]
     subject: Option<String>,
-    /// Matches only alerts about the chunk servers of this host.
+    /// Matches only alerts about the chunk servers, drives and services of this host.
     #[arg(long)]
     host: Option<String>,
     /// Matches every alert.
@@ -83,6 +88,9 @@ pub(super) fn run(context: &Context, command: &AlertCommand) -> Result<()> {
         AlertCommand::Silence(args) => silence(context, args),
         AlertCommand::Unsilence { id } => {
             change(context, &format!("unsilence {id}"), async |alerts| alerts.unsilence(id).await)
+        }
+        AlertCommand::Forget { id } => {
+            change(context, &format!("forget {}", shell(id)), async |alerts| alerts.forget(id).await)
         }
         AlertCommand::Silences => {
             let silences = with_alerts(context, async |alerts| alerts.silences().await)?;

@@ -40,7 +40,7 @@ pub enum ChannelCommand {
         /// Name of the channel.
         name: String,
     },
-    /// Sends a test message from this host. Exits with 1 if it is not accepted.
+    /// Sends a test message from this host. Exits with 1 unless it is accepted for every recipient.
     Test {
         /// Name of the channel.
         name: String,
@@ -164,7 +164,8 @@ pub(super) fn run(context: &Context, command: &ChannelCommand) -> Result<()> {
                 print_json(&outcome)?;
             }
             if let Some(error) = outcome.error {
-                bail!("the test message to channel {name} was not delivered: {error}");
+                let how = if outcome.delivered { "delivered only in part" } else { "not delivered" };
+                bail!("the test message to channel {name} was {how}: {error}");
             }
             eprintln!("the test message to channel {name} was accepted");
             Ok(())

@@ -52,7 +52,7 @@ fn troubled() -> View {
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
         ha: cairn_ha::status::example("fenced", "failed"),
-        drives: vec![cairn_hardware::health::Drive { health: "warning", ..Default::default() }],
+        drives: vec![cairn_hardware::health::Drive { health: "warning", wear_percent: Some(99), ..Default::default() }],
         protection: cairn_alerts::Protection {
             replications: ["late", "diverged"]
                 .map(|state| cairn_bridge::replication::Replication {
@@ -78,6 +78,15 @@ fn troubled() -> View {
             iscsi_targets: vec!["db".into()],
             nvme_subsystems: vec!["db".into()],
         },
+        services: [false, true]
+            .map(|is_up| cairn_alerts::Service {
+                kind: "s3".into(),
+                host: "a b".into(),
+                address: ([0, 0, 0, 0], 9000).into(),
+                certificate: Some(cairn_alerts::ServedCertificate { path: DIRECTORY.into(), expires: 0 }),
+                is_up,
+            })
+            .to_vec(),
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
 }

@@ -1,0 +1,117 @@
+//! The metrics of alerts, buckets, policies, peers and replication, and the catalogue of all metrics.
+
+use crate::App;
+use cairn_alerts::{ActiveAlert, Severity};
+use cairn_bridge::replication::{self, Replication};
+use cairn_objects::admin::BucketInfo;
+use cairn_objects::catalog::Catalog;
+use cairn_telemetry::prometheus::{Families, Page};
+use std::time::Duration;
+
+/// Buckets with series: the largest.
+const BUCKETS_MAX: usize = 10_000;
+
+/// All metrics of `/metrics`, without samples.
+pub fn metric_catalogue() -> Families {
+    let mut out = Page::default().families();
+    alerts(&mut out, None);
+    buckets(&mut out, None);
+    policies(&mut out, &[]);
+    peers(&mut out, &[]);
+    replications(&mut out, &[]);
+    out
+}
+
+/// The series for Prometheus. A source that fails or does not answer in time has none.
+pub(crate) async fn render(app: &App, deadline: Duration) -> String {
+    async fn within<T, E>(deadline: Duration, read: impl Future<Output = Result<T, E>>) -> Option<T> {
+        tokio::time::timeout(deadline, read).await.ok()?.ok()
+    }
+    let (catalog, mut out) = (Catalog::new(app.handle.clone()), Families::default());
+    let found = tokio::join!(
+        within(deadline, app.alerts.operations.list()),
+        within(deadline, catalog.list_buckets(None)),
+        within(deadline, cairn_policy::list(&app.store)),
+        within(deadline, cairn_bridge::peers::last_seen(&app.store)),
+        within(deadline, replication::list(&app.store)),
+    );
+    alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
+    buckets(&mut out, found.1);
+    policies(&mut out, &found.2.unwrap_or_default());
+    peers(&mut out, &found.3.unwrap_or_default());
+    replications(&mut out, &found.4.unwrap_or_default());
+    out.into_text()
+}
+
+fn flag(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
+}
+
+fn alerts(out: &mut Families, active: Option<&[ActiveAlert]>) {
+    let word = |severity: Severity| severity.label().to_lowercase().replace('-', "_");
+    let family = out.gauge("alerts", &["severity"], "Active alerts, silenced or not.");
+    for severity in [Severity::Warning, Severity::Unknown, Severity::Critical, Severity::SuperCritical] {
+        let count = active.map(|all| all.iter().filter(|it| it.alert.severity == severity).count());
+        count.into_iter().for_each(|count| family.set(vec![word(severity)], count as f64));
+    }
+    let labels = ["alert", "rule", "severity", "subject", "host", "silenced"];
+    let family = out.gauge("alert_active", &labels, "1 for each active alert.");
+    for ActiveAlert { alert, silenced } in active.unwrap_or_default() {
+        let (id, rule, subject, host) =
+            (alert.id.clone(), alert.rule.clone(), alert.subject.clone(), alert.host.clone());
+        family.set(vec![id, rule, word(alert.severity), subject, host.unwrap_or_default(), silenced.to_string()], 1.0);
+    }
+}
+
+fn buckets(out: &mut Families, all: Option<Vec<BucketInfo>>) {
+    let family = out.gauge("s3_buckets", &[], "S3 buckets. The 10,000 largest have series of their own.");
+    all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
+    let mut all = all.unwrap_or_default();
+    all.sort_by_key(|bucket| std::cmp::Reverse(bucket.usage.bytes));
+    all.truncate(BUCKETS_MAX);
+    let mut add = |name: &str, help: &str, value: fn(&BucketInfo) -> Option<u64>| {
+        let family = out.gauge(&format!("s3_bucket_{name}"), &["bucket", "owner"], help);
+        for (bucket, value) in all.iter().filter_map(|bucket| Some((bucket, value(bucket)?))) {
+            family.set(vec![bucket.name.clone(), bucket.owner.clone()], value as f64);
+        }
+    };
+    add("objects", "Versions of objects in the bucket.", |it| Some(it.usage.objects));
+    add("used_bytes", "Size of those versions and of unfinished uploads.", |it| Some(it.usage.bytes));
+    add("quota_objects", "Most objects, if the bucket has that quota.", |it| it.quota.objects);
+    add("quota_bytes", "Most bytes, if the bucket has that quota.", |it| it.quota.bytes);
+}
+
+fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {
+    let runs = || policies.iter().filter_map(|it| Some((vec![it.policy.name.clone()], it.status.as_ref()?)));
+    let family = out.gauge("policy_volumes", &["policy"], "Volumes to which the policy applied in its last run.");
+    runs().for_each(|(labels, run)| family.set(labels, run.volumes as f64));
+    let family = out.gauge("policy_last_run_timestamp_seconds", &["policy"], "When its last run began.");
+    runs().for_each(|(labels, run)| family.set(labels, run.run_ns as f64 / 1e9));
+    let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume.");
+    runs().for_each(|(labels, run)| family.set(labels, flag(run.error.is_some())));
+}
+
+fn peers(out: &mut Families, peers: &[cairn_bridge::peers::PeerInfo]) {
+    let family = out.gauge("peer_up", &["peer"], "1 if the bridge reached the peer when it last tried.");
+    peers.iter().for_each(|peer| family.set(vec![peer.name.clone()], flag(peer.state == "connected")));
+}
+
+fn replications(out: &mut Families, replications: &[Replication]) {
+    let names = ["volume", "peer", "role"];
+    let each = || replications.iter().map(|it| (vec![it.volume.clone(), it.peer.clone(), it.role.to_owned()], it));
+    let family = out.gauge("replication_age_seconds", &names, "Age of the newest recovery point.");
+    each().filter_map(|(labels, it)| Some((labels, it.age_seconds?))).for_each(|(it, age)| family.set(it, age as f64));
+    let family = out.gauge("replication_late", &names, "1 if that is too old, or both sides are writable.");
+    each().for_each(|(labels, it)| family.set(labels, flag(matches!(it.state, "late" | "diverged"))));
+    let family = out.counter("replication_sent_bytes", &names, "Bytes sent to the peer.");
+    each().filter(|(_, it)| it.role == "primary").for_each(|(labels, it)| family.set(labels, it.total_bytes as f64));
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_published_catalogue_is_that_of_the_code() {
+        let (page, table) = (include_str!("../../../../docs/guide/metrics.md"), super::metric_catalogue().catalogue());
+        assert!(page.ends_with(&table), "replace the table in docs/guide/metrics.md: `cairn metrics catalogue`");
+    }
+}

@@ -1,0 +1,153 @@
+//! Alerts about single gateways and about certificates, which the listeners reload.
+
+use super::{done, wait_for_alert, wait_for_end, watch_only};
+use crate::needs;
+use cairn_testkit::reserve_port;
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS, poll};
+use serde_json::json;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+fn serve(cluster: &mut Cluster, label: &str, command: &str, port: u16) {
+    let line = format!("{command} --listen 127.0.0.1:{port}");
+    cluster.run_by_hand(label, &line.split(' ').collect::<Vec<_>>());
+    poll(&format!("{label} listens"), HANGS, || TcpStream::connect(("127.0.0.1", port)).ok());
+}
+
+fn id_of(rule: &str, kind: &str, port: u16) -> String {
+    format!("{rule}:{kind}.{}.127.0.0.1-{port}", cairn_client::cluster::host_name())
+}
+
+#[test]
+fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten() {
+    let mut cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    watch_only(&api, &["gateway-down"]);
+    let gateways = ["iscsi", "nvme", "s3", "nfs"].map(|kind| (kind, reserve_port()));
+    let id = |(kind, port): (&str, u16)| id_of("gateway-down", kind, port);
+    let is_known = |cluster: &Cluster, id: String| {
+        let subject = id.replace("gateway-down", "service");
+        poll(&subject, HANGS, || cluster.cairn(&["explain", &subject]).stdout.contains("is running").then_some(()));
+    };
+    for (kind, port) in gateways {
+        for (label, port) in [(format!("{kind}-other"), reserve_port()), (kind.to_owned(), port)] {
+            serve(&mut cluster, &label, &format!("{kind} serve"), port);
+            is_known(&cluster, id((kind, port)));
+        }
+    }
+    cluster.cairn(&["alert", "forget", &id(gateways[0])]).must_fail("it runs", 1, "is running");
+    gateways.iter().for_each(|(kind, _)| assert!(cluster.stop_by_hand(kind).success()));
+    gateways.into_iter().for_each(|gateway| drop(wait_for_alert(&api, &id(gateway))));
+    assert_eq!(api.list("/alerts").len(), gateways.len());
+    let page = api.get_root("/metrics").text;
+    assert!(
+        page.contains(&format!("cairn_alert_active{{alert=\"{}\",rule=\"gateway-down\"", id(gateways[0]))),
+        "{page}"
+    );
+    assert!(page.contains("cairn_alerts{severity=\"warning\"} 4"), "{page}");
+
+    done(&cluster, &format!("alert forget {}", id(gateways[0])));
+    api.post(&format!("/alerts/{}/forget", id(gateways[3])), json!({})).expect(204);
+    gateways[1..3].iter().for_each(|(kind, port)| serve(&mut cluster, kind, &format!("{kind} serve"), *port));
+    gateways.into_iter().for_each(|gateway| wait_for_end(&api, &id(gateway)));
+
+    serve(&mut cluster, "iscsi", "iscsi serve", gateways[0].1);
+    is_known(&cluster, id(gateways[0]));
+    assert!(cluster.stop_by_hand("iscsi").success());
+    wait_for_alert(&api, &id(gateways[0]));
+}
+
+/// True when a handshake at this port presents a certificate for `name`. TLS 1.2 sends it in the clear.
+fn presents(port: u16, is_nbd: bool, name: &str) -> bool {
+    let attempt = || {
+        let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+        if is_nbd {
+            stream.read_exact(&mut [0; 18])?;
+            stream.write_all(b"\0\0\0\x01IHAVEOPT\0\0\0\x05\0\0\0\0")?;
+            stream.read_exact(&mut [0; 20])?;
+        }
+        // ECDHE-ECDSA-AES128-GCM-SHA256, with the group secp256r1, uncompressed points and ECDSA with SHA-256.
+        let offer = b"\0\0\x02\xc0\x2b\x01\0\0\x16\0\x0a\0\x04\0\x02\0\x17\0\x0b\0\x02\x01\0\0\x0d\0\x04\0\x02\x04\x03";
+        stream.write_all(&[&b"\x16\x03\x01\0\x45\x01\0\0\x41\x03\x03"[..], &[7; 32], offer].concat())?;
+        let mut reply = Vec::new();
+        // Up to the ServerHelloDone.
+        while !reply.ends_with(&[14, 0, 0, 0]) {
+            let mut byte = [0];
+            stream.read_exact(&mut byte)?;
+            reply.extend(byte);
+        }
+        std::io::Result::Ok(String::from_utf8_lossy(&reply).contains(name))
+    };
+    attempt().expect("a handshake")
+}
+
+#[test]
+fn every_listener_takes_a_renewed_certificate_and_no_daemon_ends_at_sighup() {
+    needs!("openssl");
+    let mut cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    watch_only(&api, &["certificate-expiring"]);
+    let [cert, key, manager] = ["cert.pem", "key.pem", "msm"].map(|name| cluster.beside(name).display().to_string());
+    let issue = |cluster: &Cluster, name: &str, days: u32| {
+        let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+        let line = format!("{request} -days {days} -subj /CN={name} -keyout {key} -out {cert}");
+        cluster.tool("openssl", &line.split(' ').collect::<Vec<_>>(), HANGS);
+    };
+    issue(&cluster, "first-one", 2);
+    done(&cluster, "volume create tls 1M");
+    let commands = ["mgmt", "s3 serve", "nbd serve tls", &format!("msm serve --dir {manager}")];
+    let listeners = commands.map(|command| {
+        let (kind, port) = (command.split(' ').next().expect("a word"), reserve_port());
+        serve(&mut cluster, &format!("{kind}-tls"), &format!("{command} --tls-cert {cert} --tls-key {key}"), port);
+        (kind, port)
+    });
+    let all_present = |name| listeners.iter().all(|(kind, port)| presents(*port, *kind == "nbd", name));
+    let ids: Vec<String> =
+        listeners[..3].iter().map(|(kind, port)| id_of("certificate-expiring", kind, *port)).collect();
+    ids.iter().for_each(|id| assert_eq!(wait_for_alert(&api, id)["severity"], "critical"));
+
+    std::fs::write(&key, "half a key").expect("write");
+    let processes = cluster.processes();
+    processes.values().for_each(|pid| process::signal(*pid, libc::SIGHUP));
+    listeners.iter().for_each(|(kind, _)| super::wait_for_log(&cluster, &format!("{kind}-tls"), "stays in use"));
+    assert!(all_present("first-one"));
+    // Without a signal, and with a date after 2049, which has another encoding.
+    issue(&cluster, "second-one", 20_000);
+    poll("the new certificate is served", HANGS, || all_present("second-one").then_some(()));
+    ids.iter().for_each(|id| wait_for_end(&api, id));
+    cluster.nbd().write_at(&[1; 4096], 0).expect("write");
+    processes.iter().for_each(|(label, pid)| assert!(process::is_alive(*pid), "{label} has ended"));
+}
+
+#[test]
+fn the_health_urls_fail_while_the_services_cannot_serve() {
+    let mut cluster = Cluster::start(HANGS);
+    let (api, s3) = (Api::of(&cluster), crate::s3::S3::first(&mut cluster));
+    let mut gateway = api.anonymous();
+    gateway.url =
+        cluster.json(&["s3", "status"]).expect("status")["gateways"][0]["endpoint"].as_str().expect("a URL").into();
+    let reaches = |service: &Api, status| {
+        poll(&format!("{} answers {status}", service.url), HANGS, || {
+            (service.get_root("/healthz").status == status).then_some(())
+        });
+    };
+    s3.put("/healthz", "").ok();
+    s3.put("/healthz/key", "12345").ok();
+    reaches(&gateway, 200);
+    assert_eq!(api.anonymous().get_root("/healthz").text, "ok\n");
+    poll("the bucket has metrics", HANGS, || {
+        let is_it =
+            |line: &str| line.starts_with("cairn_s3_bucket_used_bytes{bucket=\"healthz\"") && line.ends_with(" 5.0");
+        api.get_root("/metrics").text.lines().any(is_it).then_some(())
+    });
+
+    ["mds1", "mds2"].iter().for_each(|label| cluster.kill(label));
+    [&api, &gateway].iter().for_each(|service| reaches(service, 503));
+    cluster.restart("mds1");
+    [&api, &gateway].iter().for_each(|service| reaches(service, 200));
+    ["cs1", "cs2", "cs3"].iter().for_each(|label| cluster.kill(label));
+    reaches(&gateway, 503);
+    reaches(&api, 200);
+}
