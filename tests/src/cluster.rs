@@ -46,6 +46,24 @@ pub fn scratch() -> tempfile::TempDir {
     .expect("make a scratch directory")
 }
 
+/// The configuration of a client in the test's own process, for the cluster `name` of a configuration directory.
+pub fn client_config(config_dir: &Path, name: &str) -> ClientConfig {
+    let files = ClusterFiles::under(config_dir, name).expect("the files of the cluster");
+    ClientConfig {
+        cluster_name: name.to_owned(),
+        key: files.key().expect("the key"),
+        cluster: None,
+        mds: files.all_servers().expect("the addresses"),
+        host: host_id_under(config_dir).expect("the host id"),
+        host_name: host_name(),
+        purpose: "test".to_owned(),
+        kind: cairn_wire::mds::SessionKind::Client,
+        on_no_space: OnNoSpace::Fail,
+        patience: PATIENCE_MAX,
+        keep_servers: None,
+    }
+}
+
 /// As [`whole_quickstart`], without the targets, their volumes and the S3 gateway.
 pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
     let mut command = whole_quickstart(dir, cs_size);
@@ -178,21 +196,7 @@ impl Cluster {
 
     /// The configuration of a client of this cluster in the test's own process.
     pub fn client_config(&self) -> ClientConfig {
-        let config_dir = self.dir().join("etc");
-        let files = ClusterFiles::under(&config_dir, "quickstart").expect("the files of the cluster");
-        ClientConfig {
-            cluster_name: "quickstart".to_owned(),
-            key: files.key().expect("the key"),
-            cluster: None,
-            mds: files.all_servers().expect("the addresses"),
-            host: host_id_under(&config_dir).expect("the host id"),
-            host_name: host_name(),
-            purpose: "test".to_owned(),
-            kind: cairn_wire::mds::SessionKind::Client,
-            on_no_space: OnNoSpace::Fail,
-            patience: PATIENCE_MAX,
-            keep_servers: None,
-        }
+        client_config(&self.dir().join("etc"), "quickstart")
     }
 
     /// URI of the exported volume.

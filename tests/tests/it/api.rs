@@ -1,6 +1,7 @@
 //! The REST API.
 
 mod access;
+mod audit;
 mod bad_input;
 mod cluster;
 mod instances;

@@ -1,5 +1,6 @@
 //! Snapshot policies, and several clusters: peers, replication, disaster recovery, exports and moves.
 
+mod dependents;
 mod internal;
 mod members;
 mod mirrors;

@@ -56,6 +56,7 @@ mod s3;
 mod scrub;
 mod security;
 mod services;
+mod settings;
 mod shared_files;
 mod simulator;
 mod snapshots;

@@ -175,6 +175,6 @@ impl S3 {
 }
 
 fn s3_volumes(cluster: &Cluster) -> Vec<String> {
-    let listed = cluster.cairn(&["volume", "list"]).must_succeed("volume list");
+    let listed = cluster.cairn(&["volume", "list", "--all"]).must_succeed("volume list");
     listed.split_whitespace().filter(|word| word.starts_with(".cairn-s3-")).map(str::to_owned).collect()
 }

@@ -31,6 +31,7 @@ mod targets;
 
 use anyhow::{Context, Result};
 use baseline::RawFile;
+use cairn_admin::dependents::{self, Operation};
 use cairn_command::context::Context as Cluster;
 use cairn_command::exit::usage;
 use cairn_env::block::BlockDevice;
@@ -238,8 +239,10 @@ fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Re
 /// Fills what is to be read, warms up, measures with CPU.
 async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shape, span: u64) -> Result<Figures> {
     let cluster = cairn_export::attach(client);
-    let opened = async { cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await };
-    let volume = opened.await.with_context(|| format!("open volume {name}"))?;
+    let (local, failed) = (cairn_admin::Local { client: client.clone(), cluster }, || format!("open volume {name}"));
+    let info = local.cluster.volume(name).await.with_context(failed)?;
+    dependents::check(&local, &info, Operation::Overwrite).await?;
+    let volume = local.cluster.open(ChainOf::Volume(info.volume), false).await.with_context(failed)?;
     let span = span.min(volume.size());
     // Released whatever comes, or nobody could delete it.
     let figures = match load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume") {

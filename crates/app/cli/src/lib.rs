@@ -7,6 +7,7 @@
 #[macro_use]
 extern crate cairn_command;
 
+mod audit;
 mod confirm;
 mod daemon;
 mod password;
@@ -223,14 +224,16 @@ fn run() -> i32 {
     if let Some(code) = verbs::mount::run_as_mount_helper() {
         return code;
     }
-    let cli = match Cli::try_parse_from(verbs::mount::with_mount_options(std::env::args_os())) {
+    let cli = match audit::parse(verbs::mount::with_mount_options(std::env::args_os())) {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
             return if error.use_stderr() { exit::USAGE } else { exit::DONE };
         }
     };
-    match dispatch(&cli) {
+    let result = dispatch(&cli);
+    cairn_command::audit::finish(&result);
+    match result {
         Ok(code) => code,
         Err(error) => {
             eprintln!("cairn: {}", exit::in_words(&error));

@@ -288,7 +288,8 @@ fn run_session<'a>(
 ) -> Result<()> {
     let mut outcome = Ok(());
     let session = async {
-        let client = LocalClient::connect(config).await.map_err(told_once)?;
+        let client = LocalClient::connect(config.clone()).await.map_err(told_once)?;
+        crate::audit::begin(config).await;
         let outcome = work(client.clone()).await;
         let closed = client.close().await;
         outcome.and(closed.map_err(anyhow::Error::from))

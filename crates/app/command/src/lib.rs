@@ -6,10 +6,12 @@
 pub mod lines;
 
 pub mod address;
+pub mod audit;
 pub mod chunk_server;
 pub mod context;
 mod discovery;
 pub mod exit;
+pub mod lists;
 pub mod metadata_server;
 pub mod operations;
 pub mod process;

@@ -5,7 +5,6 @@ use anyhow::Result;
 use cairn_bridge::Site;
 use cairn_objects::catalog::Catalog;
 use cairn_service::{Batch, Handle, Store};
-use cairn_wire::mds::Severity;
 
 /// Runs `work` with the records of peers and replication.
 pub fn with_site<T>(context: &Context, work: impl AsyncFnOnce(&Site) -> cairn_admin::Result<T>) -> Result<T> {
@@ -29,10 +28,7 @@ pub fn with_catalog<T>(
     })
 }
 
-/// A batch with the audit event of a command.
+/// A batch with the audit event of a command, for one that commits it together with its change.
 pub fn audited(command: &str) -> Batch {
-    let uid = nix::unistd::getuid();
-    let login = nix::unistd::User::from_uid(uid).ok().flatten().map_or(uid.to_string(), |user| user.name);
-    let text = format!("cli:{login} on {}: cairn {command}", cairn_client::cluster::host_name());
-    Batch::new().event(Severity::Info, cairn_admin::events::AUDIT_DONE, text)
+    crate::audit::own_event(command)
 }

@@ -1,9 +1,15 @@
 //! Sizes and durations as people type them.
 //!
 //! The metadata servers parse attributes and parameters with a fixed grammar that is part of the log's format. The
-//! command line accepts more spellings and sends plain numbers.
+//! command line accepts more spellings and sends plain numbers. A spelling with two readings is refused, or gets a
+//! warning where a script may rightly mean the one that is taken.
 
 use cairn_types::{BLOCK_SIZE_U64, parse_size};
+
+/// The shortest month.
+const MONTH_SECONDS: u64 = 28 * 86_400;
+/// A bare number below this is more likely a count of minutes, hours or days than of seconds.
+const BARE_PERIOD_MIN: u64 = 60;
 
 /// Parses a size in bytes: `4096`, `10G`, `10Gi`, `10 GiB`, `1.5T`. All units are binary.
 pub fn size(text: &str) -> Result<u64, String> {
@@ -14,8 +20,49 @@ pub fn size(text: &str) -> Result<u64, String> {
     let number = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = &trimmed[number.len()..];
     let unit = unit.strip_suffix(['i', 'I']).filter(|letter| letter.len() == 1).unwrap_or(unit);
-    parse_size(&format!("{}{unit}", number.trim_end()))
-        .map_err(|_| format!("`{text}` is not a size; write bytes or a number with K, M, G, T or P, as in 10G"))
+    let bytes = parse_size(&format!("{}{unit}", number.trim_end()))
+        .map_err(|_| format!("`{text}` is not a size; write bytes or a number with K, M, G, T or P, as in 10G"))?;
+    if let Some((whole, fraction)) = number.trim_end().split_once('.')
+        && fraction.len() == 3
+        && (1..=3).contains(&whole.len())
+        && !whole.starts_with('0')
+    {
+        let taken = cairn_types::format_size(bytes);
+        eprintln!("warning: `{text}` is taken as {taken}; if the dot groups digits, write {whole}{fraction}{unit}");
+    }
+    Ok(bytes)
+}
+
+/// Parses bytes per second: `200M`, `200MB/s`, or `0`, `none`, `off` or `unlimited` for no limit. Bits are refused.
+pub fn rate(text: &str) -> Result<u64, String> {
+    let trimmed = text.trim();
+    if ["none", "unlimited", "off"].iter().any(|word| trimmed.eq_ignore_ascii_case(word)) {
+        return Ok(0);
+    }
+    if trimmed.starts_with(['-', '\u{2212}']) {
+        return Err("a limit cannot be negative; 0 removes it".to_owned());
+    }
+    let per_second = ["/s", "/S", "/sec", "ps"].iter().find_map(|end| trimmed.strip_suffix(end));
+    let amount = per_second.unwrap_or(trimmed).trim_end();
+    let bits = ["bits", "bit", "Bit", "BIT"].iter().find_map(|end| amount.strip_suffix(end));
+    let Some(number) = bits.or(amount.strip_suffix('b')) else { return size(amount) };
+    let (bytes, number) = (size(number)?, number.trim_end());
+    let factor =
+        number.trim_end_matches(['i', 'I']).chars().last().and_then(|it| "kmgtp".find(it.to_ascii_lowercase()));
+    // The prefixes of bit rates are powers of 1000.
+    let decimal =
+        factor.filter(|_| !number.ends_with(['i', 'I'])).map_or(1.0, |it| (1000.0_f64 / 1024.0).powi(it as i32 + 1));
+    let as_bits = ((bytes as f64 * decimal / 8.0) as u64).div_ceil(1024);
+    let as_bits = if as_bits >= 10 << 10 { format!("{}M", as_bits >> 10) } else { format!("{as_bits}K") };
+    let choices = format!("write {as_bits} for so many bits, or {number} for so many bytes");
+    // `Gb/s` and `Gbps` are how bits are written. In `200mb/s` and `200Mb`, the case may be just careless.
+    let is_careless =
+        bits.is_none() && !trimmed.ends_with("ps") && (per_second.is_none() || amount == amount.to_lowercase());
+    if !is_careless {
+        return Err(format!("`{text}` reads as bits per second, and limits are in bytes; {choices}"));
+    }
+    eprintln!("warning: `{text}` is taken as bytes per second; {choices}");
+    Ok(bytes)
 }
 
 /// The size of a volume as it was typed, or a change of that size.
@@ -71,8 +118,40 @@ impl VolumeSize {
     }
 }
 
-/// Parses a duration in whole seconds: `300`, `300s`, `5m`, `5 min`, `1h30m`, `2d`.
+/// Parses a duration in whole seconds: `300`, `300s`, `5m`, `5 min`, `1h30m`, `2d`. `5M` is minutes, with a warning.
 pub fn seconds(text: &str) -> Result<u64, String> {
+    let seconds = plain_seconds(text)?;
+    if let Some(count) = minutes_or_months(text) {
+        eprintln!("warning: in `{text}`, M is taken as minutes; write {count}m for that, or {count}months");
+    }
+    Ok(seconds)
+}
+
+/// As [`seconds`], for a time that decides how much history is kept, and that is `longest` seconds at most. `1M` is
+/// refused if that many months are possible.
+pub fn period(text: &str, longest: u64) -> Result<u64, String> {
+    if let Some(count) =
+        minutes_or_months(text).filter(|count| count.parse().unwrap_or(0.0) <= (longest / MONTH_SECONDS) as f64)
+    {
+        return Err(format!("in `{text}`, M may be minutes or months; write {count}m or {count}months"));
+    }
+    if let Ok(count @ 1..BARE_PERIOD_MIN) = text.trim().parse::<u64>() {
+        eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}m, {count}h or {count}d");
+    }
+    seconds(text)
+}
+
+/// The number before a capital `M`, unless days or hours before it, or seconds after it, show that it is minutes.
+fn minutes_or_months(text: &str) -> Option<&str> {
+    let (before, after) = text.trim().split_once('M')?;
+    let before = before.trim_end();
+    let count = &before[before.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.').len()..];
+    let is_clear =
+        before.contains(['d', 'D', 'h', 'H']) || after.starts_with(char::is_alphabetic) || after.ends_with(['s', 'S']);
+    Some(count).filter(|count| !count.is_empty() && !is_clear)
+}
+
+fn plain_seconds(text: &str) -> Result<u64, String> {
     let trimmed = text.trim();
     if let Ok(seconds) = trimmed.parse() {
         return Ok(seconds);
@@ -134,6 +213,32 @@ mod tests {
             ("+18446744073709551615", "too large"),
         ] {
             assert!(of_100_gib(text).unwrap_err().contains(cause), "{text}");
+        }
+    }
+
+    #[test]
+    fn bits_are_refused_with_both_readings() {
+        for text in ["200M", "200MB/s", "200 MiB/s", "200MBps", "200mb/s", "200Mb"] {
+            assert_eq!(rate(text), Ok(200 << 20), "{text}");
+        }
+        for text in ["1Gb/s", "1 Gbit/s", "1Gbit", "1Gbps", "1GBit/s"] {
+            assert!(
+                rate(text).unwrap_err().ends_with("write 119M for so many bits, or 1G for so many bytes"),
+                "{text}"
+            );
+        }
+        assert!(rate("80Mib/s").unwrap_err().contains("write 10M for"));
+        assert!(rate("100mbps").unwrap_err().contains("bits per second"));
+    }
+
+    #[test]
+    fn a_capital_m_is_refused_where_months_are_possible() {
+        let within_a_year = |text| period(text, 366 * 86_400);
+        for text in ["1M", " 12 M", "1Y6M", "1.5M", "1M15d"] {
+            assert!(within_a_year(text).unwrap_err().contains("minutes or months"), "{text}");
+        }
+        for (text, seconds) in [("15M", 900), ("1H5M", 3900), ("5M30S", 330), ("5MIN", 300), ("1months", 2_630_016)] {
+            assert_eq!(within_a_year(text), Ok(seconds), "{text}");
         }
     }
 

@@ -39,8 +39,15 @@ fn token(layout: &Layout, context: &Context) -> Result<Option<String>> {
         if tokens::authenticate(store, &kept).await?.is_some() {
             return Ok(kept.clone());
         }
-        let new =
-            NewToken { name: "quickstart".into(), role: Role::Admin, user: None, tag: None, expires_in_seconds: None };
+        let new = NewToken {
+            name: "quickstart".into(),
+            role: Role::Admin,
+            user: None,
+            tag: None,
+            keys: Vec::new(),
+            templates: Vec::new(),
+            expires_in_seconds: None,
+        };
         Ok(tokens::create(store, audited("quickstart: token create quickstart --role admin"), new).await?.token)
     });
     let needs_upgrade = |error: &anyhow::Error| {

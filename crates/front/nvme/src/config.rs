@@ -8,6 +8,8 @@ mod record;
 pub(crate) use record::SubsystemRecord;
 
 use crate::Access;
+use cairn_admin::dependents::{self, Dependent};
+use cairn_admin::sectors;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
 use cairn_service::{Batch, Error, Handle, Local, Store, Stored};
@@ -116,7 +118,7 @@ pub struct NewNamespace {
     pub volume: String,
     /// The namespace id, from 1 to 256. By default, the next one after the last that was added.
     pub id: Option<u32>,
-    /// 512 (the default) or 4096.
+    /// 512 or 4096; by default the sector size with which the volume was exported before, or else 512.
     pub block_size: Option<u32>,
     /// Refuses writes.
     #[serde(default)]
@@ -302,6 +304,7 @@ pub async fn delete(handle: &Handle, name: &str, force: bool) -> Result<(), Erro
         let text = format!("NVMe subsystem `{}` is running, and hosts may be using it; stop it first", value.name);
         return Err(MdsError::Refused(text).into());
     }
+    keep_block_sizes(handle, value.namespaces).await?;
     handle.store().commit(Batch::new().expect(&key, revision).delete(key)).await.map(drop)
 }
 
@@ -330,8 +333,7 @@ pub async fn remove_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Resu
 
 /// Adds a volume to a subsystem.
 pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> Result<Namespace, Error> {
-    let block_size = new.block_size.unwrap_or(512);
-    if ![512, 4096].contains(&block_size) {
+    if let Some(block_size) = new.block_size.filter(|size| ![512, 4096].contains(size)) {
         return Err(invalid(format!("the block size is 512 or 4096, not {block_size}")));
     }
     if let Some(id) = new.id.filter(|id| !(1..=NAMESPACE_ID_MAX).contains(id)) {
@@ -346,7 +348,8 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
             return Err(MdsError::Refused(text).into());
         }
     }
-    let mut id = 0;
+    find(handle, name).await?;
+    let (block_size, mut id) = (settle_block_size(handle, info.clone(), new.block_size).await?, 0);
     let add = |record: &mut SubsystemRecord| {
         let name = &record.name;
         if let Some(old) = record.namespaces.iter().find(|it| it.volume == info.volume.0) {
@@ -367,8 +370,32 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
     subsystem.namespace(id).cloned()
 }
 
+/// Chooses the block size of a new namespace, and records it with the volume. A volume that is a LUN is refused.
+async fn settle_block_size(handle: &Handle, info: VolumeInfo, wanted: Option<u32>) -> Result<u32, Error> {
+    let settle = async move |Local { cluster, .. }: Local| {
+        let all = dependents::of(&cluster, &info).await?;
+        dependents::check_one_protocol(&info.name, &all, |it| matches!(it, Dependent::Lun { .. }))?;
+        let size = sectors::choose(&cluster, &info, wanted.map(|size| size.to_string()).as_deref()).await?;
+        sectors::record(&cluster, &info, size).await.map(|()| sectors::logical_size(size))
+    };
+    handle.run(settle).await.map_err(cairn_admin::Error::into_service)
+}
+
+/// Leaves the block sizes of namespaces with their volumes.
+async fn keep_block_sizes(handle: &Handle, namespaces: Vec<NamespaceRecord>) -> Result<(), Error> {
+    let keep = async move |local: Local| {
+        for namespace in namespaces {
+            sectors::keep(&local.cluster, namespace.volume, &namespace.block_size.to_string()).await?;
+        }
+        Ok(())
+    };
+    handle.run(keep).await.map_err(cairn_admin::Error::into_service)
+}
+
 /// Removes a namespace, and keeps its volume.
 pub async fn remove_namespace(handle: &Handle, name: &str, id: u32) -> Result<Subsystem, Error> {
+    let namespaces = find(handle, name).await?.value.namespaces;
+    keep_block_sizes(handle, namespaces.into_iter().filter(|it| it.id == id).collect()).await?;
     edit(handle, name, |record| {
         let index = record.namespaces.iter().position(|it| it.id == id);
         record.namespaces.remove(index.ok_or_else(|| no_namespace(&record.name, id))?);

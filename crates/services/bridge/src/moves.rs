@@ -1,18 +1,23 @@
 //! Moves of volumes to other clusters, as operators ask for them. The bridge does the work.
 
 use crate::exports::{self, Export};
+use crate::mirror::records::{Keys, LunIdentity};
 use crate::net::link::IfBusy;
 use crate::net::message::{Order, Purpose, Request};
 use crate::replication::{check_bandwidth, outgoing};
 use crate::site::Site;
 use crate::tracked::Tracked;
+use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
 use cairn_service::{Batch, Record, Store};
-use cairn_types::VolumeId;
+use cairn_types::{GlobalId, VolumeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub(crate) const PREFIX: &str = "bridge/move/";
+/// In the description that starts a move, the id from which the volume's world-wide name derives. Hosts find a disk by
+/// that name, so it moves along.
+pub(crate) const IDENTITY_TAG: &str = "cairn.identity";
 
 /// How far a move has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -98,6 +103,7 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     }
     let tracked = site.primary(&volume.0.to_string()).await?;
     refuse_if_moving(site, &tracked).await?;
+    dependents::check(&site.local, &site.info(volume).await?, Operation::Move).await?;
     let name = &tracked.name;
     if !outgoing(&site.store, Some(volume)).await?.is_empty() {
         return Err(Error::Refused(format!("volume {name} is replicated; end that first, or use a failover")));
@@ -110,7 +116,10 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     }
     site.connect_home().await?;
     site.check_destination(&peer, std::slice::from_ref(&tracked), Purpose::Move).await?;
-    let prepare = Request::Prepare { volume: site.describe(&tracked).await?, purpose: Purpose::Move };
+    let (mut description, own) = (site.describe(&tracked).await?, GlobalId { cluster: site.id(), id: volume.0 });
+    let identity = site.store.get::<LunIdentity>(&Keys::of(volume).identity).await?;
+    description.tags.insert(IDENTITY_TAG.to_owned(), identity.map_or(own.to_string(), |it| it.value.global_id));
+    let prepare = Request::Prepare { volume: description, purpose: Purpose::Move };
     site.connect_with(&peer, IfBusy::Wait).await?.call(&prepare).await?;
     let export = Export { is_for_move: exported.is_empty(), ..Export::of(&tracked, &peer.fingerprint, false) };
     let started = Move {

@@ -18,6 +18,7 @@ mod publication;
 mod rpc;
 
 pub use error::{Error, Result};
+pub use publication::release;
 pub use rpc::listen;
 
 /// The name of the driver, as storage classes refer to it.

@@ -82,6 +82,17 @@ pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str,
     store.update(&key(volume), remove).await.map(drop)
 }
 
+/// Takes a volume from all nodes in place of a Kubernetes that is gone. `volume` is the handle that Kubernetes used.
+///
+/// # Errors
+/// When nothing is published under that handle, or the cluster does not answer.
+pub async fn release(client: &LocalClient, store: &Store, volume: &str) -> Result<()> {
+    if any_node(store, volume).await?.is_none() {
+        return Err(Error::refused(format!("nothing is published under the volume handle {volume}")));
+    }
+    unpublish(client, store, volume, None).await
+}
+
 /// A node to which the volume is published, if there is one.
 pub(crate) async fn any_node(store: &Store, volume: &str) -> Result<Option<String>> {
     Ok(store.get::<Publication>(&key(volume)).await?.and_then(|record| record.value.nodes.into_keys().next()))

@@ -180,7 +180,15 @@ impl Tunnel {
             }
         }
         let (name, role) = (format!("{TOKEN_PREFIX}{}", user.0), user.1);
-        let new = NewToken { name, role, user: None, tag: None, expires_in_seconds: Some(TOKEN_SECONDS) };
+        let new = NewToken {
+            name,
+            role,
+            user: None,
+            tag: None,
+            keys: Vec::new(),
+            templates: Vec::new(),
+            expires_in_seconds: Some(TOKEN_SECONDS),
+        };
         let created = tokens::create(store, Batch::new(), new).await?;
         issued.insert(user.clone(), created.clone());
         Ok(created.token)

@@ -2,7 +2,7 @@
 
 use crate::runner::{Hold, Run, hold_key};
 use cairn_admin::transfer::{Intake, read_changes};
-use cairn_admin::{Result, locks, volumes};
+use cairn_admin::{Result, locks, sectors, volumes};
 use cairn_service::{Batch, Record};
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
@@ -30,6 +30,22 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
     run.delete(keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns)).await
 }
 
+/// The number of existing copies of a volume on a tier that the policy does not keep.
+pub(crate) async fn count_expired(run: &Run<'_>, source: VolumeId) -> Result<usize> {
+    let Some((tier, keep)) = run.policy.copy.as_ref().and_then(|copy| Some((copy.tier?, copy.keep))) else {
+        return Ok(0);
+    };
+    let Some(copy) = run.store.get::<TierCopy>(&key(source, tier)).await? else { return Ok(0) };
+    match run.snapshots(VolumeId(copy.value.volume)).await {
+        Err(error) if error.is_not_found() => Ok(0),
+        copies => Ok(keep.expired(copies?, |it| it.label.created_ns).len()),
+    }
+}
+
+fn key(source: VolumeId, tier: u8) -> String {
+    format!("policy/copy/{}/{tier}", source.0)
+}
+
 /// Runs `work` when no other run copies the volume. Two runs, in one client or in two, must not write to one head, and
 /// one must not delete the snapshot that the other is copying.
 pub(crate) async fn exclusively(run: &Run<'_>, source: VolumeId, work: impl Future<Output = ()>) -> Result<()> {
@@ -52,7 +68,7 @@ pub(crate) async fn exclusively(run: &Run<'_>, source: VolumeId, work: impl Futu
 }
 
 async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<VolumeId> {
-    let (cluster, key) = (&run.local.cluster, format!("policy/copy/{}/{tier}", source.volume.0));
+    let (cluster, key) = (&run.local.cluster, key(source.volume, tier));
     let temporary = format!(".incoming-{}-tier{tier}", source.volume.0);
     let known = run.store.get::<TierCopy>(&key).await?;
     let found = match known {
@@ -71,7 +87,8 @@ async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<Vol
                 tier: Some(tier),
                 ..Settings::default()
             };
-            let change = VolumeChange { settings, ..VolumeChange::default() };
+            let mut change = VolumeChange { settings, ..VolumeChange::default() };
+            sectors::inherit(cluster, source, &mut change).await?;
             let encryption = cluster.encryption(ChainOf::Volume(source.volume)).await?;
             // An interrupted run may have left one. Only an empty one is taken.
             let volume = match cluster.volume(&temporary).await {

@@ -78,6 +78,16 @@ pub struct PolicyInfo {
     pub policy: Policy,
     /// Absent until it has run with its present settings.
     pub status: Option<PolicyStatus>,
+    /// In the response to a change: how many existing snapshots it deletes, without the copies in a peer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired: Option<u64>,
+}
+
+impl PolicyInfo {
+    /// A policy as it is listed.
+    pub fn new(policy: Policy, status: Option<PolicyStatus>) -> Self {
+        Self { policy, status, expired: None }
+    }
 }
 
 pub(crate) fn key(name: &str) -> String {
@@ -103,7 +113,7 @@ impl Policy {
         self.period().seconds()
     }
 
-    fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let name = &self.name;
         if name.len() > NAME_SIZE_MAX
@@ -160,7 +170,7 @@ pub async fn list(store: &Store) -> Result<Vec<PolicyInfo>> {
     let policies = store.list::<Policy>(RULES_PREFIX).await?;
     let statuses = if policies.is_empty() { Vec::new() } else { store.list::<PolicyStatus>(STATUS_PREFIX).await? };
     let status = |name: &str| statuses.iter().find(|it| it.key == status_key(name)).map(|it| it.value.clone());
-    Ok(policies.into_iter().map(|it| PolicyInfo { status: status(&it.value.name), policy: it.value }).collect())
+    Ok(policies.into_iter().map(|it| PolicyInfo::new(it.value.clone(), status(&it.value.name))).collect())
 }
 
 pub(crate) fn missing(name: &str) -> Error {
@@ -185,7 +195,7 @@ async fn write(store: &Store, policy: Policy, revision: u64) -> Result<PolicyInf
         return Err(Error::Refused(format!("policy `{}` is the default already", other.policy.name)));
     }
     store.commit(batch.put(key(&policy.name), &policy).delete(status_key(&policy.name))).await?;
-    Ok(PolicyInfo { policy, status: None })
+    Ok(PolicyInfo::new(policy, None))
 }
 
 /// Creates a policy.
@@ -235,7 +245,7 @@ mod tests {
     fn a_tag_wins_over_a_template_and_that_over_the_default() {
         let plain = |name: &str| Policy { name: name.into(), ..Policy::default() };
         let policies = [Policy { default: true, ..plain("a") }, Policy { templates: vec!["t".into()], ..plain("b") }];
-        let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo { policy, status: None });
+        let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo::new(policy, None));
         let all: Vec<_> = all.collect();
         let chosen = |class: &str, template: &str| {
             let (tags, template) = ([("class".into(), class.into())].into(), Some(template.into()));

@@ -76,6 +76,12 @@ impl Retention {
         [self.last, self.hourly, self.daily, self.weekly, self.monthly].into_iter().map(u32::from).sum()
     }
 
+    /// The most snapshots that it keeps and `other` does not.
+    pub fn surplus_over(&self, other: &Self) -> u32 {
+        let counts = |it: &Self| [it.last, it.hourly, it.daily, it.weekly, it.monthly];
+        counts(self).into_iter().zip(counts(other)).map(|(own, other)| u32::from(own.saturating_sub(other))).sum()
+    }
+
     /// The items that it does not keep, oldest first. `items` are oldest first too, and the newest always stays.
     pub fn expired<T>(&self, items: Vec<T>, time_ns: impl Fn(&T) -> u64) -> Vec<T> {
         let mut rules = self.calendar().map(|(period, count)| (period, count, None));
@@ -109,7 +115,7 @@ impl std::str::FromStr for Retention {
 
     /// Reads `hourly=24,daily=7`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut keep = Self::default();
+        let (mut keep, mut seen) = (Self::default(), Vec::new());
         for word in text.split(',').map(str::trim) {
             let wrong = || format!("`{word}` is not last=N, hourly=N, daily=N, weekly=N or monthly=N");
             let (name, count) = word.split_once('=').ok_or_else(wrong)?;
@@ -122,6 +128,11 @@ impl std::str::FromStr for Retention {
                 _ => return Err(wrong()),
             };
             *field = count.trim().parse().map_err(|_| wrong())?;
+            let (name, count) = (name.trim(), *field);
+            if let Some((_, other)) = seen.iter().find(|(it, other)| *it == name && *other != count) {
+                return Err(format!("{name} is given twice; write either {name}={other} or {name}={count}"));
+            }
+            seen.push((name, count));
         }
         Ok(keep)
     }
@@ -161,7 +172,7 @@ mod tests {
     #[test]
     fn a_retention_is_read_as_it_is_printed() {
         assert_eq!(" daily = 7, last=1".parse::<Retention>().unwrap().to_string(), "last=1,daily=7");
-        for text in ["", "daily", "yearly=1", "daily=-1", "daily=70000"] {
+        for text in ["", "daily", "yearly=1", "daily=-1", "daily=70000", "daily=30,daily=7"] {
             assert!(text.parse::<Retention>().is_err(), "{text}");
         }
     }

@@ -1,6 +1,6 @@
 //! One run of a policy: it takes the snapshots that are due, copies them, and deletes those that have expired.
 
-use crate::policy::{self, Policy, PolicyStatus, choose};
+use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
 use crate::{copy, stamp};
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
@@ -24,7 +24,7 @@ impl Record for MirrorSide {}
 use utoipa::ToSchema;
 
 /// Volumes with the same value of this tag are cut at one instant.
-pub const GROUP_TAG: &str = "vm";
+pub const GROUP_TAG: &str = cairn_admin::dependents::VM_TAG;
 const GROUPS_AT_ONCE_MAX: usize = 8;
 
 /// A snapshot that a copy builds on, and that retention therefore keeps.
@@ -72,21 +72,7 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     let (store, run_ns) = (Handle::attach(&local.client, &local.cluster).store(), wall_ns());
     let stored = store.get::<Policy>(&policy::key(name)).await?.ok_or_else(|| policy::missing(name))?;
     let policies = policy::list(&store).await?;
-    let (infos, details) = volumes::list(&local.cluster).await?;
-    let mut locked = locks::locked(&store).await?;
-    // The primary of a mirror is locked too, but it is in use and takes snapshots.
-    for side in store.list::<MirrorSide>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
-        locked.retain(|volume| side.key[MIRRORS.len()..] != volume.0.to_string());
-    }
-    let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
-    for (info, details) in infos.into_iter().zip(details) {
-        let is_chosen = choose(&policies, &details).is_some_and(|chosen| chosen.name == name);
-        // Copies and replicas have the first name until they are locked. The services own the second.
-        let is_internal = [".incoming-", ".cairn-"].iter().any(|prefix| info.name.starts_with(prefix));
-        if is_chosen && !locked.contains(&info.volume) && !is_internal {
-            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
-        }
-    }
+    let groups = groups(local, &store, &policies, name).await?;
     let run = Run { local, store, policy: &stored.value, outcome: RefCell::default() };
     let apply = async |group: &Vec<VolumeInfo>| {
         run.note(&group[0], run.cut(group, force).await);
@@ -98,8 +84,8 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
             run.note(volume, copy::exclusively(&run, volume.volume, work).await);
         }
     };
-    futures::stream::iter(groups.values()).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
-    let (outcome, volumes) = (run.outcome.take(), groups.values().map(Vec::len).sum::<usize>() as u64);
+    futures::stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
+    let (outcome, volumes) = (run.outcome.take(), groups.iter().map(Vec::len).sum::<usize>() as u64);
     let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
     let batch = Batch::new().expect(&stored.key, stored.revision).put(policy::status_key(name), &status);
     match run.store.commit(batch).await {
@@ -107,6 +93,42 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
         Ok(_) | Err(cairn_service::Error::Conflict { .. }) => Ok(outcome),
         Err(error) => Err(error.into()),
     }
+}
+
+/// The volumes of a policy, in the groups that are cut at one instant.
+async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &str) -> Result<Vec<Vec<VolumeInfo>>> {
+    let (infos, details) = volumes::list(&local.cluster).await?;
+    let mut locked = locks::locked(store).await?;
+    // The primary of a mirror is locked too, but it is in use and takes snapshots.
+    for side in store.list::<MirrorSide>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
+        locked.retain(|volume| side.key[MIRRORS.len()..] != volume.0.to_string());
+    }
+    let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
+    for (info, details) in infos.into_iter().zip(details) {
+        let is_chosen = choose(policies, &details).is_some_and(|chosen| chosen.name == name);
+        // Copies and replicas have the first name until they are locked. The services own the second.
+        let is_internal = [".incoming-", ".cairn-"].iter().any(|prefix| info.name.starts_with(prefix));
+        if is_chosen && !locked.contains(&info.volume) && !is_internal {
+            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
+        }
+    }
+    Ok(groups.into_values().collect())
+}
+
+/// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes, and their
+/// copies on a tier. Copies in a peer are not counted.
+pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
+    policy.check().map_err(cairn_admin::Error::Invalid)?;
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    let mut policies = policy::list(&store).await?;
+    policies.retain(|it| it.policy.name != policy.name);
+    policies.push(PolicyInfo::new(policy.clone(), None));
+    let volumes = groups(local, &store, &policies, &policy.name).await?.concat();
+    let (run, mut count) = (Run { local, store, policy, outcome: RefCell::default() }, 0);
+    for volume in volumes {
+        count += run.expired(volume.volume).await?.len() + copy::count_expired(&run, volume.volume).await?;
+    }
+    Ok(count as u64)
 }
 
 impl Run<'_> {
@@ -144,14 +166,18 @@ impl Run<'_> {
     }
 
     async fn prune(&self, volume: &VolumeInfo) -> Result<()> {
-        let mut expired = self.policy.keep.expired(self.snapshots(volume.volume).await?, |it| it.label.created_ns);
+        self.delete(self.expired(volume.volume).await?).await
+    }
+
+    async fn expired(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
+        let mut expired = self.policy.keep.expired(self.snapshots(volume).await?, |it| it.label.created_ns);
         // What another cluster took was kept by that cluster's retention, and may be the only long-term copy.
         expired.retain(|it| Some(it.label.id.cluster) == self.local.client.cluster());
         if !expired.is_empty() && self.policy.copy.is_some() {
-            let holds = self.store.list::<Hold>(&hold_key(volume.volume, "")).await?;
+            let holds = self.store.list::<Hold>(&hold_key(volume, "")).await?;
             expired.retain(|it| holds.iter().all(|hold| hold.value.snapshot != it.label.id.to_string()));
         }
-        self.delete(expired).await
+        Ok(expired)
     }
 
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
 
-const ATTACHMENTS: &str = "attachments/";
+pub(crate) const ATTACHMENTS: &str = "attachments/";
 const REQUESTS: &str = "attach-requests/";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// An agent must accept a request within this many periods: 30 s.

@@ -46,6 +46,16 @@ impl Error {
         cairn_export::Error::Failed(format!("unexpected reply {reply:?}; do all nodes run the same release?")).into()
     }
 
+    /// The same for an operation that fails with the errors of the metadata servers.
+    pub fn into_service(self) -> cairn_service::Error {
+        match self {
+            Self::Service(error) => error,
+            Self::Invalid(text) => MdsError::Invalid(text).into(),
+            Self::Partial(error) => error.into_service(),
+            other => MdsError::Refused(other.to_string()).into(),
+        }
+    }
+
     /// True when the subject does not exist.
     pub fn is_not_found(&self) -> bool {
         match self {

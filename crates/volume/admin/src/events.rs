@@ -10,6 +10,10 @@ use utoipa::ToSchema;
 pub const AUDIT_DONE: &str = "API-1001";
 /// Audit event: a user requested a change that failed, and may have taken effect in whole or in part.
 pub const AUDIT_UNCERTAIN: &str = "API-1002";
+/// Audit event: a user requested a change that its arguments or the state of the cluster did not allow.
+pub const AUDIT_REFUSED: &str = "API-1003";
+/// Audit event: a login failed, or a caller asked for what its role or its tag does not allow.
+pub const AUDIT_DENIED: &str = "API-1004";
 
 const PAGE_SIZE: u32 = 1000;
 /// Most events that one search examines.
@@ -55,7 +59,7 @@ pub fn severity_word(severity: Severity) -> &'static str {
 
 /// True for an audit event. Its text starts with the user.
 pub fn is_audit(event: &ClusterEvent) -> bool {
-    [AUDIT_DONE, AUDIT_UNCERTAIN].contains(&event.code.as_str())
+    [AUDIT_DONE, AUDIT_UNCERTAIN, AUDIT_REFUSED, AUDIT_DENIED].contains(&event.code.as_str())
 }
 
 /// At most `limit` events with numbers above `after`, oldest first.

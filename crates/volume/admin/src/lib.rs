@@ -6,11 +6,14 @@
 
 pub mod access;
 pub mod attachments;
+pub mod audit;
 pub mod clients;
 pub mod cluster;
 pub mod config;
+pub mod dependents;
 mod error;
 pub mod events;
+pub mod inheritance;
 pub mod invitations;
 pub mod jobs;
 pub mod keys;
@@ -18,9 +21,12 @@ pub mod license;
 pub mod locks;
 pub mod nodes;
 pub mod placement;
+pub mod protection;
+pub mod sectors;
 pub mod servers;
 pub mod settings;
 pub mod snapshots;
+mod table;
 pub mod templates;
 pub mod transfer;
 pub mod usage;

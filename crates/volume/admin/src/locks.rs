@@ -3,12 +3,13 @@
 //! A locked volume gives no new lease and takes no snapshot, except for the client that has [entered](enter) it. A
 //! client that holds it already keeps it.
 
+use crate::table::{self, entries};
 use crate::{Error, Result};
 use cairn_export::Cluster;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{ClientId, GlobalId, VolumeId};
-use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
-use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
+use cairn_wire::mds::services::ServiceRequest;
+use cairn_wire::mds::{MdsError, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,16 +56,6 @@ pub async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     Ok(keys.iter().filter_map(|lock| lock.key[LOCKS.len()..].parse().ok().map(VolumeId)).collect())
 }
 
-/// A page of the services' table, and whether it is the last. A cluster that is not upgraded has no keys.
-async fn entries(cluster: &Cluster, request: ServiceRequest) -> Result<(Vec<Entry>, bool), cairn_export::Error> {
-    match cluster.call(MdsRequest::Service(request)).await {
-        Ok(MdsReply::Service(ServiceReply::Entries { entries, end })) => Ok((entries, end)),
-        Ok(other) => Err(cairn_export::Error::Failed(format!("unexpected reply {other:?}"))),
-        Err(cairn_export::Error::NeedsUpgrade) => Ok((Vec::new(), true)),
-        Err(error) => Err(error),
-    }
-}
-
 /// True for a replica, a copy on another tier, and a stand-in for a volume of a peer.
 pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
     Ok(!entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?.0.is_empty())
@@ -93,17 +84,8 @@ pub fn forwarder_key(volume: VolumeId, id: &str) -> String {
 
 /// The stand-ins that are in use, each with one of its clients.
 pub async fn forwarders(cluster: &Cluster) -> Result<BTreeMap<VolumeId, ClientId>> {
-    let (mut all, mut after) = (BTreeMap::new(), String::new());
-    loop {
-        let list = ServiceRequest::List { prefix: FORWARDERS.to_owned(), after, limit: LIST_MAX as u32 };
-        let (page, end) = entries(cluster, list).await?;
-        let volume = |key: &str| key[FORWARDERS.len()..].split('/').next()?.parse().ok().map(VolumeId);
-        all.extend(page.iter().filter_map(|entry| volume(&entry.key).zip(entry.owner)));
-        match page.last() {
-            Some(last) if !end => after = last.key.clone(),
-            _ => return Ok(all),
-        }
-    }
+    let volume = |key: &str| key[FORWARDERS.len()..].split('/').next()?.parse().ok().map(VolumeId);
+    Ok(table::all(cluster, FORWARDERS).await?.iter().filter_map(|entry| volume(&entry.key).zip(entry.owner)).collect())
 }
 
 /// The prefix of the keys that make volumes answer to a global id. The id of the volume follows it.

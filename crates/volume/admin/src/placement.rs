@@ -98,6 +98,19 @@ impl Layout {
         )))
     }
 
+    /// Refuses a new volume with these settings if it could not be written. `root` is the default placement.
+    pub fn require_writable(&self, root: Placement, settings: &Settings) -> Result<(), MdsError> {
+        let redundancy = settings.encoding.map(|it| it.redundancy()).or(settings.redundancy);
+        let placement = Placement { redundancy: redundancy.unwrap_or(root.redundancy), ..root.with(settings) };
+        let is_stuck = self.places(placement) < usize::from(placement.redundancy.minimum());
+        self.shortfall(placement).filter(|_| is_stuck).map_or(Ok(()), |why| Err(MdsError::Refused(why)))
+    }
+
+    /// The most replicas that a chunk can get.
+    fn places(&self, placement: Placement) -> usize {
+        if self.strict_domain { self.domain_count(placement) } else { self.usable(placement.tier).count() }
+    }
+
     /// Bytes in use and bytes free in each failure domain that `placement` may use.
     fn space_by_domain(&self, placement: Placement) -> Vec<(u64, u64)> {
         let mut domains: BTreeMap<Vec<String>, (u64, u64)> = BTreeMap::new();
@@ -137,7 +150,7 @@ impl Layout {
         if domains >= replicas {
             return None;
         }
-        let places = if self.strict_domain { domains } else { self.usable(tier).count() };
+        let places = self.places(placement);
         let effect = if places < minimum {
             "writes will wait or fail".to_owned()
         } else if places < replicas {
@@ -224,6 +237,16 @@ mod tests {
             (server.location.row, server.location.rack) = (row.to_owned(), "1".to_owned());
         }
         assert_eq!(check(&layout, "3", "rack", 0), "", "racks of one name in different rows differ");
+    }
+
+    #[test]
+    fn only_a_volume_that_could_not_be_written_is_refused() {
+        let root = Placement { redundancy: "3".parse().unwrap(), domain: FailureDomain::Host, tier: 0 };
+        let is_accepted = |replicas: &str| {
+            let settings = Settings { redundancy: replicas.parse().ok(), ..Settings::default() };
+            layout().require_writable(root, &settings).is_ok()
+        };
+        assert_eq!(["default", "4:3", "5:4"].map(is_accepted), [true, true, false]);
     }
 
     #[test]

@@ -63,7 +63,8 @@ pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
 
 /// Takes a snapshot of each volume at one instant.
 pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
-    let mut ids = Vec::new();
+    scope.check_snapshot_name(name)?;
+    let (mut ids, mut names) = (Vec::new(), Vec::new());
     for volume in volumes {
         let info = volumes::find(cluster, scope, volume).await?;
         if info.name == cairn_metrics::HISTORY_VOLUME {
@@ -71,8 +72,17 @@ pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: 
         }
         volumes::check_not_of_s3(&info)?;
         ids.push(info.volume);
+        names.push(info.name);
     }
-    Ok(cluster.create_snapshots(&ids, name).await?)
+    let by_name = |error: cairn_export::Error| {
+        let text = error.to_string();
+        let meant = ids.iter().position(|id| text.contains(&format!("{id} ")));
+        match meant {
+            Some(index) => volumes::with_name(error, &names[index]),
+            None => error,
+        }
+    };
+    Ok(cluster.create_snapshots(&ids, name).await.map_err(by_name)?)
 }
 
 /// Renames a snapshot. The new name may be written as `VOLUME@NAME`.

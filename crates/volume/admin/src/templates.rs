@@ -1,8 +1,10 @@
 //! Templates: named sets of volume settings.
 
-use crate::Result;
+use crate::protection::Protection;
 use crate::settings::with_settings;
+use crate::{Local, Result, volumes};
 use cairn_export::Cluster;
+use cairn_types::InodeId;
 use cairn_wire::mds::catalog::{CatalogRequest, Settings};
 use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::Serialize;
@@ -27,6 +29,10 @@ pub struct Template {
     pub iops_limit: Option<u64>,
     /// Most bytes read and written per second.
     pub bandwidth_limit: Option<u64>,
+    /// In the response to a change: what it does not apply to, and what it puts at risk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 impl From<&(String, Settings)> for Template {
@@ -40,6 +46,7 @@ impl From<&(String, Settings)> for Template {
             chunk_size: settings.chunk_size,
             iops_limit: settings.iops_limit,
             bandwidth_limit: settings.bandwidth_limit,
+            warnings: Vec::new(),
         }
     }
 }
@@ -68,6 +75,23 @@ pub async fn get(cluster: &Cluster, name: &str) -> Result<(String, Settings)> {
 pub async fn set(cluster: &Cluster, name: &str, settings: Settings, create: bool) -> Result<(String, Settings)> {
     cluster.call(MdsRequest::Catalog(CatalogRequest::TemplateSet { name: name.to_owned(), settings, create })).await?;
     get(cluster, name).await
+}
+
+/// Changes a template for a user. Also returns warnings: that the redundancy is lower now, and which volumes stay as
+/// they are.
+pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((String, Settings), Vec<String>)> {
+    let (cluster, root) = (&local.cluster, Protection::of_inode(&local.client, InodeId::ROOT).await?);
+    let ((_, old), (_, details)) = (get(cluster, name).await?, volumes::list(cluster).await?);
+    let new = set(cluster, name, settings, false).await?;
+    let mut warnings = root.with(&new.1).warnings(root.with(&old), &format!("new volumes of template {name}"));
+    let count = details.iter().filter(|it| it.template.as_deref() == Some(name)).count();
+    if count > 0 && new.1 != old {
+        warnings.push(format!(
+            "{count} existing volume(s) of this template keep their settings until `cairn volume set VOLUME \
+             template={name}`"
+        ));
+    }
+    Ok((new, warnings))
 }
 
 /// Deletes a template. Volumes keep their settings.

@@ -1,11 +1,14 @@
 //! Block volumes.
 
 use crate::access::Scope;
+use crate::dependents::{self, Operation};
+use crate::protection::Protection;
 use crate::settings::{is_placement_only, with_settings};
-use crate::{Error, Local, Result, clients, keys, snapshots};
+use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshots};
 use cairn_client::{LocalClient, OpenError};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
+use cairn_service::{Batch, Handle};
 use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
@@ -56,6 +59,10 @@ pub struct Volume {
     pub bandwidth_limit: u64,
     /// Its tags.
     pub tags: BTreeMap<String, String>,
+    /// In the response to a change: settings that were not applied, and what the change has put at risk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 /// The holder of a volume's exclusive lease.
@@ -90,6 +97,7 @@ impl Volume {
             iops_limit: details.limits.iops,
             bandwidth_limit: details.limits.bandwidth,
             tags: details.tags,
+            warnings: Vec::new(),
         }
     }
 }
@@ -105,7 +113,8 @@ with_settings! {
         pub size: Option<u64>,
         /// The snapshot to clone, as `VOLUME@NAME`.
         pub snapshot: Option<String>,
-        /// Encrypts an empty volume with the key of this name or id. A clone is encrypted as its snapshot is.
+        /// Encrypts an empty volume with the key of this name or id, or with `none` does not. The default is the key of
+        /// the root directory. A clone is encrypted as its snapshot is.
         #[schema(example = json!(null))]
         pub encryption_key: Option<String>,
         /// A template that supplies the settings not given here.
@@ -167,7 +176,12 @@ pub fn check_size(size: u64) -> Result<()> {
 /// The start of the names of the volumes that hold S3 objects.
 const S3_PREFIX: &str = ".cairn-s3-";
 
-/// Refuses a volume whose deletion, renaming, shrinking or rollback would lose S3 objects.
+/// True for the name of a volume that holds S3 objects.
+pub fn is_of_s3(name: &str) -> bool {
+    name.starts_with(S3_PREFIX)
+}
+
+/// Refuses a volume that the S3 store would lose by a new name, or whose snapshots would keep deleted objects.
 pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
     if info.name.starts_with(S3_PREFIX) {
         return Err(Error::Refused(format!("volume {} holds S3 objects; only the S3 gateways change it", info.name)));
@@ -202,10 +216,12 @@ fn check_not_reserved(name: Option<&str>) -> Result<()> {
     }
 }
 
-/// Creates an empty volume. Without a name it is listed under its global id.
+/// Creates an empty volume with exactly these settings; see [`inheritance::create`] for the defaults that users get.
+/// Without a name it is listed under its global id.
 pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: VolumeChange) -> Result<VolumeId> {
     check_size(size)?;
     check_not_reserved(name.as_deref())?;
+    sectors::check(&change)?;
     let request = match name {
         Some(name) if is_placement_only(&change) => {
             let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
@@ -227,6 +243,7 @@ pub async fn create_copy(
     let Some(encryption) = encryption else { return create(cluster, name, size, change).await };
     check_size(size)?;
     check_not_reserved(name.as_deref())?;
+    sectors::check(&change)?;
     let source = VolumeSource::Encrypted(size, encryption);
     created(cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?)
 }
@@ -247,14 +264,34 @@ pub async fn clone(
     cluster: &Cluster,
     name: Option<String>,
     snapshot: &SnapshotInfo,
-    change: VolumeChange,
+    mut change: VolumeChange,
 ) -> Result<VolumeId> {
     check_not_reserved(name.as_deref())?;
+    sectors::check(&change)?;
+    sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
     snapshots::finish(cluster, snapshot).await?;
     let request = CatalogRequest::Create { name, source: VolumeSource::Clone(snapshot.layer), change };
     let volume = created(cluster.call(MdsRequest::Catalog(request)).await?)?;
     cluster.record_head(volume).await;
     Ok(volume)
+}
+
+/// What a user should know about a new clone of `snapshot`.
+pub async fn clone_warnings(local: &Local, snapshot: &SnapshotInfo, clone: VolumeId) -> Result<Vec<String>> {
+    let cluster = &local.cluster;
+    let (origin, clone) = (info(cluster, snapshot.volume).await?, info(cluster, clone).await?);
+    let (before, after) =
+        (Protection::of_volume(cluster, &origin).await?, Protection::of_volume(cluster, &clone).await?);
+    Ok([
+        after.warnings(before, "the clone"),
+        inheritance::clone_notes(cluster, &origin, &clone).await?,
+        inheritance::missed_defaults(local, &clone).await?,
+    ]
+    .concat())
+}
+
+async fn info(cluster: &Cluster, volume: VolumeId) -> Result<VolumeInfo> {
+    Ok(cluster.volume(&volume.0.to_string()).await?)
 }
 
 fn created(reply: MdsReply) -> Result<VolumeId> {
@@ -266,6 +303,7 @@ fn created(reply: MdsReply) -> Result<VolumeId> {
 
 /// Changes the placement, limits or tags of a volume, all or nothing.
 pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
+    sectors::check(&change)?;
     let request = if is_placement_only(&change) {
         let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
         let pairs = [
@@ -281,6 +319,24 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
     };
     cluster.call(request).await?;
     Ok(())
+}
+
+/// As [`set`], for a user. Returns warnings: that the redundancy is lower now, or that some data keeps its placement.
+pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeChange) -> Result<Vec<String>> {
+    let before = Protection::of_volume(cluster, old).await?;
+    set(cluster, old.volume, change).await?;
+    let compare = async {
+        let new = info(cluster, old.volume).await?;
+        let after = Protection::of_volume(cluster, &new).await?;
+        let mut warnings = after.warnings(before, &format!("volume {}", new.name));
+        if (after, new.tier) != (before, old.tier) && cluster.has_layers().await? {
+            let chain = cluster.chain(ChainOf::Volume(new.volume)).await?;
+            let is_shared = chain.layers.iter().any(|layer| layer.volume != new.volume);
+            warnings.extend(is_shared.then(|| inheritance::shared_data_note(&new.name)));
+        }
+        Ok::<_, Error>(warnings)
+    };
+    compare.await.map_err(|error| Error::Partial(error.into()))
 }
 
 /// Renames a volume.
@@ -320,8 +376,8 @@ pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<ca
     }
 }
 
-/// Shrinks the volume `info`, which the caller has opened for writing, and closes it. Returns a note for the user, if
-/// there is one.
+/// Shrinks the volume `info`, which the caller has opened for writing after [`dependents::check`], and closes it.
+/// Returns a note for the user, if there is one.
 ///
 /// Data past the new end is discarded first, so that it does not reappear when the volume grows again. The exclusive
 /// lease keeps other clients out in between.
@@ -360,10 +416,6 @@ pub async fn plan_delete(
     option: &str,
 ) -> Result<Vec<SnapshotInfo>> {
     check_not_of_s3(info)?;
-    if let Some(holder) = crate::locks::forwarders(cluster).await?.remove(&info.volume) {
-        let text = format!("volume {} stands in for one of a peer, and is in use by {holder}", info.name);
-        return Err(Error::InUse { holder, text });
-    }
     let snapshots = cluster.snapshots(Some(info.volume)).await?;
     if !snapshots.is_empty() && !with_snapshots {
         let (name, count) = (&info.name, snapshots.len());
@@ -374,14 +426,29 @@ pub async fn plan_delete(
     Ok(snapshots)
 }
 
-/// Deletes a volume and the snapshots that [`plan_delete`] returned. It is refused while the volume is in use.
-pub async fn delete(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
+/// Deletes a volume and the snapshots that [`plan_delete`] returned. It is refused while anything depends on it.
+pub async fn delete(local: &Local, volume: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
+    // A confirmation can take long.
+    let info = info(&local.cluster, volume.volume).await?;
+    dependents::check(local, &info, Operation::Delete).await?;
+    remove(local, &info, snapshots).await
+}
+
+/// As [`delete`], but only a lease stops it. It is for a volume whose data has moved away or was withdrawn.
+pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
     let cluster = &local.cluster;
     // The snapshots must not be deleted if the volume then cannot be.
     if !snapshots.is_empty()
         && cluster.chain(ChainOf::Volume(info.volume)).await.is_ok_and(|chain| chain.layers[0].held)
     {
-        return Err(Error::Refused(format!("volume {} is in use; nothing was deleted", info.name)));
+        let by = match info.holder {
+            Some((holder, _)) => format!("by {}", clients::describe(&local.client, holder).await),
+            None => "by a client that reads it, which `cairn stat` lists".to_owned(),
+        };
+        return Err(Error::Refused(format!(
+            "volume {} is in use {by}; stop that first. Nothing was deleted",
+            info.name
+        )));
     }
     let steps = async {
         for snapshot in snapshots.iter().rev() {
@@ -390,12 +457,42 @@ pub async fn delete(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
         let deleted = cluster.call_when_released(MdsRequest::VolumeDelete { volume: info.volume }).await;
         name_holder(&local.client, &info.name, deleted).await.map(drop)
     };
-    steps.await.map_err(|error| if snapshots.is_empty() { error } else { Error::Partial(error.into()) })
+    steps.await.map_err(|error| if snapshots.is_empty() { error } else { Error::Partial(error.into()) })?;
+    // Ids are never reused, so records that stay behind only take space.
+    let _ = delete_records(local, info.volume).await;
+    Ok(())
+}
+
+/// Deletes what gateways and policies have recorded about a volume that is gone.
+async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
+    let mut batch = Batch::new().delete(format!("reservations/{id}")).delete(format!("volume-identity/{id}"));
+    for prefix in [format!("snapshot-hold/{id}/"), format!("policy/copy/{id}/")] {
+        batch = crate::table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |all, it| all.delete(it.key));
+    }
+    Handle::attach(&local.client, &local.cluster).store().commit(batch).await?;
+    Ok(())
 }
 
 /// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
 pub async fn rollback(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
+    dependents::check(local, &info(&local.cluster, snapshot.volume).await?, Operation::Rollback).await?;
     name_holder(&local.client, &snapshot.volume_name, local.cluster.rollback(snapshot).await).await
+}
+
+/// Refuses to receive a stream into the volume `name` while anything depends on it. Returns whether it exists.
+pub async fn check_receive(local: &Local, name: &str) -> Result<bool> {
+    match local.cluster.volume(name).await {
+        Ok(info) => dependents::check(local, &info, Operation::Overwrite).await.map(|()| true),
+        Err(error) if error.is_not_found() => check_not_reserved(Some(name)).map(|()| false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Puts the name of a volume in the place of the id with which a refusal of the metadata servers speaks of it.
+pub(crate) fn with_name(error: cairn_export::Error, name: &str) -> cairn_export::Error {
+    let cairn_export::Error::Mds(MdsError::Refused(text)) = &error else { return error };
+    let Some((before, id)) = text.split_once("vol#") else { return error };
+    MdsError::Refused(format!("{before}volume {name}{}", id.trim_start_matches(|c: char| c.is_ascii_digit()))).into()
 }
 
 /// Passes an outcome on. A refusal because the volume is in use says by whom.
@@ -403,9 +500,10 @@ pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<
     match outcome {
         Err(cairn_export::Error::Mds(MdsError::Held { holder, .. })) => {
             let who = clients::describe(client, holder).await;
-            let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed");
+            let way_out = format!("Stop that, or end it by force with `cairn revoke {}`", holder.0);
+            let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {way_out}");
             Err(Error::InUse { holder, text })
         }
-        other => Ok(other?),
+        other => Ok(other.map_err(|error| with_name(error, volume))?),
     }
 }

@@ -141,6 +141,7 @@ fn changes_are_audited_by_user_and_no_secret_is_stored_or_logged() {
         [
             "bob from 127.0.0.1: DELETE /api/v1/volumes/audited-2",
             r#"bob from 127.0.0.1: PATCH /api/v1/volumes/audited {"name":"audited-2","tier":9} failed with status 400 and may have taken effect"#,
+            r#"bob from 127.0.0.1: POST /api/v1/volumes {"name":"audited","size":1048576} was refused with status 409: volume `audited` exists already"#,
             r#"bob from 127.0.0.1 with token ci: POST /api/v1/volumes {"name":"audited","size":1048576,"tags":{}}"#,
             r#"bob from 127.0.0.1: POST /api/v1/tokens {"name":"ci","role":"operator"}"#,
         ]

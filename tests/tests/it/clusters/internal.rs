@@ -21,7 +21,13 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
         let request = agent.put(format!("http://{host}/anns"));
         headers.into_iter().fold(request, |request, (name, value)| request.header(name, value)).send("").ok()
     });
-    let index = a.column("volume list", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
+    let index =
+        a.column("volume list --all", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
+    assert_eq!((a.column("volume list", "name"), a.api().list("/volumes")), (Vec::new(), Vec::new()));
+    for line in ["delete @ -y", "resize @ 1M --shrink -y"] {
+        a.refused(&format!("volume {}", line.replace('@', &index)), "holds S3 objects");
+    }
+    a.refused(&format!("snapshot receive {index} --file /dev/null"), "holds S3 objects");
     a.done("metrics retention --space 16M");
     poll("the history has its volume", HANGS, || (a.run("volume info .cairn-metrics").code == 0).then_some(()));
 

@@ -4,6 +4,7 @@
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::protection::Protection;
 use cairn_client::LocalClient;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
@@ -51,6 +52,7 @@ pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
         }
         None => Err(usage(format!("`{word}` is not key=value, as in replicas=3:2"))),
     };
+    cairn_command::lists::warn_of_repeats(words);
     words.iter().map(pair).collect()
 }
 
@@ -133,8 +135,10 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
     let changed = context.block_on(async |client| {
         let pairs = with_key_ids(&client, pairs, &args.pairs).await?;
         let mut queue = vec![inode_of(&client, inode, &args.path).await?];
-        let mut changed = 0u64;
+        let (mut changed, mut lowered) = (0u64, false);
+        let may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
         while let Some(inode) = queue.pop() {
+            let before = if may_lower && !lowered { Protection::of_inode(&client, inode).await.ok() } else { None };
             let outcome = client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await;
             // The first one is the path that was given; what was below it may be removed meanwhile.
             if changed > 0 && matches!(outcome, Err(MdsError::Posix(libc::ENOENT))) {
@@ -149,6 +153,15 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
             })?;
             if changed == 0 {
                 super::placement::warn_if_unmet(&client, inode).await;
+                note_reach(&client, inode, &pairs, args.recursive).await?;
+            }
+            if let Some(before) = before
+                && let Ok(after) = Protection::of_inode(&client, inode).await
+            {
+                let subject = format!("{}{}", if changed == 0 { "" } else { "data below " }, args.path.display());
+                let warnings = after.warnings(before, &subject);
+                lowered = !warnings.is_empty();
+                super::volume::warn(warnings);
             }
             changed += 1;
             if args.recursive {
@@ -159,6 +172,34 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
     })?;
     if args.recursive {
         eprintln!("{changed} files and directories changed");
+    }
+    Ok(())
+}
+
+/// Says what a change of a directory does not reach.
+async fn note_reach(client: &LocalClient, inode: InodeId, pairs: &[(String, String)], recursive: bool) -> Result<()> {
+    if !recursive
+        && let Ok(MdsReply::Entries { entries, .. }) =
+            client.call(MdsRequest::ReadDir { inode, cookie: 0, limit: 3, attributes: false }).await
+        && entries.iter().any(|entry| !matches!(&entry.name[..], b"." | b".."))
+    {
+        eprintln!("note: what the directory holds already keeps its attributes; -R changes that too");
+    }
+    if inode != InodeId::ROOT {
+        return Ok(());
+    }
+    let (volumes, _) = cairn_admin::volumes::list(&cairn_export::attach(client)).await?;
+    let count = volumes.iter().filter(|it| !cairn_admin::volumes::is_internal(&it.name)).count();
+    if count > 0 {
+        eprintln!("note: new block volumes get this too, but {count} existing volume(s) stay as they are");
+    }
+    if let Some((key, _)) =
+        pairs.iter().find(|(key, value)| key == "encoding" || (key == "encryption" && value != "none"))
+    {
+        eprintln!(
+            "note: these do not get the {key} of the root directory: clones, replicas, volumes that are received or \
+             moved here, volumes of Kubernetes, and the S3 store"
+        );
     }
     Ok(())
 }

@@ -120,6 +120,7 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
             Ok((key.trim().to_owned(), parameter_value(key.trim(), value.trim())))
         })
         .collect::<Result<_>>()?;
+    cairn_command::lists::warn_of_repeats(&args.pairs);
     let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
     context.block_on(async |client| {
         cairn_admin::config::set(&client, pairs).await?;

@@ -46,6 +46,11 @@ pub enum CsiCommand {
         #[arg(long, value_name = "PREFIX", default_value = "k8s", value_parser = tag_prefix)]
         tag_prefix: String,
     },
+    /// Takes a volume from its nodes and fences them, when Kubernetes is gone and cannot do that.
+    Unpublish {
+        /// The volume handle of its PersistentVolume, usually its global id.
+        handle: String,
+    },
 }
 
 /// The options in which the two processes of a node must agree.
@@ -77,6 +82,9 @@ pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
             Ok(node::serve(&node.node_name, &node.state_dir, listener, stop).await?)
         }),
         CsiCommand::Devices { node, tag_prefix } => serve_devices(context, node, tag_prefix),
+        CsiCommand::Unpublish { handle } => context.with_cluster(async |client, cluster| {
+            Ok(cairn_csi::release(client, &Handle::attach(client, cluster).store(), handle).await?)
+        }),
     }
 }
 

@@ -114,6 +114,7 @@ fn run_ha(context: &Context, command: &Ha) -> Result<()> {
                 Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
                 None => Err(usage(format!("{pair:?} is not KEY=value"))),
             };
+            cairn_command::lists::warn_of_repeats(pairs);
             let pairs = pairs.iter().map(split).collect::<Result<_>>()?;
             with_store(context, async |store| Ok(operations::set_config(store, &pairs).await?))
         }

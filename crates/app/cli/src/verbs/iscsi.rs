@@ -103,9 +103,10 @@ pub enum Iscsi {
         /// Creates a volume of this size, such as 100G.
         #[arg(short, long, value_parser = VolumeSize::parse)]
         size: Option<VolumeSize>,
-        /// Sector size: 512, 512e (in physical sectors of 4096 bytes) or 4096.
-        #[arg(long, default_value = "512", value_name = "SIZE")]
-        sector_size: SectorFormat,
+        /// Sector size: 512, 512e (in physical sectors of 4096 bytes) or 4096. A volume that was exported before keeps
+        /// its size; for others [default: 512]
+        #[arg(long, value_name = "SIZE")]
+        sector_size: Option<SectorFormat>,
         /// Refuses writes.
         #[arg(long)]
         read_only: bool,

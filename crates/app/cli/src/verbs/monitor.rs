@@ -70,10 +70,10 @@ pub struct RetentionArgs {
     #[arg(long, value_parser = units::size)]
     space: Option<u64>,
     /// How long samples of a second are kept. Default: 7d.
-    #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = retention_time)]
     per_second: Option<u64>,
     /// How long samples of a minute are kept. Default: 731d.
-    #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = retention_time)]
     per_minute: Option<u64>,
     /// Returns to the defaults for whatever is not given. The default space is 2 % of the allocatable capacity.
     #[arg(long)]
@@ -169,6 +169,11 @@ async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settin
         new.validate().map(|()| Some(new)).map_err(usage)
     };
     Ok(store.update(Settings::KEY, change).await?.unwrap_or_default())
+}
+
+/// A shorter time deletes samples, and any number of months is possible.
+fn retention_time(text: &str) -> Result<u64, String> {
+    units::period(text, u64::MAX)
 }
 
 fn retention(context: &Context, args: &RetentionArgs) -> Result<()> {

@@ -91,7 +91,7 @@ pub enum Action {
         /// The namespace id, from 1 to 256. Default: the next one.
         #[arg(long)]
         id: Option<u32>,
-        /// Size of a logical block: 512 or 4096. Default: 512.
+        /// Size of a logical block: 512 or 4096. Default: as the volume was exported before, or else 512.
         #[arg(long, value_name = "BYTES")]
         block_size: Option<u32>,
         /// Refuses writes.

@@ -3,12 +3,16 @@
 use super::clusters::{or_dash, print_json, print_notes};
 use super::diagnose::print_table;
 use super::manage::access::with_store;
+use crate::confirm;
 use crate::context::Context;
-use crate::units::{format_seconds, format_time, seconds};
+use crate::units::{format_seconds, format_time, period};
 use anyhow::{Result, bail};
+use cairn_command::lists;
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
 use cairn_wire::mds::CsState;
 use clap::{Args, Subcommand};
+
+const EVERY_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Commands for snapshot policies. `cairn mgmt` runs them.
 #[derive(Subcommand, Debug)]
@@ -45,10 +49,10 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "COUNTS")]
     keep: Option<Retention>,
     /// Time between snapshots, such as 15m. Default, or with 0: the shortest period of --keep.
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
     every: Option<u64>,
     /// Applies to volumes with this tag; may be repeated. An empty value removes all.
-    #[arg(long, value_name = "KEY[=VALUE]")]
+    #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
     tag: Vec<String>,
     /// Applies to volumes of this template; may be repeated. An empty value removes all.
     #[arg(long, value_name = "NAME")]
@@ -68,6 +72,12 @@ pub struct PolicyArgs {
     /// The copies to keep. Default: as --keep.
     #[arg(long, value_name = "COUNTS")]
     copy_keep: Option<Retention>,
+    /// Changes nothing, and only says how many snapshots would be deleted.
+    #[arg(long)]
+    dry_run: bool,
+    /// Does not ask on a terminal before snapshots are deleted.
+    #[arg(short = 'y', long)]
+    yes: bool,
 }
 
 impl PolicyArgs {
@@ -103,11 +113,10 @@ pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
         PolicyCommand::Create(PolicyArgs { keep: None, .. }) => {
             return Err(crate::exit::usage("say what to keep, as in --keep hourly=24,daily=7"));
         }
-        PolicyCommand::Create(args) => {
-            with_store(context, async |store| cairn_policy::create(store, args.apply(Policy::default())?).await)?
-        }
+        PolicyCommand::Create(args) => change(context, args, None)?,
         PolicyCommand::Set(args) => {
-            with_store(context, async |store| cairn_policy::update(store, &args.name, |old| args.apply(old)).await)?
+            let old = with_store(context, async |store| cairn_policy::get(store, &args.name).await)?;
+            change(context, args, Some(old.policy))?
         }
         PolicyCommand::Info { name } => with_store(context, async |store| cairn_policy::get(store, name).await)?,
         PolicyCommand::Delete { name } => {
@@ -123,6 +132,39 @@ pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
         print_notes(doubts(context, &one.policy)?);
     }
     if context.json() { print_json(&one) } else { print(context, &[one]) }
+}
+
+/// Creates a policy or changes `old`, after it has said which snapshots that costs.
+fn change(context: &Context, args: &PolicyArgs, old: Option<Policy>) -> Result<PolicyInfo> {
+    let new = args.apply(old.clone().unwrap_or_default())?;
+    let count = context.with_local(async |local| Ok(cairn_policy::count_expired(local, &new).await?))?;
+    let copies = |policy: &Policy| policy.copy.clone().and_then(|copy| Some((copy.peer?, copy.keep)));
+    if let (Some((peer, before)), Some((same, after))) = (old.as_ref().and_then(copies), copies(&new))
+        && peer == same
+        && before.surplus_over(&after) > 0
+    {
+        eprintln!("warning: cluster {peer} deletes up to {} copies of each volume", before.surplus_over(&after));
+    }
+    let plan = format!("{count} existing snapshot(s)");
+    match &old {
+        Some(old) if old.keep != new.keep => {
+            let level = if count > 0 { "warning" } else { "note" };
+            eprintln!("{level}: keeping {} in place of {} deletes {plan}", new.keep, old.keep);
+        }
+        _ if count > 0 || args.dry_run || args.copy_keep.is_some() => eprintln!("note: these settings delete {plan}"),
+        _ => {}
+    }
+    if count > 0 && !args.yes && !args.dry_run && confirm::ask(&format!("Delete {plan}?"))? == Some(false) {
+        bail!("the policy was not changed");
+    }
+    let info = match old {
+        _ if args.dry_run => PolicyInfo::new(new, None),
+        None => with_store(context, async |store| cairn_policy::create(store, new).await)?,
+        Some(_) => {
+            with_store(context, async |store| cairn_policy::update(store, &args.name, |old| args.apply(old)).await)?
+        }
+    };
+    Ok(PolicyInfo { expired: Some(count), ..info })
 }
 
 /// What is probably a mistake. It is accepted, because templates and servers may be added later.
@@ -158,7 +200,7 @@ fn run_now(context: &Context, name: &str) -> Result<()> {
 }
 
 fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
-    let row = |PolicyInfo { policy, status }: &PolicyInfo| {
+    let row = |PolicyInfo { policy, status, .. }: &PolicyInfo| {
         let tags = policy.tags.iter().map(|tag| format!("tag {tag}"));
         let templates = policy.templates.iter().map(|name| format!("template {name}"));
         let chosen: Vec<String> = tags.chain(templates).chain(policy.default.then(|| "default".to_owned())).collect();

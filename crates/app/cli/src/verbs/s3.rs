@@ -6,13 +6,15 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::units::format_time;
 use anyhow::{Result, bail};
+use cairn_admin::protection::Protection;
 pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Key, Quota};
 use cairn_objects::model::Versioning;
-use cairn_types::Redundancy;
 use cairn_types::text::escape;
+use cairn_types::{InodeId, Redundancy};
+use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::stripes::Encoding;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -170,9 +172,13 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
         S3Command::Status => show(context, with_catalog(context, "", async |it| it.status().await)?, print_status),
         S3Command::Set { encoding, replicas } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
+            let root = context.block_on(async |client| Ok(Protection::of_inode(&client, InodeId::ROOT).await?))?;
             let set = async |it: &Catalog| {
+                let before = root.with(&scheme_of(&it.status().await?));
                 it.set_scheme(scheme).await?;
-                it.status().await
+                let status = it.status().await?;
+                super::volume::warn(root.with(&scheme_of(&status)).warnings(before, "the S3 store"));
+                Ok(status)
             };
             show(context, with_catalog(context, &format!("s3 set --{scheme}"), set)?, print_status)
         }
@@ -186,6 +192,12 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
         }
         S3Command::Bucket(command) => bucket(context, command),
     }
+}
+
+/// The scheme that was set for the store.
+fn scheme_of(status: &Status) -> Settings {
+    let redundancy = status.replicas.as_ref().and_then(|it| it.parse().ok());
+    Settings { redundancy, encoding: status.encoding.as_ref().and_then(|it| it.parse().ok()), ..Settings::default() }
 }
 
 fn checked(quota: QuotaArgs) -> Result<QuotaChange> {

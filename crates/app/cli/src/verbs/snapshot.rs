@@ -7,6 +7,7 @@ use super::job;
 use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::quote::shell;
 use anyhow::{Result, bail};
 use cairn_admin::access::Scope;
 use cairn_admin::snapshots;
@@ -22,7 +23,7 @@ use std::path::PathBuf;
 pub enum SnapshotVerb {
     /// Takes a crash-consistent snapshot, also of a volume in use. Nothing is copied.
     #[command(
-        override_usage = "cairn snapshot create <VOLUME> <NAME>\n       cairn snapshot create --group <VOLUME>... <NAME>"
+        override_usage = "cairn snapshot create <VOLUME> <NAME>\n       cairn snapshot create --group <VOLUME>... [--name] <NAME>"
     )]
     Create {
         /// The volume, then the name of the snapshot.
@@ -31,6 +32,9 @@ pub enum SnapshotVerb {
         /// Takes several volumes at one instant, whichever clients hold them.
         #[arg(long)]
         group: bool,
+        /// The name of the snapshot. All other words are then volumes.
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Lists the snapshots of one volume or of all.
     List {
@@ -101,7 +105,7 @@ pub enum SnapshotVerb {
 /// Runs the command.
 pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<()> {
     match verb {
-        SnapshotVerb::Create { words, group } => create(context, words, *group),
+        SnapshotVerb::Create { words, group, name } => create(context, words, *group, name.as_deref()),
         SnapshotVerb::List { volume, tree } => list::run(context, volume.as_deref(), *tree),
         SnapshotVerb::Info { snapshot, wait } => list::info(context, snapshot, *wait),
         SnapshotVerb::Rename { snapshot, new_name } => context.with_cluster(async |_, cluster| {
@@ -125,10 +129,11 @@ pub(super) async fn finished(cluster: &Cluster, name: &str) -> Result<SnapshotIn
     Ok(snapshot)
 }
 
-fn create(context: &Context, words: &[String], group: bool) -> Result<()> {
-    let words: Vec<&str> = match words {
-        [one] => one.rsplit_once('@').map_or(vec![one], |(volume, name)| vec![volume, name]),
-        _ => words.iter().map(String::as_str).collect(),
+fn create(context: &Context, words: &[String], group: bool, named: Option<&str>) -> Result<()> {
+    let may_be_volume = named.is_none() && words.len() > 1;
+    let words: Vec<&str> = match (words, named) {
+        ([one], None) => one.rsplit_once('@').map_or(vec![one], |(volume, name)| vec![volume, name]),
+        _ => words.iter().map(String::as_str).chain(named).collect(),
     };
     let (name, names) = match words.split_last() {
         Some((_, [])) | None => {
@@ -138,6 +143,9 @@ fn create(context: &Context, words: &[String], group: bool) -> Result<()> {
         Some(split) => split,
     };
     context.with_cluster(async |_, cluster| {
+        if may_be_volume {
+            check_name_is_no_volume(cluster, names, name, group).await?;
+        }
         let mut volumes: Vec<String> = Vec::new();
         for word in names {
             let list = group && word.contains(',') && cluster.volume(word).await.is_err();
@@ -151,6 +159,22 @@ fn create(context: &Context, words: &[String], group: bool) -> Result<()> {
         }
         snapshots.iter().try_for_each(|snapshot| list::print_one(context, snapshot))
     })
+}
+
+/// The last word is the name of the snapshot. If it names a volume, the name has probably been forgotten.
+async fn check_name_is_no_volume(cluster: &Cluster, volumes: &[&str], name: &str, group: bool) -> Result<()> {
+    let Ok(other) = cluster.volume(name).await else { return Ok(()) };
+    let (volumes, last) = (volumes.iter().map(shell).collect::<Vec<_>>().join(" "), shell(name));
+    let choices =
+        format!("write `--group {volumes} {last} --name NAME` to include it, or `--name {last}` if that is the name");
+    if group && other.name == name {
+        return Err(usage(format!("{name} is a volume, so it is unclear whether it names the snapshot; {choices}")));
+    }
+    // A script may well number its snapshots, or name one after the clone that it is for.
+    if group || other.name == name {
+        eprintln!("warning: {name} is taken as the name of the snapshot, but is also a volume; {choices}");
+    }
+    Ok(())
 }
 
 fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {

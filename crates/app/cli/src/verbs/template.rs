@@ -49,9 +49,13 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
             if change.template.is_some() || !change.tags.is_empty() {
                 return Err(usage("a template holds neither tags nor another template"));
             }
-            let create = matches!(verb, TemplateVerb::Create { .. });
-            context.with_cluster(async |_, cluster| {
-                Ok(vec![templates::set(cluster, name, change.settings, create).await?])
+            context.with_local(async |local| {
+                if matches!(verb, TemplateVerb::Create { .. }) {
+                    return Ok(vec![templates::set(&local.cluster, name, change.settings, true).await?]);
+                }
+                let (template, warnings) = templates::update(local, name, change.settings).await?;
+                super::volume::warn(warnings);
+                Ok(vec![template])
             })?
         }
         TemplateVerb::Delete { name } => {

@@ -11,8 +11,10 @@ use crate::context::{Context, volume_of};
 use crate::exit::usage;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
-use cairn_admin::volumes;
+use cairn_admin::dependents::{self, Operation};
+use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_client::LocalClient;
+use cairn_command::lists;
 use cairn_export::Cluster;
 use cairn_types::{BLOCK_SIZE_U64, InodeId, format_size};
 use cairn_wire::mds::stripes::SealEffort;
@@ -31,7 +33,8 @@ pub enum VolumeVerb {
         /// Size, such as 10G or 1.5T. Units are binary.
         #[arg(value_parser = VolumeSize::parse)]
         size: Option<VolumeSize>,
-        /// Encrypts its data with this key; see `cairn key`. It cannot be changed afterwards.
+        /// Encrypts its data with this key, or with `none` does not. Default: the key of the root directory. It cannot
+        /// be changed afterwards.
         #[arg(long, value_name = "KEY")]
         encrypt: Option<String>,
         /// Its settings.
@@ -41,8 +44,11 @@ pub enum VolumeVerb {
     /// Lists the volumes.
     List {
         /// Lists only the volumes with this tag; may be repeated.
-        #[arg(long, value_name = "KEY[=VALUE]")]
+        #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
         tag: Vec<String>,
+        /// Also lists the volumes of the S3 store.
+        #[arg(long)]
+        all: bool,
     },
     /// Shows one volume, with the space that it and its snapshots use.
     Info {
@@ -154,16 +160,19 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
         VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
         VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
-        VolumeVerb::Device(command) => return attach::run(context, command),
+        VolumeVerb::Device(command) => {
+            return attach::run(context, command).map(|()| warn_of_sectors(context, command));
+        }
         VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
         VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
         VolumeVerb::Moves => return super::clusters::moves::list(context),
         _ => {}
     }
-    context.with_cluster(async |client, cluster| {
+    context.with_local(async |local| {
+        let Local { client, cluster } = local;
         let shown = (cluster, client.cluster().unwrap_or_default());
         let volume = match (verb, create) {
-            (VolumeVerb::List { tag }, _) => return show::list(context, shown, tag).await,
+            (VolumeVerb::List { tag, all }, _) => return show::list(context, shown, tag, *all).await,
             (VolumeVerb::Info { name, wait }, _) => {
                 return show::one(context, shown, cluster.volume(name).await?.volume, Some(*wait)).await;
             }
@@ -184,27 +193,42 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
                 return show::one(context, shown, volume, None).await;
             }
             (VolumeVerb::Set { name, .. }, _) => {
-                let (info, encoding) = (cluster.volume(name).await?, change.settings.encoding);
-                volumes::set(cluster, info.volume, change).await?;
-                let survived = info.redundancy.replicas() - 1;
-                if let Some(new) = encoding.filter(|it| it.parity < survived) {
-                    eprintln!("warning: with encoding={new} it survives {} failure(s), not {survived}", new.parity);
-                }
+                let info = cluster.volume(name).await?;
+                warn(volumes::set_and_warn(cluster, &info, change).await?);
                 info.volume
             }
             (VolumeVerb::Clone { snapshot, name, .. }, _) => {
-                volumes::clone(cluster, name.clone(), &cluster.snapshot(snapshot).await?, change).await?
+                let snapshot = cluster.snapshot(snapshot).await?;
+                let clone = volumes::clone(cluster, name.clone(), &snapshot, change).await?;
+                warn(volumes::clone_warnings(local, &snapshot, clone).await?);
+                clone
             }
-            (VolumeVerb::Create { encrypt: Some(key), .. }, Some((name, size))) => {
-                let local = cairn_admin::Local { client: client.clone(), cluster: cluster.clone() };
-                volumes::create_encrypted(&local, name, (size, key), change).await?
+            (VolumeVerb::Create { encrypt, .. }, Some((name, size))) => {
+                inheritance::create(local, name, (size, encrypt.as_deref()), change).await?
             }
-            (_, Some((name, size))) => volumes::create(cluster, name, size, change).await?,
             _ => unreachable!("handled above"),
         };
         placement::warn_if_unmet(client, InodeId(volume.0)).await;
         show::one(context, shown, volume, None).await
     })
+}
+
+/// Prints warnings.
+pub(crate) fn warn(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
+/// A local device has sectors of 512 bytes. It exists already, so this never fails.
+fn warn_of_sectors(context: &Context, command: &attach::AttachCommand) {
+    let attach::AttachCommand::Attach(args) = command else { return };
+    let size =
+        context.with_cluster(async |_, cluster| Ok(sectors::of(cluster, &cluster.volume(&args.name).await?).await?));
+    if let Ok(Some(size @ "4096")) = size {
+        let name = &args.name;
+        eprintln!(
+            "warning: {name} has sectors of {size} bytes and the device does not; `losetup -P -b {size}` finds its partitions"
+        );
+    }
 }
 
 /// The volume called `name`.
@@ -243,17 +267,22 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
     let info = find(context, name)?;
     let size = new_size(size, info.size)?;
     if size < info.size {
+        if shrink {
+            context.with_local(async |local| Ok(dependents::check(local, &info, Operation::Shrink).await?))?;
+        }
         confirm_shrink(&info, size, shrink, yes)?;
     }
-    context.with_cluster(async |client, cluster| {
-        cairn_admin::locks::check_resizable(cluster, &info).await?;
+    context.with_local(async |local| {
+        let Local { client, cluster } = local;
         if size < info.size {
+            dependents::check(local, &info, Operation::Shrink).await?;
             let opened = holder::open_or_wait(client, cluster, &info, false).await;
             let open = opened.with_context(|| format!("open volume {}", info.name))?;
             if let Some(note) = volumes::shrink(cluster, &info, open, size).await? {
                 eprintln!("note: {note}");
             }
         } else {
+            cairn_admin::locks::check_resizable(cluster, &info).await?;
             volumes::grow(cluster, info.volume, size).await?;
         }
         show::one(context, (cluster, client.cluster().unwrap_or_default()), info.volume, None).await
@@ -275,9 +304,10 @@ fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Resu
 }
 
 fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Result<()> {
-    let (info, snapshots) = context.with_cluster(async |_, cluster| {
-        let info = cluster.volume(name).await?;
-        let snapshots = volumes::plan_delete(cluster, &info, with_snapshots, "--snapshots").await?;
+    let (info, snapshots) = context.with_local(async |local| {
+        let info = local.cluster.volume(name).await?;
+        dependents::check(local, &info, Operation::Delete).await?;
+        let snapshots = volumes::plan_delete(&local.cluster, &info, with_snapshots, "--snapshots").await?;
         Ok((info, snapshots))
     })?;
     if !yes {
@@ -292,14 +322,16 @@ fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Res
             None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
         }
     }
-    context.with_local(async |local| {
-        cairn_mgmt::exports::refuse_exported(local, &info).await?;
-        Ok(volumes::delete(local, &info, &snapshots).await?)
-    })
+    context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?))
 }
 
 fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
-    let snapshot = context.with_cluster(async |_, cluster| super::snapshot::finished(cluster, name).await)?;
+    let snapshot = context.with_local(async |local| {
+        let snapshot = super::snapshot::finished(&local.cluster, name).await?;
+        let info = local.cluster.volume(&snapshot.volume.0.to_string()).await?;
+        dependents::check(local, &info, Operation::Rollback).await?;
+        Ok(snapshot)
+    })?;
     let (volume, name) = (&snapshot.volume_name, &snapshot.label.name);
     if !yes {
         match confirm::ask(&format!(

@@ -3,11 +3,14 @@
 use super::records::{Lun, Target};
 use super::{Configuration, SectorFormat, await_gateways, change, exists, invalid, not_found, refused};
 use crate::server::{Allowed, is_iscsi_name};
+use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::volumes::check_not_internal;
+use cairn_admin::{inheritance, sectors};
 use cairn_service::{Error, Handle, Local};
 use cairn_types::{BLOCK_SIZE_U64, VolumeId, format_size};
+use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsRequest, VolumeInfo, VolumeOptions};
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
 use serde::Deserialize;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -78,8 +81,8 @@ pub struct NewLun {
     pub volume: Option<String>,
     /// Creates a volume of this many bytes, a multiple of 4096.
     pub size: Option<u64>,
-    /// The sector size. Changing it later would make partition tables unreadable.
-    pub sector_size: SectorFormat,
+    /// The sector size; by default the one with which the volume was exported before, or else 512.
+    pub sector_size: Option<SectorFormat>,
     /// Refuses writes.
     pub read_only: bool,
 }
@@ -169,7 +172,12 @@ impl Configuration {
         }
         self.target(name)?.last_lun = Some(lun);
         let luns = &mut self.target(name)?.luns;
-        luns.push(Lun { lun, volume: volume.volume.0, sector_size: new.sector_size, read_only: new.read_only });
+        luns.push(Lun {
+            lun,
+            volume: volume.volume.0,
+            sector_size: new.sector_size.unwrap_or_default(),
+            read_only: new.read_only,
+        });
         luns.sort_by_key(|it| it.lun);
         Ok(lun)
     }
@@ -249,6 +257,7 @@ pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(),
 
 /// Deletes a target, which must be stopped unless `force` is given. Its volumes are kept.
 pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
+    keep_sector_sizes(handle, name, None).await?;
     change(handle, |config| {
         let Target { name, started, .. } = config.target(name)?.clone();
         if started && !force {
@@ -279,14 +288,45 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
             let (lun, target) = (config.free_lun(name, new.lun)?, config.target(name)?);
             let name = volume.unwrap_or_else(|| format!("{}-lun{lun}", target.name));
             check_not_internal(&name, "exported")?;
-            handle
-                .call(MdsRequest::VolumeCreate { name: name.clone(), size, options: VolumeOptions::default() })
-                .await?;
+            let named = Some(name.clone());
+            let create = async move |local: Local| {
+                inheritance::create(&local, named, (size, None), VolumeChange::default()).await
+            };
+            handle.run(create).await.map_err(cairn_admin::Error::into_service)?;
             name
         }
     };
     let volume = find_volume(handle, volume).await?;
-    change(handle, |config| config.insert_lun(name, &volume, new)).await
+    let new = NewLun { sector_size: Some(sector_size(handle, &volume, new.sector_size).await?), ..new.clone() };
+    // Nothing is recorded for a LUN that will be refused.
+    Configuration::load(&handle.store()).await?.insert_lun(name, &volume, &new)?;
+    let (info, size) = (volume.clone(), new.sector_size.unwrap_or_default().to_string());
+    let record = async move |local: Local| sectors::record(&local.cluster, &info, &size).await;
+    handle.run(record).await.map_err(cairn_admin::Error::into_service)?;
+    change(handle, |config| config.insert_lun(name, &volume, &new)).await
+}
+
+/// The sector size for a new LUN. A volume that is an NVMe namespace is refused.
+async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFormat>) -> Result<SectorFormat, Error> {
+    let (info, wanted) = (info.clone(), wanted.map(|size| size.to_string()));
+    let choose = async move |Local { cluster, .. }: Local| {
+        let all = dependents::of(&cluster, &info).await?;
+        dependents::check_one_protocol(&info.name, &all, |it| matches!(it, Dependent::Namespace { .. }))?;
+        sectors::choose(&cluster, &info, wanted.as_deref()).await
+    };
+    handle.run(choose).await.map_err(cairn_admin::Error::into_service)?.parse().map_err(invalid)
+}
+
+/// Leaves the sector size of one LUN, or of all, with its volume.
+async fn keep_sector_sizes(handle: &Handle, name: &str, only: Option<u8>) -> Result<(), Error> {
+    let luns = Configuration::load(&handle.store()).await?.target(name)?.luns.clone();
+    let keep = async move |local: Local| {
+        for lun in luns.into_iter().filter(|it| only.is_none_or(|only| only == it.lun)) {
+            sectors::keep(&local.cluster, lun.volume, &lun.sector_size.to_string()).await?;
+        }
+        Ok(())
+    };
+    handle.run(keep).await.map_err(cairn_admin::Error::into_service)
 }
 
 /// Grows the volume of a LUN. Connected initiators get a unit attention.
@@ -311,6 +351,7 @@ pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result
 
 /// Removes a LUN from its target, also while initiators use it. Its volume is kept.
 pub async fn delete_lun(handle: &Handle, name: &str, lun: u8) -> Result<(), Error> {
+    keep_sector_sizes(handle, name, Some(lun)).await?;
     change(handle, |config| {
         let target = config.target(name)?;
         target.lun(lun).map(|_| target.luns.retain(|it| it.lun != lun))

@@ -1,6 +1,8 @@
 //! What a peer may do here: create replicas and stand-ins of its own volumes, and fill and prune those.
 
 use super::Bridge;
+use crate::mirror::records::{Keys, LunIdentity};
+use crate::moves::IDENTITY_TAG;
 use crate::net::link::Link;
 use crate::net::message::{Description, Label, Part, Purpose, Reply, VolumeState, parse_id};
 use crate::peers::Peer;
@@ -8,12 +10,13 @@ use crate::replication::{Outgoing, Schedule, outgoing_key};
 use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
+use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::transfer::{Intake, Piece, progress_key};
 use cairn_admin::{Error, Result, config, keys, license, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
-use cairn_types::{GlobalId, VolumeId, format_size};
+use cairn_types::{GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange, check_name};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotLabel};
@@ -114,6 +117,9 @@ impl Bridge {
         let stat = cairn_admin::cluster::stat(&self.site.local.client).await?;
         let templates = self.site.cluster.templates().await?;
         let template = templates.iter().find(|(name, _)| Some(name) == volume.template.as_ref());
+        let (client, defaults) = (&self.site.local.client, template.map(|it| it.1).unwrap_or_default());
+        let root = Placement::of_inode(client, InodeId::ROOT).await?;
+        Layout::fetch(client).await?.require_writable(root, &placement(volume, purpose).settings.or(defaults))?;
         let redundancy = template.and_then(|(_, settings)| settings.redundancy).or(volume.settings.redundancy);
         let needed = size.saturating_mul(redundancy.map_or(3, |it| it.replicas().into()));
         if needed > stat.capacity.saturating_sub(stat.used) {
@@ -182,6 +188,7 @@ impl Bridge {
         let mut old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
         old.remove(KEY_TAG);
         tags.remove(GLOBAL_ID_TAG);
+        tags.remove(IDENTITY_TAG);
         tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));
         if tags == old && !place {
             return Ok(());
@@ -213,7 +220,11 @@ impl Bridge {
         let home = is_theirs.then(|| peer.fingerprint.clone());
         let role = role_for(peer, purpose);
         let mut tracked = Tracked { role, home, ..Tracked::new(id, volume.global_id.clone(), name.clone()) };
-        site.save_one(Batch::new().put(tracked.alias_key(), &Mark {}), &mut tracked).await?;
+        let mut batch = Batch::new().put(tracked.alias_key(), &Mark {});
+        if let Some(global_id) = volume.tags.get(IDENTITY_TAG).filter(|_| purpose == Purpose::Move).cloned() {
+            batch = batch.put(Keys::of(id).identity, &LunIdentity { global_id });
+        }
+        site.save_one(batch, &mut tracked).await?;
         volumes::rename(&site.cluster, id, name).await?;
         Ok(id)
     }
@@ -326,7 +337,7 @@ impl Bridge {
 
     pub(super) async fn delete(&self, tracked: &Tracked) -> Result<()> {
         let (site, info) = (&self.site, self.site.info(tracked.id()).await?);
-        volumes::delete(&site.local, &info, &site.cluster.snapshots(Some(info.volume)).await?).await?;
+        volumes::remove(&site.local, &info, &site.cluster.snapshots(Some(info.volume)).await?).await?;
         self.forget(tracked).await
     }
 

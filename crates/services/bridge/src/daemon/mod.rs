@@ -24,7 +24,7 @@ use tokio::sync::watch;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs the words of a member as a `cairn` command of this cluster, or refuses them.
-pub type Runner = Rc<dyn Fn(Vec<String>) -> LocalBoxFuture<'static, Result<CommandOutput>>>;
+pub type Runner = Rc<dyn Fn(String, Vec<String>) -> LocalBoxFuture<'static, Result<CommandOutput>>>;
 
 /// Answers a request of the named member as the API of this cluster, or refuses it.
 pub type Router = Rc<dyn Fn(String, RouteRequest) -> LocalBoxFuture<'static, Result<RouteResponse>>>;

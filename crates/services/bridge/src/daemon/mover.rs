@@ -9,6 +9,7 @@ use crate::net::message::{Promotion, Purpose, Request};
 use crate::peers::{Peer, peer_key};
 use crate::site::{optional, unavailable};
 use crate::tracked::{Role, Tracked};
+use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
 use cairn_service::Batch;
@@ -108,7 +109,8 @@ impl Bridge {
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
         let snapshot = site.cluster.create_snapshots(&[volume], &name).await?.remove(0).label.id.to_string();
         sender.send_all(link).await?;
-        let export_back = !site.store.list::<Mark>(&crate::attach::paused_key(volume, "")).await?.is_empty();
+        let export_back = !site.store.list::<Mark>(&crate::attach::paused_key(volume, "")).await?.is_empty()
+            || dependents::of(&site.cluster, &site.info(volume).await?).await?.iter().any(Dependent::needs_stand_in);
         let tracked = &mut sender.tracked;
         tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back });
         tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };

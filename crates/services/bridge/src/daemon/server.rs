@@ -134,7 +134,7 @@ impl Bridge {
                 let quoted: Vec<String> = words.iter().map(cairn_types::text::shell_quote).collect();
                 let text: String = format!("{who} runs: cairn {}", quoted.join(" ")).chars().take(1000).collect();
                 self.site.store.commit(Batch::new().event(Severity::Info, "BRG-1003", text)).await?;
-                (self.runner)(words).await.map(Reply::Output)
+                (self.runner)(who.to_owned(), words).await.map(Reply::Output)
             }
             Request::Route(request) => (self.router)(who.to_owned(), request).await.map(Reply::Routed),
             Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),

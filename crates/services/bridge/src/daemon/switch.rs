@@ -9,6 +9,7 @@ use crate::peers::Peer;
 use crate::replication::{Failback, Failover, Switched, outgoing, with_groups};
 use crate::site::unavailable;
 use crate::tracked::{self, Role, Tracked};
+use cairn_admin::dependents::{self, Operation};
 use cairn_admin::transfer::{differs, progress_key};
 use cairn_admin::{Error, Result, locks};
 use cairn_env_real::clock::wall_ns;
@@ -30,13 +31,20 @@ impl Bridge {
         if group.len() > CUT_MEMBERS_MAX || group.iter().any(|it| it.source().is_some()) {
             return Err(Error::Refused(format!("{} cannot switch as one group now", names(group))));
         }
+        for tracked in group.iter().filter(|_| !is_move) {
+            dependents::check(&self.site.local, &self.site.info(tracked.id()).await?, Operation::Failover).await?;
+        }
         group.iter_mut().for_each(|it| it.role = Role::Switching { is_move });
         self.site.save(Batch::new(), group).await?;
         let deadline = Instant::now() + wait;
         for tracked in group.iter() {
             while self.site.is_held(tracked.id()).await? {
                 if Instant::now() > deadline {
-                    return Err(in_use(tracked, is_move));
+                    let who = match self.site.info(tracked.id()).await?.holder {
+                        Some((holder, _)) => cairn_admin::clients::describe(&self.site.local.client, holder).await,
+                        None => "a client".to_owned(),
+                    };
+                    return Err(in_use(tracked, &who, is_move));
                 }
                 tokio::time::sleep(RELEASE_POLL).await;
             }
@@ -309,10 +317,10 @@ impl Bridge {
     }
 }
 
-fn in_use(volume: &Tracked, is_move: bool) -> Error {
+fn in_use(volume: &Tracked, who: &str, is_move: bool) -> Error {
     let how = match is_move {
-        true => "by a client that does not follow moves; the move waits until that is stopped or restarted",
+        true => "that does not follow moves; the move waits until that is stopped or restarted",
         false => "in the cluster of its primary; stop its clients first",
     };
-    Error::Refused(format!("volume {} is in use {how}", volume.name))
+    Error::Refused(format!("volume {} is in use by {who} {how}", volume.name))
 }

@@ -11,6 +11,7 @@ use crate::net::message::{Order, Purpose, Reply, Request, expect_reply};
 use crate::replication::{Schedule, outgoing};
 use crate::site::{Site, unavailable};
 use crate::tracked::Role;
+use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
 use cairn_mirror::{DirtyMap, Log, Side, Standing};
 use cairn_service::Batch;
@@ -88,6 +89,7 @@ impl Site {
         if !pair.side.is_primary() || !matches!(state, "in-sync" | "switching") {
             return Err(Error::Refused(format!("volume {volume} is {state}; a switchover needs both sides in sync")));
         }
+        dependents::check(&self.local, &self.info(pair.volume()).await?, Operation::Switchover).await?;
         self.store.commit(Pair { is_switching: true, ..pair.clone() }.write(Batch::new())).await?;
         Ok(())
     }

@@ -141,6 +141,16 @@ impl Host {
         let kib: u64 = field("Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
         Ok(LocalDomain { is_running: state == "running", memory_bytes: kib.saturating_mul(1024) })
     }
+
+    /// The sources of the disks of a domain: paths, and the names of network exports.
+    ///
+    /// # Errors
+    /// The reason.
+    pub async fn disk_sources(settings: &Settings, name: &str) -> Result<Vec<String>, String> {
+        let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("domblklist", &[]).await;
+        let source = |line: &str| Some(line.trim().split_once(char::is_whitespace)?.1.trim().to_owned());
+        Ok(Runner::within(QUERY_TIME_MAX, ask).await?.lines().filter_map(source).collect())
+    }
 }
 
 #[cfg(test)]

@@ -1,103 +1,161 @@
-//! Audit events. A request is recorded before it runs, so a crash cannot leave a change without an event.
-//!
-//! The record `audit/ID` holds the text, and the ephemeral record `audit/ID/running` exists while its instance lives.
-//! The end of the request deletes both and adds the event. Any instance turns an orphaned record into an event.
+//! What the audit log says about requests: changes, refusals and failed logins.
 
-use super::problem::Partial;
+use super::problem::{Partial, Reason};
+use crate::Core;
 use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
 use axum::response::Response;
-use cairn_admin::access::{Caller, new_id};
-use cairn_admin::events::{AUDIT_DONE, AUDIT_UNCERTAIN};
-use cairn_service::{Batch, Error, Record, Store};
-use cairn_wire::mds::Severity;
-use serde::{Deserialize, Serialize};
+use cairn_admin::access::{Caller, users};
+use cairn_admin::audit::Outcome;
+pub use cairn_admin::audit::{Intent, recover};
+use cairn_service::Batch;
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-const PREFIX: &str = "audit/";
-const RUNNING: &str = "/running";
-/// Leaves room for the outcome within the longest text of an event.
-const TEXT_LENGTH_MAX: usize = 900;
+const TARGET_LENGTH_MAX: usize = 450;
+/// The user of an event whose caller is not known. No user can have this name.
+const UNKNOWN: &str = "(unknown)";
+/// Denials of one source that are recorded at once, and the time after which one more is.
+const DENIALS_BURST: u64 = 100;
+const DENIAL_PERIOD_NS: u64 = 60 * 1_000_000_000;
+/// Sources that are counted apart. All others count as one.
+const SOURCES_MAX: usize = 32;
+/// How long a denial waits for its event.
+const RECORD_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The fields of a body whose values are recorded. Any other field may hold a secret, so only its name is.
 const PUBLIC_FIELDS: &str = "all bandwidth_limit chunk_size duration_seconds enabled expires_in_seconds failure_domain \
     host iops_limit kind lun min_severity name read_only replicas role rule shrink size snapshot subject tag tags \
     template tier user values volume volumes \
-    alone encoding every_seconds force keep member point prepare to words \
-    allow allow_any_host block_size hosts id insecure_allow_any running sector_size users";
+    alone copy default encoding encryption_key every_seconds force keep keys member point prepare templates to words \
+    add_allowed add_users allow allow_any_host block_size hosts id insecure_allow_any no_allow_list no_chap nqn \
+    portals remove_allowed remove_users running sector_size users";
 
-#[derive(Serialize, Deserialize)]
-struct IntentRecord {
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    text: String,
-}
+static DENIALS: Mutex<Denials> = Mutex::new(Denials(BTreeMap::new()));
 
-impl Record for IntentRecord {}
+/// Keeps callers who may change nothing from pushing the changes out of the event log. For each source it has the time
+/// at which its allowance is whole again, and the number of denials that were left out.
+struct Denials(BTreeMap<String, (u64, u64)>);
 
-/// A request that is about to change something.
-pub struct Intent {
-    key: String,
-    text: String,
-}
-
-impl Intent {
-    pub fn new(caller: &Caller, peer: Option<IpAddr>, parts: &Parts, body: &[u8]) -> Self {
-        let token = caller.token.as_ref().filter(|_| caller.user.is_some());
-        let token = token.map(|name| format!(" with token {name}")).unwrap_or_default();
-        let peer = peer.map(|peer| format!(" from {peer}")).unwrap_or_default();
-        let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
-        let target: String = target.chars().take(TEXT_LENGTH_MAX / 2).collect();
-        let text = format!("{}{peer}{token}: {} {target} {}", caller.name(), parts.method, redact(body));
-        Self { key: format!("{PREFIX}{}", new_id()), text: text.trim_end().chars().take(TEXT_LENGTH_MAX).collect() }
-    }
-
-    /// What to commit before the request runs.
-    pub fn begin(&self) -> Batch {
-        let batch = Batch::new().put(&self.key, &IntentRecord { text: self.text.clone() });
-        batch.put_ephemeral(format!("{}{RUNNING}", self.key), &IntentRecord { text: String::new() })
-    }
-
-    /// What to commit after it. `revision` is that of [`Intent::begin`]. A refused request leaves no event.
-    pub fn end(&self, revision: u64, response: &Response) -> Batch {
-        let (batch, status) = (remove(&self.key, revision), response.status());
-        if status.is_success() {
-            tracing::info!("audit: {}", self.text);
-            return batch.event(Severity::Info, AUDIT_DONE, &self.text);
+impl Denials {
+    /// None if this denial is left out, or else the number of those that were since the last one.
+    fn admit(&mut self, source: &str, now_ns: u64) -> Option<u64> {
+        self.0.retain(|_, (whole_ns, _)| *whole_ns > now_ns);
+        let source = if self.0.len() < SOURCES_MAX || self.0.contains_key(source) { source } else { "" };
+        let (whole_ns, left_out) = self.0.entry(source.to_owned()).or_insert((now_ns, 0));
+        if *whole_ns - now_ns > (DENIALS_BURST - 1) * DENIAL_PERIOD_NS {
+            *left_out += 1;
+            return None;
         }
-        if !status.is_server_error() && response.extensions().get::<Partial>().is_none() {
-            return batch;
-        }
-        let text = format!("{} failed with status {} and may have taken effect", self.text, status.as_u16());
-        tracing::warn!("audit: {text}");
-        batch.event(Severity::Warning, AUDIT_UNCERTAIN, text)
-    }
-
-    /// What to commit for a request that never ran, if its record exists.
-    pub async fn abandon(&self, store: &Store) -> Result<Option<Batch>, Error> {
-        Ok(store.get::<IntentRecord>(&self.key).await?.map(|stored| remove(&self.key, stored.revision)))
+        *whole_ns += DENIAL_PERIOD_NS;
+        Some(std::mem::take(left_out))
     }
 }
 
-fn remove(key: &str, revision: u64) -> Batch {
-    Batch::new().expect(key, revision).delete(key).delete(format!("{key}{RUNNING}"))
+fn origin(parts: &Parts) -> String {
+    let peer: Option<IpAddr> = parts.extensions.get::<super::server::Peer>().map(|peer| peer.0);
+    peer.map(|peer| format!(" from {peer}")).unwrap_or_default()
 }
 
-/// Adds an event for each request whose instance died while it ran.
-pub async fn recover(store: &Store) -> Result<(), Error> {
-    let records = store.list::<IntentRecord>(PREFIX).await?;
-    for record in records.iter().filter(|record| !record.key.ends_with(RUNNING)) {
-        let running = format!("{}{RUNNING}", record.key);
-        if records.binary_search_by(|other| other.key.cmp(&running)).is_ok() {
-            continue;
+/// Who asks, and from where.
+pub fn who(caller: &Caller, parts: &Parts) -> String {
+    let token = caller.token.as_ref().filter(|_| caller.user.is_some());
+    format!("{}{}{}", caller.name(), origin(parts), token.map(|name| format!(" with token {name}")).unwrap_or_default())
+}
+
+/// The request, without its secrets.
+pub fn what(parts: &Parts, body: &[u8]) -> String {
+    let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+    // A whole token may be pasted in place of its id.
+    let target =
+        target.split_once("/tokens/cairn_").map_or(target.to_owned(), |(at, _)| format!("{at}/tokens/(hidden)"));
+    let target: String = target.chars().take(TARGET_LENGTH_MAX).collect();
+    format!("{} {target} {}", parts.method, redact(body)).trim_end().to_owned()
+}
+
+/// What to commit after a change. `revision` is that of [`Intent::begin`].
+pub fn end(intent: &Intent, revision: u64, response: &Response) -> Batch {
+    let status = response.status();
+    let outcome = match status {
+        _ if status.is_success() => Outcome::Done,
+        _ if status.is_server_error() || response.extensions().get::<Partial>().is_some() => {
+            Outcome::Uncertain(format!("failed with status {} and may have taken effect", status.as_u16()))
         }
-        let text = format!("{} was interrupted and may have taken effect", record.value.text);
-        let batch = remove(&record.key, record.revision).expect(running, 0);
-        match store.commit(batch.event(Severity::Warning, AUDIT_UNCERTAIN, text)).await {
-            Ok(_) | Err(Error::Conflict { .. }) => {}
-            Err(error) => return Err(error),
+        StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => Outcome::Denied(refusal(response)),
+        _ => Outcome::Refused(refusal(response)),
+    };
+    tracing::info!("audit: {}", outcome.event(intent.text()).2);
+    intent.end(revision, &outcome)
+}
+
+fn refusal(response: &Response) -> String {
+    // The reason why a body is malformed may quote a secret in it.
+    let reason = response.extensions().get::<Reason>().filter(|_| response.status() != StatusCode::BAD_REQUEST);
+    let reason = reason.map(|Reason(text)| format!(": {text}")).unwrap_or_default();
+    format!("was refused with status {}{reason}", response.status().as_u16())
+}
+
+/// A request that may be denied before it is known to be a change.
+pub struct Attempt {
+    /// Known once it is authenticated.
+    pub caller: Option<String>,
+    origin: String,
+    request: String,
+    has_token: bool,
+    /// For a login, the user that it names, or else nothing.
+    login: Option<String>,
+}
+
+impl Attempt {
+    pub fn new(parts: &Parts, body: &[u8], is_login: bool) -> Self {
+        let user = || Some(serde_json::from_slice::<Value>(body).ok()?["user"].as_str()?.to_owned());
+        let scheme = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.as_bytes().get(..6));
+        Self {
+            caller: None,
+            origin: origin(parts),
+            request: what(parts, if is_login { &[] } else { body }),
+            has_token: scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer")),
+            login: is_login.then(|| user().unwrap_or_default()),
         }
     }
-    Ok(())
+
+    /// How the response denies access, if it does. A request without credentials, or whose session has ended, has tried
+    /// nothing.
+    pub fn denial(&self, response: &Response) -> Option<String> {
+        let is_denied = match response.status() {
+            StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => self.login.is_some() || self.has_token,
+            status => status == StatusCode::FORBIDDEN,
+        };
+        is_denied.then(|| refusal(response))
+    }
+
+    /// Adds the event of a denial.
+    pub async fn record(self, core: &Core, how: String) {
+        let _ = tokio::time::timeout(RECORD_TIME_MAX, self.commit(core, how)).await;
+    }
+
+    async fn commit(self, core: &Core, mut how: String) {
+        let who = match (self.caller, &self.login) {
+            (Some(who), _) => who,
+            // People type their password into that field, so only the name of a user is recorded.
+            (_, Some(user)) if users::exists(&core.store, user).await.unwrap_or(false) => user.clone() + &self.origin,
+            _ => format!("{UNKNOWN}{}", self.origin),
+        };
+        let request = format!("{who}: {}", if self.login.is_some() { "the login" } else { &self.request });
+        tracing::warn!("audit: {request} {how}");
+        let (source, now_ns) = (format!("{who} {}", self.login.is_some()), cairn_env_real::clock::monotonic().0);
+        let admitted = DENIALS.lock().unwrap_or_else(PoisonError::into_inner).admit(&source, now_ns);
+        let Some(left_out) = admitted else { return };
+        if left_out > 0 {
+            how = format!("(after {left_out} denials that only the log of the instance has) {how}");
+        }
+        if let Err(error) = core.store.commit(Outcome::Denied(how).add_to(Batch::new(), &request)).await {
+            tracing::warn!("could not record a denial: {error}");
+        }
+    }
 }
 
 fn redact(body: &[u8]) -> String {
@@ -122,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn stored_records_are_read() {
-        let read = |json| serde_json::from_str::<IntentRecord>(json).unwrap().text;
-        assert_eq!(
-            read(r#"{"text":"ann from ::1: DELETE /api/v1/volumes/a"}"#),
-            "ann from ::1: DELETE /api/v1/volumes/a"
-        );
-        assert_eq!(read("{}"), "");
+    fn a_flood_of_denials_is_counted_and_does_not_hide_other_sources() {
+        let mut denials = Denials(BTreeMap::new());
+        assert_eq!((0..500).filter_map(|_| denials.admit("a", 1)).count(), 100);
+        assert_eq!(denials.admit("b", 1), Some(0));
+        assert_eq!([0; 2].map(|_| denials.admit("a", 1 + DENIAL_PERIOD_NS)), [Some(400), None]);
+        let many = (0..5000).filter_map(|source| denials.admit(&source.to_string(), 1 + DENIAL_PERIOD_NS)).count();
+        assert!(many <= SOURCES_MAX + 100, "{many}");
     }
 }

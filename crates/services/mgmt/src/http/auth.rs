@@ -24,6 +24,7 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
     ("GET POST", "/volumes/{volume}/snapshots"),
     ("GET PATCH DELETE", "/volumes/{volume}/snapshots/{name}"),
     ("GET POST", "/snapshots"),
+    ("GET", "/keys"),
     ("GET", "/templates"),
     ("GET", "/templates/{name}"),
     ("GET", "/jobs"),

@@ -3,7 +3,6 @@
 use super::idempotency::{Claim, Idempotency};
 use super::members::FromMember;
 use super::problem::{ApiResult, Problem};
-use super::server::Peer;
 use super::{audit, auth, streams};
 use crate::App;
 use crate::routes::BASE;
@@ -26,7 +25,7 @@ const BODY_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response> {
-    let (mut parts, body) = request.into_parts();
+    let (parts, body) = request.into_parts();
     let matched = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
     // Read before any refusal: closing a socket with unread data resets it, and the client may lose the response.
@@ -35,7 +34,25 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::invalid("a body is a JSON object"));
     }
-    let member = parts.extensions.get::<FromMember>().map(|it| it.caller(&parts.method, &route)).transpose()?;
+    let is_login = route == "/session" && parts.method == Method::POST;
+    let mut attempt = Some(audit::Attempt::new(&parts, &body, is_login));
+    let response = admit(app.clone(), &route, (parts, body), next, &mut attempt).await.into_response();
+    let denial = attempt.as_ref().and_then(|attempt| attempt.denial(&response));
+    if let Some((attempt, how)) = attempt.zip(denial) {
+        attempt.record(&app, how).await;
+    }
+    Ok(response)
+}
+
+/// Takes `attempt` away from a change, which has an audit event of its own.
+async fn admit(
+    app: App,
+    route: &str,
+    (mut parts, body): (Parts, Bytes),
+    next: Next,
+    attempt: &mut Option<audit::Attempt>,
+) -> ApiResult<Response> {
+    let member = parts.extensions.get::<FromMember>().map(|it| it.caller(&parts.method, route)).transpose()?;
     if route == "/session" && parts.method == Method::POST {
         auth::check_origin(&parts.headers)?;
         return Ok(handle(parts, body, next).await);
@@ -46,12 +63,13 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
         Some(caller) => (caller, String::new()),
         None => auth::authenticate(&app, &parts.method, &parts.headers).await?,
     };
-    auth::authorize(&caller, &parts.method, &route)?;
+    attempt.iter_mut().for_each(|it| it.caller = Some(audit::who(&caller, &parts)));
+    auth::authorize(&caller, &parts.method, route)?;
     parts.extensions.insert(caller.clone());
     if parts.method.is_safe() || route == "/session" {
         return streams::supervise(&app, caller, revocations, handle(parts, body, next).await);
     }
-    drop(revocations);
+    drop((revocations, attempt.take()));
     // In a task of its own, so that a client that disconnects cannot separate a change from its audit event.
     let task = tokio::spawn(change(app, caller, secret, parts, body, next));
     task.await.map_err(|_| Problem::internal("the request was aborted"))?
@@ -66,8 +84,7 @@ async fn change(
     next: Next,
 ) -> ApiResult<Response> {
     let idempotency = Idempotency::of(&secret, &parts, &body)?;
-    let peer = parts.extensions.get::<Peer>().map(|peer| peer.0);
-    let intent = audit::Intent::new(&caller, peer, &parts, &body);
+    let intent = audit::Intent::new(&format!("{}: {}", audit::who(&caller, &parts), audit::what(&parts, &body)));
     let mut batch = intent.begin();
     if let Some(idempotency) = &idempotency {
         match idempotency.claim(&app.store, batch).await? {
@@ -87,7 +104,7 @@ async fn change(
         }
     };
     let mut response = handle(parts, body, next).await;
-    let mut batch = intent.end(revision, &response);
+    let mut batch = audit::end(&intent, revision, &response);
     if let Some(idempotency) = &idempotency {
         (batch, response) = idempotency.store(batch, response).await;
     }

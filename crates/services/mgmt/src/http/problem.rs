@@ -35,6 +35,10 @@ pub struct Problem {
 #[derive(Clone, Copy)]
 pub(crate) struct Partial;
 
+/// The detail of an error response, for its audit event.
+#[derive(Clone)]
+pub(crate) struct Reason(pub String);
+
 impl Problem {
     /// A problem with any status and code.
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
@@ -129,6 +133,7 @@ impl IntoResponse for Problem {
         if let Some(seconds) = self.retry_after_seconds {
             headers.insert(header::RETRY_AFTER, seconds.into());
         }
+        response.extensions_mut().insert(Reason(self.detail));
         if self.is_partial {
             response.extensions_mut().insert(Partial);
         }

@@ -18,6 +18,18 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(run_policy))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DryRun {
+    /// Changes nothing, and only counts the snapshots that the change would delete.
+    dry_run: Option<bool>,
+}
+
+async fn count_expired(app: &App, policy: &Policy) -> ApiResult<Option<u64>> {
+    let policy = policy.clone();
+    app.run(async move |local| cairn_policy::count_expired(&local, &policy).await).await.map(Some)
+}
+
 /// Lists the snapshot policies.
 #[utoipa::path(get, path = "/policies", tag = "policies", params(PageQuery),
     responses((status = 200, body = Page<PolicyInfo>)))]
@@ -29,7 +41,8 @@ async fn list_policies(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
 #[utoipa::path(post, path = "/policies", tag = "policies", request_body = Policy,
     responses((status = 201, body = PolicyInfo)))]
 async fn create_policy(_: Operator, app: App, Json(new): Json<Policy>) -> ApiResult<(StatusCode, Json<PolicyInfo>)> {
-    Ok((StatusCode::CREATED, Json(cairn_policy::create(&app.store, new).await?)))
+    let expired = count_expired(&app, &new).await?;
+    Ok((StatusCode::CREATED, Json(PolicyInfo { expired, ..cairn_policy::create(&app.store, new).await? })))
 }
 
 /// Shows one policy.
@@ -40,15 +53,22 @@ async fn get_policy(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<
 }
 
 /// Replaces the settings of a policy. Snapshots that they no longer keep are deleted at once.
-#[utoipa::path(put, path = "/policies/{name}", tag = "policies", params(("name" = String, Path)),
+#[utoipa::path(put, path = "/policies/{name}", tag = "policies", params(("name" = String, Path), DryRun),
     request_body = Policy, responses((status = 200, body = PolicyInfo)))]
 async fn replace_policy(
     _: Operator,
     app: App,
     Path(name): Path<String>,
+    Query(query): Query<DryRun>,
     Json(new): Json<Policy>,
 ) -> ApiResult<Json<PolicyInfo>> {
-    Ok(Json(cairn_policy::update(&app.store, &name, |_| Ok(new)).await?))
+    let old = cairn_policy::get(&app.store, &name).await?;
+    let expired = count_expired(&app, &new).await?;
+    let info = match query.dry_run {
+        Some(true) => old,
+        _ => cairn_policy::update(&app.store, &name, |_| Ok(new)).await?,
+    };
+    Ok(Json(PolicyInfo { expired, ..info }))
 }
 
 /// Deletes a policy. Its snapshots stay.

@@ -182,6 +182,9 @@ async fn rename_snapshot(
 ) -> ApiResult<Json<Snapshot>> {
     app.run(async move |local| {
         let old = snapshots::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
+        caller
+            .scope
+            .check_snapshot_name(new.name.strip_prefix(&format!("{}@", old.volume_name)).unwrap_or(&new.name))?;
         Ok(Json(Snapshot::from(&snapshots::rename(&local.cluster, &old, &new.name).await?)))
     })
     .await

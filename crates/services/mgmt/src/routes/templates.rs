@@ -22,12 +22,19 @@ async fn check_not_of_s3(app: &App, caller: &Caller, name: &str) -> ApiResult<()
     Ok(())
 }
 
-/// Lists the templates.
+/// Lists the templates. A tag-limited token sees those that it was given.
 #[utoipa::path(get, path = "/templates", tag = "templates", params(PageQuery),
     responses((status = 200, body = Page<Template>)))]
-async fn list_templates(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Template>>> {
+async fn list_templates(
+    Viewer(caller): Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<Template>>> {
     let all = app.run(async |local| Ok(local.cluster.templates().await?)).await?;
-    page.of(all.iter().map(Template::from).collect(), |it| it.name.clone()).map(Json)
+    page.of(all.iter().filter(|(name, _)| caller.scope.allows_template(name)).map(Template::from).collect(), |it| {
+        it.name.clone()
+    })
+    .map(Json)
 }
 
 /// Creates a template.
@@ -46,7 +53,8 @@ async fn create_template(
 /// Shows one template.
 #[utoipa::path(get, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     responses((status = 200, body = Template)))]
-async fn get_template(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<Template>> {
+async fn get_template(Viewer(caller): Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<Template>> {
+    caller.scope.check_template(&name)?;
     Ok(Json(Template::from(&app.run(async move |local| templates::get(&local.cluster, &name).await).await?)))
 }
 
@@ -60,9 +68,9 @@ async fn update_template(
     Json(update): Json<TemplateUpdate>,
 ) -> ApiResult<Json<Template>> {
     check_not_of_s3(&app, &caller, &name).await?;
-    let changed =
-        app.run(async move |local| templates::set(&local.cluster, &name, update.settings()?, false).await).await?;
-    Ok(Json(Template::from(&changed)))
+    let (changed, warnings) =
+        app.run(async move |local| templates::update(&local, &name, update.settings()?).await).await?;
+    Ok(Json(Template { warnings, ..Template::from(&changed) }))
 }
 
 /// Deletes a template. Volumes keep their settings.

@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 use cairn_admin::access::Role;
-use cairn_admin::access::tokens::{self, CreatedToken, NewToken, Token};
+use cairn_admin::access::tokens::{self, CreatedToken, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
 use cairn_service::Batch;
 
@@ -11,7 +11,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_users, create_user))
         .routes(routes!(update_user, delete_user))
         .routes(routes!(list_tokens, create_token))
-        .routes(routes!(delete_token))
+        .routes(routes!(update_token, delete_token))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -80,8 +80,26 @@ async fn create_token(
     app: App,
     Json(new): Json<NewToken>,
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
+    check_given(&app, new.keys.clone(), new.templates.clone()).await?;
     let new = NewToken { user: new.user.or(caller.user), ..new };
     Ok((StatusCode::CREATED, Json(tokens::create(&app.store, Batch::new(), new).await?)))
+}
+
+async fn check_given(app: &App, keys: Vec<String>, templates: Vec<String>) -> ApiResult<()> {
+    app.run(async move |local| tokens::check_given(&local, &keys, &templates).await).await
+}
+
+/// Changes the keys and the templates that a tag-limited token may use.
+#[utoipa::path(patch, path = "/tokens/{id}", tag = "users", params(("id" = String, Path)), request_body = TokenUpdate,
+    responses((status = 200, body = Token)))]
+async fn update_token(
+    _: Admin,
+    app: App,
+    Path(id): Path<String>,
+    Json(new): Json<TokenUpdate>,
+) -> ApiResult<Json<Token>> {
+    check_given(&app, new.keys.clone().unwrap_or_default(), new.templates.clone().unwrap_or_default()).await?;
+    Ok(Json(tokens::update(&app.store, Batch::new(), &id, new).await?))
 }
 
 /// Deletes a token.

@@ -6,7 +6,7 @@ use crate::prelude::*;
 use cairn_admin::access::Scope;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::usage::{self, TagUsage};
-use cairn_admin::volumes::Volume;
+use cairn_admin::volumes::{Volume, is_of_s3};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -32,6 +32,8 @@ struct VolumeQuery {
     search: Option<String>,
     /// Only volumes that the client with this id has open for writing.
     holder: Option<u64>,
+    /// Also the volumes of the S3 store. Without this, only a filter that selects them lists them.
+    all: Option<bool>,
     /// Default: `name`.
     #[param(inline)]
     sort: Option<VolumeSort>,
@@ -115,6 +117,8 @@ async fn list_volumes(
         pairs.iter().filter(|(key, tag)| key == "tag" && !tag.is_empty()).map(|(_, tag)| split_tag(tag)).collect();
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
     let found = scan(&app, &caller.scope, move |mut volumes| {
+        let with_s3 = query.all == Some(true) || !tags.is_empty() || query.holder.is_some() || search.starts_with('.');
+        volumes.retain(|it| with_s3 || !is_of_s3(&it.info.name));
         volumes.retain(|it| has_tags(&tags, |key| it.tag(key)));
         volumes.retain(|it| query.holder.is_none_or(|id| it.info.holder.is_some_and(|(client, _)| client.0 == id)));
         volumes.retain(|it| search.is_empty() || it.info.name.to_lowercase().contains(&search));

@@ -1,14 +1,17 @@
 //! Creating, reading and changing one volume. These routes ask the metadata servers, not the cache.
 
 use super::jobs::QueuedJobs;
+use crate::cache::CachedVolume;
 use crate::prelude::*;
-use cairn_admin::access::Scope;
+use cairn_admin::access::{Scope, tokens};
+use cairn_admin::dependents::{self, Operation, VM_TAG};
 use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
-use cairn_admin::{Error, Local, jobs, snapshots};
+use cairn_admin::{Error, Local, inheritance, jobs, snapshots};
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::stripes::SealEffort;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Counting takes one request for each chunk and layer, and waits for chunk servers that are down.
@@ -89,11 +92,18 @@ where
     T: Send + 'static,
     W: AsyncFnOnce(Local, VolumeInfo) -> cairn_admin::Result<T> + Send + 'static,
 {
-    let scope = scope.clone();
-    core.run(async move |local: Local| {
+    let (scope, is_limited) = (scope.clone(), scope.is_limited());
+    let outcome = core.handle.run(async move |local: Local| {
         let info = volumes::find(&local.cluster, &scope, &name).await?;
         work(local, info).await
-    })
+    });
+    async move {
+        outcome.await.map_err(|error| match error {
+            // The description of a client may name volumes that a limited caller must not see.
+            Error::InUse { text, .. } if !is_limited => Problem::new(StatusCode::CONFLICT, "in_use", text),
+            other => other.into(),
+        })
+    }
 }
 
 /// As [`with_volume`], for a change. Only their services change the volumes of the S3 store and of the metrics history.
@@ -117,12 +127,22 @@ fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
-/// Policies and the bridge adopt an empty volume named `.incoming-...`, and fill it with the data of another one.
-fn check_name(scope: &Scope, name: &str) -> cairn_admin::Result<()> {
-    if scope.is_limited() && name.starts_with(".incoming-") {
-        return Err(Error::Invalid("names that begin with `.incoming-` are reserved".to_owned()));
+/// Refuses a limited caller the tags that would put its volume among those of others: the tag of another token, and the
+/// virtual machine of a volume outside its scope, whose snapshots and failovers the volume would join.
+async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
+    let tags = || change.tags.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
+    if !scope.is_limited() || tags().next().is_none() {
+        return Ok(());
     }
-    scope.check_name(name)
+    let tokens = tokens::list(&core.store).await?;
+    core.cache.catch_up().await?;
+    let is_foreign = |&(key, value): &(&String, &str)| {
+        let tag = Some(format!("{key}={value}"));
+        let has_it = |it: &&Arc<CachedVolume>| it.tag(VM_TAG) == Some(value);
+        (tag != scope.tag() && tokens.iter().any(|token| token.tag == tag))
+            || (key == VM_TAG && core.cache.volumes().iter().filter(has_it).any(|it| !it.is_in(scope)))
+    };
+    tags().find(is_foreign).map_or(Ok(()), |(key, _)| Err(Scope::reserved(key).into()))
 }
 
 /// The state of a volume after a change.
@@ -140,26 +160,31 @@ async fn create_volume(
     let (scope, settings) = (caller.scope.clone(), new.settings()?);
     let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
+    check_foreign_tags(&app, &scope, &change).await?;
     scope.apply(&mut change)?;
-    check_name(&scope, &new.name)?;
+    scope.check_name(&new.name)?;
     let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
     let key = new.encryption_key;
     if key.is_some() && snapshot.is_some() {
         return Err(Problem::invalid("a clone is encrypted as its snapshot is; leave out `encryption_key`"));
     }
     let created = app.run(async move |local| {
-        let volume = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
-            (Some(size), None) => match &key {
-                Some(key) => volumes::create_encrypted(&local, name, (size, key), change).await?,
-                None => volumes::create(&local.cluster, name, size, change).await?,
-            },
+        let (volume, warnings) = match (size, snapshot.as_deref().map(|snapshot| snapshot.rsplit_once('@'))) {
+            (Some(size), None) => {
+                if let Some(key) = &key {
+                    scope.check_key(&local, key).await?;
+                }
+                (inheritance::create(&local, name, (size, key.as_deref()), change).await?, Vec::new())
+            }
             (None, Some(Some((origin, snapshot)))) => {
                 let snapshot = snapshots::find(&local.cluster, &scope, origin, snapshot).await?;
-                volumes::clone(&local.cluster, name, &snapshot, change).await?
+                let clone = volumes::clone(&local.cluster, name, &snapshot, change).await?;
+                let warnings = volumes::clone_warnings(&local, &snapshot, clone).await;
+                (clone, warnings.map_err(|error| Error::Partial(error.into()))?)
             }
             _ => return Err(Error::Invalid("give either `size`, or `snapshot` as VOLUME@NAME".to_owned())),
         };
-        changed(&local, volume).await
+        Ok(Volume { warnings, ..changed(&local, volume).await? })
     });
     Ok((StatusCode::CREATED, shown(&app, &caller.scope, created.await?)))
 }
@@ -185,17 +210,19 @@ async fn update_volume(
     let (name, change) =
         (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
     caller.scope.check(&change)?;
-    name.iter().try_for_each(|name| check_name(&caller.scope, name))?;
+    check_foreign_tags(&app, &caller.scope, &change).await?;
+    name.iter().try_for_each(|name| caller.scope.check_name(name))?;
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {
             volumes::rename(&local.cluster, info.volume, name).await?;
         }
+        let mut warnings = Vec::new();
         if change != VolumeChange::default() {
-            let outcome = volumes::set(&local.cluster, info.volume, change).await;
-            outcome.map_err(|error| if name.is_some() { Error::Partial(error.into()) } else { error })?;
+            let outcome = volumes::set_and_warn(&local.cluster, &info, change).await;
+            warnings = outcome.map_err(|error| if name.is_some() { Error::Partial(error.into()) } else { error })?;
         }
-        changed(&local, info.volume).await
+        Ok(Volume { warnings, ..changed(&local, info.volume).await? })
     });
     Ok(shown(&app, &caller.scope, volume.await?))
 }
@@ -209,7 +236,7 @@ async fn delete_volume(
     Query(query): Query<DeleteQuery>,
 ) -> ApiResult<StatusCode> {
     change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        crate::exports::refuse_exported(&local, &info).await?;
+        dependents::check(&local, &info, Operation::Delete).await?;
         let snapshots =
             volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
         volumes::delete(&local, &info, &snapshots).await.map(|()| StatusCode::NO_CONTENT)
@@ -228,10 +255,11 @@ async fn resize_volume(
 ) -> ApiResult<Json<Volume>> {
     volumes::check_size(size)?;
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        cairn_admin::locks::check_resizable(&local.cluster, &info).await?;
         if size >= info.size {
+            cairn_admin::locks::check_resizable(&local.cluster, &info).await?;
             volumes::grow(&local.cluster, info.volume, size).await?;
         } else if shrink == Some(true) {
+            dependents::check(&local, &info, Operation::Shrink).await?;
             let open = volumes::open(&local, info.volume, false).await?;
             volumes::shrink(&local.cluster, &info, open, size).await?.inspect(|note| tracing::warn!("{note}"));
         } else {

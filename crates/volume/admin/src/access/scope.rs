@@ -1,27 +1,89 @@
-//! The limit of a token to the volumes with one tag.
+//! The limit of a token to the volumes with one tag, and to the keys and templates that it was given.
 
 use crate::settings::split_tag;
-use crate::{Error, Result};
+use crate::{Error, Local, Result, keys};
+use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{TAG_SIZE_MAX, VolumeChange};
 
-/// The volumes that a caller may see and change: all, or those that have a tag with one exact value.
+/// The starts of the keys of tags that Cairn and its Kubernetes driver act on.
+const RESERVED_TAGS: [&str; 2] = ["cairn.", "csi."];
+/// The starts of the names of snapshots that policies, bridges and the Kubernetes driver take, send and delete.
+const RESERVED_SNAPSHOTS: [&str; 7] = [".", "auto-", "rp-", "move-", "diverged-", "before-resync", "csi-"];
+
+/// What a caller may see and change: everything, or the volumes that have a tag with one exact value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scope(Option<(String, String)>);
+pub struct Scope {
+    tag: Option<(String, String)>,
+    /// The names of the keys and of the templates that a limited caller may use.
+    keys: Vec<String>,
+    templates: Vec<String>,
+}
 
 impl Scope {
-    /// A name wins over a global id, so a limited caller could pass its volume off as another one.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] when a limited caller chooses a name that has the form of a global id.
+    /// Everything.
+    pub const ALL: Self = Self { tag: None, keys: Vec::new(), templates: Vec::new() };
+
+    /// The same with the keys and the templates of these names.
+    #[must_use]
+    pub fn with(self, keys: Vec<String>, templates: Vec<String>) -> Self {
+        Self { keys, templates, ..self }
+    }
+
+    /// Refuses a name with which a limited caller could pass its volume off as another one. A name wins over a global
+    /// id and over `VOLUME@SNAPSHOT`, and services adopt volumes whose names start with a dot.
     pub fn check_name(&self, name: &str) -> Result<()> {
-        if self.is_limited() && cairn_types::GlobalId::parse(name).is_some() {
-            return Err(Error::Invalid("a token that is limited to a tag cannot use a global id as a name".to_owned()));
+        let is_reserved = name.starts_with('.') || name.contains('@') || cairn_types::GlobalId::parse(name).is_some();
+        if self.is_limited() && is_reserved {
+            return Err(Error::Invalid(
+                "the name is reserved: a token that is limited to a tag cannot use a global id, a name with `@`, or \
+                 one that starts with a dot"
+                    .to_owned(),
+            ));
         }
         Ok(())
     }
 
-    /// All volumes.
-    pub const ALL: Self = Self(None);
+    /// Refuses a name with which a limited caller could pass its snapshot off as one that a service took.
+    pub fn check_snapshot_name(&self, name: &str) -> Result<()> {
+        match RESERVED_SNAPSHOTS.iter().find(|start| self.is_limited() && name.starts_with(**start)) {
+            Some(start) => Err(Error::Invalid(format!("names of snapshots that start with `{start}` are reserved"))),
+            None => Ok(()),
+        }
+    }
+
+    /// True when the caller may use the key with this name.
+    pub fn allows_key(&self, name: &str) -> bool {
+        !self.is_limited() || self.keys.iter().any(|given| given == name)
+    }
+
+    /// True when the caller may use any key at all.
+    pub fn has_keys(&self) -> bool {
+        !self.is_limited() || !self.keys.is_empty()
+    }
+
+    /// Refuses a key, by name or id, that the caller was not given, in the same words whether it exists or not.
+    pub async fn check_key(&self, local: &Local, name: &str) -> Result<()> {
+        if self.allows_key(name) {
+            return Ok(());
+        }
+        for given in &self.keys {
+            // The name of another key would win over this id.
+            if keys::find(local, given).await?.id == name && keys::find(local, name).await?.id == name {
+                return Ok(());
+            }
+        }
+        Err(Error::NotFound(format!("this token was given no key `{name}`")))
+    }
+
+    /// True when the caller may use the template with this name.
+    pub fn allows_template(&self, name: &str) -> bool {
+        !self.is_limited() || self.templates.iter().any(|given| given == name)
+    }
+
+    /// Refuses a template that the caller was not given, in the same words whether it exists or not.
+    pub fn check_template(&self, name: &str) -> Result<()> {
+        if self.allows_template(name) { Ok(()) } else { Err(MdsError::NotFound(format!("template `{name}`")).into()) }
+    }
 
     /// Reads `KEY=VALUE`. `KEY` alone means the empty value.
     pub fn parse(tag: Option<&str>) -> Result<Self> {
@@ -34,43 +96,50 @@ impl Scope {
                 "a tag is KEY=VALUE: a key of letters, digits and `_-./:`, and each part at most {TAG_SIZE_MAX} bytes"
             )));
         }
-        Ok(Self(Some((key, value))))
+        Ok(Self { tag: Some((key, value)), ..Self::ALL })
     }
 
     /// The tag as `KEY=VALUE`.
     pub fn tag(&self) -> Option<String> {
-        self.0.as_ref().map(|(key, value)| format!("{key}={value}"))
+        self.tag.as_ref().map(|(key, value)| format!("{key}={value}"))
     }
 
     /// True unless it covers all volumes.
     pub fn is_limited(&self) -> bool {
-        self.0.is_some()
+        self.tag.is_some()
     }
 
     /// True when it covers the volume whose tags `tag` looks up.
     pub fn allows<'a>(&self, tag: impl FnOnce(&str) -> Option<&'a str>) -> bool {
-        self.0.as_ref().is_none_or(|(key, value)| tag(key) == Some(value.as_str()))
+        self.tag.as_ref().is_none_or(|(key, value)| tag(key) == Some(value.as_str()))
     }
 
-    /// Refuses a change that would take a volume out of the scope.
+    /// Refuses a change that would take a volume out of the scope, or that uses a reserved tag or another's template.
     pub fn check(&self, change: &VolumeChange) -> Result<()> {
-        match &self.0 {
-            Some(_) if change.tags.iter().any(|(key, _)| key == crate::locks::GLOBAL_ID_TAG) => {
-                Err(Error::Forbidden("a token that is limited to a tag cannot change a global id".to_owned()))
+        let Some((own_key, own_value)) = &self.tag else { return Ok(()) };
+        for (key, value) in &change.tags {
+            let is_reserved = RESERVED_TAGS.iter().any(|start| key.starts_with(start))
+                || (key == "service" && value.as_deref() == Some("s3"));
+            if key == own_key && value.as_ref() != Some(own_value) {
+                let text = format!("this token is limited to {own_key}={own_value} and cannot change that tag");
+                return Err(Error::Forbidden(text));
             }
-            Some((key, value))
-                if change.tags.iter().any(|(other, new)| other == key && new.as_ref() != Some(value)) =>
-            {
-                Err(Error::Forbidden(format!("this token is limited to {key}={value} and cannot change that tag")))
+            if key != own_key && is_reserved {
+                return Err(Self::reserved(key));
             }
-            _ => Ok(()),
         }
+        change.template.iter().try_for_each(|name| self.check_template(name))
+    }
+
+    /// The refusal of a tag that belongs to Cairn or to another caller.
+    pub fn reserved(key: &str) -> Error {
+        Error::Forbidden(format!("the tag {key} is reserved, or that value of it; this token cannot change it"))
     }
 
     /// Puts a new volume into the scope.
     pub fn apply(&self, change: &mut VolumeChange) -> Result<()> {
         self.check(change)?;
-        change.tags.extend(self.0.clone().map(|(key, value)| (key, Some(value))));
+        change.tags.extend(self.tag.clone().map(|(key, value)| (key, Some(value))));
         Ok(())
     }
 }

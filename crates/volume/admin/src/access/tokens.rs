@@ -1,13 +1,14 @@
 //! Bearer tokens, written as `cairn_ID_SECRET`.
 
 use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, now_ns, users};
-use crate::{Error, Result};
+use crate::{Error, Local, Result, keys, templates};
 use cairn_service::{Batch, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Prefix of the keys of tokens.
 pub const PREFIX: &str = "tokens/";
+const GIVEN_MAX: usize = 256;
 
 /// A token, without its secret.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -22,6 +23,12 @@ pub struct Token {
     pub role: Role,
     /// `KEY=VALUE` if it is limited to the volumes with that tag.
     pub tag: Option<String>,
+    /// With a tag, the encryption keys that it may use.
+    #[schema(required = false)]
+    pub keys: Vec<String>,
+    /// With a tag, the templates that it may use.
+    #[schema(required = false)]
+    pub templates: Vec<String>,
     /// Its creation time in nanoseconds since 1970.
     pub created_ns: u64,
     /// When it expires, in nanoseconds since 1970.
@@ -51,9 +58,25 @@ pub struct NewToken {
     pub user: Option<String>,
     /// `KEY=VALUE` limits it to the volumes with that tag. Not for the role admin.
     pub tag: Option<String>,
+    /// With a tag, the names of the encryption keys that it may use. Default: none.
+    #[serde(default)]
+    pub keys: Vec<String>,
+    /// With a tag, the templates that it may use. Default: none.
+    #[serde(default)]
+    pub templates: Vec<String>,
     /// Seconds until it expires. Default: it does not expire.
     #[schema(minimum = 1)]
     pub expires_in_seconds: Option<u64>,
+}
+
+/// What a token that is limited to a tag may use. A list that is given replaces the old one.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenUpdate {
+    /// The names of encryption keys.
+    pub keys: Option<Vec<String>>,
+    /// The names of templates.
+    pub templates: Option<Vec<String>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,6 +85,10 @@ pub(super) struct TokenRecord {
     owner: Option<Owner>,
     role: Role,
     tag: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    templates: Vec<String>,
     sha256: String,
     created_ns: u64,
     expires_ns: Option<u64>,
@@ -75,9 +102,10 @@ struct Owner {
 
 impl Record for TokenRecord {}
 
-fn describe(key: &str, TokenRecord { name, owner, role, tag, created_ns, expires_ns, .. }: TokenRecord) -> Token {
+fn describe(key: &str, record: TokenRecord) -> Token {
+    let TokenRecord { name, owner, role, tag, keys, templates, created_ns, expires_ns, .. } = record;
     let (id, user) = (key.trim_start_matches(PREFIX).to_owned(), owner.map(|owner| owner.name));
-    Token { id, name, user, role, tag, created_ns, expires_ns }
+    Token { id, name, user, role, tag, keys, templates, created_ns, expires_ns }
 }
 
 pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Stored<TokenRecord>>> {
@@ -109,7 +137,7 @@ pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result
         user: None,
         token: Some(token.name),
         role: token.role,
-        scope: Scope::parse(token.tag.as_deref())?,
+        scope: Scope::parse(token.tag.as_deref())?.with(token.keys, token.templates),
         expires_ns: token.expires_ns,
         id: key.trim_start_matches(PREFIX).to_owned(),
         records: vec![(key, revision)],
@@ -130,12 +158,53 @@ pub async fn list(store: &Store) -> Result<Vec<Token>> {
     Ok(store.list::<TokenRecord>(PREFIX).await?.into_iter().map(|it| describe(&it.key, it.value)).collect())
 }
 
-/// Creates a token. Without `new.user` it belongs to no user.
+/// Refuses keys and templates to give to a token unless they exist. Keys are given by name.
+pub async fn check_given(local: &Local, keys: &[String], templates: &[String]) -> Result<()> {
+    if keys.len() + templates.len() > GIVEN_MAX {
+        return Err(Error::Invalid(format!("a token is given at most {GIVEN_MAX} keys and templates at a time")));
+    }
+    for name in keys {
+        let found = keys::find(local, name).await?.name;
+        if found != *name {
+            return Err(Error::Invalid(format!("`{name}` is the id of a key; give its name, {found}")));
+        }
+    }
+    for name in templates {
+        templates::get(&local.cluster, name).await?;
+    }
+    Ok(())
+}
+
+fn needs_tag() -> Error {
+    Error::Invalid("only a token that is limited to a tag is given keys and templates; others may use all".to_owned())
+}
+
+/// Changes the keys or the templates of a token, after [`check_given`].
+pub async fn update(store: &Store, batch: Batch, id: &str, change: TokenUpdate) -> Result<Token> {
+    let Stored { key, value: old, revision, .. } = require(store, id).await?;
+    if old.tag.is_none() {
+        return Err(needs_tag());
+    }
+    let (keys, templates) = (change.keys.unwrap_or(old.keys), change.templates.unwrap_or(old.templates));
+    let record = TokenRecord { keys, templates, ..old };
+    store.commit(batch.expect(&key, revision).put(&key, &record)).await?;
+    Ok(describe(&key, record))
+}
+
+async fn require(store: &Store, id: &str) -> Result<Stored<TokenRecord>> {
+    // The id is not repeated, because it may be a whole token that was pasted by mistake.
+    read(store, id).await?.ok_or_else(|| Error::NotFound("no token has this id".to_owned()))
+}
+
+/// Creates a token, after [`check_given`]. Without `new.user` it belongs to no user.
 pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<CreatedToken> {
     check_name("token", &new.name)?;
     let tag = Scope::parse(new.tag.as_deref())?.tag();
     if tag.is_some() && new.role == Role::Admin {
         return Err(Error::Invalid("a token that is limited to a tag has the role viewer or operator".to_owned()));
+    }
+    if tag.is_none() && !(new.keys.is_empty() && new.templates.is_empty()) {
+        return Err(needs_tag());
     }
     let created_ns = now_ns();
     let expiry = |seconds: u64| {
@@ -155,8 +224,9 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
         owner = Some(Owner { name, id: user.value.id });
     }
     let (id, secret) = (new_id(), new_secret());
+    let NewToken { name, role, keys, templates, .. } = new;
     let record =
-        TokenRecord { name: new.name, owner, role: new.role, tag, sha256: digest(&secret), created_ns, expires_ns };
+        TokenRecord { name, owner, role, tag, keys, templates, sha256: digest(&secret), created_ns, expires_ns };
     let key = format!("{PREFIX}{id}");
     store.commit(batch.expect(&key, 0).put(&key, &record)).await?;
     Ok(CreatedToken { properties: describe(&key, record), token: format!("cairn_{id}_{secret}") })
@@ -164,9 +234,7 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
 
 /// Deletes a token. The sessions that were opened with it end with that.
 pub async fn delete(store: &Store, batch: Batch, id: &str) -> Result<()> {
-    // The id is not repeated, because it may be a whole token that was pasted by mistake.
-    let token = read(store, id).await?.ok_or_else(|| Error::NotFound("no token has this id".to_owned()))?;
-    store.commit(batch.delete(token.key)).await?;
+    store.commit(batch.delete(require(store, id).await?.key)).await?;
     Ok(())
 }
 

@@ -70,6 +70,11 @@ pub async fn authenticate(store: &Store, name: &str, password: &str) -> Result<O
     Ok(user.filter(|_| matches).map(caller))
 }
 
+/// True when a user has this name.
+pub async fn exists(store: &Store, name: &str) -> Result<bool> {
+    Ok(read(store, name).await?.is_some())
+}
+
 /// All users, by name.
 pub async fn list(store: &Store) -> Result<Vec<User>> {
     Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())

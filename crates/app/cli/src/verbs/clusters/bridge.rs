@@ -7,14 +7,16 @@ use crate::verbs::msm::{MsmCommand, WitnessCommand};
 use crate::verbs::snapshot::SnapshotVerb;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
+use cairn_admin::audit::Outcome;
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{Error, Local};
 use cairn_bridge::daemon::{Options, Router, Runner};
 use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_command::audit::REQUESTER_VARIABLE;
 use cairn_mgmt::MemberApi;
 use cairn_objects::catalog::Catalog;
-use cairn_service::Handle;
+use cairn_service::{Batch, Handle};
 use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Parser};
@@ -170,16 +172,31 @@ fn only_reads(verb: &Verb) -> bool {
 }
 
 fn runner(cluster: String, local: Local) -> Runner {
-    Rc::new(move |words: Vec<String>| -> LocalBoxFuture<'static, Result<CommandOutput, Error>> {
+    Rc::new(move |who: String, words: Vec<String>| -> LocalBoxFuture<'static, Result<CommandOutput, Error>> {
         let mut command = tokio::process::Command::new("/proc/self/exe");
         command.arg0("cairn").arg(format!("--cluster={cluster}")).args(&words);
+        let requester = if who.starts_with("member ") { who } else { "a request to the bridge".to_owned() };
+        command.env(REQUESTER_VARIABLE, &requester);
         command.stdin(std::process::Stdio::null()).kill_on_drop(true);
         let local = local.clone();
         Box::pin(async move {
-            let cli = check(&words)?;
-            if cli.as_operator {
-                check_operator(&local, &cli.verb).await?;
+            let allowed = match check(&words) {
+                Ok(cli) if cli.as_operator => check_operator(&local, &cli.verb).await,
+                other => other.map(drop),
+            };
+            if let Err(Error::Forbidden(why)) = &allowed {
+                let line =
+                    words.iter().filter(|it| !it.starts_with('-')).take(2).cloned().collect::<Vec<_>>().join(" ");
+                let (denied, request) = (
+                    Outcome::Denied(format!("was refused: {why}")),
+                    format!("cli:bridge for {requester}: cairn {line}"),
+                );
+                Handle::attach(&local.client, &local.cluster)
+                    .store()
+                    .commit(denied.add_to(Batch::new(), &request))
+                    .await?;
             }
+            allowed?;
             let output = command.output().await.map_err(cairn_export::Error::Io)?;
             if output.stdout.len() + output.stderr.len() > OUTPUT_SIZE_MAX {
                 return Err(Error::Refused("the command has run, but its output is too long to pass on".to_owned()));

@@ -20,7 +20,7 @@ pub struct MoveArgs {
     #[arg(long)]
     wait: bool,
     /// Most bytes per second, such as 100M.
-    #[arg(long, value_name = "SIZE", value_parser = crate::size)]
+    #[arg(long, value_name = "SIZE", value_parser = crate::units::rate)]
     bandwidth_limit: Option<u64>,
     /// Cancels the move of this volume instead.
     #[arg(long, conflicts_with_all = ["to", "wait", "bandwidth_limit"])]
@@ -43,6 +43,9 @@ pub(crate) fn run(context: &Context, args: &MoveArgs) -> Result<()> {
         let Some(to) = args.to.clone() else { return moves::cancel(site, &args.name).await };
         let new = NewMove { volume: args.name.clone(), to, bandwidth_limit: args.bandwidth_limit.unwrap_or(0) };
         let started = moves::start(site, new).await?;
+        if args.bandwidth_limit.is_some_and(|limit| limit != started.bandwidth_limit) {
+            eprintln!("warning: the move runs already and keeps its bandwidth limit; cancel it and start it again");
+        }
         if !args.wait {
             return Ok(started);
         }

@@ -69,6 +69,7 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
         Verb::Volume(V::Delete { name, yes, .. } | V::Rollback { snapshot: name, yes }) => (vec![name], !yes),
         Verb::Volume(V::Clone { snapshot, .. }) => (vec![snapshot], false),
         Verb::Volume(V::Move(args)) => (vec![&args.name], false),
+        Verb::Snapshot(S::Create { words, name: Some(_), .. }) => (words.iter().collect(), false),
         Verb::Snapshot(S::Create { words, .. }) => (words.iter().take((words.len() - 1).max(1)).collect(), false),
         Verb::Snapshot(S::List { volume, .. }) => (volume.iter().collect(), false),
         Verb::Snapshot(S::Info { snapshot, .. } | S::Rename { snapshot, .. } | S::Send { snapshot, .. }) => {

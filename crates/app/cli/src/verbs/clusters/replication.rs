@@ -3,20 +3,23 @@
 use super::{mirrors, or_dash, print_json, print_notes, show, with_site};
 use crate::context::Context;
 use crate::exit::usage;
-use crate::units::{format_seconds, format_time, seconds};
+use crate::units::{format_seconds, format_time, period, rate};
 use anyhow::{Result, bail};
 use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
     TestClone,
 };
-use cairn_types::format_size;
+use cairn_types::{VolumeId, format_size};
 use clap::{Args, Subcommand, ValueEnum};
+
+const EVERY_SECONDS_DEFAULT: u64 = 900;
+const EVERY_SECONDS_MAX: u64 = 31 * 86_400;
 
 /// Commands for replication. Volumes with the same tag `vm` are cut, tested and switched together.
 #[derive(Subcommand, Debug)]
 pub enum ReplicationCommand {
-    /// Replicates a volume, or every volume with a tag, to a peer. Run it again to change the settings.
+    /// Replicates a volume, or every volume with a tag, to a peer. Run it again to change the given settings.
     Create {
         /// What to replicate.
         #[command(flatten)]
@@ -28,13 +31,13 @@ pub enum ReplicationCommand {
         #[arg(long, value_enum, default_value = "async")]
         mode: Mode,
         /// Time between recovery points, from 10s. Default: 15m.
-        #[arg(long, value_name = "TIME", value_parser = seconds)]
+        #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
         every: Option<u64>,
         /// Recovery points that the peer keeps. Default: 4.
         #[arg(long, value_name = "N")]
         keep: Option<u16>,
         /// Most bytes per second for each volume, such as 10M.
-        #[arg(long, value_name = "SIZE", value_parser = crate::size)]
+        #[arg(long, value_name = "SIZE", value_parser = rate)]
         bandwidth_limit: Option<u64>,
     },
     /// Lists the replications to and from this cluster, with the age of the newest recovery point.
@@ -116,7 +119,7 @@ pub struct Subject {
     /// Name or id of the volume.
     volume: Option<String>,
     /// Every volume that has this tag, now or later.
-    #[arg(long, value_name = "KEY[=VALUE]")]
+    #[arg(long, value_name = "KEY[=VALUE]", value_parser = cairn_command::lists::tag)]
     tag: Option<String>,
 }
 
@@ -158,7 +161,9 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
                 return Err(usage("--mode sync takes one volume, and no --tag, --every, --keep or --bandwidth-limit"));
             };
             let new = NewMirror { volume, to: to.clone() };
-            mirrors::print(context, &[with_site(context, async |site| mirror::create(site, new).await)?])
+            let created = with_site(context, async |site| mirror::create(site, new).await)?;
+            note_placement(context, &[created.volume_id], to)?;
+            mirrors::print(context, &[created])
         }
         C::Switchover { volumes } => mirrors::switch(context, volumes, false),
         C::Failover { group, force, point, .. } if mirrors::are_mirrored(context, &group.volumes)? => {
@@ -172,12 +177,8 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
         {
             with_site(context, async |site| mirror::delete(site, name).await).map(print_notes)
         }
-        C::Create { subject: Subject { volume, tag }, to, every, keep, bandwidth_limit, .. } => {
-            let (volume, tag, to, bandwidth_limit) =
-                (volume.clone(), tag.clone(), to.clone(), bandwidth_limit.unwrap_or(0));
-            let new =
-                NewReplication { volume, tag, to, every_seconds: every.unwrap_or(900), keep: *keep, bandwidth_limit };
-            print(context, &with_site(context, async |site| replication::create(site, new).await)?)
+        C::Create { subject, to, every, keep, bandwidth_limit, .. } => {
+            create(context, subject, to, (*every, *keep, *bandwidth_limit))
         }
         C::List => list(context),
         C::Sync { volumes } => {
@@ -222,6 +223,54 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             report(context, &with_site(context, work)?)
         }
     }
+}
+
+/// Starts a replication, or changes one. That keeps the settings that are not given.
+fn create(
+    context: &Context,
+    subject: &Subject,
+    to: &str,
+    given: (Option<u64>, Option<u16>, Option<u64>),
+) -> Result<()> {
+    let volume = subject.volume.as_ref().map(|name| crate::verbs::volume::find(context, name)).transpose()?;
+    let old = with_site(context, async |site| {
+        let (rules, all) = (replication::rules(site).await?, replication::list(site.store()).await?);
+        let rule = rules.iter().find(|it| it.peer == to && Some(&it.tag) == subject.tag.as_ref());
+        let own =
+            all.iter().find(|it| it.peer == to && volume.as_ref().is_some_and(|info| info.volume.0 == it.volume_id));
+        Ok(rule.map(|it| it.schedule).or(own.map(|it| it.schedule)).filter(|it| it.every_seconds > 0))
+    })?;
+    let (every, keep, bandwidth_limit) = given;
+    let new = NewReplication {
+        volume: subject.volume.clone(),
+        tag: subject.tag.clone(),
+        to: to.to_owned(),
+        every_seconds: every.or(old.map(|it| it.every_seconds)).unwrap_or(EVERY_SECONDS_DEFAULT),
+        keep: keep.or(old.map(|it| it.keep)),
+        bandwidth_limit: bandwidth_limit.or(old.map(|it| it.bandwidth_limit)).unwrap_or(0),
+    };
+    let all = with_site(context, async |site| replication::create(site, new).await)?;
+    match (old, keep) {
+        (Some(old), Some(keep)) if keep < old.keep => {
+            eprintln!("warning: cluster {to} deletes up to {} recovery point(s) of each volume", old.keep - keep);
+        }
+        (None, _) => note_placement(context, &all.iter().map(|it| it.volume_id).collect::<Vec<_>>(), to)?,
+        _ => {}
+    }
+    print(context, &all)
+}
+
+/// Says that replicas do not take the placement of volumes that have no template.
+fn note_placement(context: &Context, volumes: &[u64], peer: &str) -> Result<()> {
+    let ids: Vec<VolumeId> = volumes.iter().copied().map(VolumeId).collect();
+    let details = context.with_cluster(async |_, cluster| Ok(cluster.details(&ids).await?))?;
+    if details.iter().any(|it| it.template.is_none()) {
+        eprintln!(
+            "note: a volume without a template does not pass on its replicas, encoding, failure domain or tier; its \
+             replica gets the defaults of cluster {peer}"
+        );
+    }
+    Ok(())
 }
 
 /// As JSON it is one list, in which the synchronous replications have the field `mode`.

@@ -1,13 +1,18 @@
 //! `cairn ha add`.
 
-use super::{conclude, has_started, host, with_store};
+use super::{conclude, has_started, host};
 use crate::context::Context;
 use crate::exit::usage;
 use crate::units;
 use anyhow::{Result, anyhow};
+use cairn_admin::dependents::HA_RESOURCE_TAG;
+use cairn_export::Cluster;
 use cairn_ha::host::Host;
 use cairn_ha::model::{Address, Kind, Protocol, check_name};
 use cairn_ha::operations::{self, NewResource};
+use cairn_service::Handle;
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::VolumeChange;
 use clap::{ArgGroup, Args, ValueEnum};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -60,6 +65,9 @@ pub struct AddArgs {
     /// Time limit of each start, stop and monitor. Default: 120 s for a domain, otherwise 30 s.
     #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
     timeout: Option<u64>,
+    /// A volume that it uses, and that is then guarded; may be repeated. The disks of a domain on this host are found.
+    #[arg(long = "volume", value_name = "VOLUME")]
+    volumes: Vec<String>,
     /// Leaves it stopped.
     #[arg(long)]
     stopped: bool,
@@ -123,6 +131,21 @@ async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
     Ok(())
 }
 
+/// The volumes that were named, and those among the disks of a domain that this host knows.
+async fn volumes_of(cluster: &Cluster, host: &Host, args: &AddArgs) -> Result<Vec<VolumeId>> {
+    let mut volumes = Vec::new();
+    for name in &args.volumes {
+        volumes.push(cluster.volume(name).await?.volume);
+    }
+    if let (Ok(Some(settings)), Some(domain)) = (host.settings(), &args.domain) {
+        for source in Host::disk_sources(&settings, domain).await.unwrap_or_default() {
+            let link = ["/dev/cairn/by-id/", "/dev/cairn/"].iter().find_map(|dir| source.strip_prefix(dir));
+            volumes.extend(cluster.volume(link.unwrap_or(&source)).await.ok().map(|info| info.volume));
+        }
+    }
+    Ok(volumes)
+}
+
 pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
     let mut new = NewResource {
         name: args.name.clone(),
@@ -135,9 +158,15 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
         node: args.node.clone(),
         stopped: args.stopped,
     };
-    with_store(context, async |store| {
-        inspect_here(&host(context)?, &mut new).await?;
+    context.with_cluster(async |client, cluster| {
+        let (store, host) = (&Handle::attach(client, cluster).store(), host(context)?);
+        inspect_here(&host, &mut new).await?;
+        let volumes = volumes_of(cluster, &host, args).await?;
         let group = operations::add(store, &new).await?;
+        for volume in volumes {
+            let tags = vec![(HA_RESOURCE_TAG.to_owned(), Some(new.name.clone()))];
+            cairn_admin::volumes::set(cluster, volume, VolumeChange { tags, ..VolumeChange::default() }).await?;
+        }
         if let (Kind::Domain { domain }, None) = (&new.kind, &new.node) {
             eprintln!("warning: other hosts were not checked; if {domain} runs on one of them, it may run twice");
         }

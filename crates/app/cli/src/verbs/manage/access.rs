@@ -7,10 +7,11 @@ use crate::quote::escape;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_admin::access::Role;
-use cairn_admin::access::tokens::{self, NewToken, Token};
+use cairn_admin::access::tokens::{self, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
 pub(crate) use cairn_command::operations::{audited, with_store};
-use clap::Subcommand;
+use cairn_service::{Batch, Store};
+use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 
 /// Commands for users.
@@ -61,14 +62,25 @@ pub enum TokenCommand {
         #[arg(long)]
         role: Role,
         /// Limits it to the volumes with this tag.
-        #[arg(long, value_name = "KEY=VALUE")]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = cairn_command::lists::tag)]
         tag: Option<String>,
+        /// What it may use.
+        #[command(flatten)]
+        given: Given,
         /// The user that it belongs to and ends with. Default: none.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
         /// Makes it expire after this time, such as 90d.
         #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
         expires_in: Option<u64>,
+    },
+    /// Replaces the keys or the templates that a token with a tag may use.
+    Set {
+        /// Id of the token, or its name if no other token has it.
+        id: String,
+        /// What it may use.
+        #[command(flatten)]
+        given: Given,
     },
     /// Lists the tokens.
     List,
@@ -79,6 +91,30 @@ pub enum TokenCommand {
     },
 }
 
+/// The keys and the templates of a token that is limited to a tag.
+#[derive(Args, Debug)]
+pub struct Given {
+    /// An encryption key that a token with a tag may use; may be repeated. An empty value gives none.
+    #[arg(long = "key", value_name = "NAME", value_delimiter = ',')]
+    keys: Option<Vec<String>>,
+    /// A template that a token with a tag may use; may be repeated. An empty value gives none.
+    #[arg(long = "template", value_name = "NAME", value_delimiter = ',')]
+    templates: Option<Vec<String>>,
+}
+
+impl Given {
+    /// The lists, once their entries are known to exist.
+    fn checked(&self, context: &Context) -> Result<TokenUpdate> {
+        let names = |list: &Vec<String>| list.iter().filter(|it| !it.is_empty()).cloned().collect::<Vec<_>>();
+        let (keys, templates) = (self.keys.as_ref().map(names), self.templates.as_ref().map(names));
+        if keys.is_some() || templates.is_some() {
+            let (keys, templates) = (keys.as_deref().unwrap_or_default(), templates.as_deref().unwrap_or_default());
+            context.with_local(async |local| Ok(tokens::check_given(local, keys, templates).await?))?;
+        }
+        Ok(TokenUpdate { keys, templates })
+    }
+}
+
 fn read_password(file: Option<&Path>) -> Result<String> {
     Password::ask_with("Password: ", file, true).map(|password| password.text().to_owned())
 }
@@ -87,23 +123,20 @@ pub(super) fn user(context: &Context, command: &UserCommand) -> Result<()> {
     let user = match command {
         UserCommand::Create { name, role, password_file } => {
             let password = read_password(password_file.as_deref())?;
-            let batch = audited(&format!("user create {name} --role {role}"));
-            with_store(context, async |store| users::create(store, batch, name, *role, &password).await)?
+            with_store(context, async |store| users::create(store, Batch::new(), name, *role, &password).await)?
         }
         UserCommand::Set { name, role, password, password_file } => {
             let password = (*password || password_file.is_some()).then(|| read_password(password_file.as_deref()));
             let password = password.transpose()?;
-            let flags = [role.map(|role| format!(" --role {role}")), password.as_ref().map(|_| " --password".into())];
-            let flags: String = flags.into_iter().flatten().collect();
-            if flags.is_empty() {
+            if role.is_none() && password.is_none() {
                 return Err(usage("give --role, --password or --password-file"));
             }
-            let batch = audited(&format!("user set {name}{flags}"));
-            with_store(context, async |store| users::update(store, batch, name, *role, password.as_deref()).await)?
+            with_store(context, async |store| {
+                users::update(store, Batch::new(), name, *role, password.as_deref()).await
+            })?
         }
         UserCommand::Delete { name } => {
-            let batch = audited(&format!("user delete {name}"));
-            return with_store(context, async |store| users::delete(store, batch, name).await);
+            return with_store(context, async |store| users::delete(store, Batch::new(), name).await);
         }
         UserCommand::List => {
             let all = with_store(context, async |store| users::list(store).await)?;
@@ -115,31 +148,43 @@ pub(super) fn user(context: &Context, command: &UserCommand) -> Result<()> {
 
 pub(super) fn token(context: &Context, command: &TokenCommand) -> Result<()> {
     match command {
-        TokenCommand::Create { name, role, tag, user, expires_in } => {
-            let flags = [("tag", tag), ("user", user)].into_iter();
-            let flags: String =
-                flags.filter_map(|(flag, value)| Some(format!(" --{flag} {}", value.as_ref()?))).collect();
-            let batch = audited(&format!("token create {name} --role {role}{flags}"));
+        TokenCommand::Create { name, role, tag, given, user, expires_in } => {
+            let TokenUpdate { keys, templates } = given.checked(context)?;
+            let (keys, templates) = (keys.unwrap_or_default(), templates.unwrap_or_default());
             let (name, user, tag) = (name.clone(), user.clone(), tag.clone());
-            let new = NewToken { name, role: *role, user, tag, expires_in_seconds: *expires_in };
-            let created = with_store(context, async |store| tokens::create(store, batch, new).await)?;
+            let new = NewToken { name, role: *role, user, tag, keys, templates, expires_in_seconds: *expires_in };
+            let created = with_store(context, async |store| tokens::create(store, Batch::new(), new).await)?;
             print(context, &created, || println!("{}", created.token))
+        }
+        TokenCommand::Set { given: Given { keys: None, templates: None }, .. } => {
+            Err(usage("give --key or --template"))
+        }
+        TokenCommand::Set { id, given } => {
+            let change = given.checked(context)?;
+            let update =
+                async |store: &Store| tokens::update(store, Batch::new(), &id_of(store, id).await?, change).await;
+            let token = with_store(context, update)?;
+            print(context, &token, || print_tokens(std::slice::from_ref(&token)))
         }
         TokenCommand::List => {
             let all = with_store(context, async |store| tokens::list(store).await)?;
             print(context, &all, || print_tokens(&all))
         }
-        TokenCommand::Delete { id } => with_store(context, async |store| {
-            let all = tokens::list(store).await?;
-            let named: Vec<&Token> = all.iter().filter(|token| token.name == *id).collect();
-            let id = match named[..] {
-                _ if all.iter().any(|token| token.id == *id) => id,
-                [] => id,
-                [one] => &one.id,
-                _ => return Err(cairn_admin::Error::Refused(format!("several tokens are named {id}; give an id"))),
-            };
-            tokens::delete(store, audited(&format!("token delete {id}")), id).await
-        }),
+        TokenCommand::Delete { id } => {
+            with_store(context, async |store| tokens::delete(store, Batch::new(), &id_of(store, id).await?).await)
+        }
+    }
+}
+
+/// The id of the token that has this id or name.
+async fn id_of(store: &Store, word: &str) -> cairn_admin::Result<String> {
+    let all = tokens::list(store).await?;
+    let named: Vec<&Token> = all.iter().filter(|token| token.name == word).collect();
+    match named[..] {
+        _ if all.iter().any(|token| token.id == word) => Ok(word.to_owned()),
+        [] => Ok(word.to_owned()),
+        [one] => Ok(one.id.clone()),
+        _ => Err(cairn_admin::Error::Refused(format!("several tokens are named {word}; give an id"))),
     }
 }
 
@@ -158,9 +203,12 @@ fn print_users(users: &[User]) {
 
 fn print_tokens(tokens: &[Token]) {
     println!("{:<17} {:<20} {:<9} {:<16} {:<21} TAG", "ID", "NAME", "ROLE", "USER", "EXPIRES");
-    for Token { id, name, role, user, tag, expires_ns, .. } in tokens {
+    for Token { id, name, role, user, tag, keys, templates, expires_ns, .. } in tokens {
+        let given =
+            keys.iter().map(|it| format!(", key {it}")).chain(templates.iter().map(|it| format!(", template {it}")));
+        let given: String = given.collect();
         let (user, tag) = (user.as_deref().unwrap_or("-"), escape(tag.as_deref().unwrap_or("-")));
         let expires = expires_ns.map_or("never".to_owned(), format_time);
-        println!("{id:<17} {name:<20} {role:<9} {user:<16} {expires:<21} {tag}");
+        println!("{id:<17} {name:<20} {role:<9} {user:<16} {expires:<21} {tag}{given}");
     }
 }

@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
+use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_layers::stream::ReceiveOptions;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::fs::File;
@@ -31,6 +32,15 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
     }
     context.with_cluster(async |_, cluster| {
         let snapshot = super::finished(cluster, snapshot).await?;
+        if from.is_none()
+            && let Some(size) = sectors::of(cluster, &cluster.volume(&snapshot.volume.0.to_string()).await?).await?
+            && size != sectors::DEFAULT
+        {
+            eprintln!(
+                "note: the stream does not carry the sector size; give the new volume tag.{}={size}",
+                sectors::TAG
+            );
+        }
         // A bare name is a snapshot of the same volume.
         let base = match from.map(|from| from.strip_prefix('@').unwrap_or(from)) {
             Some(from) if from.contains('@') => Some(cluster.snapshot(from).await?),
@@ -66,7 +76,9 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
         }
         None => std::io::stdin().as_fd().try_clone_to_owned()?.into(),
     };
-    context.with_cluster(async |client, cluster| {
+    context.with_local(async |local| {
+        let Local { client, cluster } = local;
+        let existed = volumes::check_receive(local, volume).await?;
         let bar = progress_bar();
         let received = tokio::select! {
             received = cluster.receive(volume, Unblock::new(file), ReceiveOptions { force }, show_on(&bar)) => Some(received),
@@ -74,6 +86,11 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
         };
         bar.finish_and_clear();
         let Some(received) = received else { bail!("interrupted") };
-        super::list::print_one(context, &cairn_admin::volumes::name_holder(client, volume, received).await?)
+        let snapshot = volumes::name_holder(client, volume, received).await?;
+        if !existed {
+            let info = cluster.volume(&snapshot.volume.0.to_string()).await?;
+            crate::verbs::volume::warn(inheritance::missed_defaults(local, &info).await?);
+        }
+        super::list::print_one(context, &snapshot)
     })
 }

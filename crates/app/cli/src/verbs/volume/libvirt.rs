@@ -81,11 +81,15 @@ fn network_disk(context: &Context, args: &DiskArgs) -> Result<String> {
             Target::Volume(info) if args.iscsi => {
                 (iscsi_source(&Handle::attach(client, cluster), &info).await?, format!("cairn-{}", info.volume.0))
             }
-            Target::Volume(info) => (nbd_source(&info.name, &nbd_host, false), format!("cairn-{}", info.volume.0)),
+            Target::Volume(info) => {
+                let source = nbd_source(&info.name, &nbd_host, false, sector_format(cluster, info.volume).await?);
+                (source, format!("cairn-{}", info.volume.0))
+            }
             Target::Snapshot(_) if args.iscsi => bail!("a snapshot cannot be an iSCSI LUN; clone it, or use NBD"),
             Target::Snapshot(snapshot) => {
                 let export = format!("{}@{}", snapshot.volume_name, snapshot.label.name);
-                (nbd_source(&export, &nbd_host, true), format!("cairn-s{}", snapshot.layer.0))
+                let source = nbd_source(&export, &nbd_host, true, sector_format(cluster, snapshot.volume).await?);
+                (source, format!("cairn-s{}", snapshot.layer.0))
             }
         })
     })?;
@@ -98,9 +102,15 @@ fn network_disk(context: &Context, args: &DiskArgs) -> Result<String> {
     Ok(format!("<disk type='network' device='disk'>\n  {}\n</disk>", lines.join("\n  ")))
 }
 
-fn nbd_source(export: &str, host: &str, read_only: bool) -> Source {
+async fn sector_format(cluster: &cairn_export::Cluster, volume: cairn_types::VolumeId) -> Result<SectorFormat> {
+    let size = cairn_admin::sectors::of(cluster, &cluster.volume(&volume.0.to_string()).await?).await?;
+    Ok(size.and_then(|size| size.parse().ok()).unwrap_or_default())
+}
+
+fn nbd_source(export: &str, host: &str, read_only: bool, format: SectorFormat) -> Source {
     let start = format!("<source protocol='nbd' name='{}'>", escape(export));
-    Source { lines: vec![start, format!("  {host}"), "</source>".to_owned()], read_only }
+    let lines = [start, format!("  {host}"), "</source>".to_owned()].into_iter().chain(block_sizes(format));
+    Source { lines: lines.collect(), read_only }
 }
 
 /// QEMU takes one portal, so this picks the first whose gateway runs.
@@ -123,16 +133,17 @@ async fn iscsi_source(handle: &Handle, volume: &VolumeInfo) -> Result<Source> {
         lines.push("  </auth>".to_owned());
     }
     lines.push("</source>".to_owned());
-    match lun.sector_size {
-        SectorFormat::Native512 => {}
-        SectorFormat::Emulated512 => lines.push(block_sizes(512, 4096)),
-        SectorFormat::Native4096 => lines.push(block_sizes(4096, 4096)),
-    }
+    lines.extend(block_sizes(lun.sector_size));
     Ok(Source { lines, read_only: lun.read_only })
 }
 
-fn block_sizes(logical: u32, physical: u32) -> String {
-    format!("<blockio logical_block_size='{logical}' physical_block_size='{physical}'/>")
+fn block_sizes(format: SectorFormat) -> Option<String> {
+    let (logical, physical) = match format {
+        SectorFormat::Native512 => return None,
+        SectorFormat::Emulated512 => (512, 4096),
+        SectorFormat::Native4096 => (4096, 4096),
+    };
+    Some(format!("<blockio logical_block_size='{logical}' physical_block_size='{physical}'/>"))
 }
 
 fn tcp_host(address: SocketAddr) -> Result<String> {

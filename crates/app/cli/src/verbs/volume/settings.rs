@@ -3,6 +3,7 @@
 use crate::exit::usage;
 use anyhow::Result;
 use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
+use cairn_command::lists;
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::stripes::Encoding;
@@ -36,7 +37,7 @@ pub struct NewVolumeArgs {
     #[arg(long, value_name = "NAME")]
     template: Option<String>,
     /// Tag of the volume; may be repeated.
-    #[arg(long, value_name = "KEY[=VALUE]")]
+    #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
     tag: Vec<String>,
 }
 
@@ -51,6 +52,7 @@ impl NewVolumeArgs {
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
         };
+        lists::warn_of_repeats(&self.tag.iter().map(|tag| format!("tag.{tag}")).collect::<Vec<_>>());
         let tags =
             self.tag.iter().map(|word| split_tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
         VolumeChange { template: self.template.clone(), settings, tags: tags.collect() }
@@ -61,24 +63,21 @@ fn failure_domain(text: &str) -> Result<FailureDomain, String> {
     text.trim().to_lowercase().parse()
 }
 
-fn limit(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    match text.trim().to_lowercase().as_str() {
-        "none" | "unlimited" | "off" => Ok(0),
-        text if text.starts_with(['-', '\u{2212}']) => Err("a limit cannot be negative; 0 removes it".to_owned()),
-        text => parse(text.strip_suffix("/s").unwrap_or(text)),
-    }
-}
-
 fn iops_limit(text: &str) -> Result<u64, String> {
-    limit(text, |number| {
-        let (digits, factor) = number.strip_suffix('k').map_or((number, 1), |digits| (digits.trim_end(), 1000));
-        let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
-        count.ok_or_else(|| format!("`{text}` is not a number of operations per second, such as 500 or 20k"))
-    })
+    let number = match text.trim().to_lowercase().as_str() {
+        "none" | "unlimited" | "off" => return Ok(0),
+        text if text.starts_with(['-', '\u{2212}']) => {
+            return Err("a limit cannot be negative; 0 removes it".to_owned());
+        }
+        text => text.strip_suffix("/s").unwrap_or(text).to_owned(),
+    };
+    let (digits, factor) = number.strip_suffix('k').map_or((&number[..], 1), |digits| (digits.trim_end(), 1000));
+    let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
+    count.ok_or_else(|| format!("`{text}` is not a number of operations per second, such as 500 or 20k"))
 }
 
 fn bandwidth_limit(text: &str) -> Result<u64, String> {
-    match limit(text, crate::size)? {
+    match crate::units::rate(text)? {
         1..BANDWIDTH_MIN => Err(format!("`{text}` is below 4K per second; give a unit, as in 200M")),
         bytes => Ok(bytes),
     }
@@ -87,12 +86,14 @@ fn bandwidth_limit(text: &str) -> Result<u64, String> {
 /// Reads `key=value` words.
 pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
     let mut change = VolumeChange::default();
+    lists::warn_of_repeats(words);
     for word in words {
         let Some((typed, value)) = word.split_once('=') else {
             return Err(usage(format!("`{word}` is not key=value, as in replicas=3:2")));
         };
         let (settings, invalid) = (&mut change.settings, |why: String| usage(format!("{typed}: {why}")));
         if let Some(key) = typed.strip_prefix("tag.") {
+            lists::tag(&word["tag.".len()..])?;
             change.tags.push((key.to_owned(), Some(value.to_owned()).filter(|value| !value.is_empty())));
             continue;
         }

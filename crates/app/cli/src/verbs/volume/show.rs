@@ -3,9 +3,10 @@
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
+use cairn_admin::dependents::Dependent;
 use cairn_admin::locks;
 use cairn_admin::settings::{has_tags, split_tag};
-use cairn_admin::volumes::Volume;
+use cairn_admin::volumes::{Volume, is_of_s3};
 use cairn_export::Cluster;
 use cairn_layers::admin::{Space, Usage};
 use cairn_types::{ClusterId, Duration, GlobalId, VolumeId, format_size};
@@ -105,6 +106,12 @@ pub(super) async fn one(
         user = user.or(locks::forwarders(cluster).await?.get(&volume).map(|it| format!("{it}, through the peer")));
     }
     row("in use by", &user.unwrap_or("nobody".to_owned()));
+    if count_space.is_some() {
+        let all = cairn_admin::dependents::of(cluster, &info).await?;
+        all.iter()
+            .filter(|it| **it != Dependent::Original)
+            .for_each(|it| row("dependent", &format!("it {}", it.describe())));
+    }
     if !snapshots.is_empty() {
         println!("\n{:<24} {:>10} {:>10}", "SNAPSHOT", "EXCLUSIVE", "SHARED");
     }
@@ -118,16 +125,18 @@ pub(super) async fn one(
     Ok(())
 }
 
-/// Prints the volumes that have all of `tags`.
+/// Prints the volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
 pub(super) async fn list(
     context: &Context,
     (cluster, cluster_id): (&Cluster, ClusterId),
     tags: &[String],
+    all: bool,
 ) -> Result<()> {
     let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
     let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));
     let listed = volumes.iter().zip(&details).filter(|(_, details)| matches(details));
+    let listed = listed.filter(|(info, _)| all || !tags.is_empty() || !is_of_s3(&info.name));
     if context.json() {
         let all: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details.clone())).collect();
         println!("{}", serde_json::to_string_pretty(&all)?);

@@ -1,0 +1,141 @@
+//! The audit event of the command that this process runs.
+//!
+//! The command line [arms](arm) it for a command that changes something. The record is written when the command first
+//! reaches a cluster, and a session of its own keeps it open until [`finish`], however many sessions the command takes.
+
+use crate::exit;
+use cairn_admin::audit::{self, Intent, Outcome};
+use cairn_client::ClientConfig;
+use cairn_service::{Batch, Handle};
+use cairn_wire::mds::{MdsError, SessionKind};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Tells a command for whom a bridge runs it.
+pub const REQUESTER_VARIABLE: &str = "CAIRN_REQUESTED_BY";
+const HIDDEN: &str = "(hidden)";
+/// How long the end of a command waits for its event. After that, the record becomes an event without the outcome.
+const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A command that changes something.
+pub struct Change {
+    /// Its words after `cairn`.
+    pub words: Vec<String>,
+    /// The values of its arguments that must not be recorded.
+    pub secrets: Vec<String>,
+    /// It stops the metadata servers, so its event is added before it runs.
+    pub ends_cluster: bool,
+}
+
+struct Open {
+    handle: Handle,
+    intent: Intent,
+    revision: u64,
+    secrets: Vec<String>,
+}
+
+struct State {
+    armed: Option<Change>,
+    open: Option<Open>,
+    /// The command commits its event together with its change.
+    has_own_event: bool,
+}
+
+static STATE: Mutex<State> = Mutex::new(State { armed: None, open: None, has_own_event: false });
+
+fn state() -> MutexGuard<'static, State> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Has the command of this process recorded.
+pub fn arm(change: Change) {
+    state().armed = Some(change);
+}
+
+/// Who runs this process, and from where: `cli:root on node1 for ann from 10.0.0.5`.
+fn who() -> String {
+    let uid = nix::unistd::getuid();
+    let login = nix::unistd::User::from_uid(uid).ok().flatten().map_or(uid.to_string(), |user| user.name);
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let origin = match variable(REQUESTER_VARIABLE) {
+        Some(requester) => format!(" for {requester}"),
+        None => {
+            let user = variable("SUDO_USER").map(|user| format!(" for {user}"));
+            let address = variable("SSH_CONNECTION").and_then(|it| Some(format!(" from {}", it.split(' ').next()?)));
+            user.unwrap_or_default() + &address.unwrap_or_default()
+        }
+    };
+    format!("cli:{login} on {}{origin}", cairn_client::cluster::host_name())
+}
+
+/// A batch with the event of a command that commits it together with its change.
+pub(crate) fn own_event(command: &str) -> Batch {
+    state().has_own_event = true;
+    Outcome::Done.add_to(Batch::new(), &format!("{}: cairn {command}", who()))
+}
+
+impl Change {
+    /// The command as it was typed, without its secrets.
+    pub fn text(&self) -> String {
+        let shown = |word: &String| match self.secrets.iter().find_map(|secret| word.strip_suffix(secret.as_str())) {
+            Some(option) if option.is_empty() || option.starts_with('-') => format!("{option}{HIDDEN}"),
+            _ => crate::quote::shell(word),
+        };
+        self.words.iter().map(shown).fold("cairn".to_owned(), |line, word| line + " " + &word)
+    }
+}
+
+/// Records that an armed command runs in the cluster of `config`, which has just answered. A failure is reported and
+/// does not stop the command, which may be the one that repairs the cluster.
+pub(crate) async fn begin(config: ClientConfig) {
+    let Some(change) = state().armed.take() else { return };
+    let purpose = "command line (audit)".to_owned();
+    let config = ClientConfig { purpose, kind: SessionKind::Client, keep_servers: None, ..config };
+    let Ok(Ok(handle)) = tokio::task::spawn_blocking(move || Handle::spawn(config)).await else {
+        return eprintln!("warning: this command is not recorded in the audit log: no session could be opened");
+    };
+    let (store, intent) = (handle.store(), Intent::new(&format!("{}: {}", who(), change.text())));
+    let batch = if change.ends_cluster { Outcome::Done.add_to(Batch::new(), intent.text()) } else { intent.begin() };
+    match store.commit(batch).await {
+        Ok(revision) if !change.ends_cluster => {
+            // A cluster may have no management service, which does this too.
+            let _ = audit::recover(&store).await;
+            state().open = Some(Open { handle, intent, revision, secrets: change.secrets });
+            return;
+        }
+        Ok(_) | Err(cairn_service::Error::Cluster(cairn_export::Error::NeedsUpgrade)) => {}
+        Err(error) => eprintln!("warning: this command is not recorded in the audit log: {error}"),
+    }
+    let _ = tokio::task::spawn_blocking(move || handle.shutdown()).await;
+}
+
+/// Adds the event of the command, which has ended with an exit code or an error.
+pub fn finish(result: &anyhow::Result<i32>) {
+    let Some(Open { handle, intent, revision, secrets }) = state().open.take() else { return };
+    let batch = match outcome(result, &secrets) {
+        Outcome::Done if state().has_own_event => intent.withdraw(revision),
+        outcome => intent.end(revision, &outcome),
+    };
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
+    match runtime.block_on(async { tokio::time::timeout(FINISH_TIME_MAX, handle.store().commit(batch)).await }) {
+        Ok(Ok(_)) => drop(handle.shutdown()),
+        _ => eprintln!("warning: the audit log has this command, but not its outcome"),
+    }
+}
+
+fn outcome(result: &anyhow::Result<i32>, secrets: &[String]) -> Outcome {
+    let error = match result {
+        Ok(exit::DONE) => return Outcome::Done,
+        Ok(code) => return Outcome::Uncertain(format!("ended with exit code {code} and may have taken effect")),
+        Err(error) => error,
+    };
+    let reason = secrets.iter().fold(exit::in_words(error), |text, secret| text.replace(secret, HIDDEN));
+    let is_uncertain = error.chain().any(|cause| {
+        matches!(cause.downcast_ref(), Some(cairn_admin::Error::Partial(_)))
+            || matches!(cause.downcast_ref(), Some(MdsError::Unknown | MdsError::Unavailable(_)))
+    });
+    match is_uncertain {
+        true => Outcome::Uncertain(format!("failed and may have taken effect: {reason}")),
+        false => Outcome::Refused(format!("was refused or failed: {reason}")),
+    }
+}

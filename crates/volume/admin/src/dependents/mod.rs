@@ -1,0 +1,202 @@
+//! Who depends on a volume, and the guard of every operation that replaces or removes its content.
+//!
+//! A lease protects a volume only while its holder runs. An initiator, a guest or a pod outlives that, and would go on
+//! with its caches over another content. So the guard goes by what is configured, and the lease comes after it.
+//! Guide: `docs/guide/volumes.md`.
+
+mod records;
+
+pub use records::of;
+
+use crate::{Error, Local, Result, clients};
+use cairn_types::ClientId;
+use cairn_types::text::shell_quote;
+use cairn_wire::mds::VolumeInfo;
+
+/// The tag that names the HA resource which uses a volume.
+pub const HA_RESOURCE_TAG: &str = "cairn.ha-resource";
+/// The tag that names the virtual machine of a volume.
+pub const VM_TAG: &str = "vm";
+
+/// What replaces or removes the content of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Its deletion.
+    Delete,
+    /// A return to a snapshot.
+    Rollback,
+    /// A smaller size.
+    Shrink,
+    /// An incoming stream, or a benchmark.
+    Overwrite,
+    /// A move to another cluster.
+    Move,
+    /// A planned failover or a failback, on the side that becomes a replica.
+    Failover,
+    /// The same for a mirror.
+    Switchover,
+}
+
+/// Something that uses a volume, or is set up to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Dependent {
+    /// The S3 store.
+    S3,
+    /// A LUN of an iSCSI target.
+    Lun { target: String, lun: u8, is_started: bool, sector_size: String },
+    /// A namespace of an NVMe subsystem.
+    Namespace { subsystem: String, id: u32, is_started: bool, block_size: u32 },
+    /// A block device of a host. `name` is that of the volume, or of one of its snapshots.
+    Attachment { host: String, name: String, is_snapshot: bool },
+    /// A Kubernetes node. `handle` is the name or id by which Kubernetes knows the volume.
+    Publication { node: String, handle: String },
+    /// An HA resource, which the volume names in `tag`.
+    HaResource { name: String, tag: &'static str, is_started: bool },
+    /// The other side of a mirror.
+    Mirror { peer: String },
+    /// A peer to which the volume is exported.
+    Export { peer: String },
+    /// What fills a replica or a copy, or has the data of a stand-in.
+    Original,
+    /// A front end that reaches a volume of a peer through this stand-in.
+    Forwarder(ClientId),
+}
+
+impl Operation {
+    fn participle(self) -> &'static str {
+        match self {
+            Self::Delete => "deleted",
+            Self::Rollback => "rolled back",
+            Self::Shrink => "shrunk",
+            Self::Overwrite => "overwritten",
+            Self::Move => "moved",
+            Self::Failover => "failed over",
+            Self::Switchover => "switched over",
+        }
+    }
+}
+
+impl Dependent {
+    /// True when it needs a volume of this cluster, if only a stand-in, after the data has moved away.
+    pub fn needs_stand_in(&self) -> bool {
+        self.forbids(Operation::Move, false)
+    }
+
+    /// `is_held` says that a client has the lease. That client follows a move, and what it serves goes on.
+    fn forbids(&self, operation: Operation, is_held: bool) -> bool {
+        use Operation::{Delete, Failover, Move, Overwrite, Shrink, Switchover};
+        match *self {
+            Self::S3 => true,
+            Self::Mirror { .. } => !matches!(operation, Failover | Switchover),
+            Self::Export { .. } => matches!(operation, Delete | Shrink),
+            Self::Original => matches!(operation, Shrink | Overwrite),
+            Self::Forwarder(_) => operation == Delete,
+            Self::Attachment { is_snapshot: true, .. } => matches!(operation, Delete | Move),
+            _ if operation == Move => !is_held,
+            // Initiators have paths to both sides of a mirror.
+            Self::Lun { .. } | Self::Namespace { .. } if operation == Switchover => false,
+            Self::Lun { is_started, .. } | Self::Namespace { is_started, .. } | Self::HaResource { is_started, .. } => {
+                is_started || operation == Delete
+            }
+            Self::Attachment { .. } | Self::Publication { .. } => true,
+        }
+    }
+
+    /// What follows `volume NAME` in a sentence.
+    pub fn describe(&self) -> String {
+        let state = |is_started: &bool| if *is_started { "started" } else { "stopped" };
+        match self {
+            Self::S3 => "holds S3 objects".to_owned(),
+            Self::Lun { target, lun, is_started, .. } => {
+                format!("is an iSCSI LUN (LUN {lun} of the {} target {target})", state(is_started))
+            }
+            Self::Namespace { subsystem, id, is_started, .. } => {
+                format!("is an NVMe namespace (namespace {id} of the {} subsystem {subsystem})", state(is_started))
+            }
+            Self::Attachment { host, is_snapshot: false, .. } => format!("is in use as a device of the host {host}"),
+            Self::Attachment { host, name, .. } => format!("has its snapshot {name} in use on the host {host}"),
+            Self::Publication { node, .. } => format!("is published to the Kubernetes node {node}"),
+            Self::HaResource { name, is_started, .. } => {
+                format!("belongs to the {} HA resource {name}", state(is_started))
+            }
+            Self::Mirror { peer } => format!("is mirrored with cluster {peer}"),
+            Self::Export { peer } => format!("is exported to cluster {peer}"),
+            Self::Original => "is locked as a replica, a copy or a stand-in".to_owned(),
+            Self::Forwarder(_) => "stands in for one of a peer".to_owned(),
+        }
+    }
+
+    /// What lets `operation` go ahead on the volume with this name.
+    pub fn way_out(&self, volume: &str, operation: Operation) -> String {
+        let (volume, must_go) = (shell_quote(volume), matches!(operation, Operation::Delete | Operation::Move));
+        match self {
+            Self::S3 => "only the S3 gateways change it; delete objects or buckets instead".to_owned(),
+            Self::Lun { target, lun, .. } if must_go => {
+                format!("remove the LUN with `cairn iscsi lun-delete -t {target} -l {lun}`")
+            }
+            Self::Lun { target, .. } => format!("stop the target with `cairn iscsi stop -t {target}`"),
+            Self::Namespace { subsystem, id, .. } if must_go => {
+                format!("remove the namespace with `cairn nvme ns-remove {} {id}`", shell_quote(subsystem))
+            }
+            Self::Namespace { subsystem, .. } => {
+                format!("stop the subsystem with `cairn nvme stop {}`", shell_quote(subsystem))
+            }
+            Self::Attachment { name, .. } => format!("run `cairn volume detach {}` there", shell_quote(name)),
+            Self::Publication { handle, .. } => format!(
+                "stop the pods that use it, or run `cairn csi unpublish {}` if Kubernetes is gone",
+                shell_quote(handle)
+            ),
+            Self::HaResource { name, tag, .. } if must_go => format!(
+                "remove the resource with `cairn ha remove {name}`, or the link with `cairn volume set {volume} \
+                 tag.{tag}=`"
+            ),
+            Self::HaResource { name, .. } => format!("stop the resource with `cairn ha stop {name} --wait`"),
+            Self::Mirror { .. } => format!("end the mirror with `cairn replication delete {volume}`"),
+            Self::Export { .. } => format!("withdraw the export with `cairn export delete {volume}`"),
+            Self::Original => "change its original, or clone one of its snapshots".to_owned(),
+            Self::Forwarder(client) => format!("stop that, or end it by force with `cairn revoke {}`", client.0),
+        }
+    }
+}
+
+/// Refuses an operation that something which depends on the volume would not survive. The refusal names each such
+/// dependent and the way out.
+pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
+    let mut obstacles = of(&local.cluster, info).await?;
+    obstacles.retain(|it| it.forbids(operation, info.holder.is_some()));
+    let (mut sentences, mut holder) = (Vec::new(), info.holder.map(|(client, _)| client));
+    for obstacle in &obstacles {
+        let (mut what, way_out) = (obstacle.describe(), obstacle.way_out(&info.name, operation));
+        if let Dependent::Forwarder(client) = obstacle {
+            what += &format!(", and is in use by {}", clients::describe(&local.client, *client).await);
+            holder = Some(*client);
+        }
+        sentences.push(match sentences.is_empty() {
+            true => format!("volume {} {what}, so it cannot be {}; {way_out}", info.name, operation.participle()),
+            false => format!("It also {what}; {way_out}"),
+        });
+    }
+    // Programs tell `in_use`, which may end by itself, from `refused`, which takes a change of the configuration.
+    let is_lasting = |it: &Dependent| match it {
+        Dependent::Lun { .. } | Dependent::Namespace { .. } => operation == Operation::Delete,
+        Dependent::S3 | Dependent::Original => true,
+        Dependent::Mirror { .. } => operation != Operation::Delete,
+        _ => false,
+    };
+    let is_local = !matches!(operation, Operation::Move | Operation::Failover | Operation::Switchover);
+    match (sentences.join(". "), holder) {
+        _ if obstacles.is_empty() => Ok(()),
+        (text, Some(holder)) if is_local && !obstacles.iter().any(is_lasting) => Err(Error::InUse { holder, text }),
+        (text, _) => Err(Error::Refused(text)),
+    }
+}
+
+/// Refuses to export a volume through one protocol while the other has it. A host would take the two for different
+/// disks, and the access rules of one would not protect the other. `is_other` picks the exports of the other protocol.
+pub fn check_one_protocol(volume: &str, all: &[Dependent], is_other: fn(&Dependent) -> bool) -> Result<()> {
+    all.iter().find(|it| is_other(it)).map_or(Ok(()), |other| {
+        let (what, way_out) = (other.describe(), other.way_out(volume, Operation::Delete));
+        Err(Error::Refused(format!("volume {volume} {what}, so it cannot be exported in a second way; {way_out}")))
+    })
+}

@@ -1,0 +1,175 @@
+//! Finds the dependents of a volume in the records of the services.
+//!
+//! Those services lie above this crate, so it reads just the fields that it needs, as `docs/formats/` fixes them.
+
+use super::{Dependent, HA_RESOURCE_TAG, VM_TAG};
+use crate::attachments::{ATTACHMENTS, Attachment};
+use crate::locks::{self, GLOBAL_ID_TAG};
+use crate::table::{get, list};
+use crate::{Result, volumes};
+use cairn_export::Cluster;
+use cairn_types::GlobalId;
+use cairn_wire::mds::VolumeInfo;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+
+const PUBLICATIONS: &str = "csi/publication/";
+
+#[derive(Deserialize)]
+struct Target {
+    name: String,
+    started: bool,
+    luns: Vec<Lun>,
+}
+
+#[derive(Deserialize)]
+struct Lun {
+    lun: u8,
+    volume: u64,
+    sector_size: String,
+}
+
+#[derive(Deserialize)]
+struct Subsystem {
+    name: String,
+    running: bool,
+    namespaces: Vec<Namespace>,
+}
+
+#[derive(Deserialize)]
+struct Namespace {
+    id: u32,
+    volume: u64,
+    block_size: u32,
+}
+
+#[derive(Deserialize)]
+struct Publication {
+    nodes: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct HaGroup {
+    resources: Vec<HaResource>,
+    enabled: bool,
+    owner: Option<String>,
+    phase: String,
+}
+
+#[derive(Deserialize)]
+struct HaResource {
+    name: String,
+    kind: HaKind,
+}
+
+#[derive(Deserialize)]
+struct HaKind {
+    domain: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Mirror {
+    peer: String,
+}
+
+#[derive(Deserialize)]
+struct Export {
+    peer: String,
+    volume: u64,
+    layer: Option<u64>,
+    is_for_move: bool,
+}
+
+#[derive(Deserialize)]
+struct Peer {
+    name: String,
+}
+
+/// Everything that depends on a volume, apart from the client that holds its lease.
+pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
+    let tags = cluster.details(&[info.volume]).await?.remove(0).tags;
+    let (targets, devices, resources, peers) = futures::try_join!(
+        targets(cluster, info),
+        devices(cluster, info, &tags),
+        ha_resources(cluster, &tags),
+        peers(cluster, info)
+    )?;
+    let store = Vec::from_iter(volumes::is_of_s3(&info.name).then_some(Dependent::S3));
+    Ok([store, targets, devices, resources, peers].concat())
+}
+
+async fn targets(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
+    let mut found = Vec::new();
+    for (_, Target { name, started, luns }) in list(cluster, "iscsi/targets/").await? {
+        for Lun { lun, sector_size, .. } in luns.into_iter().filter(|it| it.volume == info.volume.0) {
+            found.push(Dependent::Lun { target: name.clone(), lun, is_started: started, sector_size });
+        }
+    }
+    for (_, Subsystem { name, running, namespaces }) in list(cluster, "nvme/subsystems/").await? {
+        for Namespace { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == info.volume.0) {
+            found.push(Dependent::Namespace { subsystem: name.clone(), id, is_started: running, block_size });
+        }
+    }
+    Ok(found)
+}
+
+async fn devices(cluster: &Cluster, info: &VolumeInfo, tags: &BTreeMap<String, String>) -> Result<Vec<Dependent>> {
+    let mut found = Vec::new();
+    for (_, Attachment { volume, volume_id, host, read_only, .. }) in list(cluster, ATTACHMENTS).await? {
+        if volume_id == info.volume.0 {
+            let is_snapshot = read_only && volume.contains('@') && volume != info.name;
+            found.push(Dependent::Attachment { host, name: volume, is_snapshot });
+        }
+    }
+    for (key, Publication { nodes }) in list(cluster, PUBLICATIONS).await? {
+        let handle = &key[PUBLICATIONS.len()..];
+        let is_meant = handle == info.name
+            || handle.parse() == Ok(info.volume.0)
+            || tags.get(GLOBAL_ID_TAG).is_some_and(|id| id == handle)
+            || (GlobalId::parse(handle).is_some_and(|it| it.id == info.volume.0)
+                && cluster.volume(handle).await.is_ok_and(|it| it.volume == info.volume));
+        if is_meant {
+            found.extend(nodes.into_keys().map(|node| Dependent::Publication { node, handle: handle.to_owned() }));
+        }
+    }
+    Ok(found)
+}
+
+async fn ha_resources(cluster: &Cluster, tags: &BTreeMap<String, String>) -> Result<Vec<Dependent>> {
+    let (named, machine, mut found) = (tags.get(HA_RESOURCE_TAG), tags.get(VM_TAG), Vec::new());
+    if named.or(machine).is_none() {
+        return Ok(found);
+    }
+    for (_, HaGroup { resources, enabled, owner, phase }) in list(cluster, "ha/state/group/").await? {
+        let is_started = enabled || (owner.is_some() && phase != "stopped");
+        for HaResource { name, kind } in resources {
+            if named == Some(&name) {
+                found.push(Dependent::HaResource { name, tag: HA_RESOURCE_TAG, is_started });
+            } else if machine.is_some() && kind.domain.as_ref() == machine {
+                found.push(Dependent::HaResource { name, tag: VM_TAG, is_started });
+            }
+        }
+    }
+    Ok(found)
+}
+
+async fn peers(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
+    let mut found = Vec::new();
+    if let Some(Mirror { peer }) = get(cluster, format!("bridge/mirror/{}", info.volume.0)).await? {
+        found.push(Dependent::Mirror { peer: peer_name(cluster, peer).await? });
+    } else if locks::is_locked(cluster, info.volume).await? {
+        found.push(Dependent::Original);
+        found.extend(locks::forwarders(cluster).await?.remove(&info.volume).map(Dependent::Forwarder));
+    }
+    for (_, Export { peer, volume, layer, is_for_move }) in list(cluster, "bridge/export/").await? {
+        if volume == info.volume.0 && layer.is_none() && !is_for_move {
+            found.push(Dependent::Export { peer: peer_name(cluster, peer).await? });
+        }
+    }
+    Ok(found)
+}
+
+async fn peer_name(cluster: &Cluster, fingerprint: String) -> Result<String> {
+    Ok(get::<Peer>(cluster, format!("bridge/peer/{fingerprint}")).await?.map_or(fingerprint, |peer| peer.name))
+}

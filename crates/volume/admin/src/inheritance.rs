@@ -1,0 +1,100 @@
+//! What a new volume takes from the root directory, and the notes about settings that a volume does not take.
+
+use crate::config::pairs;
+use crate::placement::value;
+use crate::{Local, Result, keys, templates, volumes};
+use cairn_export::Cluster;
+use cairn_types::text::shell_quote;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
+use cairn_wire::mds::stripes::Encoding;
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
+
+/// In place of the name of a key: no encryption, whatever the root directory has.
+pub const NO_KEY: &str = "none";
+
+/// The attributes of the root directory that the metadata servers do not copy to a volume themselves.
+struct Root {
+    encoding: Option<Encoding>,
+    key: Option<KeyId>,
+}
+
+impl Root {
+    async fn read(local: &Local) -> Result<Self> {
+        let pairs = pairs(&local.client, MdsRequest::AttributesGet { inode: InodeId::ROOT }).await?;
+        let key = pairs.iter().find(|(name, _)| name == "encryption").and_then(|(_, id)| KeyId::parse(id));
+        Ok(Self { encoding: value(&pairs, "encoding").ok(), key })
+    }
+}
+
+/// Creates an empty volume for a user. It has the encoding and the key of the root directory, unless `change`, its
+/// template or `key` says otherwise.
+pub async fn create(
+    local: &Local,
+    name: Option<String>,
+    (size, key): (u64, Option<&str>),
+    mut change: VolumeChange,
+) -> Result<VolumeId> {
+    let root = Root::read(local).await?;
+    if root.encoding.is_some() {
+        let template = match &change.template {
+            Some(name) => templates::get(&local.cluster, name).await?.1,
+            None => Settings::default(),
+        };
+        let Settings { redundancy, encoding, .. } = change.settings.or(template);
+        if redundancy.is_none() && encoding.is_none() {
+            change.settings.encoding = root.encoding;
+        }
+    }
+    let key = match key {
+        None => root.key,
+        Some(name) => match keys::id_of(local, name).await {
+            Err(error) if name == NO_KEY && error.is_not_found() => None,
+            id => Some(id?),
+        },
+    };
+    volumes::create_copy(&local.cluster, name, (size, key.map(keys::new_encryption)), change).await
+}
+
+/// Says which attributes of the root directory a volume lacks because it has the form of its source.
+pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<String>> {
+    let (root, details) = (Root::read(local).await?, local.cluster.details(&[volume.volume]).await?.remove(0));
+    let (name, mut notes) = (&volume.name, Vec::new());
+    if root.key.is_some() && !details.tags.contains_key(KEY_TAG) {
+        notes.push(format!("volume {name} is not encrypted, although the root directory is: its source is not"));
+    }
+    if let Some(encoding) = root.encoding.filter(|_| details.encoding.is_none()) {
+        let command = format!("cairn volume set {} encoding={encoding}", shell_quote(name));
+        notes.push(format!("volume {name} does not have the encoding of the root directory; `{command}` sets it"));
+    }
+    Ok(notes)
+}
+
+/// Says what a new clone has not taken from its origin, and which of its own settings the shared data lacks.
+pub async fn clone_notes(cluster: &Cluster, origin: &VolumeInfo, clone: &VolumeInfo) -> Result<Vec<String>> {
+    let details = cluster.details(&[origin.volume, clone.volume]).await?;
+    let (theirs, ours, mut notes) = (&details[0], &details[1], Vec::new());
+    let is_missing = |key: &String| !ours.tags.contains_key(key) && !key.starts_with("cairn.");
+    let missed = [
+        ("IOPS limit", theirs.limits.iops > 0 && ours.limits.iops == 0),
+        ("bandwidth limit", theirs.limits.bandwidth > 0 && ours.limits.bandwidth == 0),
+        ("template", theirs.template.is_some() && ours.template.is_none()),
+        ("tags", theirs.tags.keys().any(is_missing)),
+    ];
+    let missed: Vec<&str> = missed.into_iter().filter_map(|(what, is_missed)| is_missed.then_some(what)).collect();
+    if !missed.is_empty() {
+        notes.push(format!("the clone does not take these from {}: {}", origin.name, missed.join(", ")));
+    }
+    let placement = |it: &VolumeInfo| (it.redundancy, it.failure_domain, it.tier);
+    if (placement(origin), theirs.encoding) != (placement(clone), ours.encoding) {
+        notes.push(shared_data_note(&clone.name));
+    }
+    Ok(notes)
+}
+
+/// Says that the placement of a clone does not cover what it shares with its origin.
+pub fn shared_data_note(clone: &str) -> String {
+    let command = format!("cairn volume flatten {}", shell_quote(clone));
+    format!("the data that {clone} shares with its origin keeps the placement of the origin until `{command}`")
+}

@@ -1,0 +1,90 @@
+//! How well data is protected, and the warning when a change lowers that.
+
+use crate::Result;
+use crate::config::pairs;
+use crate::placement::value;
+use cairn_client::LocalClient;
+use cairn_export::Cluster;
+use cairn_types::{FailureDomain, InodeId, Redundancy};
+use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::stripes::Encoding;
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
+
+/// The settings that decide which failures data survives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Protection {
+    /// With an encoding, the replicas that survive as many failures.
+    pub redundancy: Redundancy,
+    /// The erasure coding scheme.
+    pub encoding: Option<Encoding>,
+    /// The level on which replicas and shards are kept apart.
+    pub domain: FailureDomain,
+}
+
+impl Protection {
+    /// That of a block volume.
+    pub async fn of_volume(cluster: &Cluster, info: &VolumeInfo) -> Result<Self> {
+        let encoding = cluster.details(&[info.volume]).await?.remove(0).encoding;
+        Ok(Self { redundancy: info.redundancy, encoding, domain: info.failure_domain })
+    }
+
+    /// That of a file or a directory.
+    pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
+        let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
+        let (redundancy, domain) = (value(&pairs, "replicas")?, value(&pairs, "failure-domain")?);
+        Ok(Self { redundancy, encoding: value(&pairs, "encoding").ok(), domain })
+    }
+
+    /// What `settings` make of it.
+    #[must_use]
+    pub fn with(self, settings: &Settings) -> Self {
+        let (redundancy, encoding) = match (settings.redundancy, settings.encoding) {
+            (_, Some(encoding)) => (encoding.redundancy(), Some(encoding)),
+            (Some(redundancy), None) => (redundancy, None),
+            (None, None) => (self.redundancy, self.encoding),
+        };
+        Self { redundancy, encoding, domain: settings.failure_domain.unwrap_or(self.domain) }
+    }
+
+    /// Says in which ways it is weaker than `before`. `subject` is what has it, such as `volume vm1`.
+    pub fn warnings(self, before: Self, subject: &str) -> Vec<String> {
+        let (new, old, mut warnings) = (self.redundancy, before.redundancy, Vec::new());
+        let scheme = self.encoding.map_or_else(|| format!("replicas={new}"), |it| format!("encoding={it}"));
+        if new.replicas() < old.replicas() {
+            let (survives, survived) = (new.replicas() - 1, old.replicas() - 1);
+            let effect = if survives == 0 { "; the failure of one disk loses data" } else { "" };
+            warnings.push(format!("with {scheme} it survives {survives} failure(s), not {survived}{effect}"));
+        } else if new.minimum() < old.minimum() {
+            let (needs, needed) = (new.minimum(), old.minimum());
+            warnings
+                .push(format!("with {scheme} a write is acknowledged by as few as {needs} replica(s), not {needed}"));
+        }
+        if self.domain < before.domain {
+            let (new, old) = (self.domain, before.domain);
+            warnings.push(format!("with failure-domain={new} the failure of one {old} can lose data"));
+        }
+        warnings.into_iter().map(|warning| format!("this lowers the redundancy of {subject}: {warning}")).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn protection(scheme: &str, domain: &str) -> Protection {
+        let encoding: Option<Encoding> = scheme.contains('+').then(|| scheme.parse().unwrap());
+        let redundancy = encoding.map_or_else(|| scheme.parse().unwrap(), Encoding::redundancy);
+        Protection { redundancy, encoding, domain: domain.parse().unwrap() }
+    }
+
+    #[test]
+    fn each_way_to_lower_the_redundancy_is_named_and_no_other_change_is() {
+        let said = |scheme, domain| protection(scheme, domain).warnings(protection("3", "host"), "v").join("\n");
+        assert!(said("2", "host").ends_with("with replicas=2:1 it survives 1 failure(s), not 2"));
+        assert!(said("1", "host").ends_with("the failure of one disk loses data"));
+        assert!(said("2+1", "host").contains("with encoding=2+1 it survives 1 failure(s)"));
+        assert!(said("3:1", "host").contains("as few as 1 replica(s), not 2"));
+        assert!(said("3", "disk").contains("the failure of one host can lose data"));
+        assert_eq!([said("3", "host"), said("3+2", "host"), said("4", "rack")], ["", "", ""]);
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads the services' table on the client's thread. A cluster that is not upgraded has no keys.
+
+use crate::Result;
+use cairn_export::Cluster;
+use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
+use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+#[derive(Deserialize)]
+struct Envelope<T> {
+    data: T,
+}
+
+/// A page, and whether it is the last.
+pub async fn entries(cluster: &Cluster, request: ServiceRequest) -> Result<(Vec<Entry>, bool), cairn_export::Error> {
+    match cluster.call(MdsRequest::Service(request)).await {
+        Ok(MdsReply::Service(ServiceReply::Entries { entries, end })) => Ok((entries, end)),
+        Ok(other) => Err(cairn_export::Error::Failed(format!("unexpected reply {other:?}"))),
+        Err(cairn_export::Error::NeedsUpgrade) => Ok((Vec::new(), true)),
+        Err(error) => Err(error),
+    }
+}
+
+/// All entries with a prefix.
+pub async fn all(cluster: &Cluster, prefix: &str) -> Result<Vec<Entry>> {
+    let mut all: Vec<Entry> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.key.clone()).unwrap_or_default();
+        let list = ServiceRequest::List { prefix: prefix.to_owned(), after, limit: LIST_MAX as u32 };
+        let (page, end) = entries(cluster, list).await?;
+        let is_last = end || page.is_empty();
+        all.extend(page);
+        if is_last {
+            return Ok(all);
+        }
+    }
+}
+
+fn decode<T: DeserializeOwned>(Entry { key, value, .. }: Entry) -> Result<(String, T)> {
+    match serde_json::from_slice::<Envelope<T>>(&value) {
+        Ok(envelope) => Ok((key, envelope.data)),
+        Err(error) => Err(cairn_service::Error::Record { key, reason: error.to_string() }.into()),
+    }
+}
+
+/// The keys with a prefix, and the fields of their records that `T` has.
+pub async fn list<T: DeserializeOwned>(cluster: &Cluster, prefix: &str) -> Result<Vec<(String, T)>> {
+    all(cluster, prefix).await?.into_iter().map(decode).collect()
+}
+
+/// The same for one key.
+pub async fn get<T: DeserializeOwned>(cluster: &Cluster, key: String) -> Result<Option<T>> {
+    entries(cluster, ServiceRequest::Get { key }).await?.0.pop().map(|entry| Ok(decode(entry)?.1)).transpose()
+}

@@ -1,0 +1,237 @@
+//! Every operation that changes a volume's content, crossed with everything that can depend on a volume.
+
+use super::{Site, Sites};
+use cairn_service::{Batch, Handle, Record};
+use cairn_tests::api::Api;
+use cairn_tests::cluster::client_config;
+use cairn_tests::process::{HANGS, poll};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+const PEER: &str = "quickstart2";
+const OPERATIONS: [&str; 6] = ["delete", "rollback", "shrink", "receive", "move", "failover"];
+const ALL: &str = "delete rollback shrink receive move failover";
+
+/// A kind of dependent. Its volume, and the `@` in its commands, is `name`.
+struct Kind {
+    name: &'static str,
+    /// Commands that set it up.
+    set_up: &'static str,
+    /// The operations that it stops.
+    stops: &'static str,
+    /// What each refusal says: who depends on the volume, and the start of the way out.
+    says: [&'static str; 2],
+}
+
+const KINDS: [Kind; 11] = [
+    Kind {
+        name: "lun",
+        set_up: "iscsi create -n @; iscsi lun-add -t @ --volume @; iscsi start -t @",
+        stops: ALL,
+        says: ["LUN 1 of the started target lun", "`cairn iscsi "],
+    },
+    Kind {
+        name: "idle-lun",
+        set_up: "iscsi create -n @; iscsi lun-add -t @ --volume @",
+        stops: "delete move",
+        says: ["the stopped target idle-lun", "`cairn iscsi lun-delete -t idle-lun -l 1`"],
+    },
+    Kind {
+        name: "ns",
+        set_up: "nvme create @ --start; nvme ns-add @ @",
+        stops: ALL,
+        says: ["namespace 1 of the started subsystem ns", "`cairn nvme "],
+    },
+    Kind {
+        name: "idle-ns",
+        set_up: "nvme create @; nvme ns-add @ @",
+        stops: "delete move",
+        says: ["the stopped subsystem idle-ns", "`cairn nvme ns-remove idle-ns 1`"],
+    },
+    Kind { name: "device", set_up: "", stops: ALL, says: ["the host node7", "`cairn volume detach device`"] },
+    Kind { name: "claim", set_up: "", stops: ALL, says: ["Kubernetes node worker3", "`cairn csi unpublish "] },
+    Kind {
+        name: "guest",
+        set_up: "volume set @ tag.vm=web; ha add @ --domain web --stopped; ha start @",
+        stops: ALL,
+        says: ["the started HA resource guest", "`cairn ha "],
+    },
+    Kind {
+        name: "idle-guest",
+        set_up: "ha add @ --domain db --volume @ --stopped",
+        stops: "delete move",
+        says: ["the stopped HA resource idle-guest", "`cairn ha remove idle-guest`"],
+    },
+    Kind {
+        name: "mirror",
+        set_up: "replication create @ --to quickstart2 --mode sync",
+        stops: "delete rollback shrink receive move",
+        says: ["is mirrored", "`cairn replication delete"],
+    },
+    Kind {
+        name: "export",
+        set_up: "export create @ --to quickstart2",
+        stops: "delete shrink",
+        says: ["exported to cluster quickstart2", "`cairn export delete export`"],
+    },
+    Kind { name: "free", set_up: "", stops: "", says: ["", ""] },
+];
+
+#[derive(Serialize, Deserialize)]
+struct Raw(Value);
+
+impl Record for Raw {}
+
+impl Site<'_> {
+    fn with_handle<T>(&self, work: impl AsyncFnOnce(&Handle) -> T) -> T {
+        let handle = Handle::spawn(client_config(&self.root.join("etc"), &self.name)).expect("connect");
+        let value = tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(work(&handle));
+        handle.shutdown().expect("close");
+        value
+    }
+
+    fn put_record(&self, key: &str, record: Value) {
+        self.with_handle(async |it| it.store().commit(Batch::new().put(key, &Raw(record))).await).expect("commit");
+    }
+
+    fn stream_path(&self, volume: &str) -> String {
+        self.root.join(format!("{volume}.stream")).display().to_string()
+    }
+
+    /// A volume with the snapshot `a`, and a stream that would add `b`.
+    fn volume_with_stream(&self, name: &str) {
+        let send = format!("snapshot send {name}@b --from a --file {}", self.stream_path(name));
+        self.all("volume create @ 8M; snapshot create @ a; snapshot create @ b", name);
+        self.done(&send);
+        self.done(&format!("snapshot delete {name}@b -y"));
+    }
+
+    #[track_caller]
+    fn all(&self, lines: &str, name: &str) {
+        lines.split("; ").filter(|line| !line.is_empty()).for_each(|line| drop(self.done(&line.replace('@', name))));
+    }
+
+    fn line_of(&self, operation: &str, name: &str) -> String {
+        match operation {
+            "delete" => format!("volume delete {name} --snapshots -y"),
+            "rollback" => format!("volume rollback {name}@a -y"),
+            "shrink" => format!("volume resize {name} 4M --shrink -y"),
+            "receive" => format!("snapshot receive {name} --force --file {}", self.stream_path(name)),
+            "move" => format!("volume move {name} --to {PEER} --wait"),
+            _ => format!("replication failover {name}"),
+        }
+    }
+}
+
+/// The detail of the refusal. The API receives no streams.
+fn refusal_of_api(api: &Api, operation: &str, name: &str) -> Option<String> {
+    let reply = match operation {
+        "delete" => api.delete(&format!("/volumes/{name}?snapshots=true")),
+        "rollback" => api.post(&format!("/volumes/{name}/rollback"), json!({"snapshot": "a"})),
+        "shrink" => api.post(&format!("/volumes/{name}/resize"), json!({"size": 4 << 20, "shrink": true})),
+        "move" => api.post("/moves", json!({"volume": name, "to": PEER})),
+        "failover" => api.post("/replications/failover", json!({"volumes": [name]})),
+        _ => return None,
+    };
+    Some(reply.expect(409)["detail"].as_str().expect("a detail").to_owned())
+}
+
+/// Devices need a kernel driver and publications a Kubernetes, so their records stand in for them.
+fn set_up(site: &Site<'_>, kind: &Kind) {
+    site.volume_with_stream(kind.name);
+    site.all(kind.set_up, kind.name);
+    let volume = site.json(&format!("volume set {} tier=0", kind.name));
+    let global_id = volume["global_id"].as_str().expect("an id");
+    if kind.name == "device" {
+        let device = json!({"volume": "device", "volume_id": volume["id"], "host": "node7", "device": "", "by_id": "",
+            "kernel_device": "/dev/nbd0", "driver": "nbd", "read_only": false});
+        site.put_record(&format!("attachments/{global_id}/7"), device);
+    } else if kind.name == "claim" {
+        let grant = json!({"read_only": false, "shared": false, "session": null, "fencing": false});
+        site.put_record(&format!("csi/publication/{global_id}"), json!({"nodes": {"worker3": grant}}));
+    }
+}
+
+#[test]
+fn every_operation_is_refused_by_every_dependent_that_it_would_harm() {
+    let sites = Sites::start(2);
+    let (site, api) = (sites.site(1), sites.site(1).api());
+    site.done("ha join --name node1");
+    for kind in &KINDS {
+        let (name, stops) = (kind.name, |operation: &&str| kind.stops.contains(operation));
+        set_up(&site, kind);
+        for operation in OPERATIONS.into_iter().filter(stops) {
+            if operation == "failover" {
+                site.done(&format!("replication create {name} --to {PEER} --every 1d"));
+            }
+            let outcome = site.run(&site.line_of(operation, name));
+            assert_eq!(outcome.code, 1, "{operation} of {name}: {}", outcome.text());
+            for said in [outcome.stderr].into_iter().chain(refusal_of_api(&api, operation, name)) {
+                let names_all =
+                    kind.says.iter().all(|part| said.contains(part)) && said.contains(&format!("volume {name} "));
+                assert!(names_all && !said.contains("vol#"), "{operation} of {name}: {said}");
+            }
+        }
+        let volume = site.json(&format!("volume set {name} tier=0"));
+        assert!(volume["size"] == 8 << 20 && site.snapshots(name).iter().all(|it| it != "b"), "{volume}");
+        for operation in ["receive", "rollback", "shrink"].into_iter().filter(|it| !stops(it)) {
+            site.done(&site.line_of(operation, name));
+        }
+    }
+
+    // The ways out work.
+    let claim = site.json("volume info claim")["global_id"].as_str().expect("an id").to_owned();
+    site.all(&format!("iscsi stop -t lun; nvme stop ns; ha stop guest; csi unpublish {claim}"), "");
+    for name in ["lun", "ns", "guest", "claim"] {
+        site.done(&site.line_of("rollback", name));
+    }
+    site.done("replication failover lun");
+    site.all(
+        "iscsi lun-delete -t idle-lun -l 1; nvme ns-remove idle-ns 1; ha remove idle-guest; export delete export",
+        "",
+    );
+    let id = site.json("volume info idle-lun")["id"].to_string();
+    site.put_record(&format!("reservations/{id}"), json!({}));
+    for name in ["idle-lun", "idle-ns", "idle-guest", "export", "free"] {
+        site.done(&site.line_of("delete", name));
+    }
+    let left = site.with_handle(async |it| it.store().list::<Raw>("reservations/").await).expect("list");
+    assert!(left.is_empty(), "the reservations of a deleted volume stay");
+}
+
+#[test]
+fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.done("volume create wide 1M --replicas 9");
+    a.refused(&format!("volume move wide --to {PEER}"), "needs 9 ");
+    assert_eq!(a.json("volume moves"), json!([]));
+
+    // The target gets the volume while it moves, so no guard has seen it.
+    let content = a.volume("disk", 2 * super::MIB);
+    a.done(&format!("volume move disk --to {PEER} --bandwidth-limit 128K"));
+    a.all("iscsi create -n t; iscsi lun-add -t t --volume disk --sector-size 4096", "");
+    poll("the move ends", HANGS, || (a.column("volume moves", "state") == ["done"]).then_some(()));
+    assert_eq!(a.json("iscsi list -t t")["luns"][0]["volume"], "disk");
+    a.assert_content("disk", &content);
+    b.done("nvme create s");
+    assert_eq!(b.json("nvme ns-add s disk")["namespaces"][0]["block_size"], 4096);
+    let moved = b.json("volume info disk");
+    let key = format!("volume-identity/{}", moved["id"]);
+    let identity = b.with_handle(async |it| it.store().get::<Raw>(&key).await).expect("read").expect("an identity");
+    assert_eq!(identity.value.0["global_id"], moved["global_id"]);
+}
+
+#[test]
+fn a_changed_replication_keeps_the_settings_that_are_not_given() {
+    let sites = Sites::start(2);
+    let site = sites.site(1);
+    let create = |options: &str| site.run(&format!("replication create demo --to {PEER} {options}"));
+    create("--every 1M").must_fail("months", 2, "1m or 1months");
+    create("--bandwidth-limit 1Gb/s").must_fail("bits", 2, "119M");
+    assert!(create("--every 1h --keep 30 --bandwidth-limit 10M").stderr.contains("gets the defaults of cluster"));
+    create("--every 2h").must_succeed("a new interval");
+    let schedule = json!({"every_seconds": 7200, "keep": 30, "bandwidth_limit": 10 << 20});
+    assert_eq!(site.replication("demo", PEER)["schedule"], schedule);
+    assert!(create("--keep 7").stderr.contains("deletes up to 23 recovery point(s)"));
+}
