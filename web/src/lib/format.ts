@@ -78,6 +78,16 @@ export function parseSize(text: string): number | undefined {
   return Number.isSafeInteger(size) ? size : undefined;
 }
 
+/** Bytes per second from text. `1Gb` may be meant as bits, so it is not read. */
+export function parseRate(text: string): number | undefined {
+  return text.trim().endsWith("b") ? undefined : parseSize(text);
+}
+
+/** A result, followed by the warnings of its response. */
+export function withWarnings(result: string, { warnings = [] }: { warnings?: string[] }): string {
+  return [result, ...warnings.map((warning) => `Warning: ${warning}.`)].join(" ");
+}
+
 /** A size without rounding, in the largest unit that divides it: the form for commands and input fields. */
 export function exactSize(size: number): string {
   let unit = 0;

@@ -4,6 +4,7 @@ import { useContext } from "react";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { type Role, SessionContext } from "../../api/session";
 import { cairn } from "../../lib/command";
+import { parseList } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
 import { Copyable, None, When } from "../../ui/display";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -21,6 +22,14 @@ const COLUMNS: Columns<Token> = [
   { title: "User", width: 120, cell: ({ user }) => user ?? <None /> },
   { title: "Role", width: 90, cell: ({ role }) => role },
   { title: "Volumes", cell: ({ tag }) => (tag ? <span className="badge">{tag}</span> : <None>All</None>) },
+  {
+    title: "May use",
+    kind: "wrap",
+    cell: ({ tag, keys = [], templates = [] }) =>
+      [...keys.map((name) => `key ${name}`), ...templates.map((name) => `template ${name}`)].join(", ") || (
+        <None>{tag ? "No key or template" : "All"}</None>
+      ),
+  },
   { title: "Created", width: 110, cell: (token) => <When seconds={token.created_ns / 1e9} /> },
   {
     title: "Expires",
@@ -62,6 +71,8 @@ export function Tokens() {
 function CreateToken() {
   const [name, tag, days, owner] = [useField(""), useField(""), useField(""), useField("")];
   const role = useField<Role>("viewer");
+  const [keysText, templatesText] = [useField(""), useField("")];
+  const [keys, templates] = [keysText, templatesText].map((text) => (tag.value ? parseList(text.value) : []));
   const users = useUsers().data?.map((user) => user.name) ?? [];
   // By default a token belongs to the user who creates it, if that is a user.
   const self = useContext(SessionContext)?.user;
@@ -70,7 +81,15 @@ function CreateToken() {
   const lifetimes = LIFETIME_DAYS.map((count) => [count, `After ${count} day${count === "1" ? "" : "s"}`] as const);
   const run = async () => {
     const expires_in_seconds = days.value ? Number(days.value) * 86_400 : undefined;
-    const body = { name: name.value, role: role.value, user, tag: tag.value || undefined, expires_in_seconds };
+    const body = {
+      name: name.value,
+      role: role.value,
+      user,
+      tag: tag.value || undefined,
+      keys,
+      templates,
+      expires_in_seconds,
+    };
     const { token } = await call(api.POST("/tokens", { body }));
     openDialog(
       <Dialog title={`Token ${name.value}`}>
@@ -93,6 +112,8 @@ function CreateToken() {
         role: role.value,
         user,
         tag: tag.value,
+        key: keys,
+        template: templates,
         "expires-in": days.value && `${days.value}d`,
       })}
       run={run}
@@ -110,6 +131,12 @@ function CreateToken() {
         <TextField label="Only volumes with the tag" placeholder="KEY=VALUE" {...tag} />
         <SelectField label="Expires" options={[["", "Never"], ...lifetimes]} {...days} />
       </Fields>
+      {tag.value !== "" && (
+        <Fields>
+          <TextField label="Encryption keys that it may use" placeholder="None" {...keysText} />
+          <TextField label="Templates that it may use" placeholder="None" {...templatesText} />
+        </Fields>
+      )}
     </ActionDialog>
   );
 }

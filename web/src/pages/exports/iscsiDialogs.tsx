@@ -155,7 +155,7 @@ export function DeleteTarget({ name }: { name: string }) {
 
 export function AddLun({ name }: { name: string }) {
   const [volume, readOnly] = [useField(""), useField(false)];
-  const sector = useField<Schemas["IscsiSectorFormat"]>("512");
+  const sector = useField<Schemas["IscsiSectorFormat"] | "">("");
   const options = {
     target: name,
     volume: volume.value || "VOLUME",
@@ -169,14 +169,14 @@ export function AddLun({ name }: { name: string }) {
       blocked={volume.value === "" && "Enter a volume."}
       command={cairn("iscsi lun-add", [], options)}
       run={async () => {
-        const body = { volume: volume.value, sector_size: sector.value, read_only: readOnly.value };
+        const body = { volume: volume.value, sector_size: sector.value || undefined, read_only: readOnly.value };
         await call(api.POST("/iscsi/targets/{name}/luns", { ...at(name), body }));
         return `Added ${volume.value} to ${name}.`;
       }}
     >
       <Fields>
         <VolumeField {...volume} />
-        <SelectField label="Sector size" options={["512", "512e", "4096"]} {...sector} />
+        <SelectField label="Sector size" options={[["", "As before, or 512"], "512", "512e", "4096"]} {...sector} />
       </Fields>
       <Checkbox label="Read-only" {...readOnly} />
     </ActionDialog>

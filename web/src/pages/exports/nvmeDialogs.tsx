@@ -93,7 +93,7 @@ export function DeleteSubsystem({ name }: { name: string }) {
 }
 
 export function AddNamespace({ name }: { name: string }) {
-  const [volume, blockSize, readOnly] = [useField(""), useField("512"), useField(false)];
+  const [volume, blockSize, readOnly] = [useField(""), useField(""), useField(false)];
   return (
     <ActionDialog
       title={`Add a namespace to ${name}`}
@@ -104,14 +104,18 @@ export function AddNamespace({ name }: { name: string }) {
         "read-only": readOnly.value,
       })}
       run={async () => {
-        const body = { volume: volume.value, block_size: Number(blockSize.value), read_only: readOnly.value };
+        const body = {
+          volume: volume.value,
+          block_size: Number(blockSize.value) || undefined,
+          read_only: readOnly.value,
+        };
         const { id } = await call(api.POST("/nvme/subsystems/{name}/namespaces", { ...at(name), body }));
         return `Added ${volume.value} as namespace ${id}.`;
       }}
     >
       <Fields>
         <VolumeField {...volume} />
-        <SelectField label="Block size" options={["512", "4096"]} {...blockSize} />
+        <SelectField label="Block size" options={[["", "As before, or 512"], "512", "4096"]} {...blockSize} />
       </Fields>
       <Checkbox label="Read-only" {...readOnly} />
     </ActionDialog>

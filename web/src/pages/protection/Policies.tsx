@@ -26,7 +26,7 @@ function parseKeep(text: string): Retention | undefined {
   for (const word of text.split(",")) {
     const [, name, count] = /^\s*(\w+)=(\d+)\s*$/.exec(word) ?? [];
     const known = COUNTS.find((other) => other === name);
-    if (!known) return undefined;
+    if (!known || known in keep) return undefined;
     keep[known] = Number(count);
   }
   return keep;
@@ -136,12 +136,13 @@ function EditPolicy({ policy }: { policy?: Policy }) {
     <ActionDialog
       title={policy ? `Edit policy ${policy.name}` : "Create a policy"}
       submit={policy ? "Save" : "Create"}
-      blocked={name.value === "" ? "Enter a name." : isMalformed && "Correct the counts and the interval."}
+      blocked={name.value === "" ? "Enter a name." : isMalformed && "Correct the interval, and give each count once."}
       command={cairn(policy ? "policy set" : "policy create", [name.value || "NAME"], options)}
       run={async () => {
-        if (policy) await call(api.PUT("/policies/{name}", { params: { path: { name: policy.name } }, body }));
-        else await call(api.POST("/policies", { body }));
-        return `Saved policy ${name.value}.`;
+        const { expired } = policy
+          ? await call(api.PUT("/policies/{name}", { params: { path: { name: policy.name } }, body }))
+          : await call(api.POST("/policies", { body }));
+        return `Saved policy ${name.value}.${expired ? ` It deletes ${plural(expired, "snapshot")}.` : ""}`;
       }}
     >
       {policy ? <p>Snapshots that it no longer keeps are deleted at once.</p> : <TextField label="Name" {...name} />}

@@ -5,7 +5,7 @@ import { Link } from "wouter";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { capitalize, dateTime, duration, parseSize } from "../../lib/format";
+import { capitalize, dateTime, duration, parseRate } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status, type Tone } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
@@ -92,7 +92,7 @@ function Create() {
   const peer = usePeerField();
   const every = useField("15m");
   const limit = useField("");
-  const [seconds, bandwidth] = [parseInterval(every.value), limit.value ? parseSize(limit.value) : 0];
+  const [seconds, bandwidth] = [parseInterval(every.value), limit.value ? parseRate(limit.value) : 0];
   const options = { tag: tag.value, to: peer.value, every: every.value, "bandwidth-limit": limit.value };
   return (
     <ActionDialog

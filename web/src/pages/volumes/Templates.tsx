@@ -3,6 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import { useTemplates } from "../../api/queries";
 import { cairn } from "../../lib/command";
+import { withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
 import { TextField, useField } from "../../ui/fields";
@@ -77,9 +78,10 @@ function EditTemplate({ template }: { template?: Template }) {
       blocked={name === "" ? "Enter a name." : problem || (template && pairs.length === 0 && "Nothing is changed yet.")}
       command={cairn(template ? "template set" : "template create", [name || "NAME", ...pairs])}
       run={async () => {
-        if (template) await call(api.PATCH("/templates/{name}", { params: { path: { name } }, body: changes }));
-        else await call(api.POST("/templates", { body: { name, ...changes } }));
-        return `Saved template ${name}.`;
+        const saved = template
+          ? await call(api.PATCH("/templates/{name}", { params: { path: { name } }, body: changes }))
+          : await call(api.POST("/templates", { body: { name, ...changes } }));
+        return withWarnings(`Saved template ${name}.`, saved);
       }}
     >
       {template ? <p>Existing volumes keep their settings.</p> : <TextField label="Name" {...field} />}

@@ -3,7 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import { useKeys, useTemplates, volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { bytes, exactSize, plural } from "../../lib/format";
+import { bytes, exactSize, plural, withWarnings } from "../../lib/format";
 import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
 import { ActionDialog } from "../../ui/dialogs";
@@ -34,7 +34,7 @@ export function CreateVolume({ snapshot }: { snapshot?: string }) {
     const body = { name: name.value, ...source, template: template.value || undefined, tags, ...settings.changes };
     const volume = await call(api.POST("/volumes", { body }));
     navigate(volumeUrl(volume.id));
-    return `Created volume ${volume.name}.`;
+    return withWarnings(`Created volume ${volume.name}.`, volume);
   };
   return (
     <ActionDialog
@@ -67,7 +67,11 @@ export function CreateVolume({ snapshot }: { snapshot?: string }) {
           <SelectField label="Template" options={[["", "None"], ...templates.map(({ name }) => name)]} {...template} />
         )}
         {!snapshot && keys.length > 0 && (
-          <SelectField label="Encryption key" options={[["", "None"], ...keys.map(({ name }) => name)]} {...key} />
+          <SelectField
+            label="Encryption key"
+            options={[["", "As the root directory"], ["none", "None"], ...keys.map(({ name }) => name)]}
+            {...key}
+          />
         )}
       </Fields>
       <details>
@@ -157,8 +161,8 @@ export function EditVolume({ volume }: { volume: Volume }) {
       command={commands.join("\n") || cairn("volume set", [volume.name, "KEY=VALUE"])}
       run={async () => {
         const body = { ...changes, name: isRenamed ? name.value : undefined, tags: Object.fromEntries(tags) };
-        await call(api.PATCH("/volumes/{volume}", { ...at(volume), body }));
-        return `Changed ${name.value}.`;
+        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body }));
+        return withWarnings(`Changed ${name.value}.`, changed);
       }}
     >
       <TextField label="Name" {...name} />

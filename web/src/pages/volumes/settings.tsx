@@ -1,6 +1,6 @@
 // The settings that volumes and templates share: their fields, their request body and their command-line form.
 
-import { bandwidth, count, exactSize, parseCount, parseList, parseSize } from "../../lib/format";
+import { bandwidth, count, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 
 export interface Settings {
@@ -43,7 +43,7 @@ export function useSettings(initial: Settings = {}) {
     failure_domain: ifChanged(domain.value || undefined, initial.failure_domain),
     tier: ifChanged(parseCount(tier.value), initial.tier),
     iops_limit: ifChanged(limit(iops.value, parseCount, initial.iops_limit), initial.iops_limit),
-    bandwidth_limit: ifChanged(limit(bytes.value, parseSize, initial.bandwidth_limit), initial.bandwidth_limit),
+    bandwidth_limit: ifChanged(limit(bytes.value, parseRate, initial.bandwidth_limit), initial.bandwidth_limit),
   };
   const options = {
     replicas: changes.replicas,
@@ -56,7 +56,8 @@ export function useSettings(initial: Settings = {}) {
   const errors = {
     replicas: !/^(\d+([:+]\d+)?)?$/.test(replicas.value.trim()) && "Enter replicas as 3 or 3:2, or an encoding as 3+2.",
     iops: iops.value.trim() !== "" && parseCount(iops.value) === undefined && "Enter the IOPS limit as a whole number.",
-    bytes: bytes.value.trim() !== "" && parseSize(bytes.value) === undefined && "Enter the bandwidth as, say, 200M.",
+    bytes:
+      bytes.value.trim() !== "" && parseRate(bytes.value) === undefined && "Enter the bandwidth in bytes, as in 200M.",
   };
   const orDefault = (values: string[], before: unknown) =>
     before == null ? [["", "Default"] as const, ...values] : values;
