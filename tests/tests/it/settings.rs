@@ -117,6 +117,9 @@ fn lowering_the_redundancy_warns_and_what_a_change_does_not_reach_is_said() {
     says(&cluster, "volume set low template=low-t", &["survives 1 failure(s), not 2"]);
     let changed = Api::of(&cluster).patch("/volumes/low", json!({"replicas": "1"})).expect(200);
     assert!(changed["warnings"][0].as_str().expect("a warning").contains("one disk loses data"), "{changed}");
+    let unmet = Api::of(&cluster).patch("/volumes/low", json!({"replicas": "9"})).expect(200);
+    assert!(unmet["warnings"][0].as_str().expect("a warning").contains("needs 9 "), "{unmet}");
+    says(&cluster, "volume set low replicas=1", &["one disk loses data"]);
     is_quiet(&cluster, "volume set low replicas=3");
 }
 

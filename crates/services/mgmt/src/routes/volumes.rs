@@ -5,11 +5,12 @@ use crate::cache::CachedVolume;
 use crate::prelude::*;
 use cairn_admin::access::{Scope, tokens};
 use cairn_admin::dependents::{self, Operation, VM_TAG};
+use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
 use cairn_admin::{Error, Local, inheritance, jobs, snapshots};
-use cairn_types::VolumeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
-use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::stripes::SealEffort;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,6 +151,27 @@ async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume>
     volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
 }
 
+/// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
+async fn warned(
+    local: &Local,
+    volume: VolumeId,
+    mut warnings: Vec<String>,
+    check_placement: bool,
+) -> cairn_admin::Result<Volume> {
+    if check_placement {
+        let both =
+            tokio::try_join!(Layout::fetch(&local.client), Placement::of_inode(&local.client, InodeId(volume.0)));
+        let (layout, placement) = both.map_err(|error| Error::Partial(error.into()))?;
+        warnings.extend(layout.shortfall(placement));
+    }
+    Ok(Volume { warnings, ..changed(local, volume).await? })
+}
+
+/// True when a change chooses a placement, for a caller who may know about the chunk servers.
+fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
+    !scope.is_limited() && (change.template.is_some() || change.settings != Settings::default())
+}
+
 /// Creates a thin-provisioned volume, or clones a snapshot. A tag-limited token gives the volume its tag.
 #[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume, responses((status = 201, body = Volume)))]
 async fn create_volume(
@@ -164,7 +186,7 @@ async fn create_volume(
     scope.apply(&mut change)?;
     scope.check_name(&new.name)?;
     let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
-    let key = new.encryption_key;
+    let (key, is_placing) = (new.encryption_key, is_placing(&scope, &change));
     if key.is_some() && snapshot.is_some() {
         return Err(Problem::invalid("a clone is encrypted as its snapshot is; leave out `encryption_key`"));
     }
@@ -184,7 +206,7 @@ async fn create_volume(
             }
             _ => return Err(Error::Invalid("give either `size`, or `snapshot` as VOLUME@NAME".to_owned())),
         };
-        Ok(Volume { warnings, ..changed(&local, volume).await? })
+        warned(&local, volume, warnings, is_placing).await
     });
     Ok((StatusCode::CREATED, shown(&app, &caller.scope, created.await?)))
 }
@@ -210,6 +232,7 @@ async fn update_volume(
     let (name, change) =
         (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
     caller.scope.check(&change)?;
+    let is_placing = is_placing(&caller.scope, &change);
     check_foreign_tags(&app, &caller.scope, &change).await?;
     name.iter().try_for_each(|name| caller.scope.check_name(name))?;
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
@@ -222,7 +245,7 @@ async fn update_volume(
             let outcome = volumes::set_and_warn(&local.cluster, &info, change).await;
             warnings = outcome.map_err(|error| if name.is_some() { Error::Partial(error.into()) } else { error })?;
         }
-        Ok(Volume { warnings, ..changed(&local, info.volume).await? })
+        warned(&local, info.volume, warnings, is_placing).await
     });
     Ok(shown(&app, &caller.scope, volume.await?))
 }
