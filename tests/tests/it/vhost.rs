@@ -148,7 +148,7 @@ fn two_queues_write_discard_and_zero_a_volume_that_grows_and_outlasts_its_server
 #[test]
 #[ignore = "soak"]
 fn requests_go_on_after_a_lost_lease_unless_another_client_has_had_the_volume() {
-    lose_leases(Cluster::start(HANGS), false);
+    lose_leases(Cluster::start(HANGS));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_lost_lease_is_judged_alike_in_a_cluster_with_a_bridge() {
     let mut cluster = Cluster::start(HANGS);
     cluster.run_by_hand("bridge", &["bridge", "--listen", "127.0.0.1:0"]);
     wait_for_log(&cluster, "bridge", "the bridge listens");
-    lose_leases(cluster, true);
+    lose_leases(cluster);
 }
 
 fn wait_for_log(cluster: &Cluster, label: &str, text: &str) {
@@ -165,7 +165,7 @@ fn wait_for_log(cluster: &Cluster, label: &str, text: &str) {
     process::poll(text, HANGS, || std::fs::read_to_string(&log).ok().filter(|it| it.contains(text)));
 }
 
-fn lose_leases(mut cluster: Cluster, has_bridge: bool) {
+fn lose_leases(mut cluster: Cluster) {
     let mut drivers = ["kept", "taken"].map(|name| {
         done(&cluster, &["volume", "create", name, "8M"]);
         let mut driver = Driver::connect(&serve(&mut cluster, name), false);
@@ -174,9 +174,6 @@ fn lose_leases(mut cluster: Cluster, has_bridge: bool) {
     });
     done(&cluster, &["snapshot", "create", "kept", "one"]);
     assert_eq!(drivers[0].write(0, &[1; 4096]), 0);
-    if has_bridge {
-        wait_for_log(&cluster, "kept", "has a new head");
-    }
     let pids = ["kept", "taken"].map(|name| cluster.processes()[name]);
     pids.iter().for_each(|pid| process::signal(*pid, libc::SIGSTOP));
     let socket = cluster.beside("other.sock");

@@ -4,6 +4,7 @@ use super::load::{self, Direction, Shape};
 use super::report::{Goal, Line};
 use super::{BenchArgs, print_lines, suite};
 use anyhow::{Context as _, Result, ensure};
+use cairn_access::Attachment as Volume;
 use cairn_admin::{Local, volumes};
 use cairn_bridge::exports::{self, NewPeerExport};
 use cairn_bridge::mirror::{self, NewMirror};
@@ -14,7 +15,7 @@ use cairn_client::LocalClient;
 use cairn_command::context::Context;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
-use cairn_export::{Cluster, Volume};
+use cairn_export::Cluster;
 use cairn_types::VolumeId;
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::layers::ChainOf;
@@ -35,8 +36,8 @@ struct Bench {
     site: Site,
     cluster: Cluster,
     /// The two clusters as front ends see them.
-    here: Cluster,
-    there: Cluster,
+    here: cairn_access::Site,
+    there: cairn_access::Site,
     peer: String,
     span: u64,
 }
@@ -54,7 +55,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     let own = context.client_config(SessionKind::Client, "bench")?;
     let lines = context.with_local(async |local: &Local| {
         let (own, other) = (LocalClient::connect(own).await?, LocalClient::connect(other).await?);
-        let (here, there) = (cairn_bridge::attach::attach(&own).await?, cairn_bridge::attach::attach(&other).await?);
+        let (here, there) = (front_end(&own), front_end(&other));
         let (site, cluster, span) = (Site::new(local), local.cluster.clone(), args.size.unwrap_or(SPAN));
         let bench = Bench { site, cluster, here, there, peer, span };
         let mut lines = vec![bench.export().await?, bench.stall().await?, bench.increment().await?];
@@ -67,6 +68,15 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     print_lines(context, &lines)
 }
 
+fn front_end(client: &cairn_client::LocalClient) -> cairn_access::Site {
+    cairn_access::Site::new(&cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(client) })
+}
+
+async fn open(site: &cairn_access::Site, name: &str) -> Result<Volume> {
+    let of = ChainOf::Volume(site.cluster.volume(name).await?.volume);
+    Ok(cairn_access::open(site, of, cairn_access::Options::default()).await?)
+}
+
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
@@ -75,7 +85,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 impl Bench {
     async fn filled(&self, name: &str, span: u64) -> Result<(VolumeId, Volume)> {
         let id = volumes::create(&self.cluster, Some(name.to_owned()), span, Default::default()).await?;
-        let volume = self.here.open(ChainOf::Volume(id), false).await?;
+        let volume = open(&self.here, name).await?;
         load::fill(&volume, span).await?;
         Ok((id, volume))
     }
@@ -91,7 +101,7 @@ impl Bench {
         self.filled("exported", self.span).await?.1.close().await?;
         exports::create(&self.site, NewPeerExport { name: "exported".into(), to: self.peer.clone(), read_only: false })
             .await?;
-        let remote = self.there.open(ChainOf::Volume(self.there.volume("exported").await?.volume), false).await?;
+        let remote = open(&self.there, "exported").await?;
         let shape = Shape { duration: ROUND_TIME, ..Shape::random(Direction::Read, 1) };
         let (mut added, mut trips) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
@@ -155,9 +165,6 @@ impl Bench {
 
     /// Compares a mirror with the plain and the exported volume of [`Bench::export`].
     async fn mirror(&self) -> Result<Vec<Line>> {
-        let open = async |cluster: &Cluster, name: &str| -> Result<Volume> {
-            Ok(cluster.open(ChainOf::Volume(cluster.volume(name).await?.volume), false).await?)
-        };
         self.filled("mirrored", self.span).await?.1.close().await?;
         mirror::create(&self.site, NewMirror { volume: "mirrored".into(), to: self.peer.clone() }).await?;
         while mirror::list(self.site.store()).await?.iter().any(|it| it.state != "in-sync") {

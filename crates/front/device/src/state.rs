@@ -56,8 +56,11 @@ pub struct State {
     pub driver: Driver,
     /// Number of the kernel's device, once it exists.
     pub index: Option<u32>,
-    /// The data volume and the epoch of the last lease.
+    /// The data volume and the epoch of the last lease of a server of release 0.2.
     pub lease: Option<(u64, u64)>,
+    /// What tells the next server whether anybody else has written to the volume.
+    #[serde(default)]
+    pub baseline: Option<cairn_access::Baseline>,
     /// How far it is.
     pub phase: Phase,
 }

@@ -20,6 +20,7 @@ mod execute;
 mod exports;
 mod gate;
 mod input;
+mod keep;
 mod local;
 mod notice;
 mod server;
@@ -30,6 +31,7 @@ mod unix;
 
 pub use exports::{Drained, ExportOptions, Exports, InsertError};
 pub use gate::Gate;
+pub use keep::keep;
 pub use notice::{Ending, Notice};
 pub use server::{NbdServer, ServerConfig};
 pub use tls::{Tls, TlsError};

@@ -166,6 +166,10 @@ impl Inventory for View<'_> {
         self.controller.subsystem.namespaces.borrow().values().map(|it| it.info(port)).collect()
     }
 
+    fn is_accessible(&self, id: u32) -> bool {
+        self.controller.subsystem.namespaces.borrow().get(&id).is_none_or(|it| it.unit.is_reachable())
+    }
+
     fn discovery(&self) -> (u64, Vec<DiscoveryEntry>) {
         let (server, host) = (&self.controller.server, &self.controller.host_nqn);
         let is_loopback = |address: SocketAddr| address.ip().is_loopback();

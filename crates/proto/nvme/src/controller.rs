@@ -42,6 +42,11 @@ pub trait Inventory {
     /// The active namespaces, by id.
     fn namespaces(&self) -> Vec<NamespaceInfo>;
 
+    /// False while this controller cannot reach a namespace.
+    fn is_accessible(&self, _id: u32) -> bool {
+        true
+    }
+
     /// The generation and the entries of the discovery log.
     fn discovery(&self) -> (u64, Vec<DiscoveryEntry>);
 }

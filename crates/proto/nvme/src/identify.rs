@@ -102,7 +102,7 @@ fn controller(info: &ControllerInfo) -> Vec<u8> {
     data[258] = 3; // ACL
     data[260] = 0b11; // FRMW: one read-only slot
     data[342] = 30; // ANATT, in seconds
-    data[343] = 0b0100_0011; // ANACAP: optimized, non-optimized, fixed groups
+    data[343] = 0b0100_0111; // ANACAP: optimized, non-optimized, inaccessible, fixed groups
     // ANAGRPMAX, NANAGRPID, NN, MNAN
     [344, 348, 516, 540].into_iter().for_each(|offset| put(&mut data, offset, &NAMESPACE_ID_MAX.to_le_bytes()));
     (data[512], data[513]) = (0x66, 0x44); // SQES, CQES

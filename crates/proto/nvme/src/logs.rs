@@ -4,7 +4,7 @@ use crate::command::{put, put_text};
 use crate::events::Events;
 use crate::identify::put_firmware_revision;
 use crate::limits::{NAMESPACE_ID_MAX, QUEUE_DEPTH_MAX};
-use crate::{Command, Connect, Inventory, NamespaceInfo, Reply, Status};
+use crate::{Command, Connect, Inventory, Reply, Status};
 use std::net::SocketAddr;
 
 pub(crate) mod page {
@@ -63,7 +63,7 @@ pub(crate) fn get(
         page::CHANGED_NAMESPACES | page::RESERVATION if offset != 0 => return Err(Status::INVALID_FIELD),
         page::CHANGED_NAMESPACES => events.take_changed_namespaces(),
         page::RESERVATION => events.take_notification(),
-        page::ANA => ana(&inventory.namespaces(), events.ana_changes, options & 1 << 8 != 0),
+        page::ANA => ana(inventory, events.ana_changes, options & 1 << 8 != 0),
         _ => return Err(Status::INVALID_LOG_PAGE),
     };
     let part = usize::try_from(offset).ok().and_then(|offset| log.get(offset..)).ok_or(Status::INVALID_FIELD)?;
@@ -74,8 +74,8 @@ pub(crate) fn get(
     Ok(Reply::padded(part, command.data_size()))
 }
 
-fn ana(namespaces: &[NamespaceInfo], changes: u64, groups_only: bool) -> Vec<u8> {
-    let mut log = vec![0; 16];
+fn ana(inventory: &dyn Inventory, changes: u64, groups_only: bool) -> Vec<u8> {
+    let (mut log, namespaces) = (vec![0; 16], inventory.namespaces());
     put(&mut log, 0, &changes.to_le_bytes());
     put(&mut log, 8, &(namespaces.len() as u16).to_le_bytes());
     for namespace in namespaces {
@@ -83,7 +83,11 @@ fn ana(namespaces: &[NamespaceInfo], changes: u64, groups_only: bool) -> Vec<u8>
         put(&mut group, 0, &namespace.id.to_le_bytes());
         group[4] = (!groups_only).into();
         put(&mut group, 8, &(changes + 1).to_le_bytes());
-        group[16] = if namespace.is_optimized { 1 } else { 2 };
+        group[16] = match () {
+            () if !inventory.is_accessible(namespace.id) => 3,
+            () if namespace.is_optimized => 1,
+            () => 2,
+        };
         put(&mut group, 32, &namespace.id.to_le_bytes());
         log.extend_from_slice(&group[..if groups_only { 32 } else { 36 }]);
     }

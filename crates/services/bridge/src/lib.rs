@@ -16,11 +16,11 @@ pub mod manager;
 pub mod members;
 pub mod mirror;
 pub mod moves;
-mod net;
 pub mod peers;
 pub mod replication;
 mod site;
-mod tracked;
+
+use cairn_peer::{net, tracked};
 
 pub use net::message::{CommandOutput, Location, RouteRequest, RouteResponse};
 pub use site::Site;

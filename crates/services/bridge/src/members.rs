@@ -5,6 +5,7 @@ use crate::net::message::{CommandOutput, Location, Reply, Request, RouteRequest,
 use crate::peers;
 use crate::site::{Site, optional};
 use cairn_admin::{Error, Result};
+use cairn_env_real::runtime::timeout;
 use std::time::Duration;
 
 /// How long the members are asked about a name that this cluster has too. Unreachable ones are not asked at all.
@@ -46,7 +47,7 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
             let mut link = site.connect(&site.peer_named(member).await?).await?;
             expect_reply!(link.call(&Request::Locate { name: name.to_owned() }).await?, Reply::Located(it) => it)
         };
-        let answer = tokio::time::timeout(if is_here { LOCAL_WAIT_MAX } else { REMOTE_WAIT_MAX }, answer).await;
+        let answer = timeout(if is_here { LOCAL_WAIT_MAX } else { REMOTE_WAIT_MAX }, answer).await;
         answer.ok().and_then(Result::ok).map(|found| found.map(|it| Location { cluster: member.clone(), ..it }))
     };
     let answers = futures::future::join_all(asked.iter().map(ask)).await;

@@ -1,87 +1,31 @@
-//! The identity of this cluster, its peers, and the invitations through which they meet.
+//! The peers of this cluster, and the invitations through which they meet.
+
+pub(crate) use cairn_peer::peers::{Identity, PEERS, Peer, all, name_of, peer_key};
 
 use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
-use crate::net::tls::{Key, RELEASE, sha256};
-use crate::site::{SECOND_NS, Site, unavailable};
+use crate::net::tls::{RELEASE, sha256};
+use crate::site::{SECOND_NS, Site};
 use cairn_admin::access::{hex, unhex};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::runtime::{since, timeout};
+use cairn_peer::peers::ADDRESSES_MAX;
 use cairn_policy::peer_name_key;
 use cairn_service::{Batch, Record, Store};
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tokio::time::Instant;
 use utoipa::ToSchema;
 
-pub(crate) const IDENTITY: &str = "bridge/identity";
-pub(crate) const PEERS: &str = "bridge/peer/";
 const STATES: &str = "bridge/state/";
 const INVITATIONS: &str = "bridge/invitation/";
 const TOKEN_PREFIX: &str = "cairn-peer-";
-const ADDRESSES_MAX: usize = 8;
-const TEXT_SIZE_MAX: usize = 255;
 const PEERS_MAX: usize = 63;
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
 const NOTIFY_TIME_MAX: Duration = Duration::from_secs(60);
 const INVITATION_SECONDS: std::ops::RangeInclusive<u64> = 1..=30 * 86_400;
-
-/// This cluster. The first bridge creates the record.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Identity {
-    private_key: String,
-    /// The newest first.
-    pub addresses: Vec<String>,
-    location: Option<String>,
-}
-
-impl Record for Identity {}
-
-impl Identity {
-    pub(crate) async fn read(store: &Store) -> Result<Self> {
-        let none = || Error::Refused("this cluster has no bridge yet; start `cairn bridge` first".to_owned());
-        Ok(store.get(IDENTITY).await?.ok_or_else(none)?.value)
-    }
-
-    /// Notes the address of a bridge.
-    pub(crate) async fn register(store: &Store, address: &str, location: Option<&str>) -> Result<()> {
-        check_text(address).and(location.map_or(Ok(()), check_text))?;
-        let add = |old: Option<Self>| {
-            let new = || Self { private_key: Key::generate(), addresses: Vec::new(), location: None };
-            let mut identity = old.unwrap_or_else(new);
-            identity.addresses.retain(|other| other != address);
-            identity.addresses.insert(0, address.to_owned());
-            identity.addresses.truncate(ADDRESSES_MAX);
-            identity.location = location.map(str::to_owned).or(identity.location);
-            Ok::<_, Error>(Some(identity))
-        };
-        store.update(IDENTITY, add).await.map(drop)
-    }
-
-    pub(crate) fn key(&self) -> Result<Key> {
-        self.key_for(RELEASE)
-    }
-
-    /// The key for another protocol than that of this release's bridges.
-    pub(crate) fn key_for(&self, version: &str) -> Result<Key> {
-        Key::parse(&self.private_key, version)
-    }
-}
-
-/// Another cluster. Other records name it by its fingerprint, so that no later peer inherits anything with a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Peer {
-    pub fingerprint: String,
-    pub name: String,
-    pub cluster_id: String,
-    pub location: Option<String>,
-    pub addresses: Vec<String>,
-    pub is_member: bool,
-}
-
-impl Record for Peer {}
 
 /// What the bridge last saw of a peer. It is written only when it changes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -167,17 +111,6 @@ pub struct NewPeer {
     pub member: bool,
 }
 
-pub(crate) fn peer_key(fingerprint: &str) -> String {
-    format!("{PEERS}{fingerprint}")
-}
-
-fn check_text(text: &str) -> Result<()> {
-    if text.is_empty() || text.len() > TEXT_SIZE_MAX || text.contains(char::is_control) {
-        return Err(Error::Invalid(format!("an address or a location has 1 to {TEXT_SIZE_MAX} bytes, on one line")));
-    }
-    Ok(())
-}
-
 fn check_name(name: &str) -> Result<()> {
     match cairn_wire::auth::is_cluster_name(name) {
         true => Ok(()),
@@ -185,18 +118,9 @@ fn check_name(name: &str) -> Result<()> {
     }
 }
 
-impl Introduction {
-    fn check(&self) -> Result<()> {
-        if !(1..=ADDRESSES_MAX).contains(&self.addresses.len()) {
-            return Err(Error::Invalid(format!("a cluster has 1 to {ADDRESSES_MAX} addresses")));
-        }
-        self.addresses.iter().chain(&self.location).chain([&self.cluster_id]).try_for_each(|text| check_text(text))
-    }
-}
-
-impl Peer {
-    fn info(self, probe: Option<Result<Option<Duration>, String>>) -> PeerInfo {
-        let Self { fingerprint, name, cluster_id, location, addresses, is_member: member } = self;
+impl PeerInfo {
+    fn of(peer: Peer, probe: Option<Result<Option<Duration>, String>>) -> PeerInfo {
+        let Peer { fingerprint, name, cluster_id, location, addresses, is_member: member } = peer;
         let (state, round_trip_us, error) = match probe {
             Some(Ok(time)) => ("connected", time.map(|time| time.as_micros() as u64), None),
             Some(Err(error)) => ("unreachable", None, Some(error)),
@@ -206,60 +130,11 @@ impl Peer {
     }
 }
 
-pub(crate) async fn all(store: &Store) -> Result<Vec<Peer>> {
-    let mut peers: Vec<Peer> = store.list(PEERS).await?.into_iter().map(|stored| stored.value).collect();
-    peers.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(peers)
-}
-
-pub(crate) fn name_of(peers: &[Peer], fingerprint: &str) -> String {
-    let peer = peers.iter().find(|peer| peer.fingerprint == fingerprint);
-    peer.map_or("(removed)".to_owned(), |peer| peer.name.clone())
-}
-
 impl Site {
-    /// The name of this cluster.
-    pub async fn name(&self) -> Result<String> {
-        Ok(cairn_admin::cluster::stat(&self.local.client).await?.name)
-    }
-
-    pub(crate) async fn introduction(&self) -> Result<Introduction> {
-        let Identity { addresses, location, .. } = Identity::read(&self.store).await?;
-        Ok(Introduction { name: self.name().await?, cluster_id: self.id().to_string(), location, addresses })
-    }
-
-    pub(crate) async fn peer_named(&self, name: &str) -> Result<Peer> {
-        let found = all(&self.store).await?.into_iter().find(|peer| peer.name == name);
-        found.ok_or_else(|| Error::NotFound(format!("there is no peer `{name}`; `cairn peer list` shows the peers")))
-    }
-
-    pub(crate) async fn peer(&self, fingerprint: &str) -> Result<Peer> {
-        let removed = || Error::Refused("the other cluster is no longer a peer".to_owned());
-        Ok(self.store.get(&peer_key(fingerprint)).await?.ok_or_else(removed)?.value)
-    }
-
-    pub(crate) async fn connect(&self, peer: &Peer) -> Result<Link> {
-        self.connect_with(peer, IfBusy::Fail).await
-    }
-
-    pub(crate) async fn connect_with(&self, peer: &Peer, if_busy: IfBusy) -> Result<Link> {
-        let key = Identity::read(&self.store).await?.key()?;
-        Link::connect(&key, &peer.name, &peer.fingerprint, &peer.addresses, if_busy).await
-    }
-
-    /// Connects to the active bridge of this cluster.
-    pub(crate) async fn connect_home(&self) -> Result<Link> {
-        let identity = Identity::read(&self.store).await?;
-        let key = identity.key()?;
-        let link =
-            Link::connect(&key, &self.name().await?, &key.fingerprint(), &identity.addresses, IfBusy::Wait).await;
-        link.map_err(|error| unavailable(format!("{error}; this needs `cairn bridge` running in this cluster")))
-    }
-
     /// Tells a peer something that it can do without. Returns a note for the user if that fails.
     pub(crate) async fn notify(&self, peer: &Peer, request: Request) -> Option<String> {
         let told = async { self.connect(peer).await?.call(&request).await };
-        let error = match tokio::time::timeout(NOTIFY_TIME_MAX, told).await {
+        let error = match timeout(NOTIFY_TIME_MAX, told).await {
             Ok(told) => told.err()?.to_string(),
             Err(_) => "it did not answer in time".to_owned(),
         };
@@ -273,13 +148,13 @@ impl Site {
             let cluster = expect_reply!(link.call(&Request::Introduce).await?, Reply::Cluster(it) => it)?;
             let mut best = Duration::MAX;
             for _ in 0..3 {
-                let begun = Instant::now();
+                let begun = monotonic();
                 link.call(&Request::Ping).await?;
-                best = best.min(begun.elapsed());
+                best = best.min(since(begun));
             }
             cluster.check().map(|()| (best, cluster))
         };
-        let probed = tokio::time::timeout(PROBE_TIME_MAX, probe).await;
+        let probed = timeout(PROBE_TIME_MAX, probe).await;
         probed.map_err(|_| format!("no answer within {} s", PROBE_TIME_MAX.as_secs()))?.map_err(|it| it.to_string())
     }
 
@@ -435,14 +310,14 @@ pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
     let peer = Peer { fingerprint: token.fingerprint, name, cluster_id, location, addresses, is_member: new.member };
     site.store_peer(Batch::new(), &peer).await?;
     let probe = site.probe(&peer).await;
-    Ok(peer.info(Some(probe.map(|(time, _)| Some(time)))))
+    Ok(PeerInfo::of(peer, Some(probe.map(|(time, _)| Some(time)))))
 }
 
 /// The peers by name, each probed now. It takes 3 s at most.
 pub async fn list(site: &Site) -> Result<Vec<PeerInfo>> {
     let probe = async |peer: Peer| {
         let probe = site.probe(&peer).await;
-        peer.info(Some(probe.map(|(time, _)| Some(time))))
+        PeerInfo::of(peer, Some(probe.map(|(time, _)| Some(time))))
     };
     Ok(futures::future::join_all(all(&site.store).await?.into_iter().map(probe)).await)
 }
@@ -453,7 +328,7 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
     let states = if peers.is_empty() { Vec::new() } else { store.list::<PeerState>(STATES).await? };
     let info = |peer: Peer| {
         let state = states.iter().find(|state| state.key.ends_with(&peer.fingerprint));
-        peer.info(state.map(|state| state.value.error.clone().map_or(Ok(None), Err)))
+        PeerInfo::of(peer, state.map(|state| state.value.error.clone().map_or(Ok(None), Err)))
     };
     Ok(peers.into_iter().map(info).collect())
 }

@@ -366,14 +366,17 @@ pub async fn grow(cluster: &Cluster, volume: VolumeId, size: u64) -> Result<()> 
 /// Opens a volume, and waits for its holder to give it back.
 pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<cairn_export::Volume> {
     match local.cluster.open(ChainOf::Volume(volume), read_only).await {
-        Err(cairn_export::Error::Open(OpenError::Held { holder, .. })) => {
-            let who = clients::describe(&local.client, holder).await;
-            let text =
-                format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
-            Err(Error::InUse { holder, text })
-        }
-        other => Ok(other?),
+        Ok(open) => Ok(open),
+        Err(error) => Err(explain_open(local, error).await),
     }
+}
+
+/// Names the holder for which an open has failed.
+pub async fn explain_open(local: &Local, error: cairn_export::Error) -> Error {
+    let cairn_export::Error::Open(OpenError::Held { holder, .. }) = error else { return error.into() };
+    let who = clients::describe(&local.client, holder).await;
+    let text = format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
+    Error::InUse { holder, text }
 }
 
 /// Shrinks the volume `info`, which the caller has opened for writing after [`dependents::check`], and closes it.

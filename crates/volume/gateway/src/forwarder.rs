@@ -3,13 +3,12 @@
 use crate::Nexus;
 use crate::gateway::Shared;
 use crate::links::node_of;
-use crate::message::{ForwardAnswer, ForwardReply, ForwardRequest};
+use crate::message::{ForwardAnswer, ForwardReply, ForwardRequest, sealed};
 use crate::pending::Pending;
 use crate::reservations::Attention;
 use crate::roles::HolderRecord;
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
-use cairn_stdx::checksum::crc32c;
 use cairn_types::{Duration, Instant, VolumeId};
 use cairn_wire::{Frame, LinkId, NetEvent};
 use std::cell::{Cell, RefCell};
@@ -59,7 +58,8 @@ impl Forwarder {
     pub fn send(&self, pending: Pending) {
         let ((action, payload), (heard, clock)) = (pending.action.encode(), self.heard.get());
         let sent_ns = clock.saturating_add(monotonic().saturating_since(heard).as_nanos() as u64);
-        let (nexus, checksum) = (Nexus::clone(&pending.nexus), crc32c(&payload));
+        let (nexus, (payload, checksum)) = (Nexus::clone(&pending.nexus), sealed(&payload));
+        assert!(self.is_attached.get(), "a command is forwarded before the holder has ended the earlier link");
         self.gateway.links.send(
             self.link,
             pending.id,
@@ -92,10 +92,11 @@ impl Forwarder {
             ForwardAnswer::Attached => self.is_attached.set(true),
             ForwardAnswer::Pong => {}
             ForwardAnswer::Attention(nexus, attention) => return Ok(Some((nexus, attention))),
+            answer if !answer.is_intact(&frame.payload) => return Err("its answer arrived damaged".to_owned()),
             answer => {
-                let outcome = answer.decode(frame.payload).ok_or("its answer arrived damaged")?;
                 let pending = self.sent.borrow_mut().remove(&frame.id).ok_or("it answered an unknown command")?;
                 self.window.set(self.window.get() - pending.action.size());
+                let outcome = answer.decode(pending.action.encode().0, frame.payload);
                 pending.finish(outcome);
             }
         }

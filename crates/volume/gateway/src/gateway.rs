@@ -6,17 +6,20 @@ use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
 use crate::ports::{OwnPort, prefix};
 use crate::{Port, Unit};
+use cairn_access::Site;
 use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
-use cairn_service::{Change, Error, Handle, Local, Store, Subscription};
-use cairn_types::{ClusterId, Duration, Instant, VolumeId};
+use cairn_env_real::runtime::{Tasks, sleep, spawn};
+use cairn_peer::mirror::records::{Keys, LunIdentity, Mirrored};
+use cairn_service::{Change, Error, Local, Store, Subscription};
+use cairn_stdx::planted;
+use cairn_types::{ClusterId, Duration, GlobalId, Instant, VolumeId};
 use cairn_wire::{Frame, LinkId, NetEvent};
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::{Rc, Weak};
-use tokio::task::JoinSet;
 
 const TICK: Duration = Duration::from_millis(500);
 /// An initiator may have left a gateway that did not run for this long.
@@ -41,7 +44,7 @@ pub struct GatewayOptions {
 }
 
 pub(crate) struct Shared {
-    pub local: Local,
+    pub site: Site,
     pub store: Store,
     pub links: Links,
     pub cluster: ClusterId,
@@ -75,6 +78,26 @@ impl Shared {
         self.ports.borrow().len() != 1
     }
 
+    /// True when initiators can turn to another gateway. An NBD client has one path and does not retry.
+    pub fn has_other_paths(&self) -> bool {
+        self.own_port.is_some() && self.is_multipath()
+    }
+
+    /// Whether this cluster has the primary; none for a volume without a mirror.
+    pub async fn is_primary(&self, volume: VolumeId) -> Result<Option<bool>, Error> {
+        Ok(self.store.get::<Mirrored>(&Keys::of(volume).mirrored).await?.map(|it| it.value.is_primary))
+    }
+
+    /// See [`Unit::identity`]. Both sides of a mirror have that of the original volume.
+    pub async fn identity(&self, volume: VolumeId) -> Result<[u8; 16], Error> {
+        let stored = self.store.get::<LunIdentity>(&Keys::of(volume).identity).await?;
+        let own = GlobalId { cluster: self.cluster, id: volume.0 };
+        let origin = stored.and_then(|it| GlobalId::parse(&it.value.global_id)).unwrap_or(own);
+        let mut identity = origin.cluster.0;
+        identity[8..].copy_from_slice(&origin.id.to_be_bytes());
+        Ok(identity)
+    }
+
     /// The time. Asking for it also notices a pause of this process.
     pub fn now(&self) -> Instant {
         let now = monotonic();
@@ -87,8 +110,7 @@ impl Shared {
     /// True when the initiator of a command may have repeated it on another path, and written newer data since.
     pub fn may_be_superseded(&self, arrived: Instant) -> bool {
         self.now();
-        // An NBD client has one path and does not retry.
-        arrived < self.doubtful_before.get() && self.own_port.is_some() && self.is_multipath()
+        arrived < self.doubtful_before.get() && self.has_other_paths() && !planted!("gateway_runs_superseded_commands")
     }
 
     pub fn route(&self, link: LinkId, path: &Rc<Path>) {
@@ -149,7 +171,7 @@ impl Shared {
         while let Ok(changes) = changes.next().await {
             let ports_changed = changes.touches(&prefix(self.protocol));
             while ports_changed && self.read_ports().await.is_err() {
-                tokio::time::sleep(TICK).await;
+                sleep(TICK).await;
             }
             for path in self.all_paths() {
                 let (key, volume) = (Change::Key(holder_key(path.volume)), Change::Volume(path.volume));
@@ -162,9 +184,9 @@ impl Shared {
 
     async fn tick(self: Rc<Self>) {
         loop {
-            tokio::time::sleep(TICK).await;
+            sleep(TICK).await;
             let now = self.now();
-            if !self.local.client.is_served() {
+            if !self.site.local.client.is_served() {
                 self.doubtful_before.set(now.max(self.doubtful_before.get()));
             }
             self.all_paths().iter().for_each(|path| path.tick(now));
@@ -176,7 +198,7 @@ impl Shared {
 #[derive(Clone)]
 pub struct Gateway {
     shared: Rc<Shared>,
-    _tasks: Rc<JoinSet<()>>,
+    _tasks: Rc<Tasks>,
 }
 
 impl Gateway {
@@ -191,8 +213,8 @@ impl Gateway {
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let GatewayOptions { protocol, portals, link_ip } = options;
-            let handle = Handle::attach(&local.client, &local.cluster);
-            let (store, changes) = (handle.store(), handle.subscribe().await?);
+            let site = Site::new(local);
+            let (store, changes) = (site.store.clone(), site.handle.subscribe().await?);
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
             let cluster = local.client.cluster().ok_or(Error::Stopped)?;
             let links =
@@ -202,7 +224,7 @@ impl Gateway {
                 own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },
                 wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
                 cluster,
-                local: local.clone(),
+                site,
                 store,
                 links,
                 protocol,
@@ -217,9 +239,9 @@ impl Gateway {
             shared.read_ports().await?;
             let weak = Rc::downgrade(&shared);
             shared.links.on_event(move |event| weak.upgrade().map_or((), |shared| shared.link_event(event)));
-            let mut tasks = JoinSet::new();
-            tasks.spawn_local(Rc::clone(&shared).follow(changes));
-            tasks.spawn_local(Rc::clone(&shared).tick());
+            let mut tasks = Tasks::default();
+            tasks.spawn(Rc::clone(&shared).follow(changes));
+            tasks.spawn(Rc::clone(&shared).tick());
             Ok(Self { shared, _tasks: Rc::new(tasks) })
         })
     }
@@ -239,13 +261,13 @@ impl Gateway {
     /// # Errors
     /// When there is no such volume, or the metadata servers do not answer.
     pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
-        let size = self.shared.local.cluster.volume(&volume.0.to_string()).await?.size;
-        let identity = crate::mirrors::identity(&self.shared.store, self.shared.cluster, volume).await?;
-        let is_standby = crate::mirrors::is_primary(&self.shared.store, volume).await? == Some(false);
+        let size = self.shared.site.cluster.volume(&volume.0.to_string()).await?.size;
+        let identity = self.shared.identity(volume).await?;
+        let is_standby = self.shared.is_primary(volume).await? == Some(false);
         let start = || {
             let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity));
             path.is_standby.set(is_standby);
-            cairn_env_real::spawn_local(crate::roles::run(Rc::clone(&path)));
+            spawn(crate::roles::run(Rc::clone(&path)));
             path
         };
         let path = Rc::clone(self.shared.paths.borrow_mut().entry(volume).or_insert_with(start));
@@ -258,7 +280,7 @@ impl Gateway {
         self.shared.all_paths().iter().for_each(|path| path.wake.notify_one());
         let deadline = monotonic() + STOP_MAX;
         while !self.shared.paths.borrow().is_empty() && monotonic() < deadline {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(5)).await;
         }
         self.shared.links.stop();
     }

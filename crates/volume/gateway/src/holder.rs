@@ -5,14 +5,16 @@ use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, Output
 use crate::reservations::{Attention, Command, Refusal, Reservations};
 use crate::unit::is_write;
 use crate::{Nexus, UnitError};
+use cairn_access::Attachment;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_env_real::clock::monotonic;
-use cairn_export::Volume;
-use cairn_service::{Batch, Record};
+use cairn_service::{Batch, Record, Store};
+use cairn_stdx::planted;
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::{Frame, LinkId};
 use futures::channel::oneshot;
+use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,13 +22,20 @@ use std::rc::Rc;
 /// A forwarded command that took longer than this to arrive is not carried out: its initiator may have moved on.
 pub(crate) const TRANSIT_MAX: Duration = Duration::from_secs(3);
 
-impl Record for Reservations {}
+#[derive(Serialize, Deserialize)]
+struct StoredReservations(Reservations);
+
+impl Record for StoredReservations {}
+
+pub(crate) async fn read_reservations(store: &Store, volume: VolumeId) -> Result<Reservations, cairn_service::Error> {
+    Ok(store.get::<StoredReservations>(&reservations_key(volume)).await?.map(|it| it.value.0).unwrap_or_default())
+}
 
 pub(crate) fn holder_key(volume: VolumeId) -> String {
     format!("holders/{}", volume.0)
 }
 
-pub(crate) fn reservations_key(volume: VolumeId) -> String {
+fn reservations_key(volume: VolumeId) -> String {
     format!("reservations/{}", volume.0)
 }
 
@@ -50,7 +59,7 @@ pub(crate) struct Holder {
     id: VolumeId,
     /// The revision of the holder's record.
     term: u64,
-    volume: Volume,
+    volume: Attachment,
     reservations: RefCell<Reservations>,
     /// Held during a reservation command.
     reserving: futures::lock::Mutex<()>,
@@ -69,7 +78,7 @@ impl Holder {
         gateway: Rc<Shared>,
         events: Rc<dyn HolderEvents>,
         (id, term): (VolumeId, u64),
-        volume: Volume,
+        volume: Attachment,
         reservations: Reservations,
     ) -> Rc<Self> {
         Rc::new(Self {
@@ -110,6 +119,11 @@ impl Holder {
         self.gateway.is_multipath() || !self.forwarders.borrow().is_empty()
     }
 
+    /// Reads from the volume, whatever the reservations say.
+    pub fn probe(&self, op: BlockOp, done: cairn_env::block::BlockDone) {
+        self.volume.submit(op, done);
+    }
+
     /// Makes the volume accept I/O up to a new size.
     pub async fn follow_size(&self, size: u64) {
         if self.volume.size() != size {
@@ -118,11 +132,11 @@ impl Holder {
     }
 
     /// Flushes what was written while this gateway was the only one.
-    pub async fn flush_if_shared(&self) -> Result<(), cairn_export::Error> {
+    pub async fn flush_if_shared(&self) -> Result<(), BlockError> {
         if self.is_dirty.get() && self.writes_through() {
             self.drain().await;
             match self.volume.run(BlockOp::Flush).await {
-                Err(cairn_export::Error::Block(BlockError::LostWrites)) => self.has_lost_writes.set(true),
+                Err(BlockError::LostWrites) => self.has_lost_writes.set(true),
                 flushed => drop(flushed?),
             }
             self.is_dirty.set(false);
@@ -145,7 +159,7 @@ impl Holder {
             }
             Action::Reserve(command) => {
                 let (holder, nexus) = (Rc::clone(self), nexus.clone());
-                cairn_env_real::spawn_local(async move { done(holder.reserve(&nexus, command).await) });
+                cairn_env_real::runtime::spawn(async move { done(holder.reserve(&nexus, command).await) });
             }
         }
     }
@@ -196,12 +210,13 @@ impl Holder {
         if state != *self.reservations.borrow() {
             let (key, batch) = (reservations_key(self.id), Batch::new().expect(holder_key(self.id), self.term));
             let is_empty = state.registrations.is_empty() && state.legacy_holder.is_none();
-            let batch = if is_empty { batch.delete(key) } else { batch.put(key, &state) };
+            let batch = if is_empty { batch.delete(key) } else { batch.put(key, &StoredReservations(state.clone())) };
             if self.gateway.store.commit(batch).await.is_err() {
                 // It may have been stored. The next holder, perhaps this gateway, reads what is there.
                 self.give_up();
                 return None;
             }
+            assert!(self.reserving.try_lock().is_none(), "rule 5: two reservation commands overlap");
             self.reservations.replace(state.clone());
             self.drain().await;
         }
@@ -227,7 +242,7 @@ impl Holder {
         earlier.into_iter().for_each(|(_, link)| self.gateway.close(link));
         self.forwarders.borrow_mut().insert(gateway, (generation, link));
         let holder = Rc::clone(self);
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             match holder.flush_if_shared().await {
                 Ok(()) => holder.reply(link, 0, ForwardAnswer::Attached, Buf::default()),
                 Err(_) => holder.gateway.close(link),
@@ -251,10 +266,15 @@ impl Holder {
             return true;
         }
         let is_late = monotonic().saturating_since(cairn_types::Instant(sent_ns)) > TRANSIT_MAX;
-        let Some(action) = Action::decode(action, frame.payload, checksum).filter(|_| !is_late) else { return false };
+        let Some(action) = ForwardRequest::action(action, frame.payload, checksum) else { return false };
+        if is_late && !planted!("holder_runs_late_commands") {
+            return false;
+        }
+        assert!(self.writes_through(), "rule 2: a holder caches writes while a gateway forwards to it");
         let (holder, id) = (Rc::clone(self), frame.id);
         self.run(&nexus, action, move |attempt| {
-            if let Some((answer, payload)) = attempt.map(ForwardAnswer::encode) {
+            if let Some((answer, pieces)) = attempt.map(ForwardAnswer::encode) {
+                let (answer, payload) = answer.seal(&pieces);
                 holder.reply(link, id, answer, payload);
             }
         });
@@ -266,7 +286,7 @@ impl Holder {
         self.is_serving.set(false);
         drop(self.reserving.lock().await);
         self.drain().await;
-        if let Err(error) = self.volume.clone().close().await {
+        if let Err(error) = self.volume.close().await {
             tracing::warn!("{}: {error}", self.id);
         }
         self.forwarders.take().into_values().for_each(|(_, link)| self.gateway.close(link));

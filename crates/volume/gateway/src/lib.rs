@@ -2,7 +2,7 @@
 //!
 //! A target (iSCSI, NVMe/TCP, shared NBD) turns its protocol into calls of a [`Unit`], which checks [reservations] and
 //! carries the operation out wherever the volume's lease is held. One [`Gateway`] holds the lease of a volume, and the
-//! others forward to it.
+//! others forward to it. It asserts rules 2, 3 and 5 of the design, and the simulator checks rule 4.
 
 mod device;
 mod forward_ports;
@@ -11,20 +11,19 @@ mod gateway;
 mod holder;
 mod links;
 mod local;
-pub mod message;
-mod mirrors;
 mod path;
 mod pending;
 mod ports;
-pub mod reservations;
+mod reach;
 mod roles;
 mod split;
 mod unit;
 
+pub use cairn_forward::{Nexus, UnitError, message, reservations};
 pub use device::UnitDevice;
 pub use forward_ports::ForwardPorts;
 pub use gateway::{Gateway, GatewayOptions};
 pub use links::{Links, node_of};
 pub use local::LocalUnit;
 pub use ports::{Port, ports};
-pub use unit::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
+pub use unit::{Abort, Notice, Unit, UnitDone, Watcher};

@@ -2,9 +2,10 @@
 
 use crate::forwarder::Forwarder;
 use crate::gateway::Shared;
-use crate::holder::{Holder, HolderEvents, TRANSIT_MAX, reservations_key};
+use crate::holder::{Holder, HolderEvents, TRANSIT_MAX, read_reservations};
 use crate::message::Action;
 use crate::pending::{Pending, Waiter};
+use crate::reach::{Prober, Reach};
 use crate::reservations::{Attention, Command, Reservations};
 use crate::unit::Watchers;
 use crate::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
@@ -37,6 +38,9 @@ pub(crate) struct Path {
     pub obstacle: RefCell<String>,
     /// Wakes the task that finds the route.
     pub wake: Notify,
+    /// What it had when it last held the volume, with the writes that were not flushed then.
+    pub previous: RefCell<Option<cairn_access::Attachment>>,
+    prober: Prober,
     size: Cell<u64>,
     optimized_port: Cell<Option<u16>>,
     /// Open units.
@@ -56,6 +60,8 @@ impl Path {
             is_standby: Cell::new(false),
             obstacle: RefCell::default(),
             wake: Notify::new(),
+            previous: RefCell::default(),
+            prober: Prober::default(),
             size: Cell::new(size),
             optimized_port: Cell::new(None),
             users: Cell::new(0),
@@ -119,6 +125,7 @@ impl Path {
         if let Some(error) = self.reason_to_drop(&pending) {
             return pending.finish(Err(error));
         }
+        assert!(pending.interrupted.is_none() || pending.action.is_repeatable(), "rule 3: a command runs twice");
         match route {
             Route::Remote(forwarder) => forwarder.send(pending),
             Route::Local(holder) => {
@@ -172,7 +179,30 @@ impl Path {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
         }
-        self.expire(now, self.gateway.wait_max);
+        let (before, is_served) = (self.prober.reach.get(), self.gateway.site.local.client.is_served());
+        if let Some(read) = self.prober.tick(now, is_served, self.gateway.has_other_paths()) {
+            self.probe(read);
+        }
+        if self.prober.reach.get() != before {
+            self.watchers.tell(&Notice::PathsChanged);
+        }
+        self.expire(now, if self.is_reachable() { self.gateway.wait_max } else { Duration::ZERO });
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.prober.reach.get() != Reach::None
+    }
+
+    fn probe(self: &Rc<Self>, read: BlockOp) {
+        let path = Rc::clone(self);
+        let probed = move |has_succeeded| path.prober.probed(path.gateway.now(), has_succeeded);
+        match self.holder() {
+            Some(holder) => holder.probe(read, Box::new(move |result| probed(result.is_ok()))),
+            None => {
+                let done = move |result| probed(matches!(result, Ok(_) | Err(UnitError::Reservation(_))));
+                self.add(&anonymous(), Action::Block(read), Abort::default(), Waiter::Block(Box::new(done)));
+            }
+        }
     }
 
     /// Fails the commands that were aborted or have waited for longer than `wait_max`.
@@ -196,6 +226,10 @@ impl Path {
     pub fn fail_waiting(&self) {
         self.waiting.take().into_values().for_each(|pending| self.fail(pending));
     }
+}
+
+fn anonymous() -> Rc<Nexus> {
+    Rc::new(Nexus { initiator: String::new(), port: 0 })
 }
 
 impl HolderEvents for Path {
@@ -248,13 +282,20 @@ impl Unit for PathUnit {
     }
 
     fn optimized_port(&self) -> Option<u16> {
-        self.path.optimized_port.get()
+        let is_certain = |port: &u16| self.path.prober.reach.get() == Reach::Full || *port != self.path.gateway.port();
+        self.path.optimized_port.get().filter(is_certain)
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.path.is_reachable()
     }
 
     fn submit(&self, nexus: &Rc<Nexus>, op: BlockOp, abort: &Abort, done: UnitDone) {
+        self.path.prober.note(&op);
         let action = Action::Block(op);
         match action {
             _ if self.read_only && action.changes() => done(Err(BlockError::ReadOnly.into())),
+            _ if !self.is_reachable() => done(Err(UnitError::Unavailable("this gateway is cut off".to_owned()))),
             Action::Block(op) if action.size() > FRAME_PAYLOAD_MAX => {
                 crate::split::submit(self, nexus, op, abort, done)
             }
@@ -269,15 +310,12 @@ impl Unit for PathUnit {
     fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
         // Initiators must be able to find and probe a path before a failover makes it serve.
         if self.path.is_standby.get() {
-            let (store, key) = (self.path.gateway.store.clone(), reservations_key(self.path.volume));
+            let (store, volume) = (self.path.gateway.store.clone(), self.path.volume);
             return Box::pin(async move {
-                match store.get::<Reservations>(&key).await {
-                    Ok(stored) => Ok(stored.map(|it| it.value).unwrap_or_default()),
-                    Err(error) => Err(UnitError::Unavailable(error.to_string())),
-                }
+                read_reservations(&store, volume).await.map_err(|error| UnitError::Unavailable(error.to_string()))
             });
         }
-        self.ask(&Rc::new(Nexus { initiator: String::new(), port: 0 }), Action::ReadReservations)
+        self.ask(&anonymous(), Action::ReadReservations)
     }
 
     fn watch(&self, watcher: Watcher) {

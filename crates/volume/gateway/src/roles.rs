@@ -3,8 +3,10 @@
 //! Gateways elect the holder by an ephemeral record, which disappears at the moment when its owner's leases pass on.
 
 use crate::forwarder::Forwarder;
-use crate::holder::{Holder, holder_key, reservations_key};
+use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
+use cairn_access::{OnLoss, Options};
+use cairn_peer::mirror::records::{Keys, Progress};
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
 use cairn_wire::mds::VolumeInfo;
@@ -47,7 +49,7 @@ pub(crate) async fn run(path: Rc<Path>) {
                 if matches!(&error, Error::Cluster(error) if error.is_not_found()) {
                     path.fail_waiting();
                 }
-                tokio::time::sleep(RETRY_AFTER).await;
+                cairn_env_real::runtime::sleep(RETRY_AFTER).await;
             }
         }
     }
@@ -57,7 +59,7 @@ pub(crate) async fn run(path: Rc<Path>) {
 }
 
 async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
-    let info = path.gateway.local.cluster.volume(&path.volume.0.to_string()).await?;
+    let info = path.gateway.site.cluster.volume(&path.volume.0.to_string()).await?;
     path.set_size(info.size);
     Ok(info)
 }
@@ -66,9 +68,7 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     let (gateway, key) = (&path.gateway, holder_key(path.volume));
     let info = read_volume(path).await?;
     // Initiators would take a former secondary for a path to its primary.
-    if gateway.protocol != "nbd"
-        && crate::mirrors::identity(&gateway.store, gateway.cluster, path.volume).await? != path.identity
-    {
+    if gateway.protocol != "nbd" && gateway.identity(path.volume).await? != path.identity {
         path.is_standby.set(false);
         return Err(failed("its identity has changed with its mirror; restart this gateway".to_owned()));
     }
@@ -78,14 +78,14 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         held => held.map_or(0, |held| held.revision),
     };
     // The bridge holds an idle mirror, and gives its primary up to whoever opens it.
-    let is_primary = crate::mirrors::is_primary(&gateway.store, path.volume).await?;
+    let is_primary = gateway.is_primary(path.volume).await?;
     path.is_standby.set(is_primary == Some(false));
     let holder = match is_primary {
         Some(false) => return stand_by(path).await,
         Some(true) => None,
         None => info.holder,
     };
-    if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.local.client.session()) {
+    if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.site.local.client.session()) {
         return Err(failed(format!("it is in use by {client}, which does not share it")));
     }
     let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());
@@ -102,23 +102,43 @@ async fn stand_by(path: &Path) -> Result<(), Error> {
     let (gateway, why) = (&path.gateway, "it is the secondary of a mirror, so this path stands by");
     path.set_optimized_port(None);
     path.obstacle.replace(why.to_owned());
-    if gateway.protocol != "nbd" && crate::mirrors::is_linked(&gateway.store, path.volume).await? {
+    let progress = gateway.store.get::<Progress>(&Keys::of(path.volume).progress).await?;
+    if gateway.protocol != "nbd" && progress.is_some_and(|it| it.value.is_linked) {
         path.expire(gateway.now(), Duration::ZERO);
     }
     Err(failed(why.to_owned()))
 }
 
 async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
-    let (gateway, key) = (&path.gateway, holder_key(path.volume));
+    let gateway = &path.gateway;
     path.obstacle.replace("this gateway is taking it over".to_owned());
-    let volume = gateway.local.cluster.open(ChainOf::Volume(path.volume), false).await?;
+    let options = Options { name: path.volume.to_string(), on_loss: OnLoss::Retry, ..Options::default() };
+    let previous = path.previous.borrow().clone();
+    let opened = match previous {
+        Some(previous) => previous.open_again().await,
+        None => cairn_access::open(&gateway.site, ChainOf::Volume(path.volume), options).await,
+    };
+    let volume = opened.map_err(|error| match error {
+        cairn_admin::Error::Service(error) => error,
+        other => failed(other.to_string()),
+    })?;
+    path.previous.replace(Some(volume.clone()));
+    let served = serve(path, term, volume.clone()).await;
+    if served.is_err() {
+        let _ = volume.close().await;
+    }
+    served
+}
+
+async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> Result<(), Error> {
+    let (gateway, key) = (&path.gateway, holder_key(path.volume));
     // The lease may have been granted to a later session than the record belongs to.
     gateway.store.commit(Batch::new().expect(&key, term)).await?;
-    let reservations = gateway.store.get(&reservations_key(path.volume)).await?.map(|stored| stored.value);
+    let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
     volume.on_lost(move || woken.upgrade().iter().for_each(|path| path.wake.notify_one()));
     let (role, events) = ((path.volume, term), Rc::clone(path));
-    let holder = Holder::new(Rc::clone(gateway), events, role, volume, reservations.unwrap_or_default());
+    let holder = Holder::new(Rc::clone(gateway), events, role, volume, reservations);
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));
     path.set_optimized_port(Some(gateway.port()));
     path.start_waiting();
@@ -127,7 +147,7 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
         path.wake.notified().await;
         if holder.is_serving() && path.is_wanted() {
             // A failure ends with the lease, or is made up for at the next change.
-            if let Ok(info) = gateway.local.cluster.volume(&path.volume.0.to_string()).await {
+            if let Ok(info) = gateway.site.cluster.volume(&path.volume.0.to_string()).await {
                 holder.follow_size(info.size).await;
                 path.set_size(info.size);
             }
@@ -143,6 +163,7 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
 async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Error> {
     let (gateway, holder) = (&path.gateway, &held.value);
     let forwarder = Rc::new(Forwarder::connect(Rc::clone(gateway), path.volume, holder, held.revision));
+    path.previous.take();
     gateway.route(forwarder.link, path);
     path.route.replace(Some(Route::Remote(forwarder)));
     path.obstacle.replace(format!("the gateway at {} that holds it does not answer", holder.addr));

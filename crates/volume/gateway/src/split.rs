@@ -30,7 +30,7 @@ pub(crate) fn submit(unit: &dyn Unit, nexus: &Rc<Nexus>, op: BlockOp, abort: &Ab
         outcome
     };
     let outcomes = futures::future::join_all(pieces(len).map(start));
-    cairn_env_real::spawn_local(async move {
+    cairn_env_real::runtime::spawn(async move {
         let mut data = Vec::new();
         for outcome in outcomes.await {
             match outcome.unwrap_or(Err(BlockError::Closed.into())) {

@@ -1,20 +1,11 @@
 //! The interface between a target's protocol and a volume.
 
-use crate::reservations::{Attention, Command, Refusal, Reservations};
-use cairn_env::block::{BlockError, BlockOp, BlockReply};
+use crate::reservations::{Attention, Command, Reservations};
+use crate::{Nexus, UnitError};
+use cairn_env::block::{BlockOp, BlockReply};
 use futures::future::LocalBoxFuture;
-use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-
-/// Who sends a command, as reservations see it: a SCSI I_T nexus or an NVMe host.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Nexus {
-    /// The SCSI initiator port name or the NVMe host identifier.
-    pub initiator: String,
-    /// The target port; zero where the protocol treats all ports as one.
-    pub port: u16,
-}
 
 /// Tells a unit that the initiator no longer waits for some operations, so that they are not started or sent again.
 /// They still complete, and a target answers an abort or a reset only after that. Clones share the flag.
@@ -33,23 +24,6 @@ impl Abort {
     }
 }
 
-/// Why a command failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnitError {
-    /// The volume failed or refused it.
-    #[error("{0}")]
-    Block(#[from] BlockError),
-    /// A reservation forbids it, or the reservation command is wrong.
-    #[error("{0}")]
-    Reservation(#[from] Refusal),
-    /// The volume cannot be reached through this path now, or the outcome is unknown. The initiator should retry.
-    #[error("the volume is unavailable: {0}")]
-    Unavailable(String),
-    /// It was aborted, and it can no longer take effect.
-    #[error("the command was aborted")]
-    Aborted,
-}
-
 /// Receives the outcome of an operation, perhaps before [`Unit::submit`] returns.
 pub type UnitDone = Box<dyn FnOnce(Result<BlockReply, UnitError>)>;
 
@@ -58,7 +32,7 @@ pub type UnitDone = Box<dyn FnOnce(Result<BlockReply, UnitError>)>;
 pub enum Notice {
     /// [`Unit::size`] has changed.
     Resized,
-    /// [`Unit::optimized_port`] has changed.
+    /// [`Unit::optimized_port`] or [`Unit::is_reachable`] has changed.
     PathsChanged,
     /// The command of another initiator has affected this one.
     Reservation(Nexus, Attention),
@@ -80,6 +54,11 @@ pub trait Unit {
 
     /// The port of the gateway that holds the lease, if it serves this protocol. Other ports work, but forward.
     fn optimized_port(&self) -> Option<u16>;
+
+    /// False while this gateway cannot reach the volume, so that initiators should use another path.
+    fn is_reachable(&self) -> bool {
+        true
+    }
 
     /// Starts an operation, unless a reservation forbids it. A failover delays it and does not fail it.
     fn submit(&self, nexus: &Rc<Nexus>, op: BlockOp, abort: &Abort, done: UnitDone);

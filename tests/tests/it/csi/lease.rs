@@ -66,7 +66,9 @@ fn a_paused_node_resumes_unless_it_was_unpublished_meanwhile() {
     process::signal(pid, libc::SIGCONT);
     io("write -P 2 4k 4k");
     io("read -P 1 0 4k");
-    poll("the node has logged the outage", HANGS, || node.log().contains("pvc-paused is open again").then_some(()));
+    poll("the node has logged the outage", HANGS, || {
+        node.log().contains("pvc-paused: the volume is open again").then_some(())
+    });
 
     // The volume may have been on another node, although the record ends as it began.
     pause();

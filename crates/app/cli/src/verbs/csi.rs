@@ -12,9 +12,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-const REVOKED_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// Leaves space for the names of the sockets within the 107 bytes of a socket's path.
 const STATE_DIR_SIZE_MAX: usize = 80;
 const TAG_PREFIX_SIZE_MAX: usize = 32;
@@ -95,16 +93,11 @@ fn serve_controller(context: &Context, socket: &Path) -> Result<()> {
         let cluster = upgraded(&client).await?;
         let (signal, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
         eprintln!("serving the CSI controller on {}", socket.display());
-        let revoked = async {
-            while client.revoked().is_none() {
-                tokio::time::sleep(REVOKED_POLL_PERIOD).await;
-            }
-        };
         let stop = async {
             tokio::select! {
                 biased;
                 () = signal => {}
-                () = revoked => {}
+                _ = cairn_access::revoked(&client) => {}
             }
         };
         controller::serve(Handle::attach(&client, &cluster), parse_settings, listener, stop).await?;

@@ -13,9 +13,6 @@ pub(super) async fn open_or_wait(
     info: &VolumeInfo,
     read_only: bool,
 ) -> Result<Volume> {
-    if let Some((holder, _)) = info.holder.filter(|(holder, _)| client.session() != Some(*holder)) {
-        let (name, who) = (&info.name, clients::describe(client, holder).await);
-        eprintln!("volume {name} is in use by {who}; it is asked to give the volume back, and this waits for it");
-    }
+    clients::describe_wait(client, info).await.iter().for_each(|text| eprintln!("{text}"));
     Ok(volumes::open(&Local { client: client.clone(), cluster: cluster.clone() }, info.volume, read_only).await?)
 }

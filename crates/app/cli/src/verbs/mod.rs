@@ -41,7 +41,6 @@ pub mod policy;
 mod preflight;
 pub mod recover;
 pub mod removal;
-mod reopening;
 pub mod s3;
 pub mod sim;
 pub mod snapshot;

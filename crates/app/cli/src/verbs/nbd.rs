@@ -6,16 +6,13 @@ use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use crate::quote;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::{ClientConfig, LocalClient, OpenError, PATIENCE_MAX};
+use cairn_access::{Options, Site};
+use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 pub use cairn_command::address::UNIX_PATH_MAX;
-use cairn_env::block::BlockDevice;
-use cairn_export::{Cluster, Error, Volume};
 use cairn_layers::admin::Target;
-use cairn_nbd::{ExportOptions, Exports, Gate, NbdServer, ServerConfig, SocketAccess, Tls};
+use cairn_nbd::{ExportOptions, Exports, NbdServer, ServerConfig, SocketAccess, Tls};
 use cairn_service::Local;
-use cairn_types::{ClientId, Epoch, VolumeId};
-use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind};
+use cairn_wire::mds::{MdsError, SessionKind};
 use clap::Subcommand;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
@@ -26,8 +23,6 @@ use tokio::task::JoinSet;
 
 /// Requests under way may take so long to end when the server is told to stop.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// Between two looks whether a lost volume is free.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Verbs of NBD.
 #[derive(Subcommand, Debug)]
@@ -121,12 +116,12 @@ async fn serve(
     let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, shared, .. } = verb;
     let exports = Exports::new();
     let mut keepers = JoinSet::new();
-    let cluster = cairn_bridge::attach::attach(client).await?;
-    let local = Local { client: client.clone(), cluster: cluster.clone() };
+    let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
+    let site = Site::new(&local);
     let gateway = if *shared { Some(shared::start(&local, config, context.own_ip()?).await?) } else { None };
     for name in volumes {
         let opening = || format!("open volume {name}");
-        let target = cluster.resolve(name).await.with_context(opening)?;
+        let target = site.cluster.resolve(name).await.with_context(opening)?;
         let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
         if let (Some(gateway), Target::Volume(info)) = (&gateway, &target) {
             exports.insert(
@@ -134,14 +129,14 @@ async fn serve(
                 shared::open(gateway, info.volume, *read_only).await.with_context(opening)?,
                 options,
             )?;
-            keepers.spawn_local(shared::revoked(client.clone()));
+            let client = client.clone();
+            keepers.spawn_local(async move { MdsError::SessionRevoked(cairn_access::revoked(&client).await).into() });
             continue;
         }
-        let (of, volume) = open_export(client, &cluster, target, *read_only).await.with_context(opening)?;
+        let wanted = Options { name: name.clone(), read_only: *read_only, ..Options::default() };
+        let volume = cairn_access::open_target(&site, &target, wanted).await.with_context(opening)?;
         exports.insert(name, Rc::new(volume.clone()), options.clone())?;
-        let (client, exports, name) = (client.clone(), exports.clone(), name.clone());
-        let keeper = Keeper { client, cluster: cluster.clone(), exports, name, of, options };
-        keepers.spawn_local(async move { keeper.keep(volume).await });
+        keepers.spawn_local(cairn_nbd::keep(exports.clone(), name.clone(), options, volume));
     }
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
     if config.tls.is_some() {
@@ -182,7 +177,7 @@ async fn serve(
             None
         }
         // The others withdraw their exports, too, while the server ends.
-        Some(Ok(session)) = keepers.join_next() => Some(session),
+        Some(Ok(error)) = keepers.join_next() => Some(error),
     };
     server.shutdown(STOP_GRACE).await;
     if let Some(gateway) = gateway {
@@ -191,154 +186,7 @@ async fn serve(
     if let Some(path) = unix.as_ref().filter(|path| is_socket(path)) {
         let _ = std::fs::remove_file(path);
     }
-    match revoked {
-        Some(session) => Err(MdsError::SessionRevoked(session).into()),
-        None => Ok(()),
-    }
-}
-
-/// Sees to it that an export whose lease was lost comes back, unless an operator took it away.
-struct Keeper {
-    client: LocalClient,
-    exports: Exports,
-    name: String,
-    cluster: Cluster,
-    of: ChainOf,
-    options: ExportOptions,
-}
-
-impl Keeper {
-    /// Whenever the lease is lost: everybody is disconnected, because what they wrote and did not flush may be lost
-    /// with it and they must hear of it; then the volume is opened again. Until another client is seen to have it,
-    /// clients that connect wait for that; then the export is withdrawn until the volume is free.
-    ///
-    /// Ends with the session once an operator has revoked that: the volume is for others now, and only an operator
-    /// brings this export back.
-    async fn keep(&self, mut volume: Volume) -> ClientId {
-        loop {
-            let (gate, lost) = (self.wait_for_loss(&volume).await, volume.lease());
-            drop(volume);
-            volume = match self.open_again(&gate, lost).await {
-                Ok(volume) => volume,
-                Err(revoked) => return revoked,
-            };
-        }
-    }
-
-    /// The gate is in place before the first operation fails, so nothing a client had under way can get past it.
-    async fn wait_for_loss(&self, volume: &Volume) -> Rc<Gate> {
-        let (sender, lost) = tokio::sync::oneshot::channel();
-        let (exports, name) = (self.exports.clone(), self.name.clone());
-        let what =
-            if volume.lease().is_some() { "the lease of its volume is lost" } else { "its snapshot was deleted" };
-        let gate = Rc::new(Gate::new(volume.size(), volume.read_only()));
-        let placed = Rc::clone(&gate);
-        volume.on_lost(move || {
-            eprintln!("export {name}: {what}; requests under way fail with EIO, and clients are disconnected");
-            exports.replace(&name, placed);
-            let _ = sender.send(());
-        });
-        if lost.await.is_err() {
-            std::future::pending::<()>().await; // The client is closing.
-        }
-        gate
-    }
-
-    /// The volume, or the session that was revoked.
-    async fn open_again(&self, gate: &Rc<Gate>, lost: Option<(VolumeId, Epoch)>) -> Result<Volume, ClientId> {
-        let mut said = String::new();
-        let mut offered = true;
-        loop {
-            let why = match self.try_open().await {
-                Ok(volume) => {
-                    eprintln!("export {}: {}", self.name, reopened(lost, volume.lease()));
-                    let device = Rc::new(volume.clone());
-                    if offered {
-                        gate.open(device);
-                    } else if let Err(error) = self.exports.insert(&self.name, device, self.options.clone()) {
-                        eprintln!("export {}: {error}", self.name);
-                    }
-                    return Ok(volume);
-                }
-                Err(why) => why,
-            };
-            let revoked = self.client.revoked();
-            if offered && (revoked.is_some() || !matches!(why, Obstacle::Ours | Obstacle::Unreachable(_))) {
-                offered = false;
-                gate.fail();
-                self.exports.remove(&self.name);
-            }
-            if let Some(session) = revoked {
-                eprintln!("export {}: it is withdrawn, because an operator revoked session {session}", self.name);
-                return Err(session);
-            }
-            let text = why.to_string();
-            if text != said {
-                eprintln!("export {}: {text}; waiting until it can be opened again", self.name);
-                said = text;
-            }
-            tokio::time::sleep(LOOK_AGAIN).await;
-        }
-    }
-
-    /// Looks before it asks for the lease: asking costs the metadata servers a command each time.
-    async fn try_open(&self) -> Result<Volume, Obstacle> {
-        let ChainOf::Volume(volume) = self.of else {
-            return Err(Obstacle::Refused("the snapshot was deleted".to_owned()));
-        };
-        // By its id: it may have been renamed, and another one may have its name by now.
-        let info = match self.client.call(MdsRequest::VolumeGet { name: volume.0.to_string() }).await {
-            Ok(MdsReply::Volume(info)) => info,
-            Ok(other) => return Err(Obstacle::Refused(format!("unexpected answer {other:?}"))),
-            Err(error @ MdsError::Unavailable(_)) => return Err(Obstacle::Unreachable(error.to_string())),
-            Err(error) => return Err(Obstacle::Refused(error.to_string())),
-        };
-        if let Some((holder, _)) = info.holder.filter(|(holder, _)| self.client.session() != Some(*holder)) {
-            let Ok(MdsReply::Stat(stat)) = self.client.call(MdsRequest::Stat).await else {
-                return Err(Obstacle::Unreachable("no answer to Stat".to_owned()));
-            };
-            match stat.clients.iter().find(|client| client.client == holder) {
-                // It holds an idle mirror, and gives its primary up to whoever opens it.
-                Some(other) if other.purpose == cairn_wire::mds::jobs::BRIDGE_PURPOSE => {}
-                Some(other) => {
-                    return Err(Obstacle::Held(format!("{holder} ({} on {})", other.purpose, other.host_name)));
-                }
-                None => return Err(Obstacle::Ours),
-            }
-        }
-        self.cluster.open(self.of, self.options.read_only).await.map_err(|error| match error {
-            Error::Open(OpenError::Held { .. } | OpenError::Fenced(_) | OpenError::Mds(MdsError::Unavailable(_)))
-            | Error::Mds(MdsError::Unavailable(_))
-            | Error::Stale => Obstacle::Unreachable(error.to_string()),
-            error => Obstacle::Refused(error.to_string()),
-        })
-    }
-}
-
-/// Why a volume cannot be opened again yet.
-#[derive(Debug, thiserror::Error)]
-enum Obstacle {
-    /// The session that ended, ours most likely, still has the lease until its term is over.
-    #[error("the lease of the session that ended has still to run out")]
-    Ours,
-    #[error("{0}")]
-    Unreachable(String),
-    #[error("the volume is in use by {0}, so it is not exported here")]
-    Held(String),
-    #[error("the volume cannot be opened ({0}), so it is not exported here")]
-    Refused(String),
-}
-
-/// What a new epoch tells about the time without a lease.
-fn reopened(lost: Option<(VolumeId, Epoch)>, now: Option<(VolumeId, Epoch)>) -> String {
-    let Some(((_, lost), (_, now))) = lost.zip(now).filter(|(lost, now)| lost.0 == now.0) else {
-        return "the volume is open again with other layers: another client may have written to it in between"
-            .to_owned();
-    };
-    if now.0 <= lost.0 + 1 {
-        return format!("the volume is open again ({now}), and no other client had it in between");
-    }
-    format!("the volume is open again ({now} after {lost}): another client may have written to it in between")
+    revoked.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Binds a unix socket; a leftover of a server that died is replaced, a living one is not, and nothing else is either.
@@ -379,22 +227,6 @@ fn tls_of(verb: &NbdVerb) -> Result<Option<Tls>> {
         (Some(cert), Some(key)) => Ok(Some(Tls::load(cert, key, tls_client_ca.as_deref(), *tls_required)?)),
         _ => Ok(None),
     }
-}
-
-async fn open_export(
-    client: &LocalClient,
-    cluster: &Cluster,
-    target: Target,
-    read_only: bool,
-) -> Result<(ChainOf, Volume)> {
-    let volume = match &target {
-        Target::Volume(info) => super::holder::open_or_wait(client, cluster, info, read_only).await?,
-        Target::Snapshot(snapshot) => {
-            cluster.finish_closing(snapshot.volume).await?;
-            cluster.open(target.chain_of(), true).await?
-        }
-    };
-    Ok((target.chain_of(), volume))
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -262,7 +262,7 @@ async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAd
         portals.push(SocketAddr::new(ip, listener.local_addr()?.port()));
         listeners.push(listener);
     }
-    let local = Local { cluster: cairn_bridge::attach::attach(&client).await?, client };
+    let local = Local { cluster: cairn_export::attach(&client), client };
     let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
     let gateway = cairn_target::Gateway::start(&local, config, options).await?;
     let server = Server::new(ServerConfig { port: gateway.port(), ..ServerConfig::default() });

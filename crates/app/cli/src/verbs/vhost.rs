@@ -1,10 +1,10 @@
 //! `cairn vhost serve`: volumes as vhost-user-blk disks of virtual machines on this host.
 
 use super::nbd::{UNIX_PATH_MAX, bind_unix, group_id, is_socket, socket_mode, stop_signal};
-use super::reopening::{self, Reopening};
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use anyhow::{Context as _, Result};
+use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_layers::admin::Target;
 use cairn_nbd::SocketAccess;
@@ -109,14 +109,14 @@ pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
 #[derive(Default)]
 struct Served {
     chains: Vec<ChainOf>,
-    devices: Vec<Reopening>,
+    devices: Vec<Attachment>,
     sockets: Vec<PathBuf>,
     tasks: JoinSet<anyhow::Error>,
 }
 
 impl Drop for Served {
     fn drop(&mut self) {
-        self.devices.iter().for_each(Reopening::suspend);
+        self.devices.iter().for_each(Attachment::suspend);
         for path in self.sockets.iter().filter(|path| is_socket(path)) {
             let _ = std::fs::remove_file(path);
         }
@@ -131,9 +131,9 @@ async fn serve(
 ) -> Result<()> {
     let (mut served, mut stopped) = (Served::default(), stop.subscribe());
     let work = async {
-        let local = Local { cluster: cairn_bridge::attach::attach(&client).await?, client: client.clone() };
+        let site = Site::new(&Local { cluster: cairn_export::attach(&client), client: client.clone() });
         for export in exports {
-            start(&local, args, export, &mut served).await?;
+            start(&site, args, export, &mut served).await?;
         }
         Err::<(), _>(served.tasks.join_next().await.context("no volume is served")??)
     };
@@ -145,16 +145,16 @@ async fn serve(
     }
 }
 
-async fn start(local: &Local, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
+async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
-    let target = local.cluster.resolve(name).await.with_context(opening)?;
+    let target = site.cluster.resolve(name).await.with_context(opening)?;
     // One client's lease would not keep two guests apart.
     if served.chains.contains(&target.chain_of()) {
         return Err(usage(format!("volume {name} is named twice")));
     }
     served.chains.push(target.chain_of());
-    let volume = reopening::open(local, &target, args.read_only).await.with_context(opening)?;
-    let device = Reopening::new(local, target.chain_of(), volume).await;
+    let options = Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, guard: None };
+    let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
     served.sockets.push(path.clone());
     served.devices.push(device.clone());
@@ -163,12 +163,12 @@ async fn start(local: &Local, args: &ServeArgs, (name, path): &Export<'_>, serve
         Target::Volume(info) => format!("cairn-{}", info.volume.0),
         Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
     };
-    let (local, name) = (local.clone(), name.to_string());
+    let (client, name) = (site.local.client.clone(), name.to_string());
     let disk = cairn_vhost::Disk { name: name.clone(), serial, device: Rc::new(device.clone()) };
     served.tasks.spawn_local(async move {
         let keep = async {
-            let error = device.keep(&local, target.chain_of(), &name).await;
-            if local.client.revoked().is_none() {
+            let error = anyhow::Error::from(device.failed().await);
+            if client.revoked().is_none() {
                 // The other volumes are not affected.
                 tracing::error!("{name}: all requests fail until this server is restarted: {error:#}");
                 std::future::pending::<()>().await;

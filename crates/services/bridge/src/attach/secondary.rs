@@ -1,6 +1,5 @@
 //! The secondary of a mirrored volume, in the bridge: it applies what the primary sends.
 
-use super::protocol::{Ask, Control, Outcome, Tell};
 use super::server::{COST_MIN, Outbox, WINDOW, write};
 use crate::manager::{self, Registration};
 use crate::mirror::message::{Hello, MirrorReply};
@@ -12,7 +11,9 @@ use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockOp, BlockReply};
 use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::runtime::timeout;
 use cairn_export::Volume;
+use cairn_forward::peer::{Ask, Control, Outcome, Tell};
 use cairn_mirror::{SILENCE, Side, Watch};
 use cairn_service::{Batch, Subscription};
 use cairn_types::VolumeId;
@@ -111,6 +112,7 @@ impl Secondary {
             update(site, &pair, |now| Some(Pair { side: now.side.linked(generation, hello.term)?, ..now })).await?;
         let progress = Progress { is_linked: true, ..Progress::default() };
         site.store.commit(Batch::new().put_ephemeral(&keys.progress, &progress)).await?;
+        assert!(!pair.side.is_primary(), "a primary takes writes from the other side");
         self.is_linked.set(true);
         let (window, mut tickets) = (Arc::new(Semaphore::new(WINDOW)), self.tickets.subscribe());
         let served = async {
@@ -145,20 +147,22 @@ impl Secondary {
         (outbox, rounds): (&Outbox, mpsc::Sender<(u64, u64, bool)>),
     ) -> Result<()> {
         loop {
-            let frame = tokio::time::timeout(2 * SILENCE, reader.read((1024, PAYLOAD_MAX))).await;
+            let frame = timeout(2 * SILENCE, reader.read((1024, PAYLOAD_MAX))).await;
             let ((id, ask), data): ((u64, Ask), Buf) = frame.map_err(|_| unavailable("the primary is silent"))??;
             let cost = data.len().max(COST_MIN) as u32;
             let op = match ask {
                 Ask::Mirror(Control::Heartbeat) => {
                     self.heard()?;
-                    let _ = outbox.send((Tell::Answer(id, Outcome::Done), Vec::new(), None));
+                    let _ = outbox.send((Tell::Answer(id, Outcome::of(Ok(BlockReply::Done)).0), Vec::new(), None));
                     continue;
                 }
                 Ask::Mirror(Control::Round { round, has_witness }) => {
                     let _ = rounds.send((id, round, has_witness)).await;
                     continue;
                 }
-                other => other.into_op(data).filter(|op| !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. })),
+                other => other
+                    .into_op(data, PAYLOAD_MAX)
+                    .filter(|op| !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. })),
             };
             let op = op.ok_or_else(|| Error::Invalid("a primary only writes to its secondary".to_owned()))?;
             let (permit, outbox) = (Arc::clone(window).acquire_many_owned(cost).await.ok(), outbox.clone());

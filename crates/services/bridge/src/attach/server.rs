@@ -1,16 +1,21 @@
 //! Serves an exported volume to the front end of a peer, as any other client of this cluster would open it.
 
-use super::protocol::{Ask, Outcome, Tell};
 use crate::exports::{self, Export};
 use crate::net::link::{Link, PAYLOAD_MAX, Reader, Writer};
 use crate::net::message::Reply;
 use crate::peers::{Peer, peer_key};
 use crate::site::{Site, unavailable};
 use crate::tracked::{self, Role};
-use cairn_admin::{Error, Result, volumes};
+use cairn_access::Baseline;
+use cairn_access::route::{Claim, Opened};
+use cairn_admin::{Error, Result};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockReply};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{timeout, until};
 use cairn_export::Volume;
+use cairn_forward::message::ForwardAction;
+use cairn_forward::peer::{Ask, Outcome, Tell};
 use cairn_service::{Change, Subscription};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
@@ -53,7 +58,7 @@ impl Server {
     }
 
     async fn seat(&self, volume: VolumeId, read_only: bool) -> Result<Seat<'_>> {
-        let deadline = tokio::time::Instant::now() + HANDOVER_WAIT;
+        let deadline = monotonic() + HANDOVER_WAIT;
         loop {
             let present = self.users.borrow().get(&volume).copied();
             if present.is_none_or(|readers| readers.is_some() && read_only) {
@@ -61,7 +66,7 @@ impl Server {
                 return Ok(Seat(self, volume));
             }
             let in_use = |_| Error::Refused("the volume is in use".to_owned());
-            tokio::time::timeout_at(deadline, self.left.notified()).await.map_err(in_use)?;
+            timeout(until(deadline), self.left.notified()).await.map_err(in_use)?;
         }
     }
 
@@ -89,24 +94,34 @@ impl Server {
     }
 
     /// Fails if the volume is not attached. Otherwise it returns when the attachment, and with it the link, has ended.
-    pub(crate) async fn serve(&self, peer: &Peer, global_id: &str, read_only: bool, link: &mut Link) -> Result<()> {
+    pub(crate) async fn serve(
+        &self,
+        peer: &Peer,
+        global_id: &str,
+        (read_only, resumes): (bool, Option<Baseline>),
+        link: &mut Link,
+    ) -> Result<()> {
         let changes = self.site.handle.subscribe().await?;
         let export = self.permission(peer, global_id, read_only).await?;
-        let (_seat, volume) = match export.chain_of() {
+        let (_seat, Opened { route: volume, baseline, is_continuous }) = match export.chain_of() {
             ChainOf::Volume(id) => {
                 let seat = self.seat(id, read_only).await?;
-                let opened = volumes::open(&self.site.local, id, read_only).await;
+                let opened =
+                    async { Claim::new(&self.site, id, read_only, resumes).await?.open(&self.site, id).await }.await;
                 let is_leaving = |it: tracked::Tracked| matches!(it.role, Role::Switching { .. } | Role::Remote { .. });
                 if opened.is_err() && tracked::get(&self.site.store, id).await?.is_some_and(is_leaving) {
                     return Err(switching());
                 }
                 (Some(seat), opened?)
             }
-            snapshot => (None, self.site.cluster.open(snapshot, true).await?),
+            snapshot => (
+                None,
+                Opened { route: self.site.cluster.open(snapshot, true).await?, baseline: None, is_continuous: true },
+            ),
         };
         let window = Arc::new(Semaphore::new(WINDOW));
         let served = async {
-            link.writer.send(&Reply::Attached { size: volume.size() }).await?;
+            link.writer.send(&Reply::Attached { size: volume.size(), baseline, is_continuous }).await?;
             let (outbox, queued) = mpsc::unbounded_channel();
             tokio::select! {
                 biased;
@@ -175,20 +190,21 @@ async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, out
     loop {
         let ((id, ask), data): ((u64, Ask), Buf) = reader.read((1024, PAYLOAD_MAX)).await?;
         let cost = match ask {
-            Ask::Read { len, .. } if len as usize > PAYLOAD_MAX => {
-                return Err(Error::Invalid("a read is too long".into()));
-            }
-            Ask::Read { len, .. } => len as usize,
+            Ask::Run(ForwardAction::Read { len, .. }, _) => len as usize,
             Ask::Detach => WINDOW,
             _ => data.len(),
         };
+        let op = ask.into_op(data, PAYLOAD_MAX);
+        if op.is_none() && ask != Ask::Detach {
+            return Err(Error::Invalid("an operation is too long, or is none for an export".into()));
+        }
         let permit = Arc::clone(window).acquire_many_owned(cost.max(COST_MIN) as u32).await.ok();
         let outbox = outbox.clone();
         let answer = move |result| {
             let (outcome, payload) = Outcome::of(result);
             let _ = outbox.send((Tell::Answer(id, outcome), payload, permit));
         };
-        match ask.into_op(data) {
+        match op {
             Some(op) => volume.submit(op, Box::new(answer)),
             None => answer(volume.clone().close().await.map(|()| BlockReply::Done).map_err(Into::into)),
         }

@@ -2,7 +2,7 @@
 
 use super::inbound::not_shared;
 use super::{Bridge, RETRY_PAUSE};
-use crate::attach::{Primary, Secondary};
+use crate::attach::Secondary;
 use crate::manager::{PairReport, Registration, WitnessQueue};
 use crate::mirror::SWITCH_TIME_MAX;
 use crate::mirror::message::{Action, MirrorReply, MirrorRequest};
@@ -13,9 +13,11 @@ use crate::peers::Peer;
 use crate::replication::Schedule;
 use crate::site::optional;
 use crate::tracked::Role;
+use cairn_access::route::{Claim, Primary};
 use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_mirror::{DirtyMap, Log, Report, Side, Stance, Standing, Step, Verdict, Watch};
 use cairn_service::{Batch, Change};
 use cairn_types::{ClusterId, GlobalId, VolumeId};
@@ -24,8 +26,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 const COMPARE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -41,16 +41,17 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
     let site = &bridge.site;
     // Another bridge may have granted a lease meanwhile.
     bridge.mirrors.secondaries.borrow_mut().clear();
-    let (mut changes, mut tasks, mut running) = (site.handle.subscribe().await?, JoinSet::new(), BTreeSet::new());
+    let (mut changes, mut tasks, mut running) = (site.handle.subscribe().await?, Tasks::default(), BTreeSet::new());
     let mut witness = std::pin::pin!(bridge.mirrors.witness.run(site));
     loop {
         let listed = tokio::select! {
+            biased;
             () = &mut witness => return Ok(()),
             listed = site.store.list::<Pair>(PAIRS) => listed?,
         };
         for volume in listed.iter().map(|it| it.value.volume()).filter(|volume| running.insert(*volume)) {
             let bridge = Rc::clone(bridge);
-            tasks.spawn_local(async move {
+            tasks.spawn(async move {
                 while let Err(error) = bridge.run_mirror(volume).await {
                     tracing::debug!("the mirror of {volume}: {error}");
                     sleep(REPORT_EVERY).await;
@@ -59,11 +60,12 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
             });
         }
         tokio::select! {
+            biased;
             () = &mut witness => return Ok(()),
             changed = changes.key_changed(PAIRS) => changed?,
-            Some(ended) = tasks.join_next() => {
-                running.remove(&ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
-            }
+            ended = tasks.ended() => {
+ running.remove(&ended.expect("the task of a mirror has panicked"));
+ }
         }
     }
 }
@@ -113,6 +115,7 @@ impl Bridge {
         };
         let is_primary = pair.side.is_primary();
         tokio::select! {
+            biased;
             ended = ended => ended,
             failed = self.report_primary(&pair), if is_primary => failed,
             () = self.hold_while_idle(&pair), if is_primary => Ok(()),
@@ -195,7 +198,7 @@ impl Bridge {
             }
             let owner = site.store.get::<Holder>(&keys.holder).await?.and_then(|it| it.owner);
             if primary.is_none() && !is_wanted && (owner.is_none() || owner == site.local.client.session()) {
-                primary = Some(Primary::open(site, volume, true, || ()).await?);
+                primary = Some(Primary::open(site, volume, &Claim::HOLD).await?.route);
             }
             let changed = async {
                 loop {
@@ -206,6 +209,7 @@ impl Bridge {
                 }
             };
             tokio::select! {
+                biased;
                 changed = changed => changed?,
                 Some(()) = futures::future::OptionFuture::from(primary.as_ref().map(Primary::closed)) => return Ok(()),
             }
@@ -216,7 +220,7 @@ impl Bridge {
     async fn hand_mirror_over(&self, pair: &Pair, mut held: Option<Primary>) -> Result<()> {
         let (site, volume, deadline) = (&self.site, pair.volume(), monotonic() + SWITCH_TIME_MAX);
         while held.is_none() && monotonic() < deadline {
-            held = Primary::open(site, volume, true, || ()).await.ok();
+            held = Primary::open(site, volume, &Claim::HOLD).await.ok().map(|it| it.route);
             sleep(Duration::from_millis(if held.is_none() { 50 } else { 0 })).await;
         }
         let mut is_settled = false;

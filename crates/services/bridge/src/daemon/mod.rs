@@ -12,9 +12,11 @@ mod server;
 mod switch;
 
 use crate::net::message::{CommandOutput, RouteRequest, RouteResponse};
+use crate::net::socket::Listener;
 use crate::peers::{self, Identity, Peer};
 use crate::site::Site;
 use cairn_admin::{Local, Result};
+use cairn_env_real::runtime::sleep;
 use futures::future::LocalBoxFuture;
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,13 +32,13 @@ pub type Runner = Rc<dyn Fn(String, Vec<String>) -> LocalBoxFuture<'static, Resu
 pub type Router = Rc<dyn Fn(String, RouteRequest) -> LocalBoxFuture<'static, Result<RouteResponse>>>;
 
 /// What a bridge needs.
-pub struct Options {
+pub struct Options<L = TcpListener> {
     /// Its client.
     pub local: Local,
     /// A second client, for the volumes that peers attach. It has no rights on locked volumes.
     pub attachments: Local,
     /// The socket for peers.
-    pub listener: TcpListener,
+    pub listener: L,
     /// The address at which they reach it.
     pub address: String,
     /// Where this cluster is, for people. Without one the earlier one stays.
@@ -68,7 +70,7 @@ impl Bridge {
             match self.site.store.get::<Peer>(&key).await {
                 Ok(None) => return,
                 Ok(Some(_)) => drop(changed.changed().await),
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) => sleep(RETRY_PAUSE).await,
             }
         }
     }
@@ -79,10 +81,16 @@ impl Bridge {
 /// # Errors
 /// When it cannot register. Afterwards it runs until it is dropped.
 pub fn serve(options: Options) -> LocalBoxFuture<'static, Result<()>> {
+    let Options { local, attachments, listener, address, location, runner, router } = options;
+    serve_on(Options { local, attachments, listener: Listener::Tcp(listener), address, location, runner, router })
+}
+
+/// The same with any listener.
+pub fn serve_on(options: Options<Listener>) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(run(options))
 }
 
-async fn run(options: Options) -> Result<()> {
+async fn run(mut options: Options<Listener>) -> Result<()> {
     let site = Site::new(&options.local);
     Identity::register(&site.store, &options.address, options.location.as_deref()).await?;
     let acceptor = Identity::read(&site.store).await?.key()?.acceptor();
@@ -102,8 +110,9 @@ async fn run(options: Options) -> Result<()> {
             let leadership = bridge.site.handle.lead("bridge").await?;
             tracing::info!("this bridge is the active one");
             tokio::select! {
+                biased;
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
-                () = server::accept(&bridge, &options.listener, &acceptor) => Ok(()),
+                () = server::accept(&bridge, &mut options.listener, &acceptor) => Ok(()),
                 outcome = scheduler::run(&bridge) => outcome,
                 outcome = mirrors::run(&bridge) => outcome,
             }
@@ -111,6 +120,6 @@ async fn run(options: Options) -> Result<()> {
         if let Err(error) = active.await {
             tracing::warn!("the bridge pauses: {error}");
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
 }

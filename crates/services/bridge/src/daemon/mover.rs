@@ -12,11 +12,12 @@ use crate::tracked::{Role, Tracked};
 use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, timeout};
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
 
 /// The copying ends when a pass is this short or this small, or after so many passes.
 const PASS_TIME_SHORT: Duration = Duration::from_millis(300);
@@ -49,6 +50,7 @@ impl Bridge {
             let peer = self.site.peer(&record.fingerprint).await?;
             if tracked.source().is_none() {
                 let (mut link, mut sender) = tokio::select! {
+                    biased;
                     copied = claim.yielding(self.copy(&peer, &record, tracked)) => copied?,
                     () = self.revoked(&peer.fingerprint) => return Err(unavailable("the peer was removed")),
                 };
@@ -76,13 +78,13 @@ impl Bridge {
         let mut sender = Sender::prepare(site, &mut link, tracked, Purpose::Move).await?;
         sender.bandwidth_limit = record.bandwidth_limit;
         for pass in 0..=PASSES_MAX {
-            let begun = Instant::now();
+            let begun = monotonic();
             // The first pass sends what exists already.
             if pass > 0 {
                 site.cluster.create_snapshots(&[volume], &points.now("move")).await?;
             }
             sender.send_all(&mut link).await?;
-            let (sent, took) = (std::mem::take(&mut sender.sent), begun.elapsed());
+            let (sent, took) = (std::mem::take(&mut sender.sent), since(begun));
             self.note_move(volume, |it| (it.sent_bytes, it.error) = (it.sent_bytes + sent, None)).await?;
             let mut ours = site.snapshots(volume).await?;
             ours.retain(|it| points.is_move(&it.label.name));
@@ -109,10 +111,10 @@ impl Bridge {
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
         let snapshot = site.cluster.create_snapshots(&[volume], &name).await?.remove(0).label.id.to_string();
         sender.send_all(link).await?;
-        let export_back = !site.store.list::<Mark>(&crate::attach::paused_key(volume, "")).await?.is_empty()
+        let export_back = !site.store.list::<Mark>(&crate::tracked::paused_key(volume, "")).await?.is_empty()
             || dependents::of(&site.cluster, &site.info(volume).await?).await?.iter().any(Dependent::needs_stand_in);
-        let tracked = &mut sender.tracked;
-        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back });
+        let (tracked, baseline) = (&mut sender.tracked, site.baseline(volume).await?);
+        tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline });
         tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };
         let mut batch = Batch::new().delete(exports::key(&peer.fingerprint, &tracked.global_id));
         if export_back {

@@ -51,6 +51,7 @@ impl Bridge {
             }
             batch = self.unlock(batch, &mut tracked, &newest, None).await?;
             tracked.taken_at = Some(volume.snapshot.clone());
+            tracked.arrived = volume.baseline.zip(site.baseline(id).await?);
             moved.extend(is_move.then_some(id));
             records.push(tracked);
         }

@@ -160,6 +160,7 @@ impl Bridge {
             round.prune().await
         };
         let outcome = tokio::select! {
+            biased;
             outcome = claim.yielding(work) => outcome,
             () = self.revoked(fingerprint) => Err(unavailable("the peer was removed")),
         };

@@ -8,15 +8,15 @@ use crate::replication::{Origin, Outgoing, RULES, Rule, Schedule, has_tag, outgo
 use crate::site::{SECOND_NS, optional};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Result, locks, volumes};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{Tasks, sleep, until};
 use cairn_policy::GROUP_TAG;
 use cairn_service::{Batch, Change};
-use cairn_types::VolumeId;
+use cairn_types::{Instant, VolumeId};
 use cairn_wire::mds::catalog::VolumeDetails;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 const TICK: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(3);
@@ -53,25 +53,26 @@ struct Scheduler {
     current: BTreeSet<Work>,
     running: BTreeSet<Work>,
     not_before: BTreeMap<Work, Instant>,
-    tasks: JoinSet<(Work, Result<()>)>,
+    tasks: Tasks<(Work, Result<()>)>,
 }
 
 pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
     let mut changes = bridge.site.handle.subscribe().await?;
     let mut scheduler = Scheduler { needs_reconcile: true, ..Scheduler::default() };
-    let (mut is_stale, mut tick) = (true, tokio::time::interval(TICK));
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut is_stale, mut tick) = (true, monotonic());
     bridge.peers_changed.send_replace(());
     loop {
         tokio::select! {
-            _ = tick.tick() => {
+            biased;
+            () = sleep(until(tick)) => {
+                tick = monotonic() + TICK;
                 if std::mem::take(&mut is_stale) {
                     scheduler.known = Known::read(bridge).await?;
                 }
                 scheduler.start_due(bridge);
             }
-            Some(ended) = scheduler.tasks.join_next() => {
-                let (work, outcome) = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+            ended = scheduler.tasks.ended() => {
+                let (work, outcome) = ended.expect("a task of the bridge has panicked");
                 is_stale |= !matches!(work, Work::Probe(_));
                 scheduler.ended(work, outcome);
             }
@@ -84,7 +85,7 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
                     scheduler.current.clear();
                 }
                 if changed.touches(moves::PREFIX) {
-                    tick.reset_immediately();
+                    tick = monotonic();
                 }
                 is_stale |= changed.touches(crate::PREFIX);
                 scheduler.needs_reconcile |= changed.touches(RULES)
@@ -99,7 +100,7 @@ impl Known {
     async fn read(bridge: &Bridge) -> Result<Self> {
         let store = &bridge.site.store;
         let (peers, tracked, outgoing, moves) =
-            tokio::try_join!(peers::all(store), tracked::all(store), outgoing(store, None), moves::list(store))?;
+            futures::try_join!(peers::all(store), tracked::all(store), outgoing(store, None), moves::list(store))?;
         Ok(Self { peers, tracked, outgoing, moves })
     }
 }
@@ -139,7 +140,7 @@ impl Scheduler {
     }
 
     fn start_due(&mut self, bridge: &Rc<Bridge>) {
-        let now = Instant::now();
+        let now = monotonic();
         self.not_before.retain(|_, at| *at > now);
         let is_transfer = |work: &Work| matches!(work, Work::Move(_) | Work::Replicate(..));
         let mut due = self.due();
@@ -159,7 +160,7 @@ impl Scheduler {
                 _ => {}
             }
             let bridge = Rc::clone(bridge);
-            self.tasks.spawn_local(async move { (work.clone(), bridge.carry_out(work).await) });
+            self.tasks.spawn(async move { (work.clone(), bridge.carry_out(work).await) });
         }
     }
 
@@ -175,7 +176,7 @@ impl Scheduler {
             self.needs_reconcile |= work == Work::Reconcile;
         }
         self.running.remove(&work);
-        self.not_before.insert(work, Instant::now() + pause);
+        self.not_before.insert(work, monotonic() + pause);
     }
 }
 

@@ -6,9 +6,10 @@ use crate::site::Site;
 use crate::tracked::Tracked;
 use cairn_admin::transfer::{Piece, read_changes};
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{sleep, until};
 use cairn_wire::mds::layers::SnapshotInfo;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// How much of a pause a limited transfer makes up for.
 const BURST: Duration = Duration::from_millis(100);
@@ -110,7 +111,7 @@ impl<'a> Sender<'a> {
         from: Option<&SnapshotInfo>,
         start: u64,
     ) -> Result<()> {
-        let (limit, sent, mut next) = (self.bandwidth_limit, &mut self.sent, Instant::now());
+        let (limit, sent, mut next) = (self.bandwidth_limit, &mut self.sent, monotonic());
         let write = async |piece: Piece| {
             let size = match piece {
                 Piece::Data(offset, data) => out.write(&Part::Data(offset), &[data]).await?,
@@ -118,10 +119,10 @@ impl<'a> Sender<'a> {
             };
             *sent += size;
             if limit > 0 {
-                next = (next + BURST).max(Instant::now()) - BURST + Duration::from_secs_f64(size as f64 / limit as f64);
-                if next > Instant::now() {
+                next = (next + BURST).max(monotonic()) - BURST + Duration::from_secs_f64(size as f64 / limit as f64);
+                if next > monotonic() {
                     out.flush().await?;
-                    tokio::time::sleep_until(next).await;
+                    sleep(until(next)).await;
                 }
             }
             Ok::<_, Error>(())

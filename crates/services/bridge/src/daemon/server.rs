@@ -4,33 +4,33 @@ use super::Bridge;
 use crate::mirror::message::Action;
 use crate::net::link::{CONNECT_TIME_MAX, LIMITS, Link, STRANGER_LIMITS};
 use crate::net::message::{Failure, Order, Reply, Request};
+use crate::net::socket::{Listener, Socket};
 use crate::peers::{Identity, Peer, peer_key};
 use crate::site::unavailable;
 use cairn_admin::{Error, Result};
+use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use serde::de::IgnoredAny;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 const CONNECTIONS_MAX: usize = 4096;
 /// How long a sender may go on after an error. Closing at once would reset the link before it has read the reason.
 const LINGER: Duration = Duration::from_secs(2);
 
-pub(super) async fn accept(bridge: &Rc<Bridge>, listener: &TcpListener, acceptor: &TlsAcceptor) {
-    let mut connections = JoinSet::new();
+pub(super) async fn accept(bridge: &Rc<Bridge>, listener: &mut Listener, acceptor: &TlsAcceptor) {
+    let mut connections = Tasks::default();
     loop {
         tokio::select! {
-            Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            biased;
+            _ = connections.ended() => {}
+            accepted = listener.accept(), if connections.count() < CONNECTIONS_MAX => match accepted {
                 Ok((socket, from)) => {
                     let (bridge, acceptor) = (Rc::clone(bridge), acceptor.clone());
-                    connections.spawn_local(async move {
+                    connections.spawn(async move {
                         if let Err(error) = bridge.connection(&acceptor, socket).await {
                             tracing::debug!("the connection of {from} ended: {error}");
                         }
@@ -38,7 +38,7 @@ pub(super) async fn accept(bridge: &Rc<Bridge>, listener: &TcpListener, acceptor
                 }
                 Err(error) => {
                     tracing::warn!("could not accept a connection: {error}");
-                    tokio::time::sleep(super::RETRY_PAUSE).await;
+                    sleep(super::RETRY_PAUSE).await;
                 }
             },
         }
@@ -54,7 +54,7 @@ fn reply_of(outcome: Result<Reply>) -> Reply {
 }
 
 impl Bridge {
-    async fn connection(&self, acceptor: &TlsAcceptor, socket: TcpStream) -> Result<()> {
+    async fn connection(&self, acceptor: &TlsAcceptor, socket: Socket) -> Result<()> {
         let slow = |_| unavailable("the client took too long");
         let (mut link, fingerprint) =
             timeout(CONNECT_TIME_MAX, Link::accept(acceptor, socket)).await.map_err(slow)??;
@@ -69,6 +69,7 @@ impl Bridge {
         let mut revoked = std::pin::pin!(self.revoked(&fingerprint));
         loop {
             let request = tokio::select! {
+                biased;
                 read = link.reader.read::<Request>((LIMITS.0, 0)) => read?.0,
                 () = &mut revoked, if !is_home => return Err(not_a_peer()),
             };
@@ -118,8 +119,8 @@ impl Bridge {
             Request::Withdraw { global_id, is_exported } => {
                 self.withdraw(peer, &global_id, is_exported).await.map(done)
             }
-            Request::Attach { global_id, read_only } => {
-                self.attachments.serve(peer, &global_id, read_only, link).await.map(done)
+            Request::Attach { global_id, read_only, resumes } => {
+                self.attachments.serve(peer, &global_id, (read_only, resumes), link).await.map(done)
             }
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
             _ => Err(Error::Forbidden("this cluster is a peer there, but not a member".to_owned())),

@@ -12,14 +12,15 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::transfer::{differs, progress_key};
 use cairn_admin::{Error, Result, locks};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::runtime::sleep;
 use cairn_service::Batch;
+use cairn_stdx::planted;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, ChainOf};
 use futures::StreamExt;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// How long a client that has just closed a volume may take to give its lease back.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
@@ -36,17 +37,17 @@ impl Bridge {
         }
         group.iter_mut().for_each(|it| it.role = Role::Switching { is_move });
         self.site.save(Batch::new(), group).await?;
-        let deadline = Instant::now() + wait;
+        let deadline = monotonic() + wait;
         for tracked in group.iter() {
-            while self.site.is_held(tracked.id()).await? {
-                if Instant::now() > deadline {
+            while !planted!("switch_does_not_wait_for_holders") && self.site.is_held(tracked.id()).await? {
+                if monotonic() > deadline {
                     let who = match self.site.info(tracked.id()).await?.holder {
                         Some((holder, _)) => cairn_admin::clients::describe(&self.site.local.client, holder).await,
                         None => "a client".to_owned(),
                     };
                     return Err(in_use(tracked, &who, is_move));
                 }
-                tokio::time::sleep(RELEASE_POLL).await;
+                sleep(RELEASE_POLL).await;
             }
             locks::enter(&self.site.store, tracked.id()).await?;
         }
@@ -73,6 +74,7 @@ impl Bridge {
     /// Tells the peer to take what was given up here, and notes that it has.
     pub(super) async fn confirm(&self, peer: &Peer, group: &mut [Tracked]) -> Result<()> {
         let volumes: Vec<Promotion> = group.iter().filter_map(|it| it.handover.clone()).collect();
+        assert!(group.iter().all(|it| it.source().is_some()), "the peer is told to unlock what is unlocked here");
         let told = async { self.site.connect(peer).await?.call(&Request::Promote { volumes }).await };
         told.await.map_err(|error| {
             unavailable(format!("{error}. This side is locked, and its bridge goes on trying to unlock the other"))
@@ -117,7 +119,7 @@ impl Bridge {
                 .filter(|it| it.name == name)
                 .ok_or_else(|| unavailable("the last recovery point was deleted"))?;
             let (global_id, snapshot) = (tracked.global_id.clone(), last.id.clone());
-            tracked.handover = Some(Promotion { global_id, snapshot, export_back: false });
+            tracked.handover = Some(Promotion { global_id, snapshot, export_back: false, baseline: None });
             tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
             (tracked.newest, tracked.schedule, tracked.group) = (Some(last), schedule, out.group);
         }

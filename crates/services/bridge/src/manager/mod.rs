@@ -1,46 +1,23 @@
 //! This cluster's registration with a multi-system manager, and the settings of the witness that the manager runs.
 
-mod protocol;
-mod witness;
-
-pub use protocol::{
+pub use cairn_peer::manager::{
     ALPN, Call, ClusterSummary, Connection, Down, ManagedCluster, ManagedPair, ManagerKey, ManagerOverview,
-    ManagerReply, ManagerRequest, ManagerToken, PIECE_SIZE_MAX, PairReport, PairSide, Question, Receiver, Sender, Up,
-    WitnessEvent,
+    ManagerReply, ManagerRequest, ManagerToken, PIECE_SIZE_MAX, PairReport, PairSide, Question, REGISTRATION, Receiver,
+    Registration, Sender, Up, WitnessEvent, unexpected,
 };
-pub(crate) use witness::{WitnessLink, WitnessQueue};
+pub(crate) use cairn_peer::manager::{WitnessQueue, not_registered};
 
 use crate::mirror::{self, Mirror};
-use crate::peers::Identity;
 use crate::site::Site;
 use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
-use cairn_service::{Batch, Record, Store};
+use cairn_service::Batch;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The key of the registration.
-pub const REGISTRATION: &str = "bridge/manager";
 /// The port of a manager unless another is given.
 pub const PORT_DEFAULT: u16 = 18018;
-const CALL_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// The manager of this cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Registration {
-    /// `HOST:PORT`.
-    pub address: String,
-    /// The SHA-256 of its public key.
-    pub fingerprint: String,
-    /// The name of its group of clusters.
-    pub group: String,
-    /// It decides failovers of this cluster's mirrors.
-    pub is_witness_enabled: bool,
-}
-
-impl Record for Registration {}
 
 /// A registration to make.
 #[derive(Clone, Deserialize, ToSchema)]
@@ -71,11 +48,6 @@ pub struct ManagerStatus {
     pub mirrors: Vec<Mirror>,
 }
 
-/// The reply is not of the kind that the request promises.
-pub fn unexpected() -> Error {
-    Error::Invalid("the multi-system manager gave an unexpected answer".to_owned())
-}
-
 /// `HOST:PORT` for `HOST[:PORT]` or `https://HOST[:PORT]`.
 pub fn address(text: &str) -> Result<String> {
     let text = text.trim().trim_start_matches("https://").trim_end_matches('/');
@@ -87,39 +59,6 @@ pub fn address(text: &str) -> Result<String> {
         Some((_, port)) if !port.ends_with(']') => text.to_owned(),
         _ => format!("{text}:{PORT_DEFAULT}"),
     })
-}
-
-impl Registration {
-    /// The registration of this cluster, if it has one.
-    pub async fn read(store: &Store) -> Result<Option<Self>> {
-        Ok(store.get::<Self>(REGISTRATION).await?.map(|stored| stored.value))
-    }
-
-    async fn require(store: &Store) -> Result<Self> {
-        Self::read(store).await?.ok_or_else(not_registered)
-    }
-
-    /// The fingerprint of the witness, if it is enabled.
-    pub(crate) async fn witness(store: &Store) -> Result<Option<String>> {
-        Ok(Self::read(store).await?.filter(|it| it.is_witness_enabled).map(|it| it.fingerprint))
-    }
-
-    /// Connects with the key of this cluster.
-    pub async fn connect(&self, site: &Site) -> Result<Connection> {
-        let key = Identity::read(&site.store).await?.key_for(protocol::VERSION)?;
-        let new_key = "it has a new key; if it has lost its directory, unregister and register again";
-        // The group is empty until the manager has accepted the token.
-        let mismatch = if self.group.is_empty() { protocol::WRONG_TOKEN } else { new_key };
-        Connection::open(&key, &self.address, &self.fingerprint, mismatch).await
-    }
-
-    async fn call(&self, site: &Site, request: ManagerRequest) -> Result<ManagerReply> {
-        self.connect(site).await?.call(&request, CALL_TIME_MAX).await
-    }
-}
-
-fn not_registered() -> Error {
-    Error::Refused("this cluster is not registered with a manager; see `cairn msm register`".to_owned())
 }
 
 /// Registers this cluster. With the same manager again it changes the address.

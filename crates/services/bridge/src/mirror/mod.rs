@@ -2,8 +2,7 @@
 //!
 //! Both sides are locked. The front end that holds the primary writes to both, and the bridge does so while none does.
 
-pub(crate) mod message;
-pub(crate) mod records;
+pub(crate) use cairn_peer::mirror::{message, records};
 
 pub use records::{Mirror, list};
 
@@ -13,11 +12,13 @@ use crate::site::{Site, unavailable};
 use crate::tracked::Role;
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::sleep;
 use cairn_mirror::{DirtyMap, Log, Side, Standing};
 use cairn_service::Batch;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::Severity;
-use message::{Action, MirrorReply, MirrorRequest};
+use message::{Action, MirrorReply};
 use records::{Content, LunIdentity, Pair, StoredLog};
 use serde::Deserialize;
 use std::time::Duration;
@@ -41,24 +42,11 @@ pub struct NewMirror {
     pub to: String,
 }
 
-impl Pair {
-    pub(crate) fn request(&self, action: Action) -> Request {
-        let (global_id, pair, generation) = (self.global_id.clone(), self.id.clone(), self.side.generation);
-        Request::Mirror(MirrorRequest { global_id, pair, generation, action })
-    }
-}
-
 impl Site {
     /// Sends a request to the other side, and returns its generation.
     pub(crate) async fn ask_other_side(&self, pair: &Pair, action: Action) -> Result<u64> {
         let reply = self.connect(&self.peer(&pair.peer).await?).await?.call(&pair.request(action)).await?;
         expect_reply!(reply, Reply::Mirror(MirrorReply::Generation(it)) => it)
-    }
-
-    /// The mirror of a volume that must have one.
-    pub(crate) async fn pair(&self, volume: VolumeId) -> Result<Pair> {
-        let pair = Pair::read(&self.store, volume).await?;
-        pair.ok_or_else(|| Error::Refused(format!("{volume} is not replicated synchronously")))
     }
 
     async fn pair_of(&self, name: &str) -> Result<Pair> {
@@ -73,13 +61,13 @@ impl Site {
 
     /// The same after a change, which ends the link for a moment.
     async fn connected_mirror(&self, volume: VolumeId) -> Result<Mirror> {
-        let deadline = tokio::time::Instant::now() + CONNECT_WAIT;
+        let deadline = monotonic() + CONNECT_WAIT;
         loop {
             let mirror = self.mirror(volume).await?;
-            if matches!(mirror.state, "in-sync" | "copying") || tokio::time::Instant::now() > deadline {
+            if matches!(mirror.state, "in-sync" | "copying") || monotonic() > deadline {
                 return Ok(mirror);
             }
-            tokio::time::sleep(POLL).await;
+            sleep(POLL).await;
         }
     }
 
@@ -156,7 +144,7 @@ pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
             refused => refused,
         })?;
     }
-    let deadline = tokio::time::Instant::now() + SWITCH_TIME_MAX + Duration::from_secs(5);
+    let deadline = monotonic() + SWITCH_TIME_MAX + Duration::from_secs(5);
     loop {
         let now = site.pair(old.volume()).await?;
         if now.side.generation > old.side.generation {
@@ -164,10 +152,10 @@ pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
             told.map_err(|error| unavailable(format!("{error}. The switchover completes when the link is back")))?;
             return site.connected_mirror(old.volume()).await;
         }
-        if (old.side.is_primary() && !now.is_switching) || tokio::time::Instant::now() > deadline {
+        if (old.side.is_primary() && !now.is_switching) || monotonic() > deadline {
             return Err(unavailable(format!("volume {name} has not switched; see `cairn replication list`")));
         }
-        tokio::time::sleep(POLL).await;
+        sleep(POLL).await;
     }
 }
 

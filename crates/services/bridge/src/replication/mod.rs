@@ -3,9 +3,10 @@
 mod records;
 mod recovery;
 
+pub use cairn_peer::recovery::{Failback, Failover, Schedule, Switched};
 pub(crate) use records::{OUTGOING, Origin, Outgoing, RULES, Rule, outgoing, outgoing_key};
-pub use records::{Replication, Schedule, list};
-pub use recovery::{Failback, Failover, RecoveryTest, Switched, TestClone, failback, failover, test};
+pub use records::{Replication, list};
+pub use recovery::{RecoveryTest, TestClone, failback, failover, test};
 pub(crate) use recovery::{common_point, with_groups};
 
 use crate::net::link::IfBusy;

@@ -1,5 +1,6 @@
 //! The records of replication, and the listing made of them.
 
+use super::Schedule;
 use crate::net::message::Label;
 use crate::peers;
 use crate::site::SECOND_NS;
@@ -17,17 +18,6 @@ pub(crate) const OUTGOING: &str = "bridge/out/";
 pub(crate) const RULES: &str = "bridge/rule/";
 /// A recovery point is late when it is older than two intervals and this.
 const GRACE_SECONDS: u64 = 10;
-
-/// The settings of a replication.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-pub struct Schedule {
-    /// Seconds between recovery points; 0 if none are scheduled.
-    pub every_seconds: u64,
-    /// Recovery points that the replica keeps.
-    pub keep: u16,
-    /// Most bytes per second for each volume; 0 for no limit.
-    pub bandwidth_limit: u64,
-}
 
 /// What has set a replication up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,14 +2,12 @@
 //!
 //! Fencing revokes a session, so volumes do not share one.
 
-use super::lease::Lease;
-use super::resumable::Resumable;
 use super::{Options, kernel};
 use crate::{Error, Result, names};
+use cairn_access::{Attachment as Volume, Site};
 use cairn_admin::volumes;
 use cairn_client::LocalClient;
 use cairn_env::block::BlockDevice;
-use cairn_export::Volume;
 use cairn_nbd::{ExportOptions, Exports, NbdServer};
 use cairn_service::Local;
 use cairn_types::VolumeId;
@@ -138,11 +136,10 @@ impl Worker {
         opened: oneshot::Sender<()>,
         mut queue: mpsc::UnboundedReceiver<Job>,
     ) -> Result<()> {
-        let local = Local { client: client.clone(), cluster: cairn_bridge::attach::attach(client).await? };
-        let mut lease = Lease::acquire(&local, &self.id, &self.options.node).await?;
-        let (id, current) = (lease.id, lease.current());
+        let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        let (id, device) = super::grant::open(&Site::new(&local), &self.id, &self.options.node).await?;
         let is_formatting = volumes::get(&local, id).await?.tags.contains_key(names::FORMATTING_TAG);
-        let (device, exports) = (Resumable::new(Rc::new(current.borrow().clone())), Exports::new());
+        let exports = Exports::new();
         let inserted = exports.insert(EXPORT, Rc::new(device.clone()), ExportOptions::default());
         inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let (server, listener) = (NbdServer::new(exports), crate::listen(&self.socket)?);
@@ -152,23 +149,21 @@ impl Worker {
         let _ = opened.send(());
         let commands = async {
             while let Some((command, reply)) = queue.recv().await {
-                let volume = current.borrow().clone();
-                let _ = reply.send(self.carry_out(&local, id, &volume, command).await.map(|()| volume.size()));
+                let _ = reply.send(self.carry_out(&local, id, &device, command).await.map(|()| device.size()));
             }
         };
         tokio::select! {
             biased;
-            error = lease.keep(&device) => {
+            error = device.failed() => {
                 tracing::error!("volume {} is lost, and its device fails until it is staged again: {error}", self.id);
                 self.shared.is_alive.store(false, Ordering::SeqCst);
-                device.fail();
             }
             () = self.shared.close.notified() => {}
             () = commands => {}
             () = server.serve_unix(listener) => {}
         }
         server.shutdown(CLOSE_GRACE).await;
-        device.fail();
+        device.abort();
         kernel::abandon(&self.id);
         Ok(())
     }

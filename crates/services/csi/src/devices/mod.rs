@@ -3,10 +3,9 @@
 //! The service outlives the plug-in, so the two may be of different releases. Format: `docs/formats/csi.md`.
 
 mod attachment;
+mod grant;
 mod kernel;
-mod lease;
 mod netlink;
-mod resumable;
 mod service;
 
 pub use attachment::Attachment;

@@ -3,13 +3,10 @@
 use crate::context::{Context, block_on_config};
 use crate::verbs::nbd::stop_signal;
 use anyhow::{Context as _, Result};
-use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_client::PATIENCE_MAX;
 use cairn_service::Local;
 use cairn_wire::mds::{MdsError, SessionKind};
-use std::time::Duration;
 use tokio::net::TcpListener;
-
-const REVOCATION_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, cairn_iscsi::PORT_DEFAULT));
@@ -32,12 +29,12 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
             bound.push(listener.local_addr()?);
             listeners.push(listener);
         }
-        let local = Local { client: client.clone(), cluster: cairn_bridge::attach::attach(&client).await? };
+        let local = Local { client: client.clone(), cluster: cairn_export::attach(&client) };
         let on_ready = || bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
         let stop = async {
             tokio::select! {
                 _ = signal => {}
-                () = until_revoked(&client) => {}
+                _ = cairn_access::revoked(&client) => {}
             }
         };
         let outcome = cairn_iscsi::serve(&local, &config, (listeners, link_ip), on_ready, stop).await;
@@ -46,10 +43,4 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
             None => Ok(outcome?),
         }
     })
-}
-
-async fn until_revoked(client: &LocalClient) {
-    while client.revoked().is_none() {
-        tokio::time::sleep(REVOCATION_CHECK).await;
-    }
 }

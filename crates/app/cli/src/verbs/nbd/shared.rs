@@ -1,11 +1,11 @@
 //! `cairn nbd serve --shared`: exports that other processes serve at the same time.
 
 use anyhow::{Result, bail};
-use cairn_client::{ClientConfig, LocalClient};
+use cairn_client::ClientConfig;
 use cairn_env::block::BlockDevice;
 use cairn_service::Local;
 use cairn_target::{Gateway, GatewayOptions, UnitDevice};
-use cairn_types::{ClientId, VolumeId};
+use cairn_types::VolumeId;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,14 +25,4 @@ pub(super) async fn open(gateway: &Gateway, volume: VolumeId, read_only: bool) -
     };
     reached?;
     Ok(Rc::new(UnitDevice::new(unit)))
-}
-
-/// Waits until an operator has revoked the session.
-pub(super) async fn revoked(client: LocalClient) -> ClientId {
-    loop {
-        if let Some(session) = client.revoked() {
-            return session;
-        }
-        tokio::time::sleep(super::LOOK_AGAIN).await;
-    }
 }

@@ -6,15 +6,14 @@ use super::{describe, pause, slot};
 use crate::context::{Context, block_on_config};
 use crate::exit;
 use crate::verbs::nbd::stop_signal;
-use crate::verbs::reopening::{self, Reopening};
 use anyhow::{Context as _, Result, anyhow};
+use cairn_access::{Attachment, Baseline, OnLoss, Options, Site};
 use cairn_admin::{Local, attachments};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_device::Server;
 use cairn_device::state::{Phase, Slot, State};
 use cairn_env::block::BlockDevice;
-use cairn_export::Volume;
-use cairn_service::{Batch, Handle, Store};
+use cairn_service::{Batch, Store};
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::layers::ChainOf;
@@ -99,32 +98,34 @@ async fn stop_requested(slot: &Slot) -> Result<()> {
     }
 }
 
-async fn open(local: &Local, state: &State) -> Result<Volume> {
-    if state.phase == Phase::Starting {
-        let name = if state.snapshot.is_some() { state.name.clone() } else { state.volume.to_string() };
-        return reopening::open(local, &local.cluster.resolve(&name).await?, state.read_only).await;
-    }
-    if state.node().is_none() {
+async fn open(site: &Site, state: &State) -> Result<Attachment> {
+    let options =
+        Options { name: state.name.clone(), read_only: state.read_only, on_loss: OnLoss::Resume, guard: None };
+    if state.phase != Phase::Starting && state.node().is_none() {
         return Err(anyhow!("it was disconnected from outside").context(Lost));
     }
-    reopening::open_again(local, chain_of(state), state.read_only, state.lease).await.context(Lost)
+    let baseline = state.baseline.or(state.lease.map(|(data, epoch)| Baseline::Epoch(site.id(), data, epoch)));
+    // A server of release 0.2 has noted nothing for a reader.
+    if state.phase == Phase::Starting || (state.read_only && state.snapshot.is_none() && baseline.is_none()) {
+        let name = if state.snapshot.is_some() { state.name.clone() } else { state.volume.to_string() };
+        return Ok(cairn_access::open_target(site, &site.cluster.resolve(&name).await?, options).await?);
+    }
+    Attachment::resume(site, chain_of(state), options, baseline).await.context(Lost)
 }
 
 async fn run(client: LocalClient, slot: &Slot, state: &mut State, key: &str) -> Result<()> {
-    let local = Local { cluster: cairn_bridge::attach::attach(&client).await?, client };
-    let mut stop = pin!(stop_requested(slot));
+    let site = Site::new(&Local { cluster: cairn_export::attach(&client), client });
+    let (store, mut stop) = (&site.store, pin!(stop_requested(slot)));
     let device = tokio::select! {
         biased;
         stopped = &mut stop => return stopped,
-        volume = open(&local, state) => Reopening::new(&local, chain_of(state), volume?).await,
+        device = open(&site, state) => device?,
     };
-    state.lease = device.lease();
+    (state.lease, state.baseline) = (None, device.baseline());
     slot.write(state)?;
-    let (store, of, name) =
-        (Handle::attach(&local.client, &local.cluster).store(), chain_of(state), state.name.clone());
     let outcome = tokio::select! {
-        error = device.keep(&local, of, &name) => Err(error.context(Lost)),
-        outcome = present(&local.client, &store, key, &device, (slot, state), stop) => outcome,
+        error = device.failed() => Err(anyhow::Error::from(error).context(Lost)),
+        outcome = present(&site.local.client, store, key, &device, (slot, state), stop) => outcome,
     };
     device.suspend();
     // The record would also end with the session, but `detach` must not return before it is gone.
@@ -137,7 +138,7 @@ async fn present(
     client: &LocalClient,
     store: &Store,
     key: &str,
-    device: &Reopening,
+    device: &Attachment,
     (slot, state): (&Slot, &mut State),
     mut stop: impl Future<Output = Result<()>> + Unpin,
 ) -> Result<()> {
@@ -161,8 +162,8 @@ async fn present(
         {
             tracing::warn!("the device of {} keeps its old size: {error}", state.name);
         }
-        if state.lease != device.lease() {
-            state.lease = device.lease();
+        if state.baseline != device.baseline() {
+            state.baseline = device.baseline();
             slot.write(state)?;
         }
         tokio::select! {

@@ -153,6 +153,7 @@ async fn resolve(context: &Context, local: &Local, name: &str, read_only: bool) 
         driver: Driver::Nbd,
         index: None,
         lease: None,
+        baseline: None,
         phase: Phase::Starting,
     })
 }

@@ -1,4 +1,4 @@
-//! What gateways send each other. Format: `docs/formats/multipath.md`. New variants go at the end.
+//! Commands and their answers, and the envelopes in which gateways send them. New variants go at the end.
 
 use crate::reservations::{Attention, Command, Refusal, Reservations};
 use crate::{Nexus, UnitError};
@@ -99,6 +99,7 @@ pub enum ForwardError {
     Other(String),
     Reservation(Refusal),
     Unavailable(String),
+    ReadOnly,
 }
 
 impl From<UnitError> for ForwardError {
@@ -109,6 +110,7 @@ impl From<UnitError> for ForwardError {
             UnitError::Block(BlockError::LostWrites) => Self::LostWrites,
             UnitError::Block(BlockError::Miscompare { offset }) => Self::Miscompare { offset },
             UnitError::Block(BlockError::Damaged { offset, detail }) => Self::Damaged { offset, detail },
+            UnitError::Block(BlockError::ReadOnly) => Self::ReadOnly,
             UnitError::Block(other) => Self::Other(other.to_string()),
             UnitError::Reservation(refusal) => Self::Reservation(refusal),
             UnitError::Unavailable(why) => Self::Unavailable(why),
@@ -125,6 +127,7 @@ impl From<ForwardError> for UnitError {
             ForwardError::LostWrites => BlockError::LostWrites.into(),
             ForwardError::Miscompare { offset } => BlockError::Miscompare { offset }.into(),
             ForwardError::Damaged { offset, detail } => BlockError::Damaged { offset, detail }.into(),
+            ForwardError::ReadOnly => BlockError::ReadOnly.into(),
             ForwardError::Other(text) => BlockError::Other(text).into(),
             ForwardError::Reservation(refusal) => refusal.into(),
             ForwardError::Unavailable(why) => Self::Unavailable(why),
@@ -134,39 +137,48 @@ impl From<ForwardError> for UnitError {
 
 /// A command as it is carried out.
 #[derive(Clone, Debug)]
-pub(crate) enum Action {
+#[expect(missing_docs, reason = "the variants are named after their content")]
+pub enum Action {
     Block(BlockOp),
     Reserve(Command),
     ReadReservations,
 }
 
 /// What a command returns.
-pub(crate) enum Output {
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the variants are named after their content")]
+pub enum Output {
     Block(BlockReply),
     Reservations(Reservations),
 }
 
-fn joined(pieces: &[Buf]) -> Buf {
-    if let [one] = pieces {
-        return one.clone();
-    }
-    let (mut all, mut at) = (BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum()), 0);
-    for piece in pieces {
-        all[at..at + piece.len()].copy_from_slice(piece);
-        at += piece.len();
-    }
-    all.freeze()
+/// The pieces of a payload as one buffer, and its checksum.
+pub fn sealed(pieces: &[Buf]) -> (Buf, u32) {
+    let whole = match pieces {
+        [] => Buf::default(),
+        [one] => one.clone(),
+        _ => {
+            let (mut all, mut at) = (BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum()), 0);
+            for piece in pieces {
+                all[at..at + piece.len()].copy_from_slice(piece);
+                at += piece.len();
+            }
+            all.freeze()
+        }
+    };
+    let checksum = crc32c(&whole);
+    (whole, checksum)
 }
 
 impl Action {
-    /// The message and its payload. Forwarded writes are always FUA, so the flag does not travel.
-    pub fn encode(&self) -> (ForwardAction, Buf) {
+    /// The message and its payload. The flag FUA is the business of the envelope.
+    pub fn encode(&self) -> (ForwardAction, Vec<Buf>) {
         let action = match self {
             Self::Block(BlockOp::Write { offset, data, .. }) => {
-                return (ForwardAction::Write { offset: *offset }, data.clone());
+                return (ForwardAction::Write { offset: *offset }, vec![data.clone()]);
             }
             Self::Block(BlockOp::CompareAndWrite { offset, compare, data, .. }) => {
-                return (ForwardAction::CompareAndWrite { offset: *offset }, joined(&[compare.clone(), data.clone()]));
+                return (ForwardAction::CompareAndWrite { offset: *offset }, vec![compare.clone(), data.clone()]);
             }
             &Self::Block(BlockOp::Read { offset, len }) => ForwardAction::Read { offset, len },
             &Self::Block(BlockOp::Discard { offset, len }) => ForwardAction::Discard { offset, len },
@@ -178,17 +190,13 @@ impl Action {
             Self::Reserve(command) => ForwardAction::Reserve(*command),
             Self::ReadReservations => ForwardAction::ReadReservations,
         };
-        (action, Buf::default())
+        (action, Vec::new())
     }
 
-    /// None when the message is damaged or asks for more than a reply can hold.
-    pub fn decode(action: ForwardAction, payload: Buf, checksum: u32) -> Option<Self> {
-        if crc32c(&payload) != checksum {
-            return None;
-        }
-        let (half, fua) = (payload.len() / 2, true);
-        Some(Self::Block(match action {
-            ForwardAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return None,
+    /// The command of a message; none if it moves more than `size_max` bytes.
+    pub fn decode(action: ForwardAction, payload: Buf, fua: bool, size_max: usize) -> Option<Self> {
+        let half = payload.len() / 2;
+        let decoded = Self::Block(match action {
             ForwardAction::Read { offset, len } => BlockOp::Read { offset, len },
             ForwardAction::Write { offset } => BlockOp::Write { offset, data: payload, fua },
             ForwardAction::Flush => BlockOp::Flush,
@@ -201,7 +209,8 @@ impl Action {
             ForwardAction::Extents { offset, len } => BlockOp::Extents { offset, len },
             ForwardAction::Reserve(command) => return Some(Self::Reserve(command)),
             ForwardAction::ReadReservations => return Some(Self::ReadReservations),
-        }))
+        });
+        (decoded.size() <= size_max).then_some(decoded)
     }
 
     /// Bytes of data that it moves in either direction.
@@ -226,14 +235,29 @@ impl Action {
     }
 }
 
+impl ForwardRequest {
+    /// The command of a `Run`; none if its payload is damaged or too large. Forwarded writes are always FUA.
+    pub fn action(action: ForwardAction, payload: Buf, checksum: u32) -> Option<Action> {
+        (crc32c(&payload) == checksum).then(|| Action::decode(action, payload, true, FRAME_PAYLOAD_MAX))?
+    }
+}
+
 impl ForwardAnswer {
-    /// The message and its payload.
-    pub(crate) fn encode(outcome: Result<Output, UnitError>) -> (Self, Buf) {
+    /// The same with the checksum of its payload, as gateways send it.
+    pub fn seal(self, pieces: &[Buf]) -> (Self, Buf) {
+        let (payload, checksum) = sealed(pieces);
+        (if let Self::Data(_) = self { Self::Data(checksum) } else { self }, payload)
+    }
+
+    /// False if the payload has changed since [`ForwardAnswer::seal`].
+    pub fn is_intact(&self, payload: &Buf) -> bool {
+        !matches!(self, Self::Data(checksum) if crc32c(payload) != *checksum)
+    }
+
+    /// The message and its payload. The envelope of a gateway fills the checksum in.
+    pub fn encode(outcome: Result<Output, UnitError>) -> (Self, Vec<Buf>) {
         let answer = match outcome {
-            Ok(Output::Block(BlockReply::Data(pieces))) => {
-                let data = joined(&pieces);
-                return (Self::Data(crc32c(&data)), data);
-            }
+            Ok(Output::Block(BlockReply::Data(pieces))) => return (Self::Data(0), pieces),
             Ok(Output::Block(BlockReply::Done)) => Self::Done,
             Ok(Output::Block(BlockReply::Extents(extents))) => {
                 Self::Extents(extents.iter().take(EXTENTS_MAX).map(|it| (it.offset, it.len, it.data)).collect())
@@ -241,21 +265,33 @@ impl ForwardAnswer {
             Ok(Output::Reservations(state)) => Self::Reservations(state),
             Err(error) => Self::Failed(error.into()),
         };
-        (answer, Buf::default())
+        (answer, Vec::new())
     }
 
-    /// None when the message is damaged or does not answer a command.
-    pub(crate) fn decode(self, payload: Buf) -> Option<Result<Output, UnitError>> {
-        Some(Ok(Output::Block(match self {
-            Self::Done => BlockReply::Done,
-            Self::Data(checksum) if crc32c(&payload) == checksum => BlockReply::Data(vec![payload]),
-            Self::Extents(extents) => BlockReply::Extents(
-                extents.into_iter().map(|(offset, len, data)| Extent { offset, len, data }).collect(),
-            ),
-            Self::Reservations(state) => return Some(Ok(Output::Reservations(state))),
-            Self::Failed(error) => return Some(Err(error.into())),
-            Self::Data(_) | Self::Attached | Self::Pong | Self::Attention(..) => return None,
-        })))
+    /// The outcome of the command `asked`. Front ends rely on an answer fitting its command, so any other is an error.
+    ///
+    /// # Errors
+    /// Those of the holder too.
+    pub fn decode(self, asked: ForwardAction, payload: Buf) -> Result<Output, UnitError> {
+        use ForwardAction::{Extents, Read, ReadReservations, Reserve};
+        let unfit = || BlockError::Other("the holder's answer does not fit the command".to_owned());
+        Ok(Output::Block(match (self, asked) {
+            (Self::Failed(error), _) => return Err(error.into()),
+            (Self::Data(_), Read { len, .. }) if payload.len() == len as usize => BlockReply::Data(vec![payload]),
+            (Self::Extents(all), Extents { offset, len }) => {
+                let (mut at, end) = (offset, offset.saturating_add(len));
+                let check = |(offset, len, data): (u64, u64, bool)| {
+                    at = offset.checked_add(len).filter(|next| offset >= at && len > 0 && *next <= end)?;
+                    Some(Extent { offset, len, data })
+                };
+                BlockReply::Extents(all.into_iter().map(check).collect::<Option<_>>().ok_or_else(unfit)?)
+            }
+            (Self::Reservations(state), Reserve(_) | ReadReservations) => return Ok(Output::Reservations(state)),
+            (Self::Done, asked) if !matches!(asked, Read { .. } | Extents { .. } | Reserve(_) | ReadReservations) => {
+                BlockReply::Done
+            }
+            _ => return Err(unfit().into()),
+        }))
     }
 }
 
@@ -267,12 +303,20 @@ mod tests {
     fn damaged_data_is_never_passed_on() {
         let (data, damaged) = (Buf::copy_from(b"abcd"), Buf::copy_from(b"abce"));
         let write = ForwardAction::Write { offset: 0 };
-        assert!(Action::decode(write, data.clone(), crc32c(&data)).is_some());
-        assert!(Action::decode(write, damaged.clone(), crc32c(&data)).is_none());
-        let pieces = BlockReply::Data(vec![data.slice(0, 1), data.slice(1, 3)]);
-        let (answer, payload) = ForwardAnswer::encode(Ok(Output::Block(pieces)));
+        assert!(ForwardRequest::action(write, data.clone(), crc32c(&data)).is_some());
+        assert!(ForwardRequest::action(write, damaged.clone(), crc32c(&data)).is_none());
+        let (answer, payload) = ForwardAnswer::Data(0).seal(&[data.slice(0, 1), data.slice(1, 3)]);
         assert_eq!(&payload[..], b"abcd");
-        assert!(answer.clone().decode(payload).is_some());
-        assert!(answer.decode(damaged).is_none());
+        assert!(answer.is_intact(&payload) && !answer.is_intact(&damaged));
+    }
+
+    #[test]
+    fn an_answer_that_does_not_fit_its_command_is_an_error() {
+        use ForwardAnswer::{Data, Done, Extents};
+        let (read, map) = (ForwardAction::Read { offset: 0, len: 8 }, ForwardAction::Extents { offset: 10, len: 10 });
+        let fits = |answer: ForwardAnswer, asked, len| answer.decode(asked, Buf::zeroed(len)).is_ok();
+        assert!(fits(Data(0), read, 8) && fits(Extents(vec![(10, 4, true), (14, 6, false)]), map, 0));
+        assert!(!fits(Data(0), read, 7) && !fits(Done, read, 0) && !fits(Data(0), ForwardAction::Flush, 0));
+        assert!(!fits(Extents(vec![(10, 11, true)]), map, 0) && !fits(Done, ForwardAction::ReadReservations, 0));
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A request about one mirror.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct MirrorRequest {
+pub struct MirrorRequest {
     pub global_id: String,
     /// The id of the pair.
     pub pair: String,
@@ -17,7 +17,7 @@ pub(crate) struct MirrorRequest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Action {
+pub enum Action {
     /// Creates the secondary. `identity` is the global id of its LUNs.
     Create { volume: Box<Description>, identity: String },
     /// Only exchanges the generations.
@@ -32,7 +32,7 @@ pub(crate) enum Action {
 
 /// What the holder of the primary says when it connects.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub struct Hello {
     /// Rises with each holder.
     pub term: u64,
     pub size: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Hello {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum MirrorReply {
+pub enum MirrorReply {
     Generation(u64),
     /// The secondary's own dirty regions, and the witness that it has enabled.
     Linked {

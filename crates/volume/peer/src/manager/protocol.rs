@@ -1,13 +1,14 @@
 //! What clusters and commands say to a multi-system manager. Format: `docs/formats/mirror.md`.
 
-use crate::CommandOutput;
 use crate::net::link::{IfBusy, Link, Reader, Writer};
-use crate::net::message::Failure;
+use crate::net::message::{CommandOutput, Failure};
+use crate::net::socket::Socket;
 use crate::net::tls::{Key, sha256};
 use crate::site::unavailable;
 use cairn_admin::access::{Role, hex};
 use cairn_admin::{Error, Result};
 use cairn_env::Buf;
+use cairn_env_real::runtime::timeout;
 use cairn_mirror::{Report, Verdict};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ use tokio::net::TcpStream;
 use utoipa::ToSchema;
 
 /// The version of this protocol. It does not follow the release, since one manager serves clusters of several.
-pub(super) const VERSION: &str = "msm-1";
+pub const VERSION: &str = "msm-1";
 /// The application protocol (RFC 7301) by which a manager tells these connections from those of browsers.
 pub const ALPN: &[u8] = b"cairn-bridge/msm-1";
 const TOKEN_PREFIX: &str = "cairn-msm-";
@@ -105,7 +106,6 @@ pub struct PairReport {
 /// A request to a manager.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the fields are named after their content")]
 pub enum ManagerRequest {
     /// Registers the cluster whose key the connection has proven.
     Register { secret: String, name: String, cluster_id: String },
@@ -122,7 +122,6 @@ pub enum ManagerRequest {
 /// What users ask of a manager. A cluster may ask the first two.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the variants are named after their commands")]
 pub enum Question {
     Overview,
     WitnessLog,
@@ -136,7 +135,6 @@ pub enum Question {
 /// The answer to a [`ManagerRequest`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the variants are named after their content")]
 pub enum ManagerReply {
     Done,
     Registered { group: String },
@@ -151,7 +149,6 @@ pub enum ManagerReply {
 /// What a manager sends through a tunnel to a management service.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the fields are named after their content")]
 pub enum Down {
     /// Does something for a user of the manager. The payload is the body of the request.
     Call { id: u64, user: String, role: Role, call: Call },
@@ -162,7 +159,6 @@ pub enum Down {
 /// What a user of the manager does in a cluster.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the fields are named after their content")]
 pub enum Call {
     /// A request to its REST API.
     Http { method: String, path: String, headers: Vec<(String, String)> },
@@ -173,7 +169,6 @@ pub enum Call {
 /// What a management service sends through its tunnel.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the fields are named after their content")]
 pub enum Up {
     /// The state of its cluster.
     Summary(ClusterSummary),
@@ -305,7 +300,7 @@ impl Sender {
     }
 }
 
-pub(super) const WRONG_TOKEN: &str = "the token is of another manager";
+pub const WRONG_TOKEN: &str = "the token is of another manager";
 
 /// A connection to a manager. It is a link as between bridges.
 pub struct Connection {
@@ -321,7 +316,7 @@ impl Connection {
     }
 
     /// `mismatch` is the reason that is given if the manager has another key.
-    pub(super) async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
+    pub async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
         let link = Link::connect(key, "", fingerprint, &[address.to_owned()], IfBusy::Fail).await.map_err(|error| {
             let text = error.to_string();
             let why = text.split_once('(').map_or(text.as_str(), |(_, why)| why.strip_suffix(')').unwrap_or(why));
@@ -338,7 +333,13 @@ impl Connection {
 
     /// The manager's end, and the fingerprint of the key that the client has proven.
     pub fn accepted(stream: tokio_rustls::server::TlsStream<TcpStream>) -> Result<(Self, String)> {
+        crate::net::socket::tune(stream.get_ref().0).map_err(|error| unavailable(error.to_string()))?;
         Link::accepted(stream).map(|(link, fingerprint)| (Self::over(link), fingerprint))
+    }
+
+    /// The same for a connection that has yet to make its handshake.
+    pub async fn accept(key: &ManagerKey, socket: Socket) -> Result<(Self, String)> {
+        Link::accept(&key.0.acceptor(), socket).await.map(|(link, fingerprint)| (Self::over(link), fingerprint))
     }
 
     /// Sends a request and waits for its answer.
@@ -348,7 +349,7 @@ impl Connection {
             self.receiver.0.read::<Result<ManagerReply, Failure>>((REPLY_SIZE_MAX, 0)).await
         };
         let late = |_| unavailable(format!("the multi-system manager has not answered within {} s", limit.as_secs()));
-        let (reply, _) = tokio::time::timeout(limit, answered).await.map_err(late)??;
+        let (reply, _) = timeout(limit, answered).await.map_err(late)??;
         reply.map_err(|failure| failure.into_error("the manager: "))
     }
 }

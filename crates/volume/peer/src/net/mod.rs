@@ -1,5 +1,6 @@
 //! The protocol between bridges. Format: `docs/formats/bridge.md`.
 
-pub(crate) mod link;
-pub(crate) mod message;
-pub(crate) mod tls;
+pub mod link;
+pub mod message;
+pub mod socket;
+pub mod tls;

@@ -1,28 +1,29 @@
 //! The primary of a mirrored volume, in the client that holds it: the shell around [`cairn_mirror::Mirror`].
 
-use super::protocol::{Ask, Control};
-use super::remote::Remote;
-use crate::manager::{self, Registration, WitnessLink};
-use crate::mirror::message::{Action, Hello, MirrorReply};
-use crate::mirror::records::{Holder, Keys, Pair, Progress, StoredLog};
-use crate::net::message::Reply;
-use crate::site::{Site, unavailable};
+use super::peer::Remote;
+use super::{Claim, Opened};
+use crate::attachment::completion;
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_env_real::clock::monotonic;
-use cairn_export::Volume;
+use cairn_env_real::runtime::{self, sleep, timeout, until};
+use cairn_forward::peer::{Ask, Control};
+use cairn_layers::{Intent, Volume};
 use cairn_mirror::{Effect, IoId, Log, Mirror, Report, Stance, Standing};
+use cairn_peer::manager::{self, Registration, WitnessLink};
+use cairn_peer::mirror::message::{Action, Hello, MirrorReply};
+use cairn_peer::mirror::records::{Holder, Keys, Pair, Progress, StoredLog};
+use cairn_peer::net::message::Reply;
+use cairn_peer::site::{Site, unavailable};
 use cairn_service::{Batch, Subscription};
 use cairn_types::{Instant, VolumeId};
 use cairn_wire::mds::SESSION_TERM;
-use cairn_wire::mds::layers::ChainOf;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout, timeout_at};
 
 const REGION_SIZE_MIN: u64 = 4 << 20;
 const TICK: Duration = Duration::from_millis(100);
@@ -40,7 +41,7 @@ const YIELD_WAIT: Duration = Duration::from_secs(10);
 const HOLDER_WAIT: Duration = SESSION_TERM.saturating_mul(3);
 
 /// An open primary. Dropping it closes the volume in the background.
-pub(crate) struct Primary(Rc<Session>);
+pub struct Primary(Rc<Session>);
 
 struct Session {
     site: Site,
@@ -70,7 +71,7 @@ struct Session {
 
 /// Becomes the one client that may open the volume. Returns the record and the term.
 async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
-    let (keys, deadline) = (Keys::of(volume), tokio::time::Instant::now() + HOLDER_WAIT);
+    let (keys, deadline) = (Keys::of(volume), monotonic() + HOLDER_WAIT);
     loop {
         let pair = Pair::read(&site.store, volume).await?.ok_or_else(|| unavailable("its mirror has just ended"))?;
         if !pair.side.is_primary() {
@@ -90,7 +91,7 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
                 continue;
             }
             Some(other) => {
-                if !is_bridge && let Ok(changed) = timeout_at(deadline, changes.key_changed(&keys.holder)).await {
+                if !is_bridge && let Ok(changed) = timeout(until(deadline), changes.key_changed(&keys.holder)).await {
                     changed?;
                     continue;
                 }
@@ -113,13 +114,9 @@ async fn leave(site: &Site, keys: &Keys, term: u64) -> Result<u64, cairn_service
 }
 
 impl Primary {
-    /// Takes the volume from the bridge if that has it. `lost` is called before operations fail for a lost volume.
-    pub(crate) async fn open(
-        site: &Site,
-        id: VolumeId,
-        is_bridge: bool,
-        lost: impl FnOnce() + 'static,
-    ) -> Result<Self> {
+    /// Takes the volume from the bridge if that has it. The bridge itself comes with [`Claim::HOLD`].
+    pub async fn open(site: &Site, id: VolumeId, claim: &Claim) -> Result<Opened<Self>> {
+        let is_bridge = claim.intent == Intent::Hold;
         let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
         let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
         let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
@@ -128,10 +125,10 @@ impl Primary {
         }
         let (pair, term) = entered?;
         let opened = async {
-            let volume = site.cluster.open(ChainOf::Volume(id), false).await?;
+            let volume = claim.open(site, id).await?;
             Ok::<_, Error>((volume, pair.log(&site.store).await?.0, Registration::witness(&site.store).await?))
         };
-        let (volume, log, witness) = match opened.await {
+        let (Opened { route: volume, baseline, is_continuous }, log, witness) = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
                 let _ = leave(site, &keys, term).await;
@@ -161,7 +158,7 @@ impl Primary {
         });
         let (weak, primary) = (Rc::downgrade(&session), Self(Rc::clone(&session)));
         session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
-        tokio::task::spawn_local(Rc::clone(&session).run(changes));
+        runtime::spawn(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
         if !is_bridge {
             session.wait_until(LINK_WAIT, |core| core.is_linked() || session.error.borrow().is_some()).await;
@@ -169,12 +166,17 @@ impl Primary {
         if session.end.borrow().is_some() {
             return Err(unavailable("the volume has changed its role"));
         }
-        session.lost_hook.replace(Some(Box::new(lost)));
-        Ok(primary)
+        Ok(Opened { route: primary, baseline, is_continuous })
     }
 
-    pub(crate) fn size(&self) -> u64 {
-        self.0.volume.size()
+    pub(crate) fn volume(&self) -> &Volume {
+        &self.0.volume
+    }
+
+    /// Calls `hook` when the volume is lost, before operations fail for it.
+    pub(crate) fn on_lost(&self, hook: Box<dyn FnOnce()>) {
+        let is_lost = self.0.end.borrow().is_some();
+        if is_lost { hook() } else { drop(self.0.lost_hook.replace(Some(hook))) }
     }
 
     pub(crate) fn submit(&self, op: BlockOp, done: BlockDone) {
@@ -187,23 +189,23 @@ impl Primary {
     }
 
     /// Ends when the holder should close the volume: for a switchover, or because the mirror was deleted.
-    pub(crate) async fn recalled(&self) {
+    pub async fn recalled(&self) {
         let _ = self.0.is_recalled.subscribe().wait_for(|it| *it).await;
     }
 
     /// Ends when the volume is lost or closed.
-    pub(crate) async fn closed(&self) {
+    pub async fn closed(&self) {
         let _ = self.0.is_closed.subscribe().wait_for(|it| *it).await;
     }
 
     /// Waits until both sides durably have the same data. Returns false if that takes longer than `limit`.
-    pub(crate) async fn settle(&self, limit: Duration) -> bool {
+    pub async fn settle(&self, limit: Duration) -> bool {
         self.0.apply(Mirror::settle);
         self.0.wait_until(limit, Mirror::is_settled).await
     }
 
     /// Gives the volume up. The caller has no operation in progress.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         if self.0.core.borrow().is_in_sync() {
             self.settle(SETTLE_WAIT).await;
         }
@@ -212,10 +214,8 @@ impl Primary {
     }
 
     /// The same after a flush.
-    pub(crate) async fn close(&self) -> Result<(), BlockError> {
-        let (sender, flushed) = tokio::sync::oneshot::channel();
-        self.submit(BlockOp::Flush, Box::new(move |result| drop(sender.send(result))));
-        let flushed = flushed.await.unwrap_or(Err(BlockError::Closed));
+    pub async fn close(&self) -> Result<(), BlockError> {
+        let flushed = completion(|done| self.submit(BlockOp::Flush, done)).await;
         self.stop().await;
         flushed.map(drop)
     }
@@ -250,7 +250,7 @@ impl Session {
         match effect {
             // The secondary's write takes longer, so the link's task sends it first.
             Effect::Local(id, op @ BlockOp::Write { .. }) if self.remote.borrow().is_some() => {
-                tokio::task::spawn_local(async move {
+                runtime::spawn(async move {
                     if it.end.borrow().is_none() {
                         it.submit_locally(id, op);
                     }
@@ -464,7 +464,9 @@ impl Session {
         let weak = Rc::downgrade(self);
         let lost =
             move || weak.upgrade().iter().for_each(|it| it.apply(|core, now| core.unlink(now, "the link failed")));
-        self.remote.replace(Some(Rc::new(Remote::over(link, peer.name, size, lost))));
+        let remote = Remote::over(link, peer.name, size);
+        remote.on_lost(Box::new(lost));
+        self.remote.replace(Some(Rc::new(remote)));
         self.error.take();
         let witness = theirs.filter(|theirs| self.witness.borrow().as_ref() == Some(theirs));
         self.apply(|core, now| core.linked(now, &dirty, witness));

@@ -4,11 +4,12 @@ use super::{Connection, ManagerReply, ManagerRequest, PairReport, Registration};
 use crate::mirror::records::Pair;
 use crate::site::{Site, unavailable};
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, timeout};
 use cairn_mirror::{Report, Verdict};
 use std::cell::RefCell;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::Instant;
 
 const CALL_TIME_MAX: Duration = Duration::from_secs(5);
 /// A bridge without mirrors reports this often, so that the witness shows it as connected.
@@ -16,21 +17,21 @@ const IDLE_EVERY: Duration = Duration::from_secs(2);
 const BATCH_MAX: usize = 256;
 
 impl PairReport {
-    pub(crate) fn of(pair: &Pair, report: Report) -> Self {
+    pub fn of(pair: &Pair, report: Report) -> Self {
         Self { pair: pair.id.clone(), volume: pair.name.clone(), peer: pair.peer.clone(), report }
     }
 }
 
 /// A connection that is opened when it is needed.
 #[derive(Default)]
-pub(crate) struct WitnessLink {
+pub struct WitnessLink {
     open: Option<(Registration, Connection)>,
     round_trip_us: Option<u64>,
 }
 
 impl WitnessLink {
     /// Returns the fingerprint of the witness and one verdict for each report.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &mut self,
         site: &Site,
         reports: Vec<PairReport>,
@@ -42,10 +43,10 @@ impl WitnessLink {
             _ => registration.connect(site).await?,
         };
         let (begun, request) =
-            (Instant::now(), ManagerRequest::Witness { reports, is_bridge, round_trip_us: self.round_trip_us });
+            (monotonic(), ManagerRequest::Witness { reports, is_bridge, round_trip_us: self.round_trip_us });
         match connection.call(&request, CALL_TIME_MAX).await? {
             ManagerReply::Verdicts(verdicts) if verdicts.len() == count => {
-                self.round_trip_us = Some(begun.elapsed().as_micros() as u64);
+                self.round_trip_us = Some(since(begun).as_micros() as u64);
                 Ok((self.open.insert((registration, connection)).0.fingerprint.clone(), verdicts))
             }
             _ => Err(super::unexpected()),
@@ -57,14 +58,14 @@ type Answer = oneshot::Sender<Result<(String, Verdict), String>>;
 
 /// Sends the reports of all mirrors of a bridge over one connection.
 #[derive(Default)]
-pub(crate) struct WitnessQueue {
+pub struct WitnessQueue {
     queued: RefCell<Vec<(PairReport, Answer)>>,
     wake: Notify,
 }
 
 impl WitnessQueue {
     /// The verdict of the witness with this fingerprint.
-    pub(crate) async fn ask(&self, witness: &str, report: PairReport) -> Result<Verdict> {
+    pub async fn ask(&self, witness: &str, report: PairReport) -> Result<Verdict> {
         let (sender, answer) = oneshot::channel();
         self.queued.borrow_mut().push((report, sender));
         self.wake.notify_one();
@@ -75,11 +76,11 @@ impl WitnessQueue {
     }
 
     /// It never returns.
-    pub(crate) async fn run(&self, site: &Site) {
+    pub async fn run(&self, site: &Site) {
         let mut link = WitnessLink::default();
         loop {
             if self.queued.borrow().is_empty() {
-                let is_idle = tokio::time::timeout(IDLE_EVERY, self.wake.notified()).await.is_err();
+                let is_idle = timeout(IDLE_EVERY, self.wake.notified()).await.is_err();
                 if !is_idle {
                     continue;
                 }

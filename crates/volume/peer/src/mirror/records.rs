@@ -1,8 +1,10 @@
 //! The records of a mirrored volume, and the listing made of them. Format: `docs/formats/mirror.md`.
 
+use super::message::{Action, MirrorRequest};
+use crate::net::message::Request;
 use crate::peers;
 use crate::site::{Site, optional};
-use cairn_admin::Result;
+use cairn_admin::{Error, Result};
 use cairn_mirror::{Log, Side, Standing};
 use cairn_service::{Batch, Record, Store};
 use cairn_types::VolumeId;
@@ -11,16 +13,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-pub(crate) const PAIRS: &str = "bridge/mirror/";
+pub const PAIRS: &str = "bridge/mirror/";
 const PROGRESS: &str = "bridge/mirror-progress/";
 const COVERS: &str = "bridge/mirror-cover/";
 /// The snapshot that a secondary keeps while it is brought up to date.
-pub(crate) const BEFORE_RESYNC: &str = "before-resync";
+pub const BEFORE_RESYNC: &str = "before-resync";
 
 /// What a secondary's volume holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Content {
+pub enum Content {
     /// A part of the first copy.
     Partial,
     /// The volume as it was at one moment.
@@ -33,7 +35,7 @@ pub(crate) enum Content {
 
 /// One side of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Pair {
+pub struct Pair {
     pub volume: u64,
     /// Random, and the same on both sides.
     pub id: String,
@@ -56,13 +58,13 @@ impl Record for Pair {}
 
 /// The dirty-region log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct StoredLog(pub Log);
+pub struct StoredLog(pub Log);
 
 impl Record for StoredLog {}
 
 /// The value of `volume-unlock/ID`, which elects the one client that may open the volume.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Holder {
+pub struct Holder {
     /// The bridge gives the volume up when a front end wants it.
     #[serde(default)]
     pub is_bridge: bool,
@@ -72,15 +74,15 @@ impl Record for Holder {}
 
 /// The value of `volume-mirror/ID`, for the metadata servers, gateways and policies.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Mirrored {
-    is_primary: bool,
+pub struct Mirrored {
+    pub is_primary: bool,
 }
 
 impl Record for Mirrored {}
 
 /// The value of `volume-identity/ID`: the global id from which gateways derive a LUN's identifiers.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct LunIdentity {
+pub struct LunIdentity {
     pub global_id: String,
 }
 
@@ -88,7 +90,7 @@ impl Record for LunIdentity {}
 
 /// What the client that runs a side reports. It is ephemeral.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub struct Progress {
     pub is_linked: bool,
     pub is_in_sync: bool,
     pub is_blocked: bool,
@@ -101,7 +103,7 @@ impl Record for Progress {}
 
 /// Why the witness would not fail the volume over now. It is ephemeral.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Cover {
+pub struct Cover {
     pub obstacle: Option<String>,
 }
 
@@ -109,7 +111,7 @@ impl Record for Cover {}
 
 /// The keys of one volume.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys {
+pub struct Keys {
     pub pair: String,
     pub log: String,
     pub holder: String,
@@ -121,7 +123,7 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    pub(crate) fn of(VolumeId(id): VolumeId) -> Self {
+    pub fn of(VolumeId(id): VolumeId) -> Self {
         Self {
             pair: format!("{PAIRS}{id}"),
             log: format!("mirror-log/{id}"),
@@ -135,34 +137,40 @@ impl Keys {
     }
 
     /// Adds the deletion of the mirror's records to a batch.
-    pub(crate) fn delete(&self, batch: Batch) -> Batch {
+    pub fn delete(&self, batch: Batch) -> Batch {
         let keys = [&self.pair, &self.log, &self.holder, &self.mirrored, &self.progress, &self.cover];
         keys.into_iter().fold(batch, |batch, key| batch.delete(key))
     }
 }
 
 impl Pair {
-    pub(crate) async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
+    pub async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
         let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
         Ok(stored.map(|it| Self { revision: it.revision, ..it.value }))
     }
 
-    pub(crate) fn volume(&self) -> VolumeId {
+    pub fn volume(&self) -> VolumeId {
         VolumeId(self.volume)
     }
 
-    pub(crate) fn keys(&self) -> Keys {
+    pub fn keys(&self) -> Keys {
         Keys::of(self.volume())
     }
 
     /// Adds the record to a batch, on condition that it has not changed since it was read.
-    pub(crate) fn write(&self, batch: Batch) -> Batch {
+    pub fn write(&self, batch: Batch) -> Batch {
         let (keys, is_primary) = (self.keys(), self.side.is_primary());
         batch.expect(&keys.pair, self.revision).put(keys.pair, self).put(keys.mirrored, &Mirrored { is_primary })
     }
 
+    /// A request to the other side.
+    pub fn request(&self, action: Action) -> Request {
+        let (global_id, pair, generation) = (self.global_id.clone(), self.id.clone(), self.side.generation);
+        Request::Mirror(MirrorRequest { global_id, pair, generation, action })
+    }
+
     /// The log and its revision.
-    pub(crate) async fn log(&self, store: &Store) -> Result<(Log, u64)> {
+    pub async fn log(&self, store: &Store) -> Result<(Log, u64)> {
         let stored = store.get::<StoredLog>(&self.keys().log).await?;
         Ok(stored.map_or_else(Default::default, |it| (it.value.0, it.revision)))
     }
@@ -171,7 +179,7 @@ impl Pair {
 impl Site {
     /// Moves a side to a later generation, which decides its role. It fences the client that holds the volume, and
     /// fails if the record has changed since it was read. `why` is for the event log.
-    pub(crate) async fn adopt(&self, old: &Pair, generation: u64, why: &str) -> Result<()> {
+    pub async fn adopt(&self, old: &Pair, generation: u64, why: &str) -> Result<()> {
         if generation <= old.side.generation {
             return Ok(());
         }
@@ -192,8 +200,14 @@ impl Site {
         Ok(())
     }
 
+    /// The mirror of a volume that must have one.
+    pub async fn pair(&self, volume: VolumeId) -> Result<Pair> {
+        let pair = Pair::read(&self.store, volume).await?;
+        pair.ok_or_else(|| Error::Refused(format!("{volume} is not replicated synchronously")))
+    }
+
     /// The mirror of a volume, if it has one.
-    pub(crate) async fn pair_named(&self, name: &str) -> Result<Option<Pair>> {
+    pub async fn pair_named(&self, name: &str) -> Result<Option<Pair>> {
         match optional(self.cluster.volume(name).await)? {
             Some(info) => Pair::read(&self.store, info.volume).await,
             None => Ok(None),

@@ -1,22 +1,25 @@
 //! A volume of a peer, attached over a link. When the link fails, its lease is lost.
 
-use super::protocol::{Ask, Tell};
-use crate::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader, Writer};
-use crate::net::message::{Reply, Request, expect_reply};
-use crate::site::Site;
+use super::Opened;
+use crate::attachment::completion;
+use crate::{Baseline, Site};
 use cairn_admin::Result;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp};
+use cairn_env_real::runtime::Tasks;
+use cairn_forward::message::Action;
+use cairn_forward::peer::{Ask, Tell};
+use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader, Writer};
+use cairn_peer::net::message::{Reply, Request, expect_reply};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::{Notify, mpsc};
-use tokio::task::JoinSet;
 
 type Frame = ((u64, Ask), Vec<Buf>);
 
 #[derive(Default)]
-pub(super) struct State {
+pub(crate) struct State {
     pub size: Cell<u64>,
     pub is_recalled: Cell<bool>,
     /// Told of a recall and of a new size.
@@ -25,52 +28,59 @@ pub(super) struct State {
     last_id: Cell<u64>,
     is_lost: Cell<bool>,
     is_detached: Cell<bool>,
+    lost_hook: RefCell<Option<Box<dyn FnOnce()>>>,
 }
 
 /// Dropping it closes the link.
-pub(super) struct Remote {
+pub(crate) struct Remote {
     pub state: Rc<State>,
     outbox: mpsc::UnboundedSender<Frame>,
-    _task: JoinSet<()>,
+    _task: Tasks,
 }
 
 impl Remote {
-    /// `lost` is called before any operation fails because of the link.
-    pub(super) async fn attach(
+    pub(crate) async fn attach(
         site: &Site,
         (peer, global_id): (&str, String),
         read_only: bool,
-        lost: impl FnOnce() + 'static,
-    ) -> Result<Self> {
+        resumes: Option<Baseline>,
+    ) -> Result<Opened<Self>> {
         let peer = site.peer(peer).await?;
         let mut link = site.connect(&peer).await?;
-        let reply = link.call(&Request::Attach { global_id, read_only }).await?;
-        let size = expect_reply!(reply, Reply::Attached { size } => size)?;
-        Ok(Self::over(link, peer.name, size, lost))
+        let reply = link.call(&Request::Attach { global_id, read_only, resumes }).await?;
+        let (size, baseline, is_continuous) =
+            expect_reply!(reply, Reply::Attached { size, baseline, is_continuous } => (size, baseline, is_continuous))?;
+        Ok(Opened { route: Self::over(link, peer.name, size), baseline, is_continuous })
+    }
+
+    /// Calls `hook` when the link fails, before any operation fails for it.
+    pub(crate) fn on_lost(&self, hook: Box<dyn FnOnce()>) {
+        if self.state.is_lost.get() { hook() } else { drop(self.state.lost_hook.replace(Some(hook))) }
     }
 
     /// Uses a link on which the cluster `peer` now takes block operations.
-    pub(super) fn over(link: Link, peer: String, size: u64, lost: impl FnOnce() + 'static) -> Self {
+    pub(crate) fn over(link: Link, peer: String, size: u64) -> Self {
         let state = Rc::new(State { size: Cell::new(size), ..State::default() });
         let (outbox, queued) = mpsc::unbounded_channel();
-        let (mut task, shared) = (JoinSet::new(), Rc::clone(&state));
-        task.spawn_local(async move {
+        let (mut task, shared) = (Tasks::default(), Rc::clone(&state));
+        task.spawn(async move {
             let Link { reader, writer, .. } = link;
             let ended = tokio::select! {
+                biased;
                 ended = read(reader, &shared) => ended,
                 ended = write(writer, queued) => ended,
             };
             shared.is_lost.set(true);
             if let (Err(error), false) = (ended, shared.is_detached.get()) {
                 tracing::warn!("a volume of cluster {peer} is no longer attached: {error}");
-                lost();
+                shared.lost_hook.take().into_iter().for_each(|hook| hook());
             }
             shared.pending.take().into_values().for_each(|(_, done)| done(Err(BlockError::Fenced)));
         });
         Self { state, outbox, _task: task }
     }
 
-    pub(super) fn send(&self, ask: Ask, payload: Vec<Buf>, done: BlockDone) {
+    pub(crate) fn send(&self, ask: Ask, payload: Vec<Buf>, done: BlockDone) {
         if self.state.is_lost.get() {
             return done(Err(BlockError::Fenced));
         }
@@ -79,22 +89,19 @@ impl Remote {
         let _ = self.outbox.send(((id, ask), payload));
     }
 
-    pub(super) fn submit(&self, op: BlockOp, done: BlockDone) {
+    pub(crate) fn submit(&self, op: BlockOp, done: BlockDone) {
         let is_uneven = matches!(&op, BlockOp::CompareAndWrite { compare, data, .. } if compare.len() != data.len());
-        let (ask, payload) = Ask::of(op);
-        let size = if let Ask::Read { len, .. } = ask { len as usize } else { payload.iter().map(|it| it.len()).sum() };
-        if is_uneven || size > PAYLOAD_MAX {
+        if is_uneven || Action::Block(op.clone()).size() > PAYLOAD_MAX {
             return done(Err(BlockError::Other("the operation is too large or malformed for a link".to_owned())));
         }
+        let (ask, payload) = Ask::of(op);
         self.send(ask, payload, done);
     }
 
     /// Returns when the peer has flushed and closed the volume.
-    pub(super) async fn detach(&self) -> Result<(), BlockError> {
-        let (sender, answer) = tokio::sync::oneshot::channel();
+    pub(crate) async fn detach(&self) -> Result<(), BlockError> {
         self.state.is_detached.set(true);
-        self.send(Ask::Detach, Vec::new(), Box::new(move |result| drop(sender.send(result))));
-        answer.await.unwrap_or(Err(BlockError::Fenced)).map(drop)
+        completion(|done| self.send(Ask::Detach, Vec::new(), done)).await.map(drop)
     }
 }
 

@@ -1,37 +1,36 @@
 //! A connection between two clusters: frames of a JSON header and a payload, over TLS.
 
 use super::message::{Reply, Request};
+use super::socket::{self, Socket, Stream};
 use super::tls::{Key, RELEASE, sha256};
 use crate::site::unavailable;
 use cairn_admin::{Error, Result};
 use cairn_env::{Buf, BufMut};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, timeout};
 use rustls::pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
-use tokio::net::TcpStream;
-use tokio::time::Instant;
-use tokio_rustls::{TlsAcceptor, TlsStream};
+use tokio_rustls::TlsAcceptor;
 
 /// Largest payload: a compare-and-write or the largest request of a front end.
-pub(crate) const PAYLOAD_MAX: usize = 64 << 20;
+pub const PAYLOAD_MAX: usize = 64 << 20;
 /// Largest header and payload from a known peer, and from anybody else.
-pub(crate) const LIMITS: (usize, usize) = (16 << 20, PAYLOAD_MAX);
-pub(crate) const STRANGER_LIMITS: (usize, usize) = (16 << 10, 0);
-pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+pub const LIMITS: (usize, usize) = (16 << 20, PAYLOAD_MAX);
+pub const STRANGER_LIMITS: (usize, usize) = (16 << 10, 0);
+pub const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long a command keeps trying a bridge that accepts connections and is too busy for the handshake. A client
 /// of the API, which waits for a minute, still gets the error.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(30);
 const CALL_TIME_MAX: Duration = Duration::from_secs(120);
-/// A connection whose other end acknowledges nothing for this long has failed.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
 const BUFFER_SIZE: usize = 64 << 10;
 
 /// What to do about a bridge that accepts the connection and does not finish the handshake in time.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfBusy {
+pub enum IfBusy {
     /// For a loop that tries again by itself.
     Fail,
     /// For a user's command.
@@ -45,11 +44,16 @@ fn broken(error: io::Error) -> Error {
     }
 }
 
-pub(crate) struct Reader(BufReader<ReadHalf<TlsStream<TcpStream>>>);
+pub struct Reader(BufReader<ReadHalf<Socket>>);
 
 impl Reader {
+    /// Reads frames from any bytes, for tests.
+    pub fn over(socket: Socket) -> Self {
+        Self(BufReader::new(tokio::io::split(socket).0))
+    }
+
     /// The next frame. After a cancellation the link is unusable.
-    pub(crate) async fn read<T: DeserializeOwned>(&mut self, limits: (usize, usize)) -> Result<(T, Buf)> {
+    pub async fn read<T: DeserializeOwned>(&mut self, limits: (usize, usize)) -> Result<(T, Buf)> {
         let header_size = self.0.read_u32_le().await.map_err(broken)? as usize;
         let payload_size = self.0.read_u32_le().await.map_err(broken)? as usize;
         if header_size > limits.0 || payload_size > limits.1 {
@@ -64,11 +68,11 @@ impl Reader {
     }
 }
 
-pub(crate) struct Writer(BufWriter<WriteHalf<TlsStream<TcpStream>>>);
+pub struct Writer(BufWriter<WriteHalf<Socket>>);
 
 impl Writer {
     /// Queues a frame and returns its size.
-    pub(crate) async fn write(&mut self, header: &impl Serialize, payload: &[Buf]) -> Result<u64> {
+    pub async fn write(&mut self, header: &impl Serialize, payload: &[Buf]) -> Result<u64> {
         let header = serde_json::to_vec(header).expect("a message is JSON");
         let payload_size: usize = payload.iter().map(|part| part.len()).sum();
         let sizes = [(header.len() as u32).to_le_bytes(), (payload_size as u32).to_le_bytes()].concat();
@@ -80,29 +84,22 @@ impl Writer {
         Ok((sizes.len() + header.len() + payload_size) as u64)
     }
 
-    pub(crate) async fn flush(&mut self) -> Result<()> {
+    pub async fn flush(&mut self) -> Result<()> {
         self.0.flush().await.map_err(broken)
     }
 
     /// Sends a frame without a payload.
-    pub(crate) async fn send(&mut self, header: &impl Serialize) -> Result<()> {
+    pub async fn send(&mut self, header: &impl Serialize) -> Result<()> {
         self.write(header, &[]).await?;
         self.flush().await
     }
 }
 
-pub(crate) struct Link {
+pub struct Link {
     pub reader: Reader,
     pub writer: Writer,
     /// Begins the message of each error that the other side reports.
     origin: String,
-}
-
-fn tune(socket: &TcpStream) -> io::Result<()> {
-    let (options, probe) = (socket2::SockRef::from(socket), SILENCE_MAX / 4);
-    options.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(probe).with_interval(probe))?;
-    options.set_tcp_user_timeout(Some(SILENCE_MAX))?;
-    socket.set_nodelay(true)
 }
 
 fn explain(error: &io::Error) -> String {
@@ -116,33 +113,32 @@ fn explain(error: &io::Error) -> String {
 }
 
 impl Link {
-    fn new(stream: TlsStream<TcpStream>, origin: String) -> Self {
+    fn new(stream: Socket, origin: String) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let reader = Reader(BufReader::with_capacity(BUFFER_SIZE, reader));
         Self { reader, writer: Writer(BufWriter::with_capacity(BUFFER_SIZE, writer)), origin }
     }
 
     /// Connects to whichever address first proves the key with this fingerprint. `name` is for messages.
-    pub(crate) async fn connect(
+    pub async fn connect(
         key: &Key,
         name: &str,
         fingerprint: &str,
         addresses: &[String],
         if_busy: IfBusy,
     ) -> Result<Self> {
-        let (connector, begun) = (key.connector(fingerprint), Instant::now());
+        let (connector, begun) = (key.connector(fingerprint), monotonic());
         let attempt = async |address: &String| loop {
             let mut is_accepted = false;
             let connected = async {
-                let socket = TcpStream::connect(address.as_str()).await?;
+                let socket = socket::connect(address).await?;
                 is_accepted = true;
-                tune(&socket)?;
                 connector.connect(ServerName::try_from("cairn").expect("a valid name"), socket).await
             };
-            match tokio::time::timeout(CONNECT_TIME_MAX, connected).await {
+            match timeout(CONNECT_TIME_MAX, connected).await {
                 Ok(connected) => return connected.map_err(|error| format!("{address}: {}", explain(&error))),
-                Err(_) if is_accepted && if_busy == IfBusy::Wait && begun.elapsed() < BUSY_TIME_MAX => {}
-                Err(_) => return Err(format!("{address}: no answer within {} s", begun.elapsed().as_secs())),
+                Err(_) if is_accepted && if_busy == IfBusy::Wait && since(begun) < BUSY_TIME_MAX => {}
+                Err(_) => return Err(format!("{address}: no answer within {} s", since(begun).as_secs())),
             }
         };
         let unreachable = |why: String| unavailable(format!("the bridge of cluster {name} is unreachable ({why})"));
@@ -151,25 +147,23 @@ impl Link {
         }
         let first = futures::future::select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
         let origin = if fingerprint == key.fingerprint() { String::new() } else { format!("cluster {name}: ") };
-        Ok(Self::new(first.map_err(unreachable)?.0.into(), origin))
+        Ok(Self::new(Box::new(first.map_err(unreachable)?.0), origin))
     }
 
     /// Completes the handshake, and returns the fingerprint of the key that the client has proven.
-    pub(crate) async fn accept(acceptor: &TlsAcceptor, socket: TcpStream) -> Result<(Self, String)> {
-        socket.set_nodelay(true).map_err(broken)?;
+    pub async fn accept(acceptor: &TlsAcceptor, socket: Socket) -> Result<(Self, String)> {
         Self::accepted(acceptor.accept(socket).await.map_err(broken)?)
     }
 
     /// The same after the handshake.
-    pub(crate) fn accepted(stream: tokio_rustls::server::TlsStream<TcpStream>) -> Result<(Self, String)> {
-        tune(stream.get_ref().0).map_err(broken)?;
+    pub fn accepted(stream: tokio_rustls::server::TlsStream<impl Stream + 'static>) -> Result<(Self, String)> {
         let key = stream.get_ref().1.peer_certificates().and_then(|keys| keys.first());
         let fingerprint = sha256(key.ok_or_else(|| Error::Forbidden("the client has no key".to_owned()))?);
-        Ok((Self::new(stream.into(), String::new()), fingerprint))
+        Ok((Self::new(Box::new(stream), String::new()), fingerprint))
     }
 
     /// Waits for a reply, however long it takes.
-    pub(crate) async fn reply(&mut self) -> Result<Reply> {
+    pub async fn reply(&mut self) -> Result<Reply> {
         match self.reader.read(LIMITS).await?.0 {
             Reply::Failed(failure) => Err(failure.into_error(&self.origin)),
             reply => Ok(reply),
@@ -177,13 +171,13 @@ impl Link {
     }
 
     /// Sends a request that is answered soon.
-    pub(crate) async fn call(&mut self, request: &Request) -> Result<Reply> {
-        let answered = tokio::time::timeout(CALL_TIME_MAX, self.call_and_wait(request)).await;
+    pub async fn call(&mut self, request: &Request) -> Result<Reply> {
+        let answered = timeout(CALL_TIME_MAX, self.call_and_wait(request)).await;
         answered.map_err(|_| unavailable(format!("{}no answer within {} s", self.origin, CALL_TIME_MAX.as_secs())))?
     }
 
     /// Sends a request that may move data before it is answered.
-    pub(crate) async fn call_and_wait(&mut self, request: &Request) -> Result<Reply> {
+    pub async fn call_and_wait(&mut self, request: &Request) -> Result<Reply> {
         self.writer.send(request).await?;
         self.reply().await
     }
@@ -197,7 +191,7 @@ mod tests {
     async fn connect(server: &Key, client: &Key, expected: &Key) -> Result<String, String> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], expected.fingerprint());
-        let accept = async { Link::accept(&server.acceptor(), listener.accept().await.unwrap().0).await };
+        let accept = async { Link::accept(&server.acceptor(), Box::new(listener.accept().await.unwrap().0)).await };
         let (accepted, connected) = tokio::join!(accept, Link::connect(client, "b", &pin, &addresses, IfBusy::Fail));
         connected.map(|_| accepted.unwrap().1).map_err(|error| error.to_string())
     }
@@ -209,7 +203,7 @@ mod tests {
         let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], server.fingerprint());
         let accept = async {
             let _ignored = listener.accept().await.unwrap();
-            Link::accept(&server.acceptor(), listener.accept().await.unwrap().0).await
+            Link::accept(&server.acceptor(), Box::new(listener.accept().await.unwrap().0)).await
         };
         let linked = tokio::try_join!(accept, Link::connect(&client, "b", &pin, &addresses, IfBusy::Wait));
         assert_eq!(linked.unwrap().0.1, client.fingerprint());

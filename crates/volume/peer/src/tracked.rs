@@ -1,22 +1,24 @@
 //! The role of a volume that other clusters know too. The record and the lock of the volume change in one commit.
 
+use crate::continuity::Baseline;
 use crate::net::message::{Description, Label, Promotion, parse_id};
-use crate::replication::Schedule;
+use crate::recovery::Schedule;
 use crate::site::{Site, optional};
 use cairn_admin::Result;
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_service::{Batch, Record, Store};
+use cairn_stdx::planted;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Limits, Settings};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const PREFIX: &str = "bridge/volume/";
+pub const PREFIX: &str = "bridge/volume/";
 
 /// `peer` is the fingerprint of the cluster that has the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Role {
+pub enum Role {
     /// Clients write to it here.
     Primary,
     /// The primary, locked while its last changes are sent. With `is_move`, clients pause and then follow it.
@@ -37,7 +39,7 @@ pub(crate) enum Role {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Tracked {
+pub struct Tracked {
     pub volume: u64,
     pub global_id: String,
     /// As last seen, for listings that read only records.
@@ -59,6 +61,9 @@ pub(crate) struct Tracked {
     pub forked_at: Option<String>,
     /// The snapshot at which its peer last handed it over.
     pub taken_at: Option<String>,
+    /// After a move here, its continuity as it left the peer, and as it arrived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrived: Option<(Baseline, Baseline)>,
     /// The revision that was read; zero for a volume without a record.
     #[serde(skip)]
     pub revision: u64,
@@ -66,21 +71,26 @@ pub(crate) struct Tracked {
 
 impl Record for Tracked {}
 
-pub(crate) fn key(volume: VolumeId) -> String {
+pub fn key(volume: VolumeId) -> String {
     format!("{PREFIX}{}", volume.0)
 }
 
-pub(crate) async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
+pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
     Ok(store.get::<Tracked>(&key(volume)).await?.map(|it| Tracked { revision: it.revision, ..it.value }))
 }
 
-pub(crate) async fn all(store: &Store) -> Result<Vec<Tracked>> {
+pub async fn all(store: &Store) -> Result<Vec<Tracked>> {
     let stored = store.list::<Tracked>(PREFIX).await?;
     Ok(stored.into_iter().map(|it| Tracked { revision: it.revision, ..it.value }).collect())
 }
 
+/// The key by which a client says that it waits for a volume that moves.
+pub fn paused_key(volume: VolumeId, client: &str) -> String {
+    format!("bridge/paused/{}/{client}", volume.0)
+}
+
 impl Tracked {
-    pub(crate) fn new(volume: VolumeId, global_id: String, name: String) -> Self {
+    pub fn new(volume: VolumeId, global_id: String, name: String) -> Self {
         Self {
             volume: volume.0,
             global_id,
@@ -95,60 +105,66 @@ impl Tracked {
             handover: None,
             forked_at: None,
             taken_at: None,
+            arrived: None,
             revision: 0,
         }
     }
 
-    pub(crate) fn id(&self) -> VolumeId {
+    pub fn id(&self) -> VolumeId {
         VolumeId(self.volume)
     }
 
     /// The peer that has the primary; none if this cluster does.
-    pub(crate) fn source(&self) -> Option<&str> {
+    pub fn source(&self) -> Option<&str> {
         match &self.role {
             Role::Replica { peer } | Role::Remote { peer, .. } => Some(peer),
             Role::Primary | Role::Switching { .. } | Role::Mirrored => None,
         }
     }
 
-    pub(crate) fn is_replica_of(&self, fingerprint: &str) -> bool {
+    pub fn is_replica_of(&self, fingerprint: &str) -> bool {
         matches!(&self.role, Role::Replica { peer } if peer == fingerprint)
     }
 
     /// True for a replica whose source has ended the replication.
-    pub(crate) fn is_stopped(&self) -> bool {
+    pub fn is_stopped(&self) -> bool {
         matches!(self.role, Role::Replica { .. }) && self.schedule.every_seconds == 0
     }
 
-    pub(crate) fn is_arriving_from(&self, fingerprint: &str) -> bool {
+    pub fn is_arriving_from(&self, fingerprint: &str) -> bool {
         matches!(&self.role, Role::Remote { peer, is_arriving: true, .. } if peer == fingerprint)
     }
 
-    pub(crate) fn alias_key(&self) -> String {
+    pub fn alias_key(&self) -> String {
         format!("{}{}", locks::alias_prefix(&self.global_id), self.volume)
     }
 
     /// Adds the record and the lock that its role needs to a batch.
-    pub(crate) fn write(&self, batch: Batch) -> Batch {
+    pub fn write(&self, batch: Batch) -> Batch {
         let batch = batch.expect(key(self.id()), self.revision).put(key(self.id()), self);
-        locks::set(batch, self.id(), self.role != Role::Primary)
+        assert!(self.handover.is_none() || self.source().is_some(), "a volume is handed over while it is the primary");
+        let is_open = match self.role {
+            Role::Replica { .. } => planted!("replica_is_not_locked"),
+            _ => self.role == Role::Primary,
+        };
+        locks::set(batch, self.id(), !is_open)
     }
 }
 
 impl Site {
     /// Commits a batch together with records, which fails if any of them has changed since it was read.
-    pub(crate) async fn save(&self, batch: Batch, records: &mut [Tracked]) -> Result<()> {
+    pub async fn save(&self, batch: Batch, records: &mut [Tracked]) -> Result<()> {
         let revision = self.store.commit(records.iter().fold(batch, |batch, record| record.write(batch))).await?;
         records.iter_mut().for_each(|record| record.revision = revision);
         Ok(())
     }
 
-    pub(crate) async fn save_one(&self, batch: Batch, record: &mut Tracked) -> Result<()> {
+    pub async fn save_one(&self, batch: Batch, record: &mut Tracked) -> Result<()> {
         self.save(batch, std::slice::from_mut(record)).await
     }
 
     /// The record of a volume. One without a record is a primary with its own global id.
-    pub(crate) async fn tracked(&self, info: &VolumeInfo) -> Result<Tracked> {
+    pub async fn tracked(&self, info: &VolumeInfo) -> Result<Tracked> {
         let (global_id, name) = (GlobalId { cluster: self.id(), id: info.volume.0 }.to_string(), info.name.clone());
         Ok(match get(&self.store, info.volume).await? {
             Some(tracked) => Tracked { name, ..tracked },
@@ -156,16 +172,16 @@ impl Site {
         })
     }
 
-    pub(crate) async fn tracked_by_id(&self, volume: VolumeId) -> Result<Tracked> {
+    pub async fn tracked_by_id(&self, volume: VolumeId) -> Result<Tracked> {
         self.tracked(&self.info(volume).await?).await
     }
 
-    pub(crate) async fn tracked_by_name(&self, name: &str) -> Result<Tracked> {
+    pub async fn tracked_by_name(&self, name: &str) -> Result<Tracked> {
         self.tracked(&self.cluster.volume(name).await?).await
     }
 
     /// The volume with a global id. Names and tags play no part, because users choose those.
-    pub(crate) async fn find(&self, global_id: &str) -> Result<Option<Tracked>> {
+    pub async fn find(&self, global_id: &str) -> Result<Option<Tracked>> {
         let (parsed, prefix) = (parse_id(global_id)?, locks::alias_prefix(global_id));
         let aliases = self.store.list::<Mark>(&prefix).await?;
         let aliased = aliases.iter().filter_map(|alias| alias.key[prefix.len()..].parse().ok());
@@ -178,7 +194,7 @@ impl Site {
         Ok(None)
     }
 
-    pub(crate) async fn describe(&self, tracked: &Tracked) -> Result<Description> {
+    pub async fn describe(&self, tracked: &Tracked) -> Result<Description> {
         let info = self.info(tracked.id()).await?;
         let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
         details.tags.remove(GLOBAL_ID_TAG);

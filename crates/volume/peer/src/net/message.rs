@@ -1,6 +1,7 @@
 //! What bridges say to each other. Volumes and snapshots are named by their global ids.
 
-use crate::replication::{Schedule, Switched};
+use crate::continuity::Baseline;
+use crate::recovery::{Schedule, Switched};
 use crate::site::unavailable;
 use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
@@ -15,7 +16,7 @@ use utoipa::ToSchema;
 
 /// What a cluster says about itself.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Introduction {
+pub struct Introduction {
     pub name: String,
     pub cluster_id: String,
     pub location: Option<String>,
@@ -24,7 +25,7 @@ pub(crate) struct Introduction {
 
 /// A snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Label {
+pub struct Label {
     pub name: String,
     pub id: String,
     pub created_ns: u64,
@@ -36,14 +37,14 @@ impl From<&SnapshotLabel> for Label {
     }
 }
 
-pub(crate) fn parse_id(text: &str) -> Result<GlobalId> {
+pub fn parse_id(text: &str) -> Result<GlobalId> {
     let id = GlobalId::parse(text).filter(|id| id.to_string() == text);
     id.ok_or_else(|| Error::Invalid("a global id is malformed".to_owned()))
 }
 
 /// What another cluster needs to create its side of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Description {
+pub struct Description {
     pub global_id: String,
     pub name: String,
     pub size: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Description {
 /// Why a cluster is told about a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Purpose {
+pub enum Purpose {
     Replica(Schedule),
     Export { read_only: bool },
     Move,
@@ -68,7 +69,7 @@ pub(crate) enum Purpose {
 
 /// The other cluster's side of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct VolumeState {
+pub struct VolumeState {
     /// Oldest first.
     pub snapshots: Vec<Label>,
     pub is_primary: bool,
@@ -79,12 +80,15 @@ pub(crate) struct VolumeState {
 
 /// A volume that changes sides.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Promotion {
+pub struct Promotion {
     pub global_id: String,
     /// The snapshot with its final content.
     pub snapshot: String,
     /// A client in the old cluster goes on using it.
     pub export_back: bool,
+    /// Its continuity in the old cluster, when that was locked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub baseline: Option<Baseline>,
 }
 
 /// Where a name leads in one cluster.
@@ -137,7 +141,7 @@ pub struct RouteResponse {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Request {
+pub enum Request {
     /// The only request that a stranger may send.
     Join {
         secret: String,
@@ -191,6 +195,9 @@ pub(crate) enum Request {
     Attach {
         global_id: String,
         read_only: bool,
+        /// The sender goes on from an earlier attachment, and is refused if somebody has written since.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        resumes: Option<Baseline>,
     },
     Mirror(crate::mirror::message::MirrorRequest),
     /// For members.
@@ -210,19 +217,19 @@ pub(crate) enum Request {
 /// Work that must not overlap with the bridge's own.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Order {
+pub enum Order {
     Sync { volumes: Vec<String> },
     ForceMirror { volume: u64 },
     EndMirror { volume: u64 },
-    Failover(crate::replication::Failover),
-    Failback(crate::replication::Failback),
+    Failover(crate::recovery::Failover),
+    Failback(crate::recovery::Failback),
     CancelMove { volume: u64 },
 }
 
 /// A part of a snapshot.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Part {
+pub enum Part {
     /// The payload belongs at this offset.
     Data(u64),
     Zero(u64, u64),
@@ -231,14 +238,22 @@ pub(crate) enum Part {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Reply {
+pub enum Reply {
     Done,
     Failed(Failure),
     Cluster(Introduction),
     Volume(VolumeState),
     Offset(u64),
     Mirror(crate::mirror::message::MirrorReply),
-    Attached { size: u64 },
+    Attached {
+        size: u64,
+        /// None from release 0.2.
+        #[serde(default)]
+        baseline: Option<Baseline>,
+        /// Nobody has written since the attachment that it resumes.
+        #[serde(default)]
+        is_continuous: bool,
+    },
     Located(Option<Location>),
     Output(CommandOutput),
     Routed(RouteResponse),
@@ -246,6 +261,7 @@ pub(crate) enum Reply {
 }
 
 /// The content of a reply of the expected kind.
+#[macro_export]
 macro_rules! expect_reply {
     ($reply:expr, $pattern:pat => $content:expr) => {
         match $reply {
@@ -254,11 +270,11 @@ macro_rules! expect_reply {
         }
     };
 }
-pub(crate) use expect_reply;
+pub use crate::expect_reply;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Failure {
+pub enum Failure {
     Invalid(String),
     NotFound(String),
     Exists(String),
@@ -268,7 +284,7 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    pub(crate) fn of(error: &Error) -> Self {
+    pub fn of(error: &Error) -> Self {
         let text = error.to_string();
         match error {
             _ if error.is_not_found() => Self::NotFound(text),
@@ -287,7 +303,7 @@ impl Failure {
         }
     }
 
-    pub(crate) fn into_error(self, origin: &str) -> Error {
+    pub fn into_error(self, origin: &str) -> Error {
         let from = |text: String| format!("{origin}{}", text.chars().take(2000).collect::<String>());
         match self {
             Self::Invalid(text) => Error::Invalid(from(text)),

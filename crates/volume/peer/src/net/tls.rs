@@ -9,15 +9,15 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The release that introduced the protocol between bridges. Clusters work together when these are equal, so it changes
 /// only when a release can no longer talk to the one before.
-pub(crate) const RELEASE: &str = "0.2";
+pub const RELEASE: &str = "0.2";
 
-pub(crate) fn sha256(bytes: &[u8]) -> String {
+pub fn sha256(bytes: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
 }
 
 /// The key pair of a cluster.
 #[derive(Clone)]
-pub(crate) struct Key {
+pub struct Key {
     pair: KeyPair,
     /// The application protocol (RFC 7301), which names the release.
     protocol: Vec<u8>,
@@ -25,28 +25,31 @@ pub(crate) struct Key {
 
 impl Key {
     /// A new private key in PKCS #8, as hexadecimal digits.
-    pub(crate) fn generate() -> String {
-        let key = ring::signature::Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new());
-        hex(key.expect("the system gives random bytes").as_ref())
+    pub fn generate() -> String {
+        // The random bytes are Cairn's, which the simulator draws from its seed. The rest is RFC 8410, section 7.
+        let seed = cairn_env_real::random_bytes::<32>();
+        let pair = ring::signature::Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a key");
+        let public = ring::signature::KeyPair::public_key(&pair);
+        format!("3051020101300506032b657004220420{}812100{}", hex(&seed), hex(public.as_ref()))
     }
 
-    pub(crate) fn parse(text: &str, release: &str) -> Result<Self> {
+    pub fn parse(text: &str, release: &str) -> Result<Self> {
         let damaged = || Error::Refused("the stored key of the bridge is damaged".to_owned());
         let pair = unhex(text).and_then(KeyPair::from_pkcs8).ok_or_else(damaged)?;
         Ok(Self { pair, protocol: format!("cairn-bridge/{release}").into_bytes() })
     }
 
-    pub(crate) fn fingerprint(&self) -> String {
+    pub fn fingerprint(&self) -> String {
         self.pair.fingerprint()
     }
 
     /// Connects only to the holder of the key with this fingerprint.
-    pub(crate) fn connector(&self, fingerprint: &str) -> TlsConnector {
+    pub fn connector(&self, fingerprint: &str) -> TlsConnector {
         Arc::new(self.pair.client_config(Arc::new(default_provider()), &self.protocol, Some(fingerprint))).into()
     }
 
     /// Accepts any client that proves a key. The caller decides what that key may do.
-    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+    pub fn acceptor(&self) -> TlsAcceptor {
         Arc::new(self.pair.server_config(Arc::new(default_provider()), &self.protocol)).into()
     }
 }

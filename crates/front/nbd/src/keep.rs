@@ -1,0 +1,64 @@
+//! Brings an export back after the loss of its lease.
+
+use crate::{ExportOptions, Exports, Gate};
+use cairn_access::{Attachment, Obstacle};
+use cairn_env::block::BlockDevice;
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// Whenever the lease is lost, all clients of the export `name` are disconnected, because their unflushed writes may be
+/// lost with it. Clients that connect then wait for the volume. Once another client is seen to have that, the export is
+/// withdrawn until it is free.
+///
+/// It ends when an operator has revoked the session, and returns that error.
+pub async fn keep(
+    exports: Exports,
+    name: String,
+    options: ExportOptions,
+    mut volume: Attachment,
+) -> cairn_admin::Error {
+    loop {
+        let ((sender, placed), lost) = (tokio::sync::oneshot::channel(), volume.clone());
+        let (theirs, export) = (exports.clone(), name.clone());
+        let what = if volume.is_snapshot() { "its snapshot was deleted" } else { "the lease of its volume is lost" };
+        // The gate is in place before the first operation fails, so nothing that a client had under way gets past it.
+        volume.on_lost(move || {
+            eprintln!("export {export}: {what}; requests under way fail with EIO, and clients are disconnected");
+            let gate = Rc::new(Gate::new(lost.size(), lost.read_only()));
+            theirs.replace(&export, Rc::clone(&gate) as _);
+            let _ = sender.send(gate);
+        });
+        let Ok(gate) = placed.await else { return std::future::pending().await };
+        let is_offered = Cell::new(true);
+        let withdraw = || {
+            if is_offered.replace(false) {
+                gate.fail();
+                exports.remove(&name);
+            }
+        };
+        let waiting = |obstacle: &Obstacle| match obstacle {
+            Obstacle::Passing(why) => eprintln!("export {name}: {why}; waiting until it can be opened again"),
+            Obstacle::Lasting(why) => {
+                withdraw();
+                eprintln!("export {name}: {why}, so it is not exported here; waiting until it can be opened again");
+            }
+        };
+        let (next, is_continuous) = match volume.successor(&waiting).await {
+            Ok(opened) => opened,
+            Err(revoked) => {
+                withdraw();
+                eprintln!("export {name}: it is withdrawn: {revoked}");
+                return revoked;
+            }
+        };
+        let between =
+            if is_continuous { ", and no other client had it" } else { ": another client may have written to it" };
+        eprintln!("export {name}: the volume is open again{between} in between");
+        if is_offered.get() {
+            gate.open(Rc::new(next.clone()));
+        } else if let Err(error) = exports.insert(&name, Rc::new(next.clone()), options.clone()) {
+            eprintln!("export {name}: {error}");
+        }
+        volume = next;
+    }
+}

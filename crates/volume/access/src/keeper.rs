@@ -1,0 +1,356 @@
+//! The one loop that opens a volume again: after a switch between clusters, and after the loss of its lease.
+
+use crate::attachment::{Inner, Phase, completion};
+use crate::route::{self, Opened, Route};
+use crate::{Baseline, OnLoss, Stage};
+use cairn_admin::locks::{self, Mark};
+use cairn_admin::{Error, Result, cluster};
+use cairn_client::{LocalClient, OpenError};
+use cairn_env::block::{BlockError, BlockOp};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep};
+use cairn_peer::site::unavailable;
+use cairn_peer::tracked::paused_key;
+use cairn_service::Batch;
+use cairn_stdx::planted;
+use cairn_types::{ClientId, Duration, VolumeId};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
+use cairn_wire::mds::layers::ChainOf;
+use futures::{StreamExt, TryStreamExt};
+use std::rc::Rc;
+
+/// How long a first open waits for a switch, and how long operations wait for the volume after one.
+const OPEN_WAIT: Duration = Duration::from_secs(10);
+const FOLLOW_WAIT: Duration = Duration::from_secs(300);
+/// The pause between two attempts grows from the first to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How often a volume whose cluster is not upgraded yet asks for its continuity.
+const UPGRADE_POLL: Duration = Duration::from_secs(60);
+/// Unflushed writes that are repeated at a time.
+const REPLAY_DEPTH: usize = 32;
+
+/// Why a volume cannot be opened again yet.
+#[derive(Debug)]
+pub enum Obstacle {
+    /// It should pass by itself: a cluster does not answer, or the earlier lease has yet to run out.
+    Passing(String),
+    /// Another client has the volume, or it is refused.
+    Lasting(String),
+}
+
+/// Why a volume is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    First,
+    Switch,
+    Loss,
+}
+
+/// Waits until an operator has revoked the session of a client.
+pub async fn revoked(client: &LocalClient) -> ClientId {
+    loop {
+        match client.revoked() {
+            Some(session) => return session,
+            None => sleep(PAUSE_MAX).await,
+        }
+    }
+}
+
+fn may_pass(error: &Error, cause: Cause) -> bool {
+    use cairn_layers::Error::{Failed, Open, Stale};
+    match error {
+        Error::Service(cairn_service::Error::Cluster(error @ (Failed(_) | Open(_) | Stale))) => match error {
+            Failed(_) => true,
+            // The lock of a switch that has just begun. A first open is refused at once, as that of a replica is.
+            Open(OpenError::Mds(MdsError::Refused(_))) => cause == Cause::Switch,
+            _ => cause != Cause::First && !error.is_not_found(),
+        },
+        Error::Service(error) => error.is_unavailable(),
+        Error::InUse { .. } => cause == Cause::Loss,
+        _ => false,
+    }
+}
+
+impl Inner {
+    fn volume(&self) -> Option<VolumeId> {
+        if let ChainOf::Volume(volume) = self.of { Some(volume) } else { None }
+    }
+
+    fn is(&self, phase: Phase) -> bool {
+        *self.phase.borrow() == phase
+    }
+
+    pub(crate) fn current_baseline(&self) -> Option<Baseline> {
+        // Each snapshot makes a new head, with epochs of its own.
+        match (self.baseline.get(), self.route.borrow().as_ref().and_then(|route| route.volume()?.lease())) {
+            (Some(Baseline::Epoch(cluster, ..)), Some((data, epoch))) => {
+                Some(Baseline::Epoch(cluster, data.0, epoch.0))
+            }
+            (baseline, _) => baseline,
+        }
+    }
+
+    /// The task of an attachment.
+    pub(crate) async fn keep(self: Rc<Self>) {
+        let mut mark = None;
+        let outcome = loop {
+            let phase = self.phase.borrow().clone();
+            let step = match phase {
+                Phase::Serving => self.serve(&mut mark).await,
+                Phase::Paused => unreachable!("only a switch pauses, and it does not end so"),
+                Phase::Lost => self.resume().await,
+                Phase::Ended(BlockError::Closed) => break self.close_route().await,
+                Phase::Ended(why) => Err(cairn_layers::Error::Block(why).into()),
+            };
+            if let Err(error) = step {
+                self.end(BlockError::Fenced);
+                let _ = self.close_route().await;
+                break Err(error);
+            }
+        };
+        if let Some(key) = mark {
+            let _ = self.site.store.commit(Batch::new().delete(key)).await;
+        }
+        self.outcome.replace(Some(outcome));
+        self.is_finished.set(true);
+        self.finished.notify_waiters();
+    }
+
+    /// Returns when the phase has changed, or the volume has switched to another route.
+    async fn serve(self: &Rc<Self>, mark: &mut Option<String>) -> Result<()> {
+        let route = self.route.borrow().clone().expect("A1: an attachment that serves has a route");
+        let changed = async {
+            while self.is(Phase::Serving) {
+                self.wake.notified().await;
+            }
+        };
+        let recalled = async {
+            let Some(volume) = self.volume() else { return std::future::pending().await };
+            if matches!(route, Route::Peer(..)) && mark.is_none() {
+                // It keeps the volume that stands for the peer's from being deleted by mistake.
+                let key = mark.insert(locks::forwarder_key(volume, &cairn_admin::access::new_id()));
+                let _ = self.site.store.commit(Batch::new().put_ephemeral(key.as_str(), &Mark {})).await;
+            }
+            route.recalled(&self.site, volume).await;
+            volume
+        };
+        let volume = tokio::select! {
+            biased;
+            () = changed => return Ok(()),
+            // A lease ends with its session, but a link to a peer would not.
+            session = revoked(&self.site.local.client), if matches!(route, Route::Peer(..)) => {
+                return Err(MdsError::SessionRevoked(session).into());
+            }
+            volume = recalled => volume,
+            never = self.await_upgrade(&route) => match never {},
+        };
+        let is_local = matches!(route, Route::Local(_));
+        drop(route);
+        self.switch(volume, is_local).await
+    }
+
+    /// Takes the continuity in place of epochs as soon as the cluster has it.
+    async fn await_upgrade(&self, route: &Route) -> std::convert::Infallible {
+        while let (Some(Baseline::Epoch(..)), Some(id), Some(volume)) =
+            (self.baseline.get(), self.volume(), route.volume())
+        {
+            sleep(UPGRADE_POLL).await;
+            if let (Ok(Some(baseline)), false) = (self.site.baseline(id).await, volume.is_lost()) {
+                self.baseline.set(Some(baseline));
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Closes the volume, and opens it wherever it is then.
+    async fn switch(self: &Rc<Self>, volume: VolumeId, is_local: bool) -> Result<()> {
+        let (store, key) = (&self.site.store, paused_key(volume, &cairn_admin::access::new_id()));
+        // Before the lease goes back, so that the bridge sees it.
+        if is_local && store.commit(Batch::new().put_ephemeral(&key, &Mark {})).await.is_err() {
+            return Ok(sleep(PAUSE_MAX).await);
+        }
+        if self.is(Phase::Serving) {
+            let begun = monotonic();
+            self.enter(Phase::Paused);
+            let followed = async {
+                self.close_route().await?;
+                self.reopen(Cause::Switch, &|_| ()).await
+            };
+            match followed.await {
+                Ok(_) => tracing::info!("{volume} was paused for {} ms by a move", since(begun).as_millis()),
+                Err(error) => {
+                    tracing::warn!("{volume} could not follow its move: {error}");
+                    self.lose();
+                }
+            }
+        }
+        let store = store.clone();
+        cairn_env_real::runtime::spawn(async move { drop(store.commit(Batch::new().delete(key)).await) });
+        Ok(())
+    }
+
+    fn lose(self: &Rc<Self>) {
+        match self.options.on_loss {
+            OnLoss::Resume => self.enter(Phase::Lost),
+            OnLoss::Disconnect | OnLoss::Retry => self.end(BlockError::Fenced),
+        }
+    }
+
+    async fn resume(self: &Rc<Self>) -> Result<()> {
+        let name = &self.options.name;
+        tracing::warn!("{name}: the lease is lost; requests wait until the volume is open again");
+        let _ = self.close_route().await;
+        self.reopen(Cause::Loss, &|_| ()).await?;
+        Ok(tracing::info!("{name}: the volume is open again"))
+    }
+
+    /// Waits for the operations in flight, and then closes the route. The error is that of its flush.
+    async fn close_route(&self) -> Result<()> {
+        while self.in_flight.get() > 0 {
+            self.wake.notified().await;
+        }
+        self.baseline.set(self.current_baseline());
+        let Some(route) = self.route.take() else { return Ok(()) };
+        self.size.set(route.size());
+        self.closed_count.set(self.closed_count.get() + 1);
+        route.close().await.map_err(cairn_layers::Error::Block)?;
+        let end = self.unflushed.borrow().end();
+        Ok(self.unflushed.borrow_mut().forget_before(end))
+    }
+
+    pub(crate) async fn open(self: &Rc<Self>) -> Result<()> {
+        self.reopen(Cause::First, &|_| ()).await.map(drop)
+    }
+
+    pub(crate) async fn reopen_after_loss(self: &Rc<Self>, waiting: &dyn Fn(&Obstacle)) -> Result<bool> {
+        self.reopen(Cause::Loss, waiting).await
+    }
+
+    /// Opens the volume, and serves. Returns whether nobody else has written since the last route.
+    fn reopen<'a>(
+        self: &'a Rc<Self>,
+        cause: Cause,
+        waiting: &'a dyn Fn(&Obstacle),
+    ) -> futures::future::LocalBoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let (begun, mut logged) = (monotonic(), String::new());
+            // Only a user that reconnects can go on after a foreign write.
+            let is_strict = cause == Cause::Switch || self.options.on_loss == OnLoss::Resume;
+            loop {
+                let holder = if is_strict || cause == Cause::First { None } else { self.other_holder().await };
+                let obstacle = match holder {
+                    Some(obstacle) => obstacle,
+                    None => match self.attempt(cause, is_strict).await {
+                        Ok(is_continuous) => return Ok(is_continuous),
+                        Err(Error::Forbidden(_)) if !is_strict && self.baseline.take().is_some() => continue,
+                        Err(error) if cause != Cause::Loss => {
+                            let limit = if cause == Cause::First { OPEN_WAIT } else { FOLLOW_WAIT };
+                            if !may_pass(&error, cause) || since(begun) > limit {
+                                return Err(error);
+                            }
+                            Obstacle::Passing(error.to_string())
+                        }
+                        Err(error) if is_strict && (matches!(error, Error::Forbidden(_)) || error.is_not_found()) => {
+                            return Err(error);
+                        }
+                        Err(error) if may_pass(&error, cause) => Obstacle::Passing(error.to_string()),
+                        Err(error) => Obstacle::Lasting(format!("the volume cannot be opened ({error})")),
+                    },
+                };
+                if let Some(session) = self.site.local.client.revoked() {
+                    return Err(MdsError::SessionRevoked(session).into());
+                }
+                if let Phase::Ended(why) = self.phase.borrow().clone() {
+                    return Err(cairn_layers::Error::Block(why).into());
+                }
+                let (Obstacle::Passing(why) | Obstacle::Lasting(why)) = &obstacle;
+                if cause == Cause::Loss && std::mem::replace(&mut logged, why.clone()) != *why {
+                    waiting(&obstacle);
+                    is_strict.then(|| tracing::warn!("{}: the volume cannot be opened yet: {why}", self.options.name));
+                }
+                sleep(if cause == Cause::Loss {
+                    PAUSE_MAX
+                } else {
+                    (since(begun) / 20).clamp(PAUSE_MIN, PAUSE_MAX / 2)
+                })
+                .await;
+            }
+        })
+    }
+
+    /// Looks before the lease is asked for, which would cost a command and a recall each time.
+    async fn other_holder(&self) -> Option<Obstacle> {
+        let client = &self.site.local.client;
+        let holder = self.site.info(self.volume()?).await.ok()?.holder?.0;
+        let stat = cluster::stat(client).await.ok().filter(|_| client.session() != Some(holder))?;
+        match stat.clients.iter().find(|it| it.client == holder) {
+            // It holds an idle mirror, and gives its primary up to whoever opens it.
+            Some(other) if other.purpose == BRIDGE_PURPOSE => None,
+            Some(other) => Some(Obstacle::Lasting(format!(
+                "the volume is in use by {holder} ({} on {})",
+                other.purpose, other.host_name
+            ))),
+            None => Some(Obstacle::Passing("the lease of the session that ended has still to run out".to_owned())),
+        }
+    }
+
+    async fn ask_guard(&self, cause: Cause, stage: Stage) -> Result<()> {
+        match self.options.guard.as_ref().filter(|_| cause != Cause::First) {
+            Some(guard) => guard(stage).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn attempt(self: &Rc<Self>, cause: Cause, is_strict: bool) -> Result<bool> {
+        assert_eq!(self.in_flight.get(), 0, "A1: a route is replaced while it has operations");
+        self.ask_guard(cause, Stage::Before).await?;
+        let previous = self.baseline.get().filter(|_| !planted!("resume_ignores_continuity"));
+        let Opened { route, baseline, is_continuous } =
+            route::open(&self.site, self.of, self.options.read_only, previous).await?;
+        // A switch leaves no time for a foreign write, unless this client stalls. A peer of release 0.2 cannot tell.
+        let may_serve = is_continuous || !is_strict || cause != Cause::Loss || planted!("resume_ignores_continuity");
+        let prepared = async {
+            if !may_serve {
+                return Err(route::broken_continuity());
+            }
+            self.baseline.set(baseline);
+            if !is_continuous && !planted!("resume_ignores_continuity") {
+                self.unflushed.take();
+            }
+            self.ask_guard(cause, Stage::After).await?;
+            self.replay(&route).await.map_err(|error| unavailable(format!("repeat the unflushed writes: {error}")))
+        };
+        if let Err(error) = prepared.await {
+            let _ = route.close().await;
+            return Err(error);
+        }
+        assert!(self.route.replace(Some(route.clone())).is_none(), "A1: an attachment has two routes");
+        self.enter(Phase::Paused);
+        // Other users of the same volume in this client can keep the hook alive.
+        let (this, count) = (Rc::downgrade(self), self.closed_count.get());
+        route.on_lost(Box::new(move || {
+            this.upgrade().filter(|it| it.closed_count.get() == count).iter().for_each(Inner::lose)
+        }));
+        if self.is(Phase::Paused) {
+            self.enter(Phase::Serving);
+        }
+        Ok(is_continuous)
+    }
+
+    /// Writes again what no flush has covered (A3).
+    async fn replay(&self, route: &Route) -> Result<(), BlockError> {
+        let operations = self.unflushed.borrow().operations();
+        if operations.is_empty() || planted!("resume_forgets_unflushed_writes") {
+            return Ok(());
+        }
+        // The client may know that some of them are missing, which is no longer news for the user.
+        match completion(|done| route.submit(BlockOp::Flush, done)).await {
+            Ok(_) | Err(BlockError::LostWrites) => {}
+            Err(error) => return Err(error),
+        }
+        let written = futures::stream::iter(operations).map(|op| completion(|done| route.submit(op, done)));
+        written.buffered(REPLAY_DEPTH).try_for_each(async |_| Ok(())).await
+    }
+}

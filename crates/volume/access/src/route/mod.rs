@@ -1,0 +1,248 @@
+//! Where the operations of a volume go: to this cluster, to a peer, or to both sides of a mirror. Its record decides.
+
+mod mirror;
+mod peer;
+
+pub use mirror::Primary;
+
+use crate::{Baseline, Site};
+use cairn_admin::{Error, Result, volumes};
+use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
+use cairn_env_real::runtime::sleep;
+use cairn_layers::{Intent, Volume};
+use cairn_peer::site::unavailable;
+use cairn_peer::tracked::{self, Role, Tracked};
+use cairn_types::{Duration, VolumeId};
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::layers::ChainOf;
+use peer::Remote;
+use std::rc::Rc;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How often a client looks whether its cluster has been upgraded to a release with bridges.
+const UPGRADE_POLL: Duration = Duration::from_secs(60);
+
+/// Clones are handles to the same route.
+#[derive(Clone)]
+pub(crate) enum Route {
+    Local(Volume),
+    /// With the volume that stands for the peer's.
+    Peer(Rc<Remote>, Site, VolumeId),
+    Mirror(Rc<Primary>),
+}
+
+/// A volume under a new lease.
+pub struct Opened<T> {
+    /// Takes its operations.
+    pub route: T,
+    /// Its state now; none for a snapshot, and from a peer of release 0.2.
+    pub baseline: Option<Baseline>,
+    /// It is known that nobody else has written since the baseline that was given.
+    pub is_continuous: bool,
+}
+
+impl<T> Opened<T> {
+    fn map<U>(self, change: impl FnOnce(T) -> U) -> Opened<U> {
+        Opened { route: change(self.route), baseline: self.baseline, is_continuous: self.is_continuous }
+    }
+}
+
+pub(crate) fn broken_continuity() -> Error {
+    Error::Forbidden("another client has had the volume, and may have written to it".to_owned())
+}
+
+async fn record(site: &Site, volume: VolumeId) -> Result<Option<Tracked>> {
+    if site.cluster.has_layers().await? { tracked::get(&site.store, volume).await } else { Ok(None) }
+}
+
+/// How a holder that had the volume at `previous` opens it here.
+pub struct Claim {
+    intent: Intent,
+    /// In the terms of this cluster.
+    previous: Option<Baseline>,
+    is_exclusive: bool,
+}
+
+impl Claim {
+    /// The claim of the bridge on an idle mirror, whose content it never changes.
+    pub const HOLD: Self = Self { intent: Intent::Hold, previous: None, is_exclusive: true };
+
+    /// Fails if somebody else has written since `previous`. So a successor is not even asked for the lease.
+    pub async fn new(site: &Site, volume: VolumeId, read_only: bool, mut previous: Option<Baseline>) -> Result<Self> {
+        let check = |old: Baseline, new| match old.is_continued_by(new, read_only) {
+            Some(false) => Err(broken_continuity()),
+            known => Ok(known.is_some()),
+        };
+        let mut writer = None;
+        if let Some(old) = &mut previous {
+            if let Some((left, arrived)) = record(site, volume).await?.and_then(|it| it.arrived)
+                && check(*old, left)?
+            {
+                *old = arrived;
+            }
+            match (*old, site.baseline(volume).await?) {
+                (Baseline::Recorded(_, known), Some(now)) if check(*old, now)? => writer = Some(known.writer),
+                _ => {}
+            }
+        }
+        Ok(Self {
+            intent: if read_only { Intent::Read } else { writer.map_or(Intent::Write, Intent::Resume) },
+            previous,
+            is_exclusive: !read_only,
+        })
+    }
+
+    /// Opens the volume in this cluster, and waits for its holder to give it back.
+    pub async fn open(&self, site: &Site, volume: VolumeId) -> Result<Opened<Volume>> {
+        let intent = if self.is_exclusive && self.intent == Intent::Read { Intent::Hold } else { self.intent };
+        let (route, continuity) = match site.cluster.open_to(volume, intent).await {
+            Ok(opened) => opened,
+            Err(error) => return Err(self.explain(site, volume, error).await),
+        };
+        let epoch = route.lease().map(|(data, epoch)| Baseline::Epoch(site.id(), data.0, epoch.0));
+        let baseline = continuity.map(|it| Baseline::Recorded(site.id(), it)).or(epoch);
+        let judge = |now: Option<Baseline>| self.previous?.is_continued_by(now?, self.intent == Intent::Read);
+        match judge(baseline).or_else(|| judge(epoch)) {
+            Some(false) => {
+                let _ = route.close().await;
+                Err(broken_continuity())
+            }
+            known => Ok(Opened { route, baseline, is_continuous: known.is_some() }),
+        }
+    }
+
+    async fn explain(&self, site: &Site, volume: VolumeId, error: cairn_layers::Error) -> Error {
+        let error = volumes::explain_open(&site.local, error).await;
+        // Epochs say no more than that the holder is not the earlier session of this client.
+        if let (Error::InUse { .. }, Some(Baseline::Epoch(.., ours))) = (&error, self.previous)
+            && site.info(volume).await.is_ok_and(|info| info.holder.is_some_and(|(_, epoch)| epoch.0 != ours))
+        {
+            return broken_continuity();
+        }
+        error
+    }
+}
+
+pub(crate) async fn open(
+    site: &Site,
+    of: ChainOf,
+    read_only: bool,
+    previous: Option<Baseline>,
+) -> Result<Opened<Route>> {
+    let ChainOf::Volume(volume) = of else {
+        let route = Route::Local(site.cluster.open(of, true).await?);
+        return Ok(Opened { route, baseline: None, is_continuous: true });
+    };
+    match record(site, volume).await?.map(|it| (it.role, it.global_id)) {
+        Some((Role::Switching { is_move: true }, _)) => Err(unavailable("the volume is moving to another cluster")),
+        Some((Role::Mirrored, _)) => {
+            // Only a writer can hold a primary, so a reader takes the lease of one.
+            let claim = Claim { is_exclusive: true, ..Claim::new(site, volume, read_only, previous).await? };
+            Ok(Primary::open(site, volume, &claim).await?.map(|primary| Route::Mirror(Rc::new(primary))))
+        }
+        Some((Role::Remote { peer, .. }, global_id)) => {
+            let attached = Remote::attach(site, (&peer, global_id), read_only, previous).await;
+            // The peer no longer knows a volume whose move here has ended since its role was read.
+            if attached.is_err()
+                && record(site, volume).await?.is_some_and(|it| !matches!(it.role, Role::Remote { .. }))
+            {
+                return Err(unavailable("the volume has just moved here"));
+            }
+            let opened = attached?;
+            follow_size(site, volume, opened.route.state.size.get()).await;
+            Ok(opened.map(|remote| Route::Peer(Rc::new(remote), site.clone(), volume)))
+        }
+        _ => Ok(Claim::new(site, volume, read_only, previous).await?.open(site, volume).await?.map(Route::Local)),
+    }
+}
+
+/// Gives the volume that stands for a peer's its size, for listings and for targets that read it there.
+async fn follow_size(site: &Site, volume: VolumeId, size: u64) {
+    if site.info(volume).await.is_ok_and(|info| info.size < size) {
+        let _ = site.cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await;
+    }
+}
+
+/// Ends when the record of a volume of this cluster asks for another route.
+async fn role_changed(site: &Site, volume: VolumeId) -> Result<()> {
+    let mut changes = site.handle.subscribe().await?;
+    let is_switch = |it: Tracked| matches!(it.role, Role::Switching { is_move: true } | Role::Mirrored);
+    while !record(site, volume).await?.is_some_and(is_switch) {
+        changes.key_changed(&tracked::key(volume)).await?;
+    }
+    Ok(())
+}
+
+impl Route {
+    /// The volume in this cluster that has the data.
+    pub fn volume(&self) -> Option<&Volume> {
+        match self {
+            Self::Local(volume) => Some(volume),
+            Self::Mirror(primary) => Some(primary.volume()),
+            Self::Peer(..) => None,
+        }
+    }
+
+    pub fn size(&self) -> u64 {
+        match self {
+            Self::Local(volume) => volume.size(),
+            Self::Mirror(primary) => primary.volume().size(),
+            Self::Peer(remote, ..) => remote.state.size.get(),
+        }
+    }
+
+    pub fn submit(&self, op: BlockOp, done: BlockDone) {
+        match self {
+            Self::Local(volume) => volume.submit(op, done),
+            Self::Mirror(primary) => primary.submit(op, done),
+            Self::Peer(remote, site, volume) => {
+                let done = site.cluster.backend().measure(Some(*volume), &op, done);
+                remote.submit(op, done);
+            }
+        }
+    }
+
+    /// Calls `hook` when the route fails, before operations fail for it.
+    pub fn on_lost(&self, hook: Box<dyn FnOnce()>) {
+        match self {
+            Self::Local(volume) => volume.on_lost(hook),
+            Self::Mirror(primary) => primary.on_lost(hook),
+            Self::Peer(remote, ..) => remote.on_lost(hook),
+        }
+    }
+
+    /// Ends when the volume is about to switch to another route.
+    pub async fn recalled(&self, site: &Site, volume: VolumeId) {
+        match self {
+            Self::Mirror(primary) => primary.recalled().await,
+            Self::Peer(remote, ..) => {
+                while !remote.state.is_recalled.get() {
+                    remote.state.news.notified().await;
+                    if !remote.state.is_recalled.get() {
+                        follow_size(site, volume, remote.state.size.get()).await;
+                    }
+                }
+            }
+            Self::Local(_) => {
+                while let Err(error) = role_changed(site, volume).await {
+                    let is_old = matches!(
+                        error,
+                        Error::Service(cairn_service::Error::Cluster(cairn_layers::Error::NeedsUpgrade))
+                    );
+                    sleep(if is_old { UPGRADE_POLL } else { RETRY_PAUSE }).await;
+                }
+            }
+        }
+    }
+
+    /// Flushes, and gives the volume back.
+    pub async fn close(self) -> Result<(), BlockError> {
+        match self {
+            // Its upkeep may still be waiting for the metadata servers.
+            Self::Local(volume) if volume.is_lost() => Err(BlockError::Fenced),
+            Self::Local(volume) => Ok(volume.close().await?),
+            Self::Peer(remote, ..) => remote.detach().await,
+            Self::Mirror(primary) => primary.close().await,
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! The records of a mirrored volume, and what its sides say to each other.
+
+pub mod message;
+pub mod records;
