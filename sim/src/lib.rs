@@ -9,6 +9,7 @@ pub mod pair;
 pub mod planted;
 pub mod run;
 mod scenario;
+pub mod sites;
 pub mod stamp;
 pub mod world;
 

@@ -11,6 +11,7 @@ use crate::scenario::{
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
     SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
+use crate::sites::Kind;
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -168,6 +169,21 @@ pub const PLANTED: &[Planted] = &[
     exactly(among(STRIPES, bug("rewrite_drops_whiteouts", Invariant::I13, 100))),
     exactly(among(STRIPES, bug("replaced_root_keeps_its_epoch", Invariant::I13, 600))),
     exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
+    among(Kind::Reopen.seeds(), exactly(bug("resume_ignores_continuity", Invariant::Continuity, 1_000))),
+    among(Kind::Reopen.seeds(), exactly(bug("continuity_ignores_a_new_writer", Invariant::Continuity, 1_000))),
+    among(Kind::Reopen.seeds(), exactly(bug("resume_forgets_unflushed_writes", Invariant::Continuity, 1_000))),
+    among(Kind::Multipath.seeds(), exactly(bug("holder_runs_late_commands", Invariant::Multipath, 1_000))),
+    among(Kind::Multipath.seeds(), exactly(bug("gateway_runs_superseded_commands", Invariant::Multipath, 1_000))),
+    among(Kind::Replication.seeds(), exactly(bug("replica_is_not_locked", Invariant::I14, 1_000))),
+    among(Kind::Replication.seeds(), exactly(bug("switch_does_not_wait_for_holders", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("mirror_goes_alone_unasked", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("mirror_reads_without_lease", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("mirror_writes_before_log", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("mirror_cleans_unflushed", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("mirror_ignores_the_other_log", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("witness_trusts_its_start", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("witness_grants_both", Invariant::I14, 1_000))),
+    among(Kind::Mirror.seeds(), exactly(bug("witness_promotes_stale", Invariant::I14, 1_000))),
 ];
 
 /// What came of proving planted bugs.
@@ -290,8 +306,10 @@ mod tests {
     #[test]
     fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
         use Invariant::*;
-        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I15, I16, I17, I18, I20, I21];
-        for invariant in numbered.into_iter().chain([Files, Volumes, Names, Accounting, Assertion]) {
+        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I14, I15, I16, I17, I18, I20, I21];
+        for invariant in
+            numbered.into_iter().chain([Files, Volumes, Names, Continuity, Multipath, Accounting, Assertion])
+        {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }
     }

@@ -80,16 +80,9 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Runs one seed. An assertion that fails inside a core is a broken invariant like any other.
-pub fn run(seed: u64, options: &Options) -> Outcome {
-    let small_limits = planted::available() && SEEDS_SMALL_LIMITS.contains(&(seed % SEEDS_SMALL_LIMITS_OF));
-    planted::activate(options.planted);
-    planted::set_small_limits(small_limits);
-    let mut scenario = Scenario::new(seed, options);
-    let verdict = catch_unwind(AssertUnwindSafe(|| scenario.run()));
-    planted::activate(None);
-    planted::set_small_limits(false);
-    let broken = match verdict {
+/// What a run has broken. A panic is a failed assertion.
+pub(crate) fn broken_by(verdict: std::thread::Result<Result<(), Box<Broken>>>) -> Option<Broken> {
+    match verdict {
         Ok(Ok(())) => None,
         Ok(Err(broken)) => Some(*broken),
         Err(panic) => {
@@ -98,8 +91,25 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
             let detail = text.unwrap_or_else(|| "a panic without words".to_owned());
             Some(Broken { invariant: Invariant::Assertion, detail })
         }
-    };
-    let mut outcome = scenario.outcome(broken);
+    }
+}
+
+/// Runs one seed. An assertion that fails inside a core is a broken invariant like any other.
+pub fn run(seed: u64, options: &Options) -> Outcome {
+    let small_limits = planted::available() && SEEDS_SMALL_LIMITS.contains(&(seed % SEEDS_SMALL_LIMITS_OF));
+    planted::activate(options.planted);
+    planted::set_small_limits(small_limits);
+    if seed >= crate::sites::SEEDS_FROM {
+        let outcome = crate::sites::run(seed, options);
+        planted::activate(None);
+        planted::set_small_limits(false);
+        return outcome;
+    }
+    let mut scenario = Scenario::new(seed, options);
+    let verdict = catch_unwind(AssertUnwindSafe(|| scenario.run()));
+    planted::activate(None);
+    planted::set_small_limits(false);
+    let mut outcome = scenario.outcome(broken_by(verdict));
     if small_limits {
         // Another build replays something else.
         outcome.plan.push_str(", small limits (needs a build with `--features planted`)");

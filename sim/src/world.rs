@@ -80,6 +80,7 @@ pub(crate) struct DiskWork {
     expires: u64,
 }
 
+#[derive(Clone)]
 struct Clock {
     origin: u64,
     /// Parts per million the monotonic clock runs fast.
@@ -218,6 +219,11 @@ impl World {
         // Keep the monotonic clock continuous across the change.
         let scaled = Self::scaled(now, drift_ppm);
         clock.origin = before.wrapping_sub(scaled);
+    }
+
+    /// Gives a node the clock of another one, as parts of one process have it.
+    pub(crate) fn share_clock(&mut self, from: NodeIndex, to: NodeIndex) {
+        self.nodes[to.0].clock = self.nodes[from.0].clock.clone();
     }
 
     fn scaled(now: u64, drift_ppm: i64) -> u64 {
@@ -383,6 +389,11 @@ impl World {
     pub fn inspect<P: 'static, R>(&mut self, node: NodeIndex, f: impl FnOnce(&mut P) -> R) -> Option<R> {
         let process = self.nodes[node.0].process.as_mut()?.as_any().downcast_mut::<P>()?;
         Some(f(process))
+    }
+
+    /// The true time of the next [`World::step`].
+    pub(crate) fn next_time(&self) -> Option<u64> {
+        self.queue.first_key_value().map(|((time, _), _)| *time)
     }
 
     /// Lets the next thing happen; gives a token when it concerns the driver. None: nothing will ever happen again.

@@ -36,6 +36,8 @@ pub enum Invariant {
     I12,
     /// A frozen layer is a crash-consistent cut and always reads the same.
     I13,
+    /// A volume is writable in one cluster, which has every acknowledged write.
+    I14,
     /// Neighbouring releases run mixed, and back again, until the cluster is raised.
     I15,
     /// A full cluster goes on reading and deleting, loses nothing, and what is returned can be used again.
@@ -56,6 +58,10 @@ pub enum Invariant {
     Volumes,
     /// Names are linearizable.
     Names,
+    /// A resumed guest misses no foreign write, and loses none of its own.
+    Continuity,
+    /// No old write lands over a newer one through another path.
+    Multipath,
     /// Space accounting equals a full count.
     Accounting,
     /// A core's own assertion.

@@ -138,7 +138,7 @@ fn host(kind: u8, index: usize) -> HostId {
 }
 
 /// Carries out the operations that make a log or a store, past the request queue.
-fn format_disk(size: u64, ops: Vec<DiskOp>) -> SimDisk {
+pub(crate) fn format_disk(size: u64, ops: Vec<DiskOp>) -> SimDisk {
     let mut disk = SimDisk::new(size);
     for op in ops {
         if let DiskOp::Write { mut offset, bufs } = op {

@@ -6,7 +6,7 @@
 //! server.
 
 mod allowed_loss;
-mod cluster;
+pub(crate) mod cluster;
 mod disaster;
 mod faults;
 mod faulty_disk;

@@ -39,7 +39,8 @@ pub fn node_of(gateway: u64) -> NodeId {
 impl Links {
     /// Listens on `addr`. Fails if that cannot be bound.
     pub fn listen(config: &ClientConfig, cluster: ClusterId, gateway: u64, addr: SocketAddr) -> io::Result<Self> {
-        Self::start(config, cluster, gateway, forward_ports::bind(addr)?)
+        let listener = forward_ports::bind(addr)?;
+        Self::start(config, cluster, gateway, listener.local_addr()?, vec![listener])
     }
 
     /// Listens on one of the [`ForwardPorts`] of `ip`. Fails if none can be bound.
@@ -49,16 +50,25 @@ impl Links {
         gateway: u64,
         ip: IpAddr,
     ) -> io::Result<Self> {
+        let cluster = client.cluster().ok_or(io::ErrorKind::NotConnected)?;
+        if let Some(host) = cairn_env_real::simulated::host() {
+            return Self::start(config, cluster, gateway, host.next_address(), Vec::new());
+        }
         let listener = ForwardPorts::of(client).await?.bind(ip)?;
-        Self::start(config, client.cluster().ok_or(io::ErrorKind::NotConnected)?, gateway, listener)
+        Self::start(config, cluster, gateway, listener.local_addr()?, vec![listener])
     }
 
-    fn start(config: &ClientConfig, cluster: ClusterId, gateway: u64, listener: TcpListener) -> io::Result<Self> {
-        let addr = listener.local_addr()?;
+    fn start(
+        config: &ClientConfig,
+        cluster: ClusterId,
+        gateway: u64,
+        addr: SocketAddr,
+        listen: Vec<TcpListener>,
+    ) -> io::Result<Self> {
         let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
         let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };
         let options = ReactorOptions::default();
-        let config = ReactorConfig { identity, listen: vec![listener], disks: Vec::new(), options };
+        let config = ReactorConfig { identity, listen, disks: Vec::new(), options };
         Ok(Self { reactor: Reactor::start(config, Inbox::default())?, last: Cell::new(0), addr })
     }
 

@@ -60,13 +60,13 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
             });
         }
         tokio::select! {
-            biased;
-            () = &mut witness => return Ok(()),
-            changed = changes.key_changed(PAIRS) => changed?,
-            ended = tasks.ended() => {
- running.remove(&ended.expect("the task of a mirror has panicked"));
- }
+                   biased;
+                   () = &mut witness => return Ok(()),
+                   changed = changes.key_changed(PAIRS) => changed?,
+                   ended = tasks.ended() => {
+        running.remove(&ended.expect("the task of a mirror has panicked"));
         }
+               }
     }
 }
 

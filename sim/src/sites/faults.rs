@@ -1,0 +1,171 @@
+//! What happens to the processes, the servers and the network of the sites.
+
+use super::{Kind, Role, Sites};
+use crate::world::{MS, NodeIndex, SECOND};
+
+/// What ends a fault.
+pub(super) enum Repair {
+    Thaw(usize),
+    Restart(usize),
+    StartServers(usize),
+    Reconnect(Vec<NodeIndex>, Vec<NodeIndex>),
+}
+
+impl Sites {
+    pub(super) fn repair(&mut self, repair: Repair) {
+        match repair {
+            Repair::Thaw(index) => self.quietly(&format!("thaw {}", self.name(index)), |sites| {
+                sites.processes[index].machine.pause(&mut sites.world, false)
+            }),
+            Repair::Restart(index) => self.processes[index].is_held_down = false,
+            Repair::StartServers(site) => self.servers[site].start(&mut self.world),
+            Repair::Reconnect(from, to) => self.block(&from, &to, false),
+        }
+    }
+
+    fn name(&self, index: usize) -> &str {
+        &self.processes[index].machine.name
+    }
+
+    /// Notes one line in place of one for each node.
+    fn quietly(&mut self, line: &str, change: impl FnOnce(&mut Self)) {
+        self.world.note(format_args!("{line}"));
+        let (recent, verbose) = (std::mem::take(&mut self.world.recent), std::mem::take(&mut self.world.verbose));
+        change(self);
+        (self.world.recent, self.world.verbose) = (recent, verbose);
+    }
+
+    fn block(&mut self, from: &[NodeIndex], to: &[NodeIndex], is_blocked: bool) {
+        let line =
+            format!("the path from {:?} and {} more to {:?} is blocked: {is_blocked}", from[0], from.len() - 1, to[0]);
+        self.quietly(&line, |sites| {
+            for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))) {
+                sites.world.set_blocked(from, to, is_blocked);
+            }
+        });
+    }
+
+    fn later(&mut self, after: u64, repair: Repair) {
+        self.repairs.push((self.world.now() + after, repair));
+        self.world.wake_driver(after, 0);
+    }
+
+    fn cut(&mut self, from: Vec<NodeIndex>, to: Vec<NodeIndex>, length: u64) {
+        self.block(&from, &to, true);
+        self.later(length, Repair::Reconnect(from, to));
+    }
+
+    fn cut_both_ways(&mut self, one: Vec<NodeIndex>, other: Vec<NodeIndex>, length: u64) {
+        self.cut(one.clone(), other.clone(), length);
+        self.cut(other, one, length);
+    }
+
+    pub(super) fn kill(&mut self, index: usize) {
+        self.quietly(&format!("kill {}", self.name(index)), |sites| {
+            sites.processes[index].machine.kill(&mut sites.world)
+        });
+        self.processes[index].is_held_down = true;
+    }
+
+    fn kill_for(&mut self, index: usize, length: u64) {
+        self.kill(index);
+        self.later(length, Repair::Restart(index));
+    }
+
+    fn processes_of(&self, site: Option<usize>) -> Vec<usize> {
+        let is_there =
+            |index: &usize| self.processes[*index].site == site && self.processes[*index].role != Role::Spared;
+        (0..self.processes.len()).filter(is_there).collect()
+    }
+
+    /// The nodes of a site, or for none those of the witness.
+    fn nodes_of(&self, site: Option<usize>) -> Vec<NodeIndex> {
+        let processes = self.processes_of(site).into_iter().flat_map(|index| self.processes[index].machine.nodes);
+        site.into_iter().flat_map(|site| self.servers[site].nodes).chain(processes).collect()
+    }
+
+    fn cut_power_of_servers(&mut self, site: usize, length: u64) {
+        self.shared.ledger.note_power_cut();
+        self.servers[site].nodes.into_iter().for_each(|node| self.world.power_cut(node));
+        self.later(length, Repair::StartServers(site));
+    }
+
+    pub(super) fn cut_power_of_site(&mut self, site: usize, length: u64) {
+        self.cut_power_of_servers(site, length);
+        self.processes_of(Some(site)).into_iter().for_each(|index| self.kill_for(index, length));
+    }
+
+    pub(super) fn inject_fault(&mut self) {
+        let (site, length) =
+            (self.rng.below(self.servers.len() as u64) as usize, self.rng.range(500 * MS, 25 * SECOND));
+        let is_between_sites =
+            self.servers.len() == 2 && self.rng.chance(if self.kind == Kind::Mirror { 3 } else { 1 }, 4);
+        if is_between_sites { self.break_between_sites(site, length) } else { self.break_within_site(site, length) }
+    }
+
+    fn break_within_site(&mut self, site: usize, length: u64) {
+        let mut candidates = self.processes_of(Some(site));
+        candidates.extend(
+            candidates
+                .clone()
+                .into_iter()
+                .filter(|index| self.processes[*index].role == Role::Holder)
+                .flat_map(|it| [it; 2]),
+        );
+        let index = *self.rng.choose(&candidates).expect("a site has processes");
+        let own = self.processes[index].machine.nodes.to_vec();
+        let others: Vec<NodeIndex> =
+            (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();
+        match self.rng.below(12) {
+            kind @ 0..5 => {
+                self.quietly(&format!("freeze {}", self.name(index)), |sites| {
+                    sites.processes[index].machine.pause(&mut sites.world, true)
+                });
+                self.later(length, Repair::Thaw(index));
+                // Its unflushed writes are gone before it can send them again.
+                if kind == 0 {
+                    self.cut_power_of_servers(site, SECOND);
+                }
+            }
+            5 | 6 => self.cut_both_ways(own, others, length),
+            7 => self.kill_for(index, length / 4),
+            8 | 9 => {
+                // What it sends from now on is held up in the network, and outlives it.
+                let late = self.rng.range(8 * SECOND, 20 * SECOND);
+                let paths: Vec<_> = own.iter().flat_map(|from| others.iter().map(move |to| (*from, *to))).collect();
+                self.quietly(&format!("delay {}", self.name(index)), |sites| {
+                    paths.iter().for_each(|(from, to)| sites.world.delay_path(*from, *to, late))
+                });
+                self.run_for(SECOND);
+                self.quietly("end the delay", |sites| {
+                    paths.iter().for_each(|(from, to)| sites.world.delay_path(*from, *to, 0))
+                });
+                self.kill_for(index, late);
+            }
+            10 => self.cut_power_of_servers(site, length / 2),
+            _ => self.cut_power_of_site(site, length),
+        }
+    }
+
+    fn break_between_sites(&mut self, site: usize, length: u64) {
+        let [here, there, witness] = [Some(site), Some(1 - site), None].map(|site| self.nodes_of(site));
+        match self.rng.below(if witness.is_empty() { 3 } else { 13 }) {
+            0 => self.cut(here, there, length),
+            1 | 2 => self.cut_both_ways(here, there, length),
+            3 => self.cut(here, witness, length),
+            4 => self.cut(witness, here, length),
+            5..8 => self.cut_both_ways(here, [there, witness].concat(), length),
+            8 | 9 => self.cut_power_of_site(site, length),
+            10 => self.kill_for(self.processes_of(None)[0], length / 8),
+            // The primary goes on alone, and is then lost. The witness may have forgotten that meanwhile.
+            kind => {
+                self.cut_both_ways(here.clone(), there, length + 10 * SECOND);
+                self.run_for(8 * SECOND);
+                self.cut_both_ways(here, witness, length);
+                if kind == 11 {
+                    self.kill_for(self.processes_of(None)[0], MS);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,434 @@
+//! Whole processes in the simulator: guests, gateways, bridges and the witness, in one cluster or two. They are the
+//! shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
+
+mod faults;
+mod ledger;
+mod log;
+mod machine;
+mod operator;
+mod servers;
+mod streams;
+mod users;
+
+use crate::checkers::shadow::{Broken, Invariant};
+use crate::run::{Options, Outcome, broken_by};
+use crate::world::{MS, SECOND, World};
+use cairn_access::OnLoss;
+use cairn_bridge::Site;
+use cairn_bridge::manager::{ManagerKey, Registration};
+use cairn_client::{ClientConfig, LocalClient};
+use cairn_env_real::runtime::{sleep, timeout};
+use cairn_env_real::simulated::{self, Host};
+use cairn_service::Local;
+use cairn_stdx::Rng;
+use cairn_types::{Duration, Level};
+use faults::Repair;
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use ledger::Ledger;
+use machine::Machine;
+use servers::Servers;
+use std::cell::{Cell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use users::{Guest, Portal};
+
+/// Seeds from here on run whole processes. The remainder by the number of [`KINDS`] picks the kind.
+pub const SEEDS_FROM: u64 = 6 << 56;
+/// The kinds of seeds.
+pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Mirror];
+
+const VOLUME: &str = "disk";
+/// How long faults go on, and how long anything may take without them.
+const FAULTS_TIME: u64 = 120 * SECOND;
+const STEP_MAX: u64 = 300 * SECOND;
+
+/// What a seed is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A guest resumes after outages, while others take snapshots and write.
+    Reopen,
+    /// An initiator uses three gateways.
+    Multipath,
+    /// Planned failovers of a replicated volume.
+    Replication,
+    /// Moves between two clusters, which guests follow.
+    Move,
+    /// A mirror and its witness.
+    Mirror,
+}
+
+impl Kind {
+    /// The first seed of this kind, and how far apart they are.
+    pub const fn seeds(self) -> (u64, u64) {
+        (SEEDS_FROM + self as u64, KINDS.len() as u64)
+    }
+}
+
+/// What the simulator knows, and processes note.
+struct Shared {
+    ledger: Ledger,
+    /// True time in nanoseconds.
+    time: Cell<u64>,
+    /// Most milliseconds between two operations of a user.
+    think_ms: u64,
+    /// Only a foreign writer may end the attachment of a guest.
+    must_resume: bool,
+    /// Guests that have asked for the volume, and those that are done with it.
+    arrivals: Cell<u64>,
+    departures: Cell<u64>,
+    /// Commands of operators that have succeeded.
+    commands: Cell<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It holds the volume, so faults prefer it. It is stopped for the final checks.
+    Holder,
+    /// It is stopped for them too.
+    Operator,
+    Service,
+    /// No fault hits it.
+    Spared,
+}
+
+struct Process {
+    machine: Rc<Machine>,
+    /// None outside the sites.
+    site: Option<usize>,
+    role: Role,
+    main: Box<dyn Fn(Rc<Machine>) -> LocalBoxFuture<'static, ()>>,
+    has_exited: Rc<Cell<bool>>,
+    is_held_down: bool,
+}
+
+struct Sites {
+    world: World,
+    kind: Kind,
+    rng: Rng,
+    shared: Rc<Shared>,
+    servers: Vec<Servers>,
+    processes: Vec<Process>,
+    /// Each with its true time.
+    repairs: Vec<(u64, Repair)>,
+    log: log::Log,
+    /// The clients of the checks, one for each site, on the first machine.
+    clients: Rc<RefCell<Vec<Site>>>,
+    /// Changes of a mirror's primary.
+    generation: u64,
+}
+
+type Verdict<T = ()> = Result<T, Box<Broken>>;
+
+/// A random number of the calling process.
+fn below(bound: u64) -> u64 {
+    u64::from_le_bytes(cairn_env_real::random_bytes()) % bound.max(1)
+}
+
+async fn pause(ms_max: u64) {
+    sleep(Duration::from_millis(below(ms_max))).await;
+}
+
+async fn connect(config: &ClientConfig) -> Local {
+    loop {
+        match LocalClient::connect(config.clone()).await {
+            Ok(client) => return Local { cluster: cairn_export::attach(&client), client },
+            Err(_) => sleep(Duration::from_secs(1)).await,
+        }
+    }
+}
+
+impl Sites {
+    fn new(seed: u64, kind: Kind) -> Self {
+        let (mut world, mut rng) = (World::new(seed), Rng::new(seed).split(37));
+        // A cluster that is not upgraded judges continuity by epochs.
+        let level = if kind == Kind::Reopen && rng.chance(1, 6) { Level::OLDEST_PEER } else { Level::CURRENT };
+        let (count, invariant) = match kind {
+            Kind::Reopen => (1, Invariant::Continuity),
+            Kind::Multipath => (1, Invariant::Multipath),
+            Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
+        };
+        let servers =
+            (0..count).map(|index| Servers::new(&mut world, index, level, Rng::new(rng.next_u64()))).collect();
+        let shared = Rc::new(Shared {
+            ledger: Ledger::new(invariant),
+            time: Cell::new(0),
+            think_ms: [400, 1500, 5000][rng.below(3) as usize],
+            must_resume: kind == Kind::Reopen && level == Level::CURRENT,
+            arrivals: Cell::new(0),
+            departures: Cell::new(0),
+            commands: Cell::new(0),
+        });
+        let (processes, repairs, log, clients) = (Vec::new(), Vec::new(), log::Log::default(), Rc::default());
+        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, generation: 0 }
+    }
+
+    fn add<F: Future<Output = ()> + 'static>(
+        &mut self,
+        (name, site, role): (&str, Option<usize>, Role),
+        main: impl Fn(Rc<Machine>, ClientConfig) -> F + 'static,
+    ) -> Rc<Machine> {
+        let name = format!("{name}{}", site.map(|site| format!("-{site}")).unwrap_or_default());
+        let config = self.servers[site.unwrap_or(0)].client_config(&name);
+        let machine = Machine::new(&mut self.world, name, Rng::new(self.rng.next_u64()));
+        let main = Box::new(move |machine| main(machine, config.clone()).boxed_local());
+        self.processes.push(Process {
+            machine: Rc::clone(&machine),
+            site,
+            role,
+            main,
+            has_exited: Rc::default(),
+            is_held_down: false,
+        });
+        machine
+    }
+
+    /// Lets the next thing happen, and the processes react to it. One that has ended is started again.
+    fn step(&mut self) {
+        let (world, now) = (&mut self.world, self.shared.time.get());
+        loop {
+            let mut has_run = false;
+            for Process { machine, main, has_exited, is_held_down, .. } in &self.processes {
+                if has_exited.take() {
+                    machine.kill(world);
+                }
+                if !machine.is_running() && !is_held_down {
+                    let (main, has_exited) = (main(Rc::clone(machine)), Rc::clone(has_exited));
+                    machine.start(Box::pin(
+                        main.then(async move |()| (sleep(Duration::from_secs(1)).await, has_exited.set(true)).1),
+                    ));
+                }
+                if machine.run(world) {
+                    self.log.take().iter().for_each(|line| world.note(format_args!("{}: {line}", machine.name)));
+                    has_run = true;
+                }
+            }
+            if !has_run {
+                break;
+            }
+        }
+        let next = world.next_time().unwrap_or(now);
+        self.processes.iter().for_each(|process| process.machine.set_time(next));
+        self.shared.time.set(next);
+        world.step();
+        world.fatal.retain(|(node, _)| self.servers.iter().any(|servers| servers.nodes.contains(node)));
+        if let Some((node, why)) = world.fatal.pop() {
+            self.shared.ledger.fail_as(Invariant::Assertion, format!("{node:?} has given up: {why}"));
+        }
+        while let Some(due) = self.repairs.iter().position(|(at, _)| *at <= next) {
+            let (_, repair) = self.repairs.remove(due);
+            self.repair(repair);
+        }
+    }
+
+    fn run_for(&mut self, length: u64) {
+        let end = self.world.now() + length;
+        self.world.wake_driver(length, 0);
+        while self.world.now() < end && self.shared.ledger.broken.borrow().is_none() {
+            self.step();
+        }
+    }
+
+    fn verdict(&self) -> Verdict {
+        self.shared.ledger.broken.borrow().clone().map_or(Ok(()), |broken| Err(Box::new(broken)))
+    }
+
+    /// Runs `work` with the clients of the checks. It must succeed.
+    fn check<T: 'static>(
+        &mut self,
+        what: &str,
+        work: impl AsyncFnOnce(Vec<Site>) -> cairn_admin::Result<T> + 'static,
+    ) -> Verdict<T> {
+        let (outcome, clients, end) =
+            (Rc::new(RefCell::new(None)), self.clients.borrow().clone(), self.world.now() + STEP_MAX);
+        let set = Rc::clone(&outcome);
+        self.processes[0].machine.spawn(Box::pin(async move { drop(set.replace(Some(work(clients).await))) }));
+        while outcome.borrow().is_none() && self.world.now() < end {
+            self.run_for(10 * MS);
+            self.verdict()?;
+        }
+        let outcome = outcome.take().unwrap_or_else(|| Err(cairn_admin::Error::Refused("it does not end".to_owned())));
+        outcome.map_err(|error| Box::new(Broken { invariant: Invariant::I17, detail: format!("{what}: {error}") }))
+    }
+
+    /// Starts the clusters and their services. A message to the witness or back takes `witness_delay`.
+    fn set_up(&mut self, witness_delay: Duration) -> Verdict {
+        let checker = self.add(("checker", None, Role::Spared), |_, _| std::future::pending());
+        while !self.servers.iter_mut().all(|servers| servers.has_registered(&mut self.world)) {
+            self.step();
+        }
+        let configs: Vec<ClientConfig> = self.servers.iter().map(|servers| servers.client_config("checker")).collect();
+        let clients = self.check("connect", async move |_| {
+            Ok(futures::future::join_all(configs.iter().map(async |config| Site::new(&connect(config).await))).await)
+        })?;
+        self.clients.replace(clients);
+        for site in (0..2).filter(|_| self.servers.len() == 2).collect::<Vec<_>>() {
+            self.add(("bridge", Some(site), Role::Service), operator::serve_bridge);
+        }
+        let key = Rc::new(
+            ManagerKey::parse(&simulated::enter(checker, ManagerKey::generate)).expect("it was just generated"),
+        );
+        let (kind, fingerprint, mut address) = (self.kind, key.fingerprint(), String::new());
+        if kind == Kind::Mirror {
+            let serve = move |machine, _| operator::serve_witness(machine, Rc::clone(&key), witness_delay);
+            address = self.add(("witness", None, Role::Service), serve).addrs[0].to_string();
+        }
+        let witness = Registration { address, fingerprint, group: "sim".to_owned(), is_witness_enabled: true };
+        self.check("the setup", async move |sites| operator::set_up(kind, &sites, witness).await)
+    }
+
+    fn add_guest(&mut self, name: &str, site: usize, guest: Guest) {
+        let shared = Rc::clone(&self.shared);
+        self.add((name, Some(site), Role::Holder), move |_, config| guest.run(Rc::clone(&shared), config));
+    }
+
+    fn add_users(&mut self) {
+        let (kind, resumes) = (self.kind, |busy_ms, idle_ms| Guest { on_loss: OnLoss::Resume, busy_ms, idle_ms });
+        for site in 0..self.servers.len() {
+            let (shared, on_loss) =
+                (Rc::clone(&self.shared), if self.rng.chance(1, 2) { OnLoss::Resume } else { OnLoss::Disconnect });
+            self.add(("operator", Some(site), Role::Operator), move |_, config| {
+                operator::administer(Rc::clone(&shared), kind, config, 1 - site)
+            });
+            match kind {
+                Kind::Reopen => {
+                    let idle_ms = [20_000, 1_000_000][self.rng.below(2) as usize];
+                    self.add_guest("guest", site, resumes(300_000, 500));
+                    self.add_guest("visitor", site, resumes(3_000, idle_ms));
+                }
+                Kind::Multipath => self.add_gateways(),
+                Kind::Replication => self.add_guest("guest", site, resumes(8_000, 15_000)),
+                Kind::Move => self.add_guest("guest", site, resumes(60_000, 10_000)),
+                // One that resumes would wait at a secondary for the whole seed.
+                Kind::Mirror => self.add_guest("guest", site, Guest { on_loss, busy_ms: 100_000, idle_ms: 2_000 }),
+            }
+        }
+    }
+
+    fn add_gateways(&mut self) {
+        let mut portals = Vec::new();
+        for name in ["first", "second", "third"] {
+            let slot = Rc::new(std::cell::OnceCell::new());
+            let theirs = Rc::clone(&slot);
+            let serve =
+                move |_, config| users::serve_gateway(Rc::clone(theirs.get().expect("it is set below")), config);
+            let machine = self.add((name, Some(0), Role::Holder), serve);
+            portals.push(Rc::clone(slot.get_or_init(|| Rc::new(Portal { machine, commands: RefCell::default() }))));
+        }
+        // With a single gateway, writes are cached.
+        self.run_for(3 * SECOND);
+        let shared = Rc::clone(&self.shared);
+        self.add(("initiator", None, Role::Spared), move |_, _| {
+            users::run_initiator(Rc::clone(&shared), portals.clone())
+        });
+    }
+
+    fn run(&mut self, has_faults: bool) -> Verdict {
+        let delay_ms = [1, 50, 400][self.rng.below(3) as usize];
+        self.set_up(Duration::from_millis(delay_ms))?;
+        self.add_users();
+        let (end, calm_max) = (self.world.now() + FAULTS_TIME, [10, 20, 35][self.rng.below(3) as usize] * SECOND);
+        while self.world.now() < end {
+            let calm = self.rng.range(MS, calm_max);
+            self.run_for(calm);
+            self.verdict()?;
+            if has_faults {
+                self.inject_fault();
+            }
+        }
+        let healed = self.repairs.iter().map(|(at, _)| *at).max().unwrap_or(0).saturating_sub(self.world.now());
+        self.run_for(healed + 15 * SECOND);
+        for index in 1..self.processes.len() {
+            if self.processes[index].role != Role::Service {
+                self.kill(index);
+            }
+        }
+        self.finish()
+    }
+
+    /// The volume is writable somewhere and whole, and both sides of a mirror come to have the same data.
+    fn finish(&mut self) -> Verdict {
+        let (shared, is_mirror) = (Rc::clone(&self.shared), self.kind == Kind::Mirror);
+        self.generation = self.check("the final read", async move |sites| {
+            let verify = async |candidates: &[Site]| loop {
+                for site in candidates {
+                    match timeout(Duration::from_secs(70), users::verify(&shared.ledger, site)).await {
+                        Ok(Ok(versions)) => return versions,
+                        failed => tracing::info!("the final read: {failed:?}"),
+                    }
+                }
+                sleep(Duration::from_secs(2)).await;
+            };
+            let versions = verify(&sites).await;
+            if !is_mirror {
+                return Ok(0);
+            }
+            let (primary, generation) = operator::await_sync(&sites).await?;
+            cairn_bridge::mirror::switchover(&sites[primary], VOLUME).await?;
+            let theirs = verify(&sites[1 - primary..][..1]).await;
+            if theirs != versions {
+                shared.ledger.fail(format!("the sides differ where no log says so: {versions:?} and {theirs:?}"));
+            }
+            Ok(generation - 1)
+        })?;
+        self.verdict()
+    }
+
+    /// Runs `script`, and ends all processes.
+    fn play<T>(
+        seed: u64,
+        kind: Kind,
+        options: &Options,
+        script: impl FnOnce(&mut Self) -> Verdict<T>,
+    ) -> (Outcome, Option<T>) {
+        let (mut sites, mut output) = (Self::new(seed, kind), None);
+        (sites.world.verbose, sites.world.frames) = (options.verbose, options.frames);
+        let (begun, log) = (sites.world.now(), sites.log.clone());
+        let play = AssertUnwindSafe(|| script(&mut sites).map(|it| output = Some(it)));
+        let broken = broken_by(tracing::subscriber::with_default(log.clone(), || catch_unwind(play)));
+        let outcome = Outcome {
+            seed,
+            virtual_ns: sites.world.now() - begun,
+            steps: sites.world.steps,
+            trace: sites.world.trace_hash(),
+            work: sites.shared.ledger.work.get(),
+            plan: format!("{kind:?} with whole processes, {} commands", sites.shared.commands.get()),
+            recent: if broken.is_some() { sites.world.recent.iter().cloned().collect() } else { Vec::new() },
+            broken,
+            ..Outcome::default()
+        };
+        if outcome.broken.as_ref().is_some_and(|it| it.invariant == Invariant::Assertion) {
+            // The destructors of a process that has panicked may panic too.
+            std::mem::forget(sites);
+        } else {
+            sites.world.verbose = false;
+            tracing::subscriber::with_default(log, || (0..sites.processes.len()).for_each(|index| sites.kill(index)));
+        }
+        (outcome, output)
+    }
+}
+
+/// Runs a seed from [`SEEDS_FROM`] on.
+pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    run_counting(seed, options).0
+}
+
+/// The same, with the number of times that a mirror has changed its primary.
+pub(crate) fn run_counting(seed: u64, options: &Options) -> (Outcome, Option<u64>) {
+    let kind = KINDS[(seed % KINDS.len() as u64) as usize];
+    Sites::play(seed, kind, options, |sites| sites.run(!options.faultless).map(|()| sites.generation))
+}
+
+/// The milliseconds from the death of a primary site until the other serves, with a round trip of 1 s to the witness.
+pub(crate) fn failover_time_ms(seed: u64) -> (Outcome, Option<u64>) {
+    Sites::play(seed, Kind::Mirror, &Options::default(), |sites| {
+        sites.set_up(Duration::from_millis(500))?;
+        sites.add_guest("guest", 0, Guest { on_loss: OnLoss::Disconnect, busy_ms: u64::MAX, idle_ms: 1 });
+        let calm = sites.rng.range(8 * SECOND, 10 * SECOND);
+        sites.run_for(calm);
+        sites.cut_power_of_site(0, 3600 * SECOND);
+        let begun = sites.world.now();
+        sites.check("the failover", async |sites| Ok(users::first_read(&sites[1]).await))?;
+        Ok((sites.world.now() - begun) / MS)
+    })
+}

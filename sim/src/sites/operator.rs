@@ -1,0 +1,150 @@
+//! What operators do, by the operations that the commands call: they set clusters up, and then move the volume about.
+
+use super::ledger::VOLUME_SIZE;
+use super::machine::Machine;
+use super::{Kind, Shared, VOLUME, below, connect, pause};
+use cairn_admin::{Error, Result, volumes};
+use cairn_bridge::daemon::{self, Options};
+use cairn_bridge::manager::{
+    Connection, ManagerKey, ManagerReply, ManagerRequest, PairReport, REGISTRATION, Registration,
+};
+use cairn_bridge::replication::{self, Failover, NewReplication};
+use cairn_bridge::{Site, mirror, moves, peers};
+use cairn_client::ClientConfig;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{sleep, spawn, timeout};
+use cairn_mirror::Witness;
+use cairn_peer::net::socket::Listener;
+use cairn_service::Batch;
+use cairn_types::{Duration, FailureDomain, Redundancy};
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// An operator interrupts a command after this long.
+const COMMAND_TIME_MAX: Duration = Duration::from_secs(40);
+
+fn name_of(site: usize) -> String {
+    format!("site{site}")
+}
+
+pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
+    let purpose = cairn_wire::mds::jobs::BRIDGE_PURPOSE.to_owned();
+    let (local, attachments) = (connect(&ClientConfig { purpose, ..config.clone() }).await, connect(&config).await);
+    let refused = || Error::Refused("the simulator has no members".to_owned());
+    let options = Options {
+        local,
+        attachments,
+        listener: Listener::Simulated(machine.streams.listen()),
+        address: machine.addrs[0].to_string(),
+        location: None,
+        runner: Rc::new(move |_| Box::pin(std::future::ready(Err(refused())))),
+        router: Rc::new(move |_, _| Box::pin(std::future::ready(Err(refused())))),
+    };
+    tracing::info!("the bridge has ended: {:?}", daemon::serve_on(options).await);
+}
+
+/// The witness of a multi-system manager, without the manager's files and pages.
+pub(super) async fn serve_witness(machine: Rc<Machine>, key: Rc<ManagerKey>, delay: Duration) {
+    let (mut listener, witness) =
+        (Listener::Simulated(machine.streams.listen()), Rc::new(RefCell::new(Witness::new(below(u64::MAX)))));
+    while let Ok((socket, _)) = listener.accept().await {
+        let (key, witness) = (Rc::clone(&key), Rc::clone(&witness));
+        spawn(async move {
+            let Ok((mut connection, _)) = Connection::accept(&key, socket).await else { return };
+            while let Ok((ManagerRequest::Witness { reports, .. }, _)) = connection.receiver.receive().await {
+                sleep(delay).await;
+                let judge = |it: &PairReport| {
+                    let (verdict, news) = witness.borrow_mut().judge(monotonic(), &it.pair, &it.report);
+                    news.inspect(|news| tracing::info!("{news}"));
+                    verdict
+                };
+                let verdicts = reports.iter().map(judge).collect();
+                sleep(delay).await;
+                let _ = connection.sender.answer(Ok(ManagerReply::Verdicts(verdicts))).await;
+            }
+        });
+    }
+}
+
+/// Creates the volume in the first cluster, and protects it as the kind of the seed asks.
+pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) -> Result<()> {
+    let settings = Settings {
+        redundancy: Redundancy::new(1, 1).ok(),
+        failure_domain: Some(FailureDomain::Host),
+        chunk_size: Some(4 << 20),
+        ..Settings::default()
+    };
+    let change = VolumeChange { settings, ..VolumeChange::default() };
+    volumes::create(&sites[0].cluster, Some(VOLUME.to_owned()), VOLUME_SIZE, change).await?;
+    let [here, there] = sites else { return Ok(()) };
+    while peers::check_bridge(here).await.and(peers::check_bridge(there).await).is_err() {
+        pause(500).await;
+    }
+    let token = peers::invite(there, peers::NewInvitation::default()).await?.token;
+    peers::add(here, peers::NewPeer { token, name: None, member: false }).await?;
+    let (volume, to) = (VOLUME.to_owned(), name_of(1));
+    match kind {
+        Kind::Replication => {
+            let new = NewReplication {
+                volume: Some(volume),
+                tag: None,
+                to,
+                every_seconds: 20,
+                keep: Some(2),
+                bandwidth_limit: 0,
+            };
+            replication::create(here, new).await.map(drop)
+        }
+        Kind::Mirror => {
+            for site in sites {
+                site.store().commit(Batch::new().put(REGISTRATION, &witness)).await?;
+            }
+            mirror::create(here, mirror::NewMirror { volume, to }).await?;
+            await_sync(sites).await.map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Waits until the witness could fail the mirror over, and returns its primary site and its generation.
+pub(super) async fn await_sync(sites: &[Site]) -> Result<(usize, u64)> {
+    loop {
+        let sides = [mirror::list(sites[0].store()).await?.remove(0), mirror::list(sites[1].store()).await?.remove(0)];
+        if sides.iter().all(|it| it.state == "in-sync" && it.automatic_failover && it.generation == sides[0].generation)
+        {
+            return Ok((usize::from(sides[1].role == "primary"), sides[0].generation));
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// One command in one cluster. Most fail in the cluster that does not have the volume.
+async fn command(kind: Kind, site: &Site, other: usize) -> Result<()> {
+    let (volume, to) = (VOLUME.to_owned(), name_of(other));
+    match kind {
+        Kind::Replication => {
+            replication::failover(site, Failover { volumes: vec![volume], ..Failover::default() }).await.map(drop)
+        }
+        Kind::Move => {
+            let started = moves::start(site, moves::NewMove { volume, to, bandwidth_limit: 0 }).await;
+            let id = site.cluster.volume(VOLUME).await?.volume;
+            started.and(moves::wait(site, id, |_| ()).await).map(drop)
+        }
+        Kind::Mirror => mirror::switchover(site, VOLUME).await.map(drop),
+        _ => {
+            let id = site.cluster.volume(VOLUME).await?.volume;
+            Ok(site.cluster.create_snapshots(&[id], &format!("s{}", below(u64::MAX))).await.map(drop)?)
+        }
+    }
+}
+
+pub(super) async fn administer(shared: Rc<Shared>, kind: Kind, config: ClientConfig, other: usize) {
+    let site = Site::new(&connect(&config).await);
+    loop {
+        pause(if kind == Kind::Mirror { 300_000 } else { 30_000 }).await;
+        let outcome = timeout(COMMAND_TIME_MAX, command(kind, &site, other)).await;
+        tracing::info!("the command ends with {outcome:?}");
+        shared.commands.set(shared.commands.get() + u64::from(matches!(outcome, Ok(Ok(())))));
+    }
+}
