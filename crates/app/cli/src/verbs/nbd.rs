@@ -142,7 +142,7 @@ async fn serve(
     if config.tls.is_some() {
         // For the alert about its certificate.
         let address = addrs.first().copied().unwrap_or(([0, 0, 0, 0], 0).into());
-        let store = cairn_service::Handle::attach(client, &cluster).store();
+        let store = site.store.clone();
         tokio::task::spawn_local(cairn_alerts::announce(store, "nbd", address));
     }
     let server = NbdServer::with_config(exports, config);
