@@ -16,7 +16,8 @@ use cairn_env_real::runtime::{sleep, spawn, timeout};
 use cairn_mirror::Witness;
 use cairn_peer::net::socket::Listener;
 use cairn_service::Batch;
-use cairn_types::{Duration, FailureDomain, Redundancy};
+use cairn_types::{Duration, InodeId};
+use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -38,7 +39,7 @@ pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
         listener: Listener::Simulated(machine.streams.listen()),
         address: machine.addrs[0].to_string(),
         location: None,
-        runner: Rc::new(move |_| Box::pin(std::future::ready(Err(refused())))),
+        runner: Rc::new(move |_, _| Box::pin(std::future::ready(Err(refused())))),
         router: Rc::new(move |_, _| Box::pin(std::future::ready(Err(refused())))),
     };
     tracing::info!("the bridge has ended: {:?}", daemon::serve_on(options).await);
@@ -69,12 +70,11 @@ pub(super) async fn serve_witness(machine: Rc<Machine>, key: Rc<ManagerKey>, del
 
 /// Creates the volume in the first cluster, and protects it as the kind of the seed asks.
 pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) -> Result<()> {
-    let settings = Settings {
-        redundancy: Redundancy::new(1, 1).ok(),
-        failure_domain: Some(FailureDomain::Host),
-        chunk_size: Some(4 << 20),
-        ..Settings::default()
-    };
+    for site in sites {
+        let pairs = vec![("replicas".to_owned(), "1".to_owned())];
+        site.cluster.call(MdsRequest::AttributesSet { inode: InodeId::ROOT, pairs }).await?;
+    }
+    let settings = Settings { chunk_size: Some(4 << 20), ..Settings::default() };
     let change = VolumeChange { settings, ..VolumeChange::default() };
     volumes::create(&sites[0].cluster, Some(VOLUME.to_owned()), VOLUME_SIZE, change).await?;
     let [here, there] = sites else { return Ok(()) };
