@@ -229,7 +229,7 @@ impl Journal {
             Step::Run(recovery, op) => {
                 self.issue(Device::Log, op, Purpose::Open(recovery), out);
             }
-            Step::Done(Recovered { header, older_copy, head, index }) => {
+            Step::Done(Recovered { header, older_copy, head, index, .. }) => {
                 (self.head, self.written, self.durable) = (head, head.position, head.position);
                 (self.index, self.back, self.is_open) = (index, WriteBack::new(&header, older_copy), true);
                 std::mem::take(&mut self.early).into_iter().for_each(|request| self.begin(request, out));

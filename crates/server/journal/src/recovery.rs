@@ -17,6 +17,8 @@ pub(crate) struct Recovered {
     /// The copy of the header that is older or damaged.
     pub older_copy: u64,
     pub head: Cursor,
+    /// The highest durable mark of the header and the records.
+    pub durable: u64,
     pub index: BTreeMap<u64, Location>,
 }
 
@@ -29,6 +31,8 @@ pub(crate) enum Step {
 pub(crate) enum Recovery {
     Headers,
     Chain(Recovered),
+    /// With whether the chain may go on.
+    Rewrite(Recovered, bool),
     /// With the position that is being read.
     Search(Recovered, u64),
     Erase(Recovered),
@@ -46,11 +50,20 @@ impl Recovery {
     pub fn feed(self, config: &Config, bytes: &[u8]) -> Result<Step, JournalError> {
         let ring = Ring::of(config.log_size);
         match self {
-            Self::Headers => Ok(read_chain(ring, newest_header(config, bytes)?)),
+            Self::Headers => {
+                let state = newest_header(config, bytes)?;
+                let newest = 1 - state.older_copy;
+                rewrite(config, (state, true), newest * BLOCK_U64, &bytes[newest as usize * BLOCK..][..BLOCK])
+            }
             Self::Chain(mut state) => {
-                if follow(config, &mut state, bytes)? {
-                    return Ok(read_chain(ring, state));
-                }
+                let start = state.head.position;
+                let goes_on = follow(config, &mut state, bytes)?;
+                let from = state.durable.clamp(start, state.head.position);
+                let unsure = (from - start) as usize * BLOCK..(state.head.position - start) as usize * BLOCK;
+                rewrite(config, (state, goes_on), ring.offset(from), &bytes[unsure])
+            }
+            Self::Rewrite(state, true) => Ok(read_chain(ring, state)),
+            Self::Rewrite(state, false) => {
                 if state.header.durable > state.head.position {
                     return Err(ring.damaged(state.head.position));
                 }
@@ -72,6 +85,21 @@ impl Recovery {
     }
 }
 
+/// Writes again what was read and is not known to be durable. A flush may have failed before the restart, and then no
+/// later flush covers what it had covered.
+fn rewrite(
+    config: &Config,
+    (state, goes_on): (Recovered, bool),
+    offset: u64,
+    bytes: &[u8],
+) -> Result<Step, JournalError> {
+    let next = Recovery::Rewrite(state, goes_on);
+    if bytes.is_empty() || planted!("journal_recovered_not_rewritten") {
+        return next.feed(config, &[]);
+    }
+    Ok(Step::Run(next, DiskOp::Write { offset, bufs: vec![Buf::copy_from(bytes)] }))
+}
+
 fn newest_header(config: &Config, bytes: &[u8]) -> Result<Recovered, JournalError> {
     let copies = [Header::decode(&bytes[..BLOCK])?, Header::decode(&bytes[BLOCK..])?];
     let intact = (0..).zip(copies).filter_map(|(copy, header): (u64, _)| Some((copy, header?)));
@@ -82,7 +110,7 @@ fn newest_header(config: &Config, bytes: &[u8]) -> Result<Recovered, JournalErro
     if header.block_count != config.log_size / BLOCK_U64 {
         return Err(JournalError::Size);
     }
-    Ok(Recovered { header, older_copy: 1 - copy, head: header.tail, index: BTreeMap::new() })
+    Ok(Recovered { header, older_copy: 1 - copy, head: header.tail, durable: header.durable, index: BTreeMap::new() })
 }
 
 fn read_chain(ring: Ring, state: Recovered) -> Step {
@@ -107,7 +135,7 @@ fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, 
             return Err(ring.damaged(state.head.position));
         }
         state.index.extend(record.blocks());
-        state.head = next;
+        (state.head, state.durable) = (next, state.durable.max(record.durable));
     }
 }
 

@@ -92,8 +92,7 @@ impl World {
     }
 
     fn crash_and_check(&mut self) {
-        // After a failed flush only a power cut shows what the device has kept.
-        let mut power_cut = self.has_fault || self.rig.rng.chance(2, 3);
+        let mut power_cut = self.rig.rng.chance(if self.has_fault { 1 } else { 2 }, 3);
         self.rig.main.disarm();
         self.rig.log.disarm();
         self.rig.crash(power_cut);
@@ -167,6 +166,7 @@ fn the_planted_bugs_of_the_journal_are_found() {
     for bug in [
         "journal_trusts_data",
         "journal_opens_without_flush",
+        "journal_recovered_not_rewritten",
         "journal_flush_covers_later",
         "journal_skips_for_volatile_record",
         "journal_frees_before_main_flush",
