@@ -6,7 +6,7 @@
 use super::shadow::Invariant;
 use super::versions::{Held, Versions};
 use crate::world::{NodeIndex, SimProcess};
-use cairn_cs::CsCore;
+use cairn_cs::{CsCore, CsServer};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, ChunkId, Level};
@@ -91,7 +91,7 @@ impl Sent {
         if let Some(Ok(reply)) = reply {
             if let Some(conn) = conn {
                 let ok = reply.status == DataStatus::Ok;
-                let fence = |volume| process.as_mut()?.as_any().downcast_mut::<CsCore>()?.store().fence(volume);
+                let fence = |volume| chunk_server(process)?.store().fence(volume);
                 let fenced = if ok { self.versions.check_fence(conn, id, fence) } else { Ok(()) };
                 if let Err(what) = fenced.and(self.versions.answered(conn, id, ok, |chunk| held(process, chunk))) {
                     self.found.get_or_insert((Invariant::I7, format!("{node:?}: {what}")));
@@ -115,8 +115,13 @@ impl Sent {
     }
 }
 
+fn chunk_server(process: &mut Option<Box<dyn SimProcess>>) -> Option<&CsCore> {
+    let process = &*process.as_mut()?.as_any();
+    process.downcast_ref::<CsServer>().map(|server| &**server).or_else(|| process.downcast_ref())
+}
+
 /// The copy that a chunk server has of a chunk.
 fn held(process: &mut Option<Box<dyn SimProcess>>, chunk: ChunkId) -> Held {
-    let core = process.as_mut()?.as_any().downcast_mut::<CsCore>()?;
+    let core = chunk_server(process)?;
     Some((core.store().chunk(chunk)?.version, !core.is_rebuilding(chunk)))
 }

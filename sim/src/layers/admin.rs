@@ -4,15 +4,16 @@
 //! its results are learned from listings.
 
 use super::users::THINK;
-use super::{SECTORS, Snapshot, State, Task};
+use super::{BALLAST, SECTORS, Snapshot, State, Task};
 use crate::checkers::layers::{Cut, WriteId};
 use crate::checkers::shadow::Invariant;
 use crate::world::{MS, SECOND};
 use cairn_layers::Error;
-use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange, VolumeSource};
+use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
+use cairn_wire::mds::encryption::{Encryption, KeyId};
 use cairn_wire::mds::jobs::JobRequest;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_wire::mds::{MdsError, MdsRequest, VolumeOptions};
 use std::rc::{Rc, Weak};
 
 const SNAPSHOTS_MAX: usize = 6;
@@ -20,6 +21,15 @@ const VOLUMES_MIN: usize = 2;
 const VOLUMES_MAX: usize = 4;
 /// How long writers stay busy after a snapshot is requested.
 const BURST: u64 = 30 * MS;
+
+/// The request that creates an encrypted volume. Every client has its key.
+pub(crate) fn create_encrypted(name: String, size: u64, options: &VolumeOptions, salt: [u8; 16]) -> MdsRequest {
+    let VolumeOptions { redundancy, failure_domain, tier, chunk_size } = *options;
+    let settings = Settings { redundancy, failure_domain, tier, chunk_size, ..Settings::default() };
+    let source = VolumeSource::Encrypted(size, Encryption { key: KeyId([1; 8]), salt });
+    let change = VolumeChange { settings, ..VolumeChange::default() };
+    MdsRequest::Catalog(CatalogRequest::Create { name: Some(name), source, change })
+}
 
 /// A rollback in progress. Users stay away from its volume, and another task completes it if its owner dies.
 pub(super) struct Rollback {
@@ -104,7 +114,7 @@ impl Task {
         let listed_at = self.tick();
         for info in self.cluster.volumes().await? {
             let mut state = self.state();
-            if state.index_of(info.volume).is_none() {
+            if state.index_of(info.volume).is_none() && info.name != BALLAST {
                 let content = Rc::clone(&state.clones[&info.name]);
                 self.log(&format!("{} is v{} ({})", info.name, state.volumes.len(), info.volume));
                 state.add_volume(info.volume, content);

@@ -8,9 +8,10 @@ use cairn_client::{
     CallDone, ClientCore, Completion, FrozenDone, FrozenRead, Notice, OpenDone, SizeRule, VolumeHandle,
 };
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
-use cairn_layers::{Backend, Cluster, Lease, LeaseDone};
+use cairn_layers::{Backend, CipherFuture, Cluster, Lease, LeaseDone, Xts};
 use cairn_stdx::Rng;
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::jobs::JobRequest;
 use cairn_wire::mds::layers::{LayerRequest, Marker};
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -253,6 +254,11 @@ impl Backend for Simulated {
         let mut marker = Marker::default();
         self.0.rng.borrow_mut().fill(&mut marker);
         marker
+    }
+
+    fn cipher(&self, Encryption { salt, .. }: Encryption) -> CipherFuture<'_> {
+        let key = std::array::from_fn(|at| salt[at % salt.len()] ^ at as u8);
+        Box::pin(async move { Ok(Rc::new(Xts::new(&key))) })
     }
 
     fn log(&self, line: &str) {

@@ -2,11 +2,14 @@
 //! tasks share. That state is the simulator's own knowledge: it outlives the clients.
 
 mod admin;
+mod ballast;
 mod finish;
 mod host;
 mod stripes;
 mod users;
 
+pub(crate) use admin::create_encrypted;
+pub(crate) use ballast::{BALLAST, BALLAST_CLIENT};
 pub(crate) use host::{Host, Step};
 pub(crate) use stripes::set_scheme;
 
@@ -59,6 +62,12 @@ pub(crate) struct State {
     pub history: History,
     /// The widest scheme, in seeds with erasure coding.
     pub encoding: Option<Encoding>,
+    /// The volume that keeps the cluster full, until it is deleted.
+    pub ballast: Option<VolumeId>,
+    /// Disks have failed, and may have had the only replicas of a block.
+    pub may_be_unreadable: bool,
+    /// Operations and requests that failed for lack of space.
+    refusals: u64,
     rng: Rng,
     /// Byte offset of the sectors in use.
     offset: u64,
@@ -93,6 +102,9 @@ impl State {
         let mut state = Self {
             history: History::default(),
             encoding: None,
+            ballast: None,
+            may_be_unreadable: false,
+            refusals: 0,
             rng,
             offset: size - SIZES[0],
             has_faults,
@@ -144,14 +156,16 @@ impl State {
         }
     }
 
-    /// True when every task but the agent has ended.
+    /// True when every task but the agent has ended, and the ballast is gone.
     pub fn is_idle(&self) -> bool {
-        Rc::strong_count(&self.tasks) == 1
+        Rc::strong_count(&self.tasks) == 1 && self.ballast.is_none()
     }
 
     /// What was done, for the report.
     pub fn describe(&self) -> String {
-        format!("{} snapshots, {} volumes", self.snapshots.len(), self.volumes.len())
+        let refusals =
+            if self.refusals > 0 { format!(", {} times out of space", self.refusals) } else { String::new() };
+        format!("{} snapshots, {} volumes{refusals}", self.snapshots.len(), self.volumes.len())
     }
 }
 
@@ -170,6 +184,9 @@ pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
     match client == AGENT {
         true => backend.spawn(Box::pin(cairn_layers::jobs::run_agent(host.cluster.clone()))),
         false => backend.spawn(Box::pin(task().use_volumes())),
+    }
+    if let Some(ballast) = state.borrow().ballast.filter(|_| client == BALLAST_CLIENT) {
+        backend.spawn(Box::pin(task().keep_full(ballast)));
     }
     let encoding = state.borrow().encoding;
     match (encoding, client) {
@@ -234,7 +251,10 @@ impl Task {
     fn judge(&self, what: &str, error: &Error) {
         let (line, mut state) = (format!("{what} failed: {error}"), self.state());
         self.log(&line);
+        let lacks_space = matches!(error, Error::Block(BlockError::NoSpace) | Error::Mds(MdsError::NoSpace(_)));
+        state.refusals += u64::from(lacks_space);
         match error {
+            Error::Block(BlockError::Damaged { .. }) if state.may_be_unreadable => {}
             Error::Block(BlockError::Damaged { .. } | BlockError::OutOfRange { .. }) => {
                 state.fail(Invariant::I13, line)
             }

@@ -1,9 +1,10 @@
 //! The machines of a simulated cluster: made, started and started again exactly as the daemons' shells do it.
 
+use super::journals;
 use crate::world::{NodeIndex, World};
 use cairn_client::{ClientCore, CoreConfig, OnNoSpace};
 use cairn_consensus::{Consensus, Initial, Member};
-use cairn_cs::{CsConfig, CsCore};
+use cairn_cs::{CsConfig, CsCore, CsServer};
 use cairn_env::{DiskOp, DiskRequest};
 use cairn_env_sim::SimDisk;
 use cairn_mds::disaster::fill;
@@ -98,6 +99,8 @@ pub(super) struct Shape {
     pub scrub: u32,
     /// Bytes of a chunk server's disk.
     pub cs_disk: u64,
+    /// Bytes of the journal that most chunk servers have as their second disk.
+    pub journal_size: Option<u64>,
     /// Every other client has its writes fail where no server has room; the rest wait.
     pub fail_when_full: bool,
     /// Clients carry mounts, which wait for room themselves.
@@ -195,7 +198,7 @@ impl Cluster {
     /// What a chunk server that is stopped has, as `cairn cs scan` would list it.
     pub fn list(&self, index: usize) -> Result<Listing, String> {
         let cs = &self.cs[index];
-        let mut disk = self.world.nodes[cs.node.0].disks[0].clone();
+        let mut disk = journals::drained(&self.world.nodes[cs.node.0].disks)?;
         let run = |request: DiskRequest| {
             let io = request.io;
             disk.submit(request);
@@ -375,7 +378,8 @@ impl Cluster {
             durable_always: false,
             scrub_chunks_per_minute: self.shape.scrub,
         };
-        let node = self.world.add_node(config.addr, NodeId::Cs(CsId(0)), vec![disk]);
+        let journal = self.shape.journal_size.filter(|_| self.rng.chance(3, 4)).map(journals::create);
+        let node = self.world.add_node(config.addr, NodeId::Cs(CsId(0)), [disk].into_iter().chain(journal).collect());
         self.cs.push(CsNode { node, id, retired: false, level, disks: Vec::new(), config });
         self.start_cs(index);
     }
@@ -403,7 +407,8 @@ impl Cluster {
             let config = CsConfig { mds: given, mds_known: known, ..config };
             self.world.nodes[node.0].identity = NodeId::Cs(id.unwrap_or(CsId(0)));
             self.world.nodes[node.0].level = level;
-            self.world.start(node, Box::new(CsCore::new(config, store, rng)));
+            let journal = journals::config(&self.world.nodes[node.0].disks, || self.rng.next_u64());
+            self.world.start(node, Box::new(CsServer::new(CsCore::new(config, store, rng), journal)));
         }
     }
 
@@ -412,7 +417,7 @@ impl Cluster {
     pub fn keep_what_is_told(&mut self) {
         let servers = self.cs.iter().map(|cs| cs.node);
         for node in servers.chain(self.clients.iter().copied()).chain(self.operator).collect::<Vec<_>>() {
-            let of_server = self.world.inspect::<CsCore, _>(node, |core| core.mds_servers().to_vec());
+            let of_server = self.world.inspect::<CsServer, _>(node, |core| core.mds_servers().to_vec());
             let known =
                 of_server.or_else(|| self.world.inspect::<ClientCore, _>(node, |core| core.mds_servers().to_vec()));
             if let Some(known) = known.filter(|known| !known.is_empty()) {
@@ -426,12 +431,12 @@ impl Cluster {
         }
         // The process of a disk that was replaced still goes by the id that is another one's now.
         for cs in self.cs.iter_mut().filter(|cs| !cs.retired) {
-            let id = self.world.inspect::<CsCore, _>(cs.node, |core| core.id()).flatten();
+            let id = self.world.inspect::<CsServer, _>(cs.node, |core| core.id()).flatten();
             if let Some(id) = id {
                 cs.id = Some(id);
                 self.world.nodes[cs.node.0].identity = NodeId::Cs(id);
             }
-            let disks = self.world.inspect::<CsCore, _>(cs.node, |core| core.replaced_disks().map(<[_]>::to_vec));
+            let disks = self.world.inspect::<CsServer, _>(cs.node, |core| core.replaced_disks().map(<[_]>::to_vec));
             if let Some(disks) = disks.flatten() {
                 cs.disks = disks;
             }

@@ -9,7 +9,7 @@ use super::cluster::{CLUSTER_NAME, Cluster, Recovered};
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
-use cairn_cs::CsCore;
+use cairn_cs::CsServer;
 use cairn_mds::Base;
 use cairn_mds::disaster::TERM_MARGIN;
 use cairn_meta::recover::{Listing, Options, recover};
@@ -95,7 +95,7 @@ impl Scenario {
         self.disaster.happened = true;
         let up = |s: &mut Self| {
             let nodes: Vec<_> = s.cluster.cs.iter().filter(|cs| !cs.retired).map(|cs| cs.node).collect();
-            let admitted = |node| s.cluster.world.inspect::<CsCore, _>(node, |core| core.is_admitted()) == Some(true);
+            let admitted = |node| s.cluster.world.inspect::<CsServer, _>(node, |core| core.is_admitted()) == Some(true);
             nodes.into_iter().all(admitted) && s.leader().is_some()
         };
         self.wait("chunk servers register with the recovered metadata", COMES_UP_WITHIN, up)

@@ -3,11 +3,11 @@
 use super::cluster::{Cluster, SimMds};
 use super::plan::{FaultKind, SEEDS_ISLAND, SEEDS_OF};
 use super::stuck::drift_max;
-use super::{Scenario, TOKEN_FAULT, TOKEN_RESTORE, Verdict};
+use super::{Scenario, TOKEN_FAULT, TOKEN_RESTORE, Verdict, journals};
 use crate::stamp::Stamp;
 use crate::world::{MS, NodeIndex, SECOND};
 use cairn_client::ClientCore;
-use cairn_cs::CsCore;
+use cairn_cs::CsServer;
 use cairn_env_sim::{Fault, OpKind, SimDisk};
 use cairn_mds::Room;
 use cairn_stdx::Rng;
@@ -42,7 +42,7 @@ struct OldCopy {
     /// When it was taken; once it was put in, from when on nothing keeps it from being found out.
     since: u64,
     /// The copy; once it was put in, the right one.
-    other: SimDisk,
+    other: Vec<SimDisk>,
     is_in: bool,
 }
 
@@ -97,6 +97,11 @@ impl Faults {
     pub(super) fn uses_old_copies(&self) -> bool {
         self.old_copy.is_some()
     }
+}
+
+/// True for ciphertext, its parity and markers. The store's own pages are full of small numbers, and so of zero bytes.
+fn looks_random(page: &[u8]) -> bool {
+    page.iter().filter(|byte| **byte == 0).nth(page.len() / 100).is_none()
 }
 
 impl Cluster {
@@ -423,7 +428,8 @@ impl Scenario {
         self.cluster.world.note(format_args!("the disk of {node:?} fails: {fault:?}"));
         self.disturb(node);
         self.learn_sets();
-        self.cluster.world.nodes[node.0].disks[0].inject(fault);
+        self.layers.iter().for_each(|layers| layers.set_unreadable(true));
+        journals::any_disk(&mut self.cluster.world.nodes[node.0].disks, &mut self.faults.rng).inject(fault);
         self.later(Restore::MendDisk(node));
     }
 
@@ -446,7 +452,7 @@ impl Scenario {
             self.cluster.start_mds(index);
         }
         if let Some(index) = self.cluster.cs.iter().position(|cs| cs.node == node) {
-            let failed = self.cluster.world.inspect::<CsCore, _>(node, |core| core.failed().is_some());
+            let failed = self.cluster.world.inspect::<CsServer, _>(node, |core| core.failed().is_some());
             // What it could not read it knows as damaged until it is started anew.
             if failed == Some(true) || (was_failing && self.cluster.is_running(node)) {
                 self.cluster.world.kill(node);
@@ -477,7 +483,7 @@ impl Scenario {
     fn rot(&mut self) {
         let servers = self.plan.shape.cs;
         let stay = servers - usize::from(self.plan.has(FaultKind::Members));
-        let spare = self.plan.volumes.iter().all(|volume| usize::from(volume.replicas) < stay);
+        let spare = !self.plan.layers && self.plan.volumes.iter().all(|volume| usize::from(volume.replicas) < stay);
         let second = spare && (self.seed / 2).is_multiple_of(2) && self.faults.rng.chance(1, 2);
         let index = (self.seed as usize + usize::from(second)) % servers;
         let node = self.cluster.cs[index].node;
@@ -486,17 +492,20 @@ impl Scenario {
             return;
         }
         let disk = &self.cluster.world.nodes[node.0].disks[0];
-        let is_data = |page: &u64| Stamp::is_stamped(&disk.peek(page * BLOCK_SIZE_U64, BLOCK_SIZE as u32));
-        let pages: Vec<u64> = disk.written_pages().into_iter().filter(is_data).collect();
+        let is_data = |page: &u64| {
+            let bytes = disk.peek(page * BLOCK_SIZE_U64, BLOCK_SIZE as u32);
+            Stamp::is_stamped(&bytes) || (self.plan.layers && looks_random(&bytes))
+        };
+        let mut pages = disk.written_pages();
+        if self.plan.layers {
+            // Their pages take long to tell apart.
+            self.faults.rng.shuffle(&mut pages);
+            pages.truncate(16);
+        }
+        pages.retain(is_data);
         let Some(page) = self.faults.rng.choose(&pages).copied() else { return };
         let content = disk.peek(page * BLOCK_SIZE_U64, BLOCK_SIZE as u32);
-        let Some((volume, unit, at)) = Stamp::place(&content) else { return };
-        // Pages of the volume, whatever its unit is.
-        let size = self.plan.volumes.iter().zip(&self.volumes).find(|(_, v)| v.info.volume.0 == volume);
-        let size = size.map_or(BLOCK_SIZE_U64, |(plan, _)| plan.unit);
-        // A stamp that rotted itself says anything.
-        let block = unit.wrapping_mul(size).saturating_sub(at as u64 / size * size) / BLOCK_SIZE_U64;
-        if *self.faults.rotten.entry((volume, block)).or_insert(index) != index {
+        if !self.plan.layers && !self.claim_for_rot(&content, index) {
             return;
         }
         let disk = &mut self.cluster.world.nodes[node.0].disks[0];
@@ -504,6 +513,17 @@ impl Scenario {
         disk.rot(page * BLOCK_SIZE_U64 + byte, bit);
         self.faults.rotten_at.insert(index, generation.unwrap_or_default());
         self.cluster.world.note(format_args!("bit rot at {node:?}, page {page}"));
+    }
+
+    /// False when the block with this content has rotted on another server.
+    fn claim_for_rot(&mut self, content: &[u8], index: usize) -> bool {
+        let Some((volume, unit, at)) = Stamp::place(content) else { return false };
+        // Pages of the volume, whatever its unit is.
+        let size = self.plan.volumes.iter().zip(&self.volumes).find(|(_, v)| v.info.volume.0 == volume);
+        let size = size.map_or(BLOCK_SIZE_U64, |(plan, _)| plan.unit);
+        // A stamp that rotted itself says anything.
+        let block = unit.wrapping_mul(size).saturating_sub(at as u64 / size * size) / BLOCK_SIZE_U64;
+        *self.faults.rotten.entry((volume, block)).or_insert(index) == index
     }
 
     /// Copies the disk of a chunk server as it runs; the next time starts the server from the copy, if that is
@@ -519,8 +539,8 @@ impl Scenario {
                 return Ok(());
             }
             let node = self.cluster.cs[index].node;
-            let mut other = self.cluster.world.nodes[node.0].disks[0].clone();
-            other.kill(&mut self.faults.rng);
+            let mut other = self.cluster.world.nodes[node.0].disks.clone();
+            other.iter_mut().for_each(|disk| disk.kill(&mut self.faults.rng));
             self.cluster.world.note(format_args!("the disk of {node:?} is copied"));
             self.faults.old_copy = Some(OldCopy { index, since: now, other, is_in: false });
             return Ok(());
@@ -534,7 +554,7 @@ impl Scenario {
             self.allowed_loss.falls_back(copy.index, now);
             self.power_is_lost(&[copy.index])?;
             self.cluster.world.kill(node);
-            std::mem::swap(&mut self.cluster.world.nodes[node.0].disks[0], &mut copy.other);
+            std::mem::swap(&mut self.cluster.world.nodes[node.0].disks, &mut copy.other);
             (copy.is_in, copy.since) = (true, now);
             self.cluster.world.note(format_args!("{node:?} starts from an older copy of its disk"));
             self.kill_witnesses()?;
@@ -573,13 +593,13 @@ impl Scenario {
         // A client that knows better has to be heard first, and the server hears of it with its next heartbeat.
         let is_early = self.faults.old_copy.as_ref().is_some_and(|copy| self.now() < copy.since + HEARD_WITHIN);
         let untold = is_early || (0..self.cluster.clients.len()).any(|client| self.is_witness(client));
-        match self.cluster.world.inspect::<CsCore, _>(node, |core| core.is_admitted() && !untold) {
+        match self.cluster.world.inspect::<CsServer, _>(node, |core| core.is_admitted() && !untold) {
             Some(false) => self.restore_after(SECOND, Restore::RightDisk(index)),
             Some(true) => self.faults.old_copy = None,
             None => {
                 let copy = self.faults.old_copy.take().expect("put in before");
                 self.cluster.world.fatal.retain(|(other, _)| *other != node);
-                self.cluster.world.nodes[node.0].disks[0] = copy.other;
+                self.cluster.world.nodes[node.0].disks = copy.other;
                 self.cluster.world.note(format_args!("{node:?} has its own disk again"));
                 self.cluster.start_cs(index);
             }

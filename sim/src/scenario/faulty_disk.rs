@@ -13,8 +13,8 @@ use super::plan::FaultKind;
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::Invariant;
 use crate::world::{NodeIndex, SECOND};
-use cairn_cs::CsCore;
-use cairn_env_sim::Fault;
+use cairn_cs::CsServer;
+use cairn_env_sim::{Fault, SimDisk};
 use cairn_stdx::Rng;
 use cairn_types::BLOCK_SIZE_U64;
 
@@ -86,11 +86,21 @@ impl Scenario {
         self.cluster.cs.get(wrong.index).filter(|cs| !cs.retired).map(|cs| cs.node)
     }
 
+    fn wrong_device(&self, node: NodeIndex) -> usize {
+        usize::from(self.plan.has_faulty_journal && self.cluster.world.nodes[node.0].disks.len() > 1)
+    }
+
+    fn wrong_disk(&mut self, node: NodeIndex) -> &mut SimDisk {
+        let device = self.wrong_device(node);
+        &mut self.cluster.world.nodes[node.0].disks[device]
+    }
+
     /// Another wrong of the disk is prepared.
     pub(super) fn do_wrong(&mut self) {
         let Some(node) = self.wrong_node() else { return };
+        let device = self.wrong_device(node);
         let wrong = self.wrong.as_mut().expect("it has a node");
-        let disk = &mut self.cluster.world.nodes[node.0].disks[0];
+        let disk = &mut self.cluster.world.nodes[node.0].disks[device];
         match wrong.kind {
             SilentFault::LostWrites => {
                 // A write of the log is a header and then data: without the first page the log itself is damaged.
@@ -133,7 +143,7 @@ impl Scenario {
             return Ok(None);
         }
         if wrong.patient && wrong.kind == SilentFault::StaleReads {
-            self.cluster.world.nodes[node.0].disks[0].disarm();
+            self.cluster.world.nodes[node.0].disks.iter_mut().for_each(SimDisk::disarm);
         }
         let kind = wrong.kind;
         wrong.restart = false;
@@ -153,17 +163,17 @@ impl Scenario {
     }
 
     fn is_told(&mut self, node: NodeIndex) -> bool {
-        self.cluster.world.inspect::<CsCore, _>(node, |core| core.is_durable_told()) == Some(true)
+        self.cluster.world.inspect::<CsServer, _>(node, |core| core.is_durable_told()) == Some(true)
     }
 
     /// The checkpoint of a store; none while its server is down.
     pub(super) fn generation_of(&mut self, node: NodeIndex) -> Option<u64> {
-        self.cluster.world.inspect::<CsCore, _>(node, |core| core.store().stats().generation)
+        self.cluster.world.inspect::<CsServer, _>(node, |core| core.store().stats().generation)
     }
 
     fn note_misdeeds(&mut self) {
         let Some(node) = self.wrong_node() else { return };
-        let misdeeds = self.cluster.world.nodes[node.0].disks[0].take_misdeeds();
+        let misdeeds = self.wrong_disk(node).take_misdeeds();
         let generation = self.generation_of(node);
         for misdeed in misdeeds {
             let wrong = self.wrong.as_mut().expect("it has a node");
@@ -190,7 +200,7 @@ impl Scenario {
             self.later(Restore::StartCs(index));
         }
         let index = self.wrong.as_ref().expect("it has a node").index;
-        let failed = self.cluster.world.inspect::<CsCore, _>(node, |core| core.failed().is_some()) == Some(true);
+        let failed = self.cluster.world.inspect::<CsServer, _>(node, |core| core.failed().is_some()) == Some(true);
         let down = !self.cluster.is_running(node) && !self.starts_later(index);
         if !(down || failed) {
             return Ok(());
@@ -215,7 +225,7 @@ impl Scenario {
         self.note_misdeeds();
         // A flush that lies until the power is gone is the last it does.
         if self.wrong.as_ref().is_some_and(|wrong| wrong.kind != SilentFault::LyingFlushes) {
-            self.cluster.world.nodes[node.0].disks[0].disarm();
+            self.wrong_disk(node).disarm();
         }
         let until = self.now() + SECOND * 20;
         self.run_until(until, |s| s.wrong_node().is_none_or(|node| s.is_told(node)))?;
@@ -223,13 +233,13 @@ impl Scenario {
             && self.cluster.is_running(node)
             && let Some(index) = self.stop_wrong(node)?
         {
-            self.cluster.world.nodes[node.0].disks[0].disarm();
+            self.wrong_disk(node).disarm();
             self.cluster.start_cs(index);
         }
-        self.cluster.world.nodes[node.0].disks[0].disarm();
+        self.wrong_disk(node).disarm();
         self.wait("the disk that did wrong is judged", JUDGED_WITHIN, |s| {
             let Some(node) = s.wrong_node() else { return true };
-            s.cluster.world.inspect::<CsCore, _>(node, |core| core.is_admitted() && core.failed().is_none())
+            s.cluster.world.inspect::<CsServer, _>(node, |core| core.is_admitted() && core.failed().is_none())
                 == Some(true)
         })
     }

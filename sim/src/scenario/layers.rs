@@ -4,10 +4,12 @@ use super::cluster::SimMds;
 use super::plan::FaultKind;
 use super::{END_WITHIN, Scenario, SimVolume, TOKEN_AIMED, TOKEN_TASKS, Verdict, broken};
 use crate::checkers::shadow::{Broken, Invariant};
-use crate::layers::{self, AGENT, CLIENTS, Host, State, Step};
+use crate::layers::{self, AGENT, BALLAST, BALLAST_CLIENT, CLIENTS, Host, State, Step};
+use crate::stamp::Stamp;
 use crate::world::{MS, SECOND};
 use cairn_stdx::Rng;
-use cairn_wire::mds::VolumeInfo;
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Redundancy, VolumeId};
+use cairn_wire::mds::{MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -42,6 +44,11 @@ impl Layers {
         self.hosts.get_mut(client).map(Option::take);
     }
 
+    /// Says whether a failing disk may have the only replica of some block.
+    pub fn set_unreadable(&self, may_be: bool) {
+        self.state.borrow_mut().may_be_unreadable = may_be;
+    }
+
     pub fn power_is_lost(&self) {
         self.state.borrow_mut().history.power_was_cut = true;
     }
@@ -49,15 +56,42 @@ impl Layers {
 
 impl Scenario {
     /// Hands the volumes over to the workload, which has its own checker.
-    pub(super) fn start_layers(&mut self) {
+    pub(super) fn start_layers(&mut self) -> Verdict {
+        let ballast = self.plan.has_ballast.then(|| self.create_ballast()).transpose()?;
         let (rng, volumes) = (Rng::new(self.seed).split(22), std::mem::take(&mut self.volumes));
         let ids: Vec<_> = volumes.iter().map(|volume| volume.info.volume).collect();
         let (model, has_faults) = (volumes[0].info.clone(), !self.plan.faults.is_empty());
         let mut state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
-        state.encoding = self.plan.encoding;
+        (state.encoding, state.ballast) = (self.plan.encoding, ballast);
         let (state, hosts) = (Rc::new(RefCell::new(state)), (0..CLIENTS).map(|_| None).collect());
         self.cluster.world.sent.agent = Some(self.cluster.clients[AGENT]);
         self.layers = Some(Layers { state, hosts, model, rng, aimed: 0, checked: (0, 0) });
+        Ok(())
+    }
+
+    /// A volume half as large again as the cluster can hold.
+    fn create_ballast(&mut self) -> Result<VolumeId, Box<Broken>> {
+        let size = (self.plan.shape.cs as u64 * self.plan.shape.cs_disk / 2).next_multiple_of(1 << 20);
+        let redundancy = Some(Redundancy::new(3, 2).expect("a valid scheme"));
+        let options = VolumeOptions { redundancy, failure_domain: None, tier: None, chunk_size: Some(1 << 20) };
+        match self.call_and_wait(MdsRequest::VolumeCreate { name: BALLAST.to_owned(), size, options })? {
+            MdsReply::Volume(info) => Ok(info.volume),
+            other => Err(broken(Invariant::I17, format!("VolumeCreate was answered by {other:?}"))),
+        }
+    }
+
+    /// No page that was ever written to a disk or a journal holds plaintext of an encrypted volume.
+    fn check_ciphertext(&self) -> Verdict {
+        for cs in self.cluster.cs.iter().filter(|_| self.plan.is_encrypted) {
+            for disk in &self.cluster.world.nodes[cs.node.0].disks {
+                let is_plain =
+                    |page: &u64| Stamp::place(&disk.peek(page * BLOCK_SIZE_U64, BLOCK_SIZE as u32)).is_some();
+                if let Some(page) = disk.written_pages().into_iter().find(is_plain) {
+                    return Err(broken(Invariant::I13, format!("{:?} has plaintext in page {page}", cs.node)));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Runs the tasks of a client, and starts them if its process is new. Returns false if it is to have none.
@@ -136,14 +170,20 @@ impl Scenario {
     pub(super) fn finish_layers(&mut self) -> Result<usize, Box<Broken>> {
         let state = Rc::clone(&self.layers_mut().state);
         state.borrow_mut().is_stopping = true;
+        if self.plan.has_ballast {
+            // Its holder may itself be waiting for space. The next process deletes it.
+            self.kill_client_for(BALLAST_CLIENT, MS)?;
+        }
         self.wait("the tasks of the clients end", 2 * END_WITHIN, |_| state.borrow().is_idle())?;
         // Requests of clients that died may take effect for as long as their sessions last.
         self.wait("the sessions of dead clients end", END_WITHIN, Self::are_sessions_alive)?;
+        self.layers_mut().set_unreadable(false);
         let reader = self.add_load();
         self.layers_mut().hosts.push(None);
         self.wait("the final checks", 2 * END_WITHIN, |_| state.borrow().remaining.is_some())
             .map_err(|late| broken(late.invariant, format!("{}: {}", state.borrow().stage, late.detail)))?;
 
+        self.check_ciphertext()?;
         self.layers_mut().hosts.clear();
         let model = self.layers_mut().model.clone();
         let remaining = state.borrow_mut().remaining.take().unwrap_or_default().into_iter();

@@ -10,7 +10,7 @@ use super::plan::FaultKind;
 use super::{Scenario, Verdict};
 use crate::world::NodeIndex;
 use cairn_client::ClientCore;
-use cairn_cs::CsCore;
+use cairn_cs::CsServer;
 use cairn_wire::mds::HeardLog;
 
 impl Scenario {
@@ -46,7 +46,7 @@ impl Scenario {
     /// True when a chunk server may come back with less than anybody relies on: it is found out, or others have it.
     pub(super) fn may_fall_back(&mut self, cs: usize) -> bool {
         let node = self.cluster.cs[cs].node;
-        let Some(told) = self.cluster.world.inspect::<CsCore, _>(node, |core| core.told_lsn()) else { return false };
+        let Some(told) = self.cluster.world.inspect::<CsServer, _>(node, |core| core.told_lsn()) else { return false };
         if self.plan.witnesses_die {
             // One that is turned away is out of reach, with what it alone may have in its tail.
             return !self.allowed_loss.may_another_lack(cs)
@@ -84,7 +84,7 @@ impl Scenario {
         self.faults.uses_old_copies()
             && (0..self.cluster.cs.len()).any(|cs| {
                 let node = self.cluster.cs[cs].node;
-                let boot = self.cluster.world.inspect::<CsCore, _>(node, |core| core.boot());
+                let boot = self.cluster.world.inspect::<CsServer, _>(node, |core| core.boot());
                 self.heard_by(client, cs).is_some_and(|(log, told)| !told && boot != Some(log.boot))
             })
     }

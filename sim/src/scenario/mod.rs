@@ -12,6 +12,7 @@ mod faults;
 mod faulty_disk;
 mod faulty_log;
 mod fsx;
+mod journals;
 mod layers;
 mod load;
 mod logs;
@@ -156,11 +157,12 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub fn new(seed: u64, options: &Options) -> Self {
         let rng = Rng::new(seed);
-        let plan = match options.fsx {
+        let mut plan = match options.fsx {
             true => Plan::draw_files(seed, &mut rng.split(16), options.faultless),
             false if plan::has_layers(seed) => Plan::draw_layers(seed, &mut rng.split(23), options.faultless),
             false => Plan::draw(seed, &mut rng.split(11), options.faultless),
         };
+        plan.draw_storage(seed, &mut rng.split(24), options.faultless);
         let mut cluster = Cluster::new(seed, plan.shape.clone(), rng.split(12));
         cluster.world.verbose = options.verbose;
         cluster.world.frames = options.frames;
@@ -217,7 +219,7 @@ impl Scenario {
         if self.fsx.is_some() {
             self.start_files();
         } else if self.plan.layers {
-            self.start_layers();
+            self.start_layers()?;
         } else {
             // The keeper, which is the last one, does something else.
             let clients = self.loads.len() - usize::from(self.plan.keeper);
@@ -266,7 +268,7 @@ impl Scenario {
             work: self.fsx.as_ref().map_or(on_volumes, Fsx::work),
             fsx: self.fsx.is_some(),
             names_not_judged: self.names_not_judged,
-            plan: self.plan.describe() + &layers,
+            plan: self.plan.describe() + &self.plan.describe_storage() + &layers,
             broken,
             recent,
         }

@@ -1,6 +1,11 @@
 //! What a seed draws before anything happens: the shape of the cluster, the kinds of fault, their pace (swarm testing:
 //! a seed that knows few kinds of fault goes deeper into each).
 
+mod storage;
+
+pub(crate) use storage::SEEDS_STORAGE_FROM;
+use storage::has_disk_faults;
+
 use super::cluster::{CS_DISK, Shape};
 use super::disaster::is_disaster;
 use super::faulty_disk::SilentFault;
@@ -76,7 +81,8 @@ const SEEDS_MIXED_FROM: u64 = 1 << 48;
 const LEVELS: [(u64, Level, Level); 3] =
     [(0, Level(1), Level(2)), (1 << 49, Level(2), Level(3)), (1 << 50, Level(3), Level(4))];
 /// Fresh seeds start here, in the last range of [`LEVELS`].
-pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
+pub(crate) const SEEDS_FRESH_FROM: u64 = SEEDS_STORAGE_FROM;
+const _: () = assert!(SEEDS_FRESH_FROM >= LEVELS[LEVELS.len() - 1].0);
 /// How many seeds a fresh one is chosen from.
 pub(crate) const SEEDS_FRESH_COUNT: u64 = 1 << 48;
 const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh seeds must run the current level");
@@ -267,6 +273,12 @@ pub(super) struct Plan {
     pub encoding: Option<Encoding>,
     /// Once a layer is sealed, a chunk server stays down until the faults end, so that its shards are repaired.
     pub has_outage: bool,
+    /// Their volumes are encrypted.
+    pub is_encrypted: bool,
+    /// One of them keeps the cluster full with a further volume.
+    pub has_ballast: bool,
+    /// The disk that does wrong is the server's journal, if it has one.
+    pub has_faulty_journal: bool,
 }
 
 /// The files of a seed.
@@ -293,7 +305,7 @@ fn levels(seed: u64) -> (Level, Level) {
 
 /// True when the clients of a seed work with snapshots and clones.
 pub(super) fn has_layers(seed: u64) -> bool {
-    seed.checked_sub(SEEDS_LAYERS).is_some_and(|nth| nth.is_multiple_of(SEEDS_LAYERS_OF))
+    seed.checked_sub(SEEDS_LAYERS).is_some_and(|nth| nth.is_multiple_of(SEEDS_LAYERS_OF)) || has_disk_faults(seed)
 }
 
 /// Virtual time for which files are worked on.
@@ -384,6 +396,7 @@ impl Plan {
             checkpoint_bytes: *rng.choose(&[16 << 10, 128 << 10, 4 << 20]).expect("not empty"),
             scrub: *rng.choose(&[0, 0, 120]).expect("not empty"),
             cs_disk: CS_DISK,
+            journal_size: None,
             fail_when_full: false,
             mounts: false,
             level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { newer } else { older },
@@ -439,6 +452,9 @@ impl Plan {
             layers: false,
             encoding: None,
             has_outage: false,
+            is_encrypted: false,
+            has_ballast: false,
+            has_faulty_journal: false,
         };
         if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {
@@ -672,7 +688,7 @@ impl Plan {
             "{} MDS, {} CS{}, {} clients, volumes {}{}, faults {:?}{}{}{}, release {}{}",
             shape.mds,
             shape.cs,
-            if self.full { format!(" of {} MiB", shape.cs_disk >> 20) } else { String::new() },
+            if self.full || self.has_ballast { format!(" of {} MiB", shape.cs_disk >> 20) } else { String::new() },
             shape.clients,
             volumes.join(" "),
             self.encoding.map_or(if self.keeper { " that change" } else { "" }.to_owned(), |it| format!(" as {it}")),

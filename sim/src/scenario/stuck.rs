@@ -7,7 +7,7 @@
 use super::faults::Restore;
 use super::load::Pending;
 use super::plan::FaultKind;
-use super::{Scenario, Verdict, broken};
+use super::{Scenario, Verdict, broken, journals};
 use crate::checkers::shadow::Invariant;
 use crate::world::{MS, NodeIndex, SECOND};
 use cairn_env_sim::{Fault, OpKind};
@@ -71,7 +71,7 @@ impl Scenario {
                 "does nothing any more".to_owned()
             }
             _ => {
-                state.disks[0].inject(Fault::Hang { kind, nth });
+                journals::any_disk(&mut state.disks, &mut self.faults.rng).inject(Fault::Hang { kind, nth });
                 format!("forgets a request: {kind:?}, after {nth}")
             }
         };

@@ -3,11 +3,11 @@
 
 use super::cluster::SimMds;
 use super::plan::FaultKind;
-use super::{Scenario, Verdict, broken};
+use super::{Scenario, Verdict, broken, journals};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
 use cairn_client::ClientCore;
-use cairn_cs::CsCore;
+use cairn_cs::CsServer;
 use cairn_env_sim::SimDisk;
 use cairn_store::doctor::{self, Severity};
 use cairn_store::{ReadData, Store, StoreOptions, StoreOutput, StoreReply, StoreRequest};
@@ -135,11 +135,11 @@ impl Scenario {
         }
         let nodes: Vec<NodeIndex> = self.cluster.cs.iter().filter(|cs| !cs.retired).map(|cs| cs.node).collect();
         // A server without copies has nothing to verify.
-        let rounds = |core: &mut CsCore| core.store().chunks().next().map(|_| core.scrub_rounds());
-        let begun: Vec<_> = nodes.iter().map(|&node| self.cluster.world.inspect::<CsCore, _>(node, rounds)).collect();
+        let rounds = |core: &mut CsServer| core.store().chunks().next().map(|_| core.scrub_rounds());
+        let begun: Vec<_> = nodes.iter().map(|&node| self.cluster.world.inspect::<CsServer, _>(node, rounds)).collect();
         self.wait("every chunk server has verified its copies", CONVERGED_WITHIN, |s| {
             nodes.iter().zip(&begun).all(|(&node, begun)| {
-                let now = s.cluster.world.inspect::<CsCore, _>(node, rounds);
+                let now = s.cluster.world.inspect::<CsServer, _>(node, rounds);
                 now.is_some_and(|now| now.is_none_or(|now| now >= begun.flatten().unwrap_or_default() + 2))
             })
         })
@@ -173,7 +173,7 @@ impl Scenario {
         let known: BTreeSet<ChunkId> = self.map_entries(leader).iter().map(|entry| entry.chunk).collect();
         let servers = self.cluster.cs.iter().filter(|cs| !cs.retired);
         let servers: Vec<(NodeIndex, Option<CsId>)> = servers.map(|cs| (cs.node, cs.id)).collect();
-        let stray = |core: &mut CsCore| core.store().chunks().map(|(chunk, _)| chunk).find(|id| !known.contains(id));
+        let stray = |core: &mut CsServer| core.store().chunks().map(|(chunk, _)| chunk).find(|id| !known.contains(id));
         servers.into_iter().find_map(|(node, id)| {
             let chunk = self.cluster.world.inspect(node, stray).flatten()?;
             Some(format!("{id:?} has a copy of {chunk}, which is in no volume"))
@@ -246,7 +246,7 @@ impl Scenario {
         for index in 0..self.cluster.cs.len() {
             let (node, id) = (self.cluster.cs[index].node, self.cluster.cs[index].id);
             let Some(info) = told.iter().find(|info| Some(info.cs) == id) else { continue };
-            let Some(held) = self.cluster.world.inspect::<CsCore, _>(node, |core| core.stats()) else { continue };
+            let Some(held) = self.cluster.world.inspect::<CsServer, _>(node, |core| core.stats()) else { continue };
             let figures = |stats: &CsStats| (stats.capacity, stats.used, stats.chunks);
             let (told, held) = (figures(&info.stats), figures(&held));
             if told != held {
@@ -281,9 +281,10 @@ impl Scenario {
                 continue;
             }
             let (options, Some(id)) = (self.cluster.store_options(index), self.cluster.cs[index].id) else { continue };
-            let disk = self.cluster.world.nodes[node.0].disks[0].clone();
-            let mut store =
-                OpenStore::open(disk, options).map_err(|why| broken(Invariant::I8, format!("{id}: {why}")))?;
+            let disk = journals::drained(&self.cluster.world.nodes[node.0].disks);
+            let mut store = disk
+                .and_then(|disk| OpenStore::open(disk, options))
+                .map_err(|why| broken(Invariant::I8, format!("{id}: {why}")))?;
             let counted = store.count(self.may_lose_leaves(node));
             counted.map_err(|why| broken(Invariant::Accounting, format!("a full count of {id}: {why}")))?;
             stores.insert(id, store);
@@ -349,7 +350,7 @@ impl Scenario {
         }
         for index in 0..self.cluster.cs.len() {
             let (node, id) = (self.cluster.cs[index].node, self.cluster.cs[index].id);
-            let line = self.cluster.world.inspect::<CsCore, _>(node, |core| {
+            let line = self.cluster.world.inspect::<CsServer, _>(node, |core| {
                 let store = core.store();
                 let chunks: Vec<_> = store
                     .chunks()

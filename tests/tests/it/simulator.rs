@@ -12,9 +12,12 @@ fn simulate(arguments: &[&str]) -> (u64, String) {
     (words[0].parse().expect("the summary starts with the number of seeds"), words[words.len() - 1].to_owned())
 }
 
+/// The gate's own range, which stays where it is when fresh seeds move on.
+const GATE_FIRST: u64 = 1 << 50;
+
 /// Runs `count` seeds, starting `offset` seeds into the range of this run. Returns the hash of their traces.
 fn simulate_range(offset: u64, count: u64, options: &[&str]) -> String {
-    let first = cairn_sim::first_fresh_seed(cairn_testkit::seed(0)) + offset;
+    let first = size(GATE_FIRST, cairn_sim::first_fresh_seed(cairn_testkit::seed(0))) + offset;
     let (ran, traces) = simulate(&[&["--first", &first.to_string(), "--seeds", &count.to_string()], options].concat());
     assert_eq!(ran, count);
     traces
@@ -33,6 +36,22 @@ fn regression_seeds_on_files_hold() {
 #[test]
 fn seeds_with_faults_hold() {
     simulate_range(100, size(36, 200), &[]);
+}
+
+/// What only fresh seeds draw. Each seed must still draw what it stands for.
+#[test]
+fn seeds_with_journals_encryption_and_snapshots_on_bad_disks_hold() {
+    for (nth, drawn) in [
+        (264, ["times out of space", "journals", "encrypted"].as_slice()),
+        (11, &["DiskFails", " as 2+2", "encrypted"]),
+        (66, &["Rot", "snapshots", "encrypted"]),
+        (33, &["LyingFlushes", "(the faulty disk)", "snapshots"]),
+    ] {
+        let seed = ((1u64 << 51) + nth).to_string();
+        let outcome = process::run(Command::new(process::binary()).args(["sim", "--seed", &seed]), HANGS);
+        let report = outcome.must_succeed(&format!("cairn sim --seed {seed}"));
+        assert!(drawn.iter().all(|word| report.contains(word)), "{report}");
+    }
 }
 
 #[test]

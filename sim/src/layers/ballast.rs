@@ -1,0 +1,78 @@
+//! The ballast: a plain volume that fills the chunk servers to their last block, and gives some space back in turns.
+
+use super::{CHUNK_SECTORS, SECTOR, Task};
+use crate::world::SECOND;
+use cairn_env::Buf;
+use cairn_env::block::{BlockDevice, BlockError, BlockOp};
+use cairn_layers::{Error, Volume};
+use cairn_types::{BLOCK_SIZE_U64, VolumeId};
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::layers::ChainOf;
+
+/// Its name.
+pub(crate) const BALLAST: &str = "ballast";
+/// The client that writes it. Its writes fail rather than wait.
+pub(crate) const BALLAST_CLIENT: usize = 1;
+const CHUNK: u64 = (CHUNK_SECTORS * SECTOR) as u64;
+/// Refused writes of one size after which the next smaller size is tried.
+const REFUSALS_MAX: usize = 3;
+
+impl Task {
+    pub(super) async fn keep_full(self, volume: VolumeId) {
+        while self.pause(6 * SECOND).await {
+            if let Err(error) = self.fill_and_trim(volume).await {
+                self.log(&format!("the ballast failed: {error}"));
+            }
+        }
+        let delete = async || match self.cluster.call_when_released(MdsRequest::VolumeDelete { volume }).await {
+            Err(error) if !error.is_not_found() => Err(error),
+            _ => Ok(()),
+        };
+        self.persist("the deletion of the ballast", delete).await;
+        self.state().ballast = None;
+    }
+
+    async fn fill_and_trim(&self, id: VolumeId) -> Result<(), Error> {
+        let volume = self.cluster.open(ChainOf::Volume(id), false).await?;
+        // Chunks are placed only while there is room for a whole one, so all are begun before any is filled.
+        let mut filled = vec![0; (volume.size() / CHUNK) as usize];
+        fill(&volume, &mut filled, BLOCK_SIZE_U64, BLOCK_SIZE_U64).await?;
+        loop {
+            for piece in [CHUNK / 2, 8 * BLOCK_SIZE_U64] {
+                fill(&volume, &mut filled, piece, CHUNK).await?;
+            }
+            self.log("the ballast is full");
+            self.pause(8 * SECOND).await;
+            for _ in 0..=self.below(8) {
+                let chunk = self.below(filled.len() as u64);
+                volume
+                    .run(BlockOp::Discard { offset: chunk * CHUNK + BLOCK_SIZE_U64, len: CHUNK - BLOCK_SIZE_U64 })
+                    .await?;
+                filled[chunk as usize] = filled[chunk as usize].min(BLOCK_SIZE_U64);
+            }
+            self.log("the ballast is trimmed");
+            if !self.pause(8 * SECOND).await {
+                return volume.close().await;
+            }
+        }
+    }
+}
+
+/// Extends the written part of each chunk up to `end`, until several writes were refused.
+async fn fill(volume: &Volume, filled: &mut [u64], piece: u64, end: u64) -> Result<(), Error> {
+    let (bytes, mut refusals) = (Buf::copy_from(&vec![0x5a; piece as usize]), 0);
+    for (chunk, filled) in (0u64..).zip(filled) {
+        while *filled < end && refusals < REFUSALS_MAX {
+            let data = bytes.slice(0, piece.min(end - *filled) as usize);
+            match volume.run(BlockOp::Write { offset: chunk * CHUNK + *filled, data, fua: false }).await {
+                Ok(_) => *filled = end.min(*filled + piece),
+                Err(Error::Block(BlockError::NoSpace)) => {
+                    refusals += 1;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
