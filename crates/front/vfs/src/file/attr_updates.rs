@@ -20,6 +20,7 @@ impl Core {
 
     /// Lets the next change of this file's attributes go.
     pub fn leave_attr(self: &Rc<Self>, file: &Rc<File>) {
+        assert!(file.attr_busy.get(), "F2: a change of the attributes of {} ends twice", file.inode);
         file.size_under_way.set(false);
         let next = file.attr_queue.borrow_mut().pop_front();
         match next {
@@ -72,6 +73,7 @@ impl Core {
 
     /// What is to be reported; from here on it counts as reported. Call inside [`Core::enter_attr`].
     pub fn take_dirty(&self, file: &File) -> SetAttr {
+        assert!(file.attr_busy.get(), "F2: the size of {} could overtake a truncation", file.inode);
         self.dirty.borrow_mut().remove(&file.inode);
         let (size, mtime) = (file.size_dirty.replace(false), file.mtime_dirty.replace(false));
         file.size_under_way.set(size);

@@ -45,6 +45,8 @@ impl Core {
         file.in_flight.set(file.in_flight.get() + 1);
         let is_read = matches!(op, BlockOp::Read { .. });
         let changes = !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush);
+        assert!(file.is_held(), "F1: {} is used without a lease", file.inode);
+        assert!(!changes || file.is_exclusive(), "F3: {} is changed under a shared lease", file.inode);
         let written = match &op {
             BlockOp::Write { offset, data, .. } => Some((*offset, data.len() as u64)),
             _ => None,

@@ -183,7 +183,8 @@ impl Core {
         let exclusive =
             file.writers.get() > 0 || file.waiters.borrow().iter().any(|waiter| waiter.need == LeaseMode::Exclusive);
         let mode = if exclusive { LeaseMode::Exclusive } else { LeaseMode::Shared };
-        *file.lease.borrow_mut() = Lease::Opening;
+        let before = file.lease.replace(Lease::Opening);
+        assert!(matches!(before, Lease::None), "{} asks for a second lease", file.inode);
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
         self.search_holder(file);
         let (core, opened) = (Rc::clone(self), Rc::clone(file));
@@ -234,6 +235,7 @@ impl Core {
         if file.departing.replace(true) {
             return;
         }
+        assert!(!file.is_exclusive() || file.new_writers.get() == 0, "F4: {} is open for writing", file.inode);
         match why {
             Departure::Wanted | Departure::Idle => self.forget_pages(file, why, 0),
             Departure::Orphan => self.leave(file, Departure::Orphan),
@@ -288,6 +290,8 @@ impl Core {
             _ => None,
         };
         let Some((volume, why)) = ready else { return };
+        assert_eq!(file.reads_in_flight.get(), 0, "F1: a read of {} may still fill a page", file.inode);
+        assert!(file.writing.borrow().is_empty(), "F2: a write may still change the size of {}", file.inode);
         if file.has_pages() {
             // From here on they may be older than the file (F1). They are forgotten under the next lease: now, the
             // kernel would wait for reads that themselves wait for that lease.
@@ -381,6 +385,7 @@ impl Core {
     }
 
     fn left(self: &Rc<Self>, file: &Rc<File>) {
+        assert_eq!(file.in_flight.get(), 0, "F1: {} was used while its lease was given back", file.inode);
         *file.lease.borrow_mut() = Lease::None;
         file.departing.set(false);
         file.recalled.set(false);
@@ -390,7 +395,9 @@ impl Core {
         let flushers = std::mem::take(&mut *file.flushers.borrow_mut());
         flushers.into_iter().for_each(|then| then(self));
         let readers_see_old_pages = file.handles.get() > 0 && !file.pages_valid.get();
-        if readers_see_old_pages || !file.waiters.borrow().is_empty() {
+        // A flush may have asked for the next lease already.
+        let has_no_lease = matches!(&*file.lease.borrow(), Lease::None);
+        if has_no_lease && (readers_see_old_pages || !file.waiters.borrow().is_empty()) {
             self.start_open(file);
         } else {
             self.drop_if_unused(file);

@@ -458,6 +458,8 @@ impl Core {
         file.handles.set(file.handles.get() - 1);
         file.writers.set(file.writers.get() - u32::from(writer));
         self.open_count.set(self.open_count.get() - 1);
+        assert!(file.writers.get() <= file.handles.get(), "F3: {} has a writer without a handle", file.inode);
+        assert!(file.new_writers.get() <= file.writers.get(), "F5: {} counts a closed writer", file.inode);
         if file.handles.get() == 0 && file.orphan.get() {
             self.depart(file, Departure::Orphan);
         } else if file.recalled.get() && file.writers.get() == 0 {

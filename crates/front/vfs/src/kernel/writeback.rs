@@ -240,6 +240,7 @@ impl Core {
             // Notifications of one inode are ordered, so this one ends after the extensions.
             self.notify(inode, false, Box::new(move |core| core.with_kernel_size(checked, writer, then)));
         } else {
+            assert_eq!(known.size, file.size(), "W1: the kernel has another size of {inode}");
             then(self, Ok(()))
         }
     }

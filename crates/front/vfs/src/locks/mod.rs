@@ -146,6 +146,9 @@ impl Core {
 
     /// Replaces the table of a file and wakes its waiters, which then note again whom they wait for.
     fn set_locks(&self, locks: &FileLocks, table: &mut Table, new: Table) {
+        for added in new.0.iter().filter(|lock| !table.0.contains(lock)) {
+            assert_eq!(new.conflict(added), None, "{added:?} is granted beside a lock that excludes it");
+        }
         let released: Vec<u64> = table.0.iter().filter(|old| !new.0.contains(old)).map(|old| old.owner).collect();
         self.locks.waits_for.borrow_mut().retain(|_, holder| !released.contains(holder));
         *table = new;

@@ -265,12 +265,18 @@ impl Core {
             Ok(handle) => handle,
             Err(errno) => return done(Err(errno)),
         };
+        let file = &handle.file;
+        assert!(file.is_exclusive(), "F3: a write to {} would wait for the lease", file.inode);
+        assert_eq!(file.truncations.get(), 0, "F2: a write to {} overtakes a truncation", file.inode);
+        assert!(!file.has_remains.get(), "F6: {} is written before its end is zeroed", file.inode);
+        let may_be_stale = write.from_cache && handle.writer && file.new_writers.get() == 0;
+        assert!(!may_be_stale, "F5: {} takes pages of a lost lease", file.inode);
         if !handle.direct {
             write.flags &= !libc::O_DIRECT;
         } else if !write.from_cache {
             write.flags |= libc::O_DIRECT;
         }
-        self.write_file(&handle.file, write, done);
+        self.write_file(file, write, done);
     }
 
     /// Linux forgets the pages under a direct write before it sends it, not after: one that was read meanwhile would

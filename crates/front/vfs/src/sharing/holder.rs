@@ -104,6 +104,8 @@ impl Core {
         action: FileAction,
         data: Buf,
     ) -> Result<(u64, Buf), Errno> {
+        assert!(file.is_exclusive(), "S1: {} serves a guest without the exclusive lease", file.inode);
+        assert!(!self.writeback || !action.changes(), "S2: the kernel could keep a dirty page of {}", file.inode);
         let (inode, caller, len) = (file.inode, Caller::Thread(0), data.len() as u64);
         let write = |offset: u64, flags: i32| {
             let flags = flags | libc::O_DSYNC;
