@@ -21,6 +21,7 @@ mod mds_core;
 mod meta_command;
 mod metric_report;
 mod nbd;
+mod nfs;
 mod nvme;
 mod raft_log;
 mod raft_message;
@@ -31,6 +32,7 @@ mod s3_policy;
 mod snapshot_stream;
 mod store_disk;
 mod tls_files;
+mod vhost_ring;
 
 /// All of them, in the order of the table.
 pub static TARGETS: &[Target] = &[
@@ -48,6 +50,8 @@ pub static TARGETS: &[Target] = &[
     nbd::TARGET,
     nvme::TARGET,
     iscsi::TARGET,
+    nfs::TARGET,
+    vhost_ring::TARGET,
     s3_form::TARGET,
     s3_policy::TARGET,
     s3_call::TARGET,

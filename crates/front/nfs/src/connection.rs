@@ -20,7 +20,10 @@ const SMALL_RECORD_MAX: usize = 8192;
 const STRANGER_TIME_MAX: Duration = Duration::from_secs(30);
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-async fn read_record(input: &mut (impl AsyncRead + Unpin), size_max: impl Fn() -> usize) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_record(
+    input: &mut (impl AsyncRead + Unpin),
+    size_max: impl Fn() -> usize,
+) -> io::Result<Vec<u8>> {
     let mut record = Vec::new();
     loop {
         let mark = input.read_u32().await?;

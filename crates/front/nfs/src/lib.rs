@@ -8,6 +8,8 @@
 pub mod config;
 mod connection;
 mod export;
+#[doc(hidden)]
+pub mod fuzzing;
 mod mount;
 mod portmap;
 mod procedures;

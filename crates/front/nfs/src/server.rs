@@ -30,7 +30,8 @@ const STOP_MAX: Duration = Duration::from_secs(3);
 pub(crate) struct State {
     pub files: Rc<Core>,
     pub exports: RefCell<BTreeMap<u64, Rc<ExportRecord>>>,
-    store: Store,
+    /// Without it the exports never change.
+    store: Option<Store>,
     /// Keeps an older listing of the exports from replacing a newer one.
     reloading: Mutex<()>,
     replies: Replies,
@@ -41,9 +42,15 @@ pub(crate) struct State {
 }
 
 impl State {
+    pub fn new(files: Rc<Core>, store: Option<Store>, port: u16) -> Self {
+        let (reloading, boot) = (Mutex::new(()), u64::from_le_bytes(cairn_env_real::random_bytes()));
+        Self { files, exports: RefCell::default(), store, reloading, replies: Replies::default(), boot, port }
+    }
+
     pub async fn reload(&self) -> Result<(), Error> {
+        let Some(store) = &self.store else { return Ok(()) };
         let _alone = self.reloading.lock().await;
-        let all = self.store.list::<ExportRecord>(PREFIX).await?;
+        let all = store.list::<ExportRecord>(PREFIX).await?;
         self.exports.replace(all.into_iter().map(|it| (it.value.id, Rc::new(it.value))).collect());
         Ok(())
     }
@@ -119,15 +126,7 @@ impl Server {
         };
         let files = Core::new(backend, Log::default(), settings, std::sync::mpsc::channel().0);
         files.start_clock();
-        let state = State {
-            files,
-            exports: RefCell::default(),
-            store: handle.store(),
-            reloading: Mutex::new(()),
-            replies: Replies::default(),
-            boot: u64::from_le_bytes(cairn_env_real::random_bytes()),
-            port,
-        };
+        let state = State::new(files, Some(handle.store()), port);
         state.reload().await?;
         Ok(Self { state: Rc::new(state), changes })
     }

@@ -11,6 +11,8 @@
 
 mod disk;
 mod error;
+#[doc(hidden)]
+pub mod fuzzing;
 mod inflight;
 mod memory;
 mod message;

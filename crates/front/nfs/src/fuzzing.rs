@@ -1,0 +1,30 @@
+//! The server without sockets and with one fixed export, for the fuzz target `nfs`.
+
+use crate::export::ExportRecord;
+use crate::server::State;
+use crate::{connection, procedures, rpc};
+use cairn_types::InodeId;
+use cairn_vfs::core::Core;
+use std::rc::Rc;
+
+fn export() -> ExportRecord {
+    let (path, root, networks) = ("/".to_owned(), InodeId::ROOT.0, Vec::new());
+    let (read_only, root_squash, privileged_ports) = (false, false, false);
+    ExportRecord { id: 1, path, root, secret: [1; 16], networks, read_only, root_squash, privileged_ports }
+}
+
+/// The file handle of an inode.
+pub fn handle(inode: InodeId) -> Vec<u8> {
+    export().handle(inode)
+}
+
+/// Answers the calls of one connection in order, and passes each reply on with the transaction id of its call.
+pub async fn serve(files: Rc<Core>, mut input: &[u8], mut reply: impl FnMut(u32, &[u8])) {
+    let state = Rc::new(State::new(files, None, crate::PORT_DEFAULT));
+    state.exports.borrow_mut().insert(export().id, Rc::new(export()));
+    while let Ok(record) = connection::read_record(&mut input, || procedures::IO_SIZE_MAX as usize).await {
+        if let Some(xid) = rpc::xid(&record) {
+            reply(xid, &Rc::clone(&state).answer(([127, 0, 0, 1], 700).into(), xid, record).await);
+        }
+    }
+}

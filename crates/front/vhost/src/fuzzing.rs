@@ -1,0 +1,41 @@
+//! One virtqueue without a runtime, for the fuzz target `vhost_ring`.
+
+use crate::error::Result;
+use crate::inflight::InflightRegion;
+use crate::request::{Command, Outcome, Response};
+use crate::ring::{Chain, Layout, Ring};
+use cairn_env::Buf;
+use cairn_env::block::BlockOp;
+use std::fs::File;
+use std::rc::Rc;
+use vm_memory::GuestMemoryMmap;
+
+/// Takes and completes at most 64 requests. `inflight` is that region of one queue, and `device` returns what is read.
+pub fn serve(
+    memory: &Rc<GuestMemoryMmap<()>>,
+    (size, [descriptors, available, used]): (u16, [u64; 3]),
+    (base, has_event_index, inflight): (u16, bool, Option<File>),
+    mut device: impl FnMut(BlockOp) -> Vec<Buf>,
+) -> std::result::Result<(), String> {
+    let serve = || -> Result<()> {
+        let inflight = inflight.map(|file| InflightRegion::map(file, 0, 1, size)?.queue(0, size)).transpose()?;
+        let layout = Layout { size, descriptors, available, used };
+        let (mut ring, mut chain) =
+            (Ring::new(Rc::clone(memory), layout, base, has_event_index, inflight)?, Chain::default());
+        for _ in 0..64 {
+            let Some(head) = ring.take()? else { break };
+            ring.walk(head, memory, &mut chain)?;
+            let response = Response::new(Rc::clone(memory), &mut chain)?;
+            let outcome = match response.command(&chain.readable, false) {
+                Ok(Command::Device(op)) => Outcome::Done(device(op)),
+                Ok(Command::Serial) => response.serial("serial"),
+                Ok(Command::Unsupported) => Outcome::Unsupported,
+                Err(_) => Outcome::Failed,
+            };
+            ring.complete(head, response.write(&outcome)?)?;
+            ring.needs_interrupt()?;
+        }
+        Ok(())
+    };
+    serve().map_err(|error| error.to_string())
+}
