@@ -4,7 +4,8 @@
 //! a host must know about it.
 //!
 //! Invariants:
-//! - A kernel device outlives its server: requests wait, and those in flight are repeated.
+//! - A kernel device outlives its server: requests wait, and those in flight are repeated. Those of a device from
+//!   [`Server::start_failing`] fail instead.
 //! - A kernel device is taken over or removed only if it carries the id of the attachment. Numbers are reused.
 //! - No call that may wait for the device's own requests runs on the thread that serves them.
 
@@ -12,7 +13,7 @@ mod nbd;
 pub mod state;
 mod ublk;
 
-pub use nbd::negotiate as negotiate_nbd;
+pub use nbd::{abandon, negotiate as negotiate_nbd};
 
 use cairn_env::block::BlockDevice;
 use futures::future::LocalBoxFuture;
@@ -76,18 +77,50 @@ impl Driver {
         }
     }
 
-    /// Removes a device that has no server, if it belongs to the attachment `id`. Requests that wait fail.
+    /// The driver and the number of the device of the attachment `id`, whether it has a server or not.
+    pub fn find(id: &str) -> Option<(Self, u32)> {
+        [Self::Nbd, Self::Ublk].into_iter().find_map(|it| Some((it, it.indexes().find(|index| it.owns(*index, id))?)))
+    }
+
+    fn indexes(self) -> impl Iterator<Item = u32> {
+        let prefix = if self == Self::Ublk { "ublkb" } else { "nbd" };
+        let disks = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
+        disks.filter_map(move |disk| disk.file_name().to_str()?.strip_prefix(prefix)?.parse().ok())
+    }
+
+    /// Tells the kernel the size in bytes. It waits for the device's server, which must be on another thread.
+    ///
+    /// # Errors
+    /// Those of the kernel. Before Linux 6.16 ublk cannot change the size.
+    pub fn resize(self, index: u32, id: &str, size: u64) -> io::Result<()> {
+        match self {
+            Self::Ublk => ublk::resize(index, size),
+            Self::Nbd => nbd::resize(index, id, size),
+        }
+    }
+
+    /// Removes a device, if it belongs to the attachment `id`. Requests that wait fail.
     ///
     /// # Errors
     /// Those of the kernel.
     pub fn remove(self, index: u32, id: &str) -> io::Result<()> {
         let removed = match self {
-            _ if !self.owns(index, id) => Ok(()),
-            Self::Ublk => ublk::remove(index),
+            Self::Ublk if self.owns(index, id) => ublk::remove(index),
+            Self::Ublk => Ok(()),
             Self::Nbd => nbd::remove(index, id),
         };
         removed.map_err(failed(&format!("remove {}", self.node(index).display())))
     }
+}
+
+/// Which kernel device a server gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// A new one, whose requests wait while it has no server.
+    Waiting,
+    /// A new one, whose requests fail then.
+    Failing,
+    Existing(u32),
 }
 
 /// The server of one kernel device. It needs a `tokio::task::LocalSet`.
@@ -110,13 +143,36 @@ impl Server {
         device: Rc<dyn BlockDevice>,
         dir: &'a Path,
     ) -> LocalBoxFuture<'a, io::Result<Self>> {
-        Box::pin(async move {
-            let (index, task) = match driver {
-                Driver::Ublk => ublk::start(id, existing, device).await?,
-                Driver::Nbd => nbd::start(id, existing, device, dir).await?,
-            };
-            Ok(Self { driver, id: id.to_owned(), index, task })
-        })
+        Box::pin(Self::start_as(driver, id, existing.map_or(Start::Waiting, Start::Existing), device, dir))
+    }
+
+    /// Serves `device` as a new kernel device that no server takes over. After this one has ended, the device keeps its
+    /// name and fails all requests; see [`abandon`]. It has the driver of [`Driver::choose`], or NBD if that fails.
+    ///
+    /// # Errors
+    /// Those of the kernel.
+    pub async fn start_failing(id: &str, device: Rc<dyn BlockDevice>, dir: &Path) -> io::Result<Self> {
+        if off_thread(|| Driver::choose(None)).await? == Driver::Ublk {
+            match Self::start_as(Driver::Ublk, id, Start::Failing, Rc::clone(&device), dir).await {
+                Err(error) => tracing::warn!("{id} gets an NBD device: {error}"),
+                started => return started,
+            }
+        }
+        Self::start_as(off_thread(|| Driver::choose(Some(Driver::Nbd))).await?, id, Start::Failing, device, dir).await
+    }
+
+    async fn start_as(
+        driver: Driver,
+        id: &str,
+        start: Start,
+        device: Rc<dyn BlockDevice>,
+        dir: &Path,
+    ) -> io::Result<Self> {
+        let (index, task) = match driver {
+            Driver::Ublk => ublk::start(id, start, device).await?,
+            Driver::Nbd => nbd::start(id, start, device, dir).await?,
+        };
+        Ok(Self { driver, id: id.to_owned(), index, task })
     }
 
     /// The number of the kernel's device.
@@ -124,17 +180,13 @@ impl Server {
         self.index
     }
 
-    /// Tells the kernel the size in bytes.
+    /// Calls [`Driver::resize`] on another thread.
     ///
     /// # Errors
-    /// Those of the kernel. Before Linux 6.16 ublk cannot change the size.
+    /// As that.
     pub async fn resize(&self, size: u64) -> io::Result<()> {
         let (driver, index, id) = (self.driver, self.index, self.id.clone());
-        off_thread(move || match driver {
-            Driver::Ublk => ublk::resize(index, size),
-            Driver::Nbd => nbd::resize(index, &id, size),
-        })
-        .await
+        off_thread(move || driver.resize(index, &id, size)).await
     }
 
     /// Waits until the kernel no longer sends requests to this server. It is safe to cancel.

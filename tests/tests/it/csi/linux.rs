@@ -1,4 +1,6 @@
-//! The whole driver with the kernel's NBD devices, in a virtual machine. The test's own executable runs there.
+//! The whole driver with the kernel's devices, in a virtual machine. The test's own executable runs there.
+//!
+//! The devices are those of NBD before Linux 6.16, and of ublk from then on.
 
 use super::node::{self, Pod, assert_has_data};
 use super::*;
@@ -68,7 +70,8 @@ fn relay(servers: &str) -> tokio::runtime::Runtime {
 fn interrupt<T: Send>(pid: u32, io: impl FnOnce() -> T + Send, then: impl FnOnce()) -> T {
     let has_requests = |device: fs::DirEntry| {
         let counts = fs::read_to_string(device.path().join("inflight")).unwrap_or_default();
-        device.file_name().to_string_lossy().starts_with("nbd") && counts.split_whitespace().any(|count| count != "0")
+        ["nbd", "ublkb"].iter().any(|name| device.file_name().to_string_lossy().starts_with(name))
+            && counts.split_whitespace().any(|count| count != "0")
     };
     process::signal(pid, libc::SIGSTOP);
     std::thread::scope(|scope| {
@@ -78,6 +81,16 @@ fn interrupt<T: Send>(pid: u32, io: impl FnOnce() -> T + Send, then: impl FnOnce
         then();
         waiting.join().expect("no panic")
     })
+}
+
+/// The identifier of an NBD device is that of release 0.2.0, whose devices are therefore found.
+fn assert_has_the_right_driver(volume: &str) {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release of the kernel");
+    let version: Vec<u32> = release.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect();
+    let backend = fs::read_to_string("/sys/block/nbd0/backend").ok();
+    let has_ublk = version[..] >= [6, 16][..];
+    assert_eq!(backend, (!has_ublk).then(|| format!("cairn-csi:{volume}\n")), "on Linux {release}");
+    assert_eq!(Path::new("/dev/ublkb0").exists(), has_ublk, "on Linux {release}");
 }
 
 fn is_free(name: &str) -> bool {
@@ -113,6 +126,7 @@ fn in_the_guest(servers: &str) {
 
     eprintln!("a larger clone of a mounted volume");
     pod.start(&node);
+    assert_has_the_right_driver(&files);
     let snapshot = controller.snapshot(&files, "snapshot-1").snapshot_id;
     let clone = Pod::new(dir, &published(clone_request("pvc-clone", 128 * MIB, &snapshot)), file_system("ext4"));
     clone.start(&node);

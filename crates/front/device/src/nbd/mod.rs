@@ -2,7 +2,7 @@
 
 mod netlink;
 
-use crate::{Driver, failed, off_thread};
+use crate::{Driver, Start, failed, off_thread};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};
 use netlink::{Attributes, Family};
@@ -11,6 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Mutex;
 use tokio::task::JoinHandle;
 
 // From `include/uapi/linux/nbd-netlink.h`.
@@ -34,14 +35,38 @@ const SECTOR_SIZE: u64 = 512;
 const RECONNECT_WAIT_SECONDS: u64 = 7 * 24 * 3600;
 /// The kernel repeats a request for a new server only when its timer fires, by default after 30 s.
 const REQUEST_TIMER_MS: u32 = 5000;
+/// The kernel's default. The device keeps it as the period of its timer when another program uses it.
+const ABANDONED_TIMEOUT_SECONDS: u64 = 30;
 const EXPORT: &str = "device";
+/// The backend identifier of a device is this and the id of its attachment.
+const BACKEND: &str = "cairn-";
 
-fn backend(id: &str) -> String {
-    format!("cairn-{id}")
-}
+/// Keeps a number from passing to another attachment of this process between a check and a disconnect.
+static INDEXES: Mutex<()> = Mutex::new(());
 
 fn identify(id: &str) -> Attributes {
-    Attributes::default().text(ATTR_BACKEND_IDENTIFIER, &backend(id))
+    Attributes::default().text(ATTR_BACKEND_IDENTIFIER, &format!("{BACKEND}{id}"))
+}
+
+fn owner(index: u32) -> Option<String> {
+    let backend = std::fs::read_to_string(format!("/sys/block/nbd{index}/backend")).ok()?;
+    Some(backend.strip_prefix(BACKEND)?.strip_suffix('\n')?.to_owned())
+}
+
+/// Ends the requests that were sent to a server from [`crate::Server::start_failing`] which is gone. `is_gone` is asked
+/// with the id of each attachment.
+///
+/// ublk fails them by itself. NBD fails only new requests, and the others would wait forever without a timeout. A
+/// disconnect would end them too, but would free the device's name while it is mounted.
+pub fn abandon(is_gone: impl Fn(&str) -> bool) {
+    for index in Driver::Nbd.indexes() {
+        let Some(id) = owner(index).filter(|id| is_gone(id)) else { continue };
+        let attributes = identify(&id).u32(ATTR_INDEX, index).u64(ATTR_TIMEOUT, ABANDONED_TIMEOUT_SECONDS);
+        match Family::open(FAMILY).and_then(|mut family| family.call(CMD_RECONFIGURE, &attributes)) {
+            Ok(_) => tracing::warn!("the device of {id} has failed, because its server has ended"),
+            Err(error) => tracing::warn!("requests to the failed device of {id} may hang: {error}"),
+        }
+    }
 }
 
 pub(crate) fn probe() -> io::Result<()> {
@@ -49,10 +74,14 @@ pub(crate) fn probe() -> io::Result<()> {
 }
 
 pub(crate) fn owns(index: u32, id: &str) -> bool {
-    std::fs::read_to_string(format!("/sys/block/nbd{index}/backend")).is_ok_and(|text| text.trim() == backend(id))
+    owner(index).is_some_and(|owner| owner == id)
 }
 
 pub(crate) fn remove(index: u32, id: &str) -> io::Result<()> {
+    let _indexes = INDEXES.lock();
+    if !owns(index, id) {
+        return Ok(());
+    }
     let mut family = Family::open(FAMILY)?;
     // This restores the default timer for the next user of the device.
     let _ = family.call(CMD_RECONFIGURE, &identify(id).u32(ATTR_INDEX, index).u64(ATTR_TIMEOUT, 0));
@@ -72,7 +101,7 @@ fn scan_partitions(index: u32) {
 
 pub(crate) async fn start(
     id: &str,
-    existing: Option<u32>,
+    start: Start,
     device: Rc<dyn BlockDevice>,
     dir: &Path,
 ) -> io::Result<(u32, JoinHandle<io::Error>)> {
@@ -85,7 +114,7 @@ pub(crate) async fn start(
         }
     });
     let server = NbdServer::with_config(exports, ServerConfig { notices, ..ServerConfig::default() });
-    let path = dir.join("nbd.sock");
+    let path = dir.join(format!("{:016x}.sock", cairn_stdx::checksum::crc64(id.as_bytes())));
     let _ = std::fs::remove_file(&path);
     let listener = tokio::net::UnixListener::bind(&path)?;
     let stream = UnixStream::connect(&path)?;
@@ -98,17 +127,17 @@ pub(crate) async fn start(
         io::Error::other(format!("the kernel's NBD connection ended: {}", ending.unwrap_or_default()))
     });
     let id = id.to_owned();
-    let index = off_thread(move || connect(stream, &id, existing)).await.map_err(failed("connect the NBD device"))?;
+    let index = off_thread(move || connect(stream, &id, start)).await.map_err(failed("connect the NBD device"))?;
     Ok((index, task))
 }
 
 /// Negotiates the export, and hands the socket to the kernel. Returns the number of the device.
-fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Result<u32> {
+fn connect(mut stream: UnixStream, id: &str, start: Start) -> io::Result<u32> {
     let (size, flags) = negotiate(&mut stream, EXPORT)?;
     let socket = Attributes::default().u32(SOCK_FD, stream.as_raw_fd() as u32);
     let attributes = identify(id).nested(ATTR_SOCKETS, &Attributes::default().nested(SOCK_ITEM, &socket));
     let mut family = Family::open(FAMILY)?;
-    if let Some(index) = existing {
+    if let Start::Existing(index) = start {
         return family.call(CMD_RECONFIGURE, &attributes.u32(ATTR_INDEX, index)).map(|_| index);
     }
     // With one connection and no timeout, the kernel waits out a stall of any length.
@@ -117,8 +146,17 @@ fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Resul
         .u64(ATTR_BLOCK_SIZE_BYTES, SECTOR_SIZE)
         .u64(ATTR_SERVER_FLAGS, flags.into())
         .u64(ATTR_TIMEOUT, 0)
-        .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_SECONDS);
+        .u64(ATTR_DEAD_CONN_TIMEOUT, if start == Start::Waiting { RECONNECT_WAIT_SECONDS } else { 0 });
+    let indexes = INDEXES.lock();
     let index = u32::from_ne_bytes(family.call(CMD_CONNECT, &attributes)?.get(ATTR_INDEX)?);
+    if !owns(index, id) {
+        family.call(CMD_DISCONNECT, &Attributes::default().u32(ATTR_INDEX, index))?;
+        return Err(io::Error::other("the kernel keeps no backend identifier; Linux 5.14 or later is needed"));
+    }
+    drop(indexes);
+    if start == Start::Failing {
+        return Ok(index);
+    }
     // Unlike `ATTR_TIMEOUT`, this does not make the kernel close a connection that stalls.
     let timer = format!("/sys/block/nbd{index}/queue/io_timeout");
     if let Err(error) = std::fs::write(&timer, REQUEST_TIMER_MS.to_string()) {

@@ -1,12 +1,13 @@
-//! One open volume: a thread with a client session and an NBD server of its own.
+//! One open volume: a thread with a client session of its own, which serves its device.
 //!
 //! Fencing revokes a session, so volumes do not share one.
 
-use super::{Options, kernel};
+use super::{Options, device_id};
 use crate::{Error, Result, names};
 use cairn_access::{Attachment as Volume, Site};
 use cairn_admin::volumes;
 use cairn_client::LocalClient;
+use cairn_device::Server;
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer};
 use cairn_service::Local;
@@ -17,14 +18,9 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tonic::Code;
 
-/// The name of the only export.
-pub(super) const EXPORT: &str = "volume";
-/// How long requests in progress may take when the volume is closed.
-const CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// The tag by which policies and failover group volumes.
 const GROUP_TAG: &str = "vm";
 
@@ -45,7 +41,7 @@ struct Shared {
     close: Notify,
 }
 
-/// A volume that a thread serves over NBD, under the export name `volume`. Its methods block.
+/// A volume that a thread serves. Its methods block.
 pub struct Attachment {
     shared: Arc<Shared>,
     jobs: mpsc::UnboundedSender<Job>,
@@ -53,14 +49,18 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Opens a volume that is published to this node, and serves it on `socket`.
+    /// Opens a volume that is published to this node, and serves it on `socket` as the NBD export `volume`.
     ///
     /// # Errors
     /// When the volume is missing, not published to this node or in use, or the cluster does not answer.
     pub fn open(options: &Options, volume: &str, socket: &Path) -> Result<Self> {
+        Self::start(options, volume, Some(socket.to_owned()))
+    }
+
+    /// Without a socket, the volume becomes a device of the kernel.
+    pub(super) fn start(options: &Options, volume: &str, socket: Option<PathBuf>) -> Result<Self> {
         let (shared, (jobs, queue)) = (Arc::new(Shared::default()), mpsc::unbounded_channel());
-        let (options, id, socket) = (options.clone(), volume.to_owned(), socket.to_owned());
-        let worker = Worker { options, id, socket, shared: Arc::clone(&shared) };
+        let worker = Worker { options: options.clone(), id: volume.to_owned(), socket, shared: Arc::clone(&shared) };
         let (opened, is_open) = oneshot::channel();
         let thread = std::thread::Builder::new().name("csi-volume".to_owned());
         let thread = thread.spawn(move || worker.run(opened, queue)).map_err(Error::io("start a thread"))?;
@@ -105,13 +105,13 @@ impl Attachment {
 struct Worker {
     options: Options,
     id: String,
-    socket: PathBuf,
+    socket: Option<PathBuf>,
     shared: Arc<Shared>,
 }
 
 impl Worker {
     fn run(&self, opened: oneshot::Sender<()>, queue: mpsc::UnboundedReceiver<Job>) -> Result<()> {
-        mark_as_io_flusher();
+        cairn_device::protect_from_memory_pressure();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::io("start a runtime"))?;
         tokio::task::LocalSet::new().block_on(&runtime, async {
@@ -139,14 +139,8 @@ impl Worker {
         let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
         let (id, device) = super::grant::open(&Site::new(&local), &self.id, &self.options.node).await?;
         let is_formatting = volumes::get(&local, id).await?.tags.contains_key(names::FORMATTING_TAG);
-        let exports = Exports::new();
-        let inserted = exports.insert(EXPORT, Rc::new(device.clone()), ExportOptions::default());
-        inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        let (server, listener) = (NbdServer::new(exports), crate::listen(&self.socket)?);
         self.shared.is_formatting.store(is_formatting, Ordering::SeqCst);
         self.shared.read_only.store(device.read_only(), Ordering::SeqCst);
-        self.shared.is_alive.store(true, Ordering::SeqCst);
-        let _ = opened.send(());
         let commands = async {
             while let Some((command, reply)) = queue.recv().await {
                 let _ = reply.send(self.carry_out(&local, id, &device, command).await.map(|()| device.size()));
@@ -160,12 +154,35 @@ impl Worker {
             }
             () = self.shared.close.notified() => {}
             () = commands => {}
-            () = server.serve_unix(listener) => {}
+            presented = self.present(Rc::new(device.clone()), opened) => presented?,
         }
-        server.shutdown(CLOSE_GRACE).await;
         device.abort();
-        kernel::abandon(&self.id);
+        cairn_device::abandon(|id| id == device_id(&self.id));
         Ok(())
+    }
+
+    /// Runs beside the keeper of the lease, because the kernel reads a new device at once.
+    async fn present(&self, device: Rc<dyn BlockDevice>, opened: oneshot::Sender<()>) -> Result<()> {
+        let is_served = || {
+            self.shared.is_alive.store(true, Ordering::SeqCst);
+            let _ = opened.send(());
+        };
+        if let Some(socket) = &self.socket {
+            let (exports, listener) = (Exports::new(), crate::listen(socket)?);
+            let inserted = exports.insert("volume", device, ExportOptions::default());
+            inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+            is_served();
+            NbdServer::new(exports).serve_unix(listener).await;
+            return Ok(());
+        }
+        let started = Server::start_failing(&device_id(&self.id), device, &self.options.state_dir).await;
+        let mut server = started.map_err(Error::io(format!("create a device for volume {}", self.id)))?;
+        is_served();
+        let ending = server.ended().await;
+        tracing::info!("volume {}: {ending}", self.id);
+        self.shared.is_alive.store(false, Ordering::SeqCst);
+        // The service closes the volume once the device is gone.
+        std::future::pending().await
     }
 
     async fn carry_out(&self, local: &Local, id: VolumeId, volume: &Volume, command: Command) -> Result<()> {
@@ -192,17 +209,5 @@ impl Worker {
             }
         }
         Ok(())
-    }
-}
-
-/// Keeps the kernel from reclaiming memory for this thread by writing to the device that the thread serves.
-#[expect(unsafe_code, reason = "prctl(2)")]
-fn mark_as_io_flusher() {
-    const PR_SET_IO_FLUSHER: libc::c_int = 57;
-    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
-    // SAFETY: the call takes no pointers.
-    if unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) } != 0 {
-        let error = std::io::Error::last_os_error();
-        tracing::warn!("PR_SET_IO_FLUSHER failed, so I/O may stall when memory is short: {error}");
     }
 }

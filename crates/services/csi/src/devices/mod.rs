@@ -4,8 +4,6 @@
 
 mod attachment;
 mod grant;
-mod kernel;
-mod netlink;
 mod service;
 
 pub use attachment::Attachment;
@@ -18,6 +16,13 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use tonic::Code;
+
+/// The kernel keeps this and the id of the volume with each device, so no list of devices has to be kept.
+const DEVICE_PREFIX: &str = "csi:";
+
+fn device_id(volume: &str) -> String {
+    format!("{DEVICE_PREFIX}{volume}")
+}
 
 /// The socket of the service, in the directory that it shares with the node plug-in.
 pub fn socket_in(state_dir: &Path) -> PathBuf {

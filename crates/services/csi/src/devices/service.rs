@@ -1,19 +1,25 @@
 //! The server of the device service: it joins open volumes to devices of the kernel.
 
 use super::attachment::{Attachment, Command};
-use super::{Action, Device, Reply, Request, kernel};
+use super::{Action, DEVICE_PREFIX, Device, Reply, Request, device_id};
 use crate::busy::Busy;
-use crate::{Error, Result, names};
+use crate::{Error, Result};
 use cairn_client::ClientConfig;
+use cairn_device::Driver;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use tokio::net::UnixListener;
 
 /// Longest request, in bytes.
 const REQUEST_SIZE_MAX: u64 = 16 << 10;
+/// A removed device goes away with its last opener, which may be udev.
+const RELEASE_POLL_PERIOD: Duration = Duration::from_millis(50);
+const RELEASE_POLLS_MAX: u32 = 200;
 
 /// How the service is configured.
 #[derive(Clone, Debug)]
@@ -36,10 +42,7 @@ struct Service {
 
 /// Serves until `stop` completes. Then it flushes and closes all volumes, and their devices fail.
 pub async fn serve(options: Options, listener: UnixListener, stop: impl Future<Output = ()>) {
-    for (volume, _) in kernel::all() {
-        tracing::warn!("the device of volume {volume} has failed, because the service that made it has ended");
-        kernel::abandon(&volume);
-    }
+    cairn_device::abandon(|id| id.starts_with(DEVICE_PREFIX));
     let service = Arc::new(Service { options, busy: Busy::default(), attachments: Mutex::default() });
     let mut stop = std::pin::pin!(stop);
     loop {
@@ -56,7 +59,7 @@ pub async fn serve(options: Options, listener: UnixListener, stop: impl Future<O
             Err(error) => {
                 // Ending would fail all devices.
                 tracing::warn!("could not accept a connection: {error}");
-                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
@@ -86,13 +89,16 @@ impl Service {
 
     fn carry_out(&self, volume: &str, action: Action) -> Reply {
         let _claim = (action != Action::Find).then(|| self.busy.claim("volume", volume)).transpose()?;
+        let id = device_id(volume);
         match action {
             Action::Find => {}
             Action::Attach => self.attach(volume)?,
             Action::Detach => self.detach(volume)?,
             Action::Resize => {
                 let size = self.command(volume, Command::Refresh)?;
-                kernel::resize(volume, size).map_err(Error::io(format!("resize the device of volume {volume}")))?;
+                let found = Driver::find(&id).ok_or_else(|| io::Error::other("there is no device"));
+                let resized = found.and_then(|(driver, index)| driver.resize(index, &id, size));
+                resized.map_err(Error::io(format!("resize the device of volume {volume}")))?;
             }
             Action::SetFormatting(is_formatting) => {
                 self.command(volume, Command::SetFormatting(is_formatting))?;
@@ -102,8 +108,8 @@ impl Service {
             }
         }
         let attachment = self.attachments().get(volume).cloned();
-        Ok(kernel::find(volume).map(|index| Device {
-            path: kernel::path(index),
+        Ok(Driver::find(&id).map(|(driver, index)| Device {
+            path: driver.node(index),
             is_alive: attachment.as_ref().is_some_and(|it| it.is_alive()),
             read_only: attachment.as_ref().is_some_and(|it| it.read_only()),
             is_formatting: attachment.is_some_and(|it| it.is_formatting()),
@@ -116,30 +122,19 @@ impl Service {
     }
 
     fn attach(&self, volume: &str) -> Result<()> {
-        if kernel::find(volume).is_some() {
+        if Driver::find(&device_id(volume)).is_some() {
             return Ok(());
         }
         // Somebody may have disconnected the device by hand.
         self.close(volume);
-        let socket = self.options.state_dir.join(format!("{}.sock", &names::digest(&[volume])[..16]));
-        let attachment = Attachment::open(&self.options, volume, &socket)?;
-        let connected = kernel::connect(volume, &socket);
-        let _ = std::fs::remove_file(&socket);
-        match connected {
-            Ok(index) => {
-                tracing::info!("attached volume {volume} as {}", kernel::path(index).display());
-                self.attachments().insert(volume.to_owned(), Arc::new(attachment));
-                Ok(())
-            }
-            Err(error) => {
-                attachment.close();
-                Err(Error::io(format!("create an NBD device for volume {volume}"))(error))
-            }
-        }
+        let attachment = Attachment::start(&self.options, volume, None)?;
+        self.attachments().insert(volume.to_owned(), Arc::new(attachment));
+        tracing::info!("attached volume {volume}");
+        Ok(())
     }
 
     fn detach(&self, volume: &str) -> Result<()> {
-        kernel::disconnect(volume).map_err(|error| match error.kind() {
+        remove_device(&device_id(volume)).map_err(|error| match error.kind() {
             io::ErrorKind::ResourceBusy => Error::refused(format!("the device of volume {volume} is still in use")),
             _ => Error::io(format!("remove the device of volume {volume}"))(error),
         })?;
@@ -154,4 +149,25 @@ impl Service {
             tracing::info!("detached volume {volume}");
         }
     }
+}
+
+/// Flushes and removes a device, if there is one. Fails with `ResourceBusy` while it is mounted or open.
+#[expect(clippy::disallowed_methods, reason = "the kernel gives no notice when a device is released")]
+fn remove_device(id: &str) -> io::Result<()> {
+    let Some((driver, index)) = Driver::find(id) else { return Ok(()) };
+    let opened = std::fs::File::options().read(true).custom_flags(libc::O_EXCL).open(driver.node(index));
+    match opened.and_then(|file| file.sync_all()) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Err(error),
+        // A device that has failed must still be removable.
+        Err(error) => tracing::warn!("the device of {id} could not be flushed: {error}"),
+        Ok(()) => {}
+    }
+    driver.remove(index, id)?;
+    for _ in 0..RELEASE_POLLS_MAX {
+        if Driver::find(id).is_none() {
+            return Ok(());
+        }
+        std::thread::sleep(RELEASE_POLL_PERIOD);
+    }
+    Err(io::ErrorKind::ResourceBusy.into())
 }
