@@ -1,7 +1,7 @@
 //! Presents a block device to the kernel of this host, by ublk or NBD. Design: `docs/design/devices.md`.
 //!
-//! [`Server`] creates a kernel device, or takes over one whose server has ended. [`state`] keeps what the processes of
-//! a host must know about it.
+//! [`serve`] runs the device of a volume. [`Server`] creates a kernel device, or takes over one whose server has ended.
+//! [`state`] keeps what the processes of a host must know about it.
 //!
 //! Invariants:
 //! - A kernel device outlives its server: requests wait, and those in flight are repeated. Those of a device from
@@ -10,10 +10,12 @@
 //! - No call that may wait for the device's own requests runs on the thread that serves them.
 
 mod nbd;
+mod serving;
 pub mod state;
 mod ublk;
 
 pub use nbd::{abandon, negotiate as negotiate_nbd};
+pub use serving::{ServeError, serve};
 
 use cairn_env::block::BlockDevice;
 use futures::future::LocalBoxFuture;
