@@ -4,9 +4,10 @@ use super::{Site, Sites};
 use cairn_service::{Batch, Handle, Record};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::client_config;
-use cairn_tests::process::{HANGS, poll};
+use cairn_tests::process::{self, HANGS, poll};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt;
 
 const PEER: &str = "quickstart2";
 const OPERATIONS: [&str; 6] = ["delete", "rollback", "shrink", "receive", "move", "failover"];
@@ -197,6 +198,21 @@ fn every_operation_is_refused_by_every_dependent_that_it_would_harm() {
     }
     let left = site.with_handle(async |it| it.store().list::<Raw>("reservations/").await).expect("list");
     assert!(left.is_empty(), "the reservations of a deleted volume stay");
+    the_disks_of_a_domain_are_found(&site);
+}
+
+fn the_disks_of_a_domain_are_found(site: &Site<'_>) {
+    let virsh = site.root.join("virsh");
+    std::fs::write(&virsh, include_str!("../ha/virsh.sh")).expect("write the stand-in");
+    std::fs::set_permissions(&virsh, PermissionsExt::from_mode(0o755)).expect("make it executable");
+    site.all("volume create vm-root 1M; volume create vm-data 1M", "");
+    for line in ["ha join --name node1 --libvirt=qemu:///node1", "ha add vm --domain vm --stopped"] {
+        let path = format!("{}:/usr/bin:/bin", site.root.display());
+        process::run(site.command(line).env("PATH", path), HANGS).must_succeed(line);
+    }
+    for name in ["vm-root", "vm-data"] {
+        site.refused(&site.line_of("delete", name), "the stopped HA resource vm,");
+    }
 }
 
 #[test]

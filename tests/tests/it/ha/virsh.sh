@@ -14,6 +14,7 @@ become() { echo "$2" >"vm.$1.new" && mv "vm.$1.new" "vm.$1"; }
 case $command in
 domstate) echo "$state" ;;
 dominfo) printf 'State: %s\nMax memory: 1024 KiB\nAutostart: disable\n' "$state" ;;
+domblklist) printf ' vda   /dev/cairn/vm-root\n vdb   vm-data\n sda   -\n' ;;
 start | resume) become "$node" running && echo "$command vm $node" >>history ;;
 shutdown | destroy) become "$node" "shut off" && echo "stop vm $node" >>history ;;
 migrate)

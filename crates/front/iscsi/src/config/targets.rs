@@ -81,7 +81,8 @@ pub struct NewLun {
     pub volume: Option<String>,
     /// Creates a volume of this many bytes, a multiple of 4096.
     pub size: Option<u64>,
-    /// The sector size; by default the one with which the volume was exported before, or else 512.
+    /// The sector size. If it is absent, a volume that was exported before keeps its size.
+    #[schema(value_type = SectorFormat, required = false, default = "512")]
     pub sector_size: Option<SectorFormat>,
     /// Refuses writes.
     pub read_only: bool,
