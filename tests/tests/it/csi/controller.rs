@@ -234,6 +234,8 @@ fn bad_requests_get_the_codes_of_the_specification_and_leave_nothing() {
     let id = controller.create(&good).volume_id;
     let snapshot_id = controller.snapshot(&id, "snapshot-bad").snapshot_id;
     controller.publish(&id, "worker1", SINGLE_NODE_WRITER);
+    cluster.cairn(&["volume", "delete", "pvc-bad", "--snapshots", "--yes"]).must_fail("published", 1, "node worker1");
+    run(&cluster, &format!("csi unpublish {id}"));
     run(&cluster, "volume delete pvc-bad --snapshots --yes");
     let successor = controller.create(&good).volume_id;
     controller.must_fail(PUBLISH, &publish_request(&id, "worker1", SINGLE_NODE_WRITER), Code::NotFound, "not exist");
