@@ -21,12 +21,7 @@ export function launch(rules = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") {
     executablePath: setting("CHROMIUM"),
     timeout: HANG_MS,
     // The browser must contact nothing but loopback.
-    args: [
-      "--disable-gpu",
-      "--disable-quic",
-      "--no-proxy-server",
-      `--host-resolver-rules=${rules}`,
-    ],
+    args: ["--disable-gpu", "--disable-quic", "--no-proxy-server", `--host-resolver-rules=${rules}`],
   });
 }
 
