@@ -1,8 +1,8 @@
 //! The session cookie.
 //!
 //! A browser keeps one cookie of a name for a host, whatever the port or the scheme. So the name says whose session it
-//! is, and differs for HTTPS: a page without TLS cannot replace a `Secure` cookie. Programs know the plain name, so the
-//! session is set under that name too.
+//! is, and differs for HTTPS: a page without TLS cannot replace a `Secure` cookie. Programs know the plain name, so
+//! they get the session under that name too.
 
 use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::AppendHeaders;
@@ -44,7 +44,9 @@ impl<'a> SessionCookie<'a> {
         let secure = if is_secure { "; Secure" } else { "" };
         let [plain, own, own_tls] = self.names();
         let line = |name| format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
-        AppendHeaders([plain, if is_secure { own_tls } else { own }].map(|it| (header::SET_COOKIE, line(it))).into())
+        let plain = (!self.headers.contains_key(super::proxy::CONSOLE)).then_some(plain);
+        let names = plain.into_iter().chain([if is_secure { own_tls } else { own }]);
+        AppendHeaders(names.map(|name| (header::SET_COOKIE, line(name))).collect())
     }
 }
 
