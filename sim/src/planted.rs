@@ -184,6 +184,9 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::Mirror.seeds(), exactly(bug("witness_trusts_its_start", Invariant::I14, 1_000))),
     among(Kind::Mirror.seeds(), exactly(bug("witness_grants_both", Invariant::I14, 1_000))),
     among(Kind::Mirror.seeds(), exactly(bug("witness_promotes_stale", Invariant::I14, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("lock_ignores_its_guard", Invariant::Locks, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("writer_outlives_its_lock", Invariant::Locks, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("holder_serves_late_changes", Invariant::Locks, 1_000))),
 ];
 
 /// What came of proving planted bugs.
@@ -308,7 +311,7 @@ mod tests {
         use Invariant::*;
         let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I14, I15, I16, I17, I18, I20, I21];
         for invariant in
-            numbered.into_iter().chain([Files, Volumes, Names, Continuity, Multipath, Accounting, Assertion])
+            numbered.into_iter().chain([Files, Volumes, Names, Continuity, Multipath, Locks, Accounting, Assertion])
         {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }

@@ -62,6 +62,8 @@ pub enum Invariant {
     Continuity,
     /// No old write lands over a newer one through another path.
     Multipath,
+    /// Locks on a file exclude each other.
+    Locks,
     /// Space accounting equals a full count.
     Accounting,
     /// A core's own assertion.

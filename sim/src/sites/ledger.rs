@@ -143,6 +143,10 @@ impl Ledger {
                 if version.is_none_or(|version| version < floor) {
                     self.fail(format!("block {block} reads as version {version:?} after {floor} was acknowledged"));
                 }
+                // A process that has lost its lock can still read.
+                if self.invariant == Invariant::Locks {
+                    return;
+                }
             }
             Kind::Write(block, fua) => {
                 self.work.set((writes + 1, reads));

@@ -1,10 +1,11 @@
-//! Whole processes in the simulator: guests, gateways, bridges and the witness, in one cluster or two. They are the
+//! Whole processes in the simulator: guests, gateways, mounts, bridges and the witness, in one cluster or two. They are the
 //! shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
 
 mod faults;
 mod ledger;
 mod log;
 mod machine;
+mod mounts;
 mod operator;
 mod servers;
 mod streams;
@@ -36,7 +37,7 @@ use users::{Guest, Portal};
 /// Seeds from here on run whole processes. The remainder by the number of [`KINDS`] picks the kind.
 pub const SEEDS_FROM: u64 = 6 << 56;
 /// The kinds of seeds.
-pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Mirror];
+pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
 const VOLUME: &str = "disk";
 /// How long faults go on, and how long anything may take without them.
@@ -56,6 +57,8 @@ pub enum Kind {
     Move,
     /// A mirror and its witness.
     Mirror,
+    /// Three mounts lock a file, and forward to the one that holds it.
+    Locks,
 }
 
 impl Kind {
@@ -146,6 +149,7 @@ impl Sites {
         let (count, invariant) = match kind {
             Kind::Reopen => (1, Invariant::Continuity),
             Kind::Multipath => (1, Invariant::Multipath),
+            Kind::Locks => (1, Invariant::Locks),
             Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
         };
         let servers =
@@ -297,6 +301,14 @@ impl Sites {
                     self.add_guest("visitor", site, resumes(3_000, idle_ms));
                 }
                 Kind::Multipath => self.add_gateways(),
+                Kind::Locks => {
+                    for name in ["first", "second", "third"] {
+                        let shared = Rc::clone(&self.shared);
+                        self.add((name, Some(site), Role::Holder), move |machine, config| {
+                            mounts::run(Rc::clone(&shared), machine, config)
+                        });
+                    }
+                }
                 Kind::Replication => self.add_guest("guest", site, resumes(8_000, 15_000)),
                 Kind::Move => self.add_guest("guest", site, resumes(60_000, 10_000)),
                 // One that resumes would wait at a secondary for the whole seed.
@@ -349,6 +361,13 @@ impl Sites {
     /// The volume is writable somewhere and whole, and both sides of a mirror come to have the same data.
     fn finish(&mut self) -> Verdict {
         let (shared, is_mirror) = (Rc::clone(&self.shared), self.kind == Kind::Mirror);
+        if self.kind == Kind::Locks {
+            let verified =
+                mounts::verify(shared, Rc::clone(&self.processes[0].machine), self.servers[0].client_config("last"));
+            return self.check("the final read", async |_| {
+                verified.await.map_err(|it| cairn_admin::Error::Refused(it.to_string()))
+            });
+        }
         self.generation = self.check("the final read", async move |sites| {
             let verify = async |candidates: &[Site]| loop {
                 for site in candidates {

@@ -113,7 +113,7 @@ impl Backend for ClientBackend {
 
     fn may_forward(&self, volume: VolumeId, done: Box<dyn FnOnce(bool)>) {
         let files = Rc::clone(&self.files);
-        cairn_env_real::spawn_local(async move { done(files.may_forward(volume).await) });
+        cairn_env_real::runtime::spawn(async move { done(files.may_forward(volume).await) });
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {

@@ -18,9 +18,8 @@ pub const TTL_NEGATIVE: Duration = Duration::from_secs(1);
 pub const FILE_SIZE_MAX: u64 = 1 << 62;
 
 /// The wall clock, nanoseconds since 1970.
-#[expect(clippy::disallowed_methods, reason = "this crate is a shell: times of files come from the clock")]
 pub fn wall_ns() -> u64 {
-    time_to_ns(SystemTime::now())
+    cairn_env_real::clock::wall_ns()
 }
 
 /// Nanoseconds since 1970. Times before it are below zero, in two's complement as everywhere behind here; what does not

@@ -269,13 +269,11 @@ impl Core {
     /// Calls [`Core::tick`] once a second. The thread must run a tokio `LocalSet`.
     pub fn start_clock(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
-        cairn_env_real::spawn_local(async move {
-            let mut seconds = tokio::time::interval(Duration::from_secs(1));
-            seconds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            loop {
-                seconds.tick().await;
-                let Some(core) = weak.upgrade() else { return };
+        cairn_env_real::runtime::spawn(async move {
+            while let Some(core) = weak.upgrade() {
                 core.tick();
+                drop(core);
+                cairn_env_real::runtime::sleep(Duration::from_secs(1)).await;
             }
         });
     }

@@ -24,8 +24,8 @@ impl Core {
             return then(self);
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
-        cairn_env_real::spawn_local(async move {
-            let _ = tokio::time::timeout(CLOSE_WAIT_MAX, core.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
+        cairn_env_real::runtime::spawn(async move {
+            let _ = cairn_env_real::runtime::timeout(CLOSE_WAIT_MAX, core.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
             then(&core);
         });
     }
@@ -45,7 +45,7 @@ impl Core {
             if now >= file.count_after.get() {
                 file.count_after.set(u64::MAX);
                 let core = Rc::clone(self);
-                cairn_env_real::spawn_local(async move {
+                cairn_env_real::runtime::spawn(async move {
                     let rounds = core.count_blocks(&file, u64::MAX).await.unwrap_or(0);
                     file.count_after.set(core.now_tick.get() + PAUSE_TICKS + rounds);
                 });

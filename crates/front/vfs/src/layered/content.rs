@@ -181,7 +181,7 @@ impl Shared {
     fn pause_for(self: &Rc<Self>, work: impl Future<Output = Option<Waiting>> + 'static) {
         *self.waiting.borrow_mut() = Some(VecDeque::new());
         let shared = Rc::clone(self);
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let first = work.await;
             let waiting = shared.waiting.take().unwrap_or_default();
             // One of them may begin another pause, which the rest then join.
@@ -308,7 +308,7 @@ impl Shared {
             Stored::Plain(volume) => volume.release_with(done),
             Stored::Layered(volume) => {
                 let shared = Rc::clone(shared);
-                cairn_env_real::spawn_local(async move {
+                cairn_env_real::runtime::spawn(async move {
                     if matches!(volume.close().await, Err(Error::Block(BlockError::LostWrites))) {
                         shared.files.doubts.borrow_mut().insert(shared.file, None);
                     }
@@ -365,7 +365,7 @@ impl Volume for FileContent {
         if shared.waiting.borrow().is_some() || shared.is_looking_for_cut.replace(true) {
             return;
         }
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let has_cut = shared.files.layers(shared.file).await.is_ok_and(|layers| layers.has_cut);
             shared.is_looking_for_cut.set(false);
             if has_cut && !shared.is_closed.get() && !plain.is_fenced() {

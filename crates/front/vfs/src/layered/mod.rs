@@ -100,7 +100,7 @@ impl Files {
             Ok(volume) => done(Ok(FileContent::plain(&files, volume))),
             // It is in use while this client still has its inode as a layer.
             Err(refusal @ (OpenError::Mds(MdsError::Refused(_)) | OpenError::InUse(_))) => {
-                cairn_env_real::spawn_local(files.after_refusal(file, mode, (attempts, refusal), done));
+                cairn_env_real::runtime::spawn(files.after_refusal(file, mode, (attempts, refusal), done));
             }
             Err(error) => done(Err(failure(error.into()))),
         });
@@ -128,7 +128,7 @@ impl Files {
         };
         match opened {
             Err(Error::Stale | Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown)) if attempts > 1 => {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
                 self.attempt(file, mode, attempts - 1, done);
             }
             opened => done(opened.map_err(failure)),

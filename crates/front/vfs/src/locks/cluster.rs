@@ -36,7 +36,7 @@ impl Core {
     /// Returns after a pause if the request that failed is worth repeating.
     async fn pause_after(&self, error: &Error) -> Result<(), Errno> {
         if error.is_unavailable() {
-            tokio::time::sleep(RETRY_PAUSE).await;
+            cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
             return Ok(());
         }
         self.log.line(format_args!("cannot read or change file locks: {error}"));
@@ -105,5 +105,6 @@ impl Core {
 
 async fn commit_guarded(store: &Store, batch: Batch, guard: u64, revision: u64) -> Result<u64, Error> {
     let key = format!("files/lock-guards/{guard}");
-    store.commit(batch.expect(&key, revision).put(key, &Guard {})).await
+    let batch = if cairn_stdx::planted!("lock_ignores_its_guard") { batch } else { batch.expect(&key, revision) };
+    store.commit(batch.put(key, &Guard {})).await
 }

@@ -70,7 +70,7 @@ impl Core {
         work: impl AsyncFnOnce(&Rc<Self>, &FileLocks) -> Result<T, Errno> + 'static,
     ) {
         let (core, locks) = (Rc::clone(self), Rc::clone(self.locks.files.borrow_mut().entry(inode).or_default()));
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let outcome = work(&core, &locks).await;
             if Rc::strong_count(&locks) == 2 && locks.table.try_lock().is_ok_and(|table| table.0.is_empty()) {
                 core.locks.files.borrow_mut().remove(&inode);
@@ -128,7 +128,7 @@ impl Core {
             if signals.as_mut().is_some_and(Signals::is_interrupted) {
                 return Err(Errno::EINTR);
             }
-            let _ = tokio::time::timeout(pause, locks.changed.notified()).await;
+            let _ = cairn_env_real::runtime::timeout(pause, locks.changed.notified()).await;
             pause = (2 * pause).min(PAUSE_MAX);
         }
         Ok(())
@@ -239,7 +239,7 @@ impl Core {
 
     fn fail_lock_holders(&self, table: &Table) {
         let handles = table.0.iter().filter_map(|lock| self.handle(lock.handle).ok());
-        handles.for_each(|handle| handle.has_lost_locks.set(true));
+        handles.for_each(|handle| handle.has_lost_locks.set(!cairn_stdx::planted!("writer_outlives_its_lock")));
     }
 }
 

@@ -35,7 +35,7 @@ impl Core {
         work: impl AsyncFnOnce(Rc<Self>) -> Result<T, Errno> + 'static,
     ) {
         let core = Rc::clone(self);
-        cairn_env_real::spawn_local(async move { done(work(core).await) });
+        cairn_env_real::runtime::spawn(async move { done(work(core).await) });
     }
 
     /// Fails in a cluster whose older mounts would ignore ACLs and flags.

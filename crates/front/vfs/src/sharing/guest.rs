@@ -43,14 +43,14 @@ impl Core {
             return;
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let is_wanted = || {
                 let is_used = file.is_open() || !file.waiters.borrow().is_empty();
                 is_used && file.holder.get().is_none() && matches!(&*file.lease.borrow(), Lease::Opening)
             };
             let mut pause = SEARCH_PAUSE_MIN;
             let found = loop {
-                tokio::time::sleep(pause).await;
+                cairn_env_real::runtime::sleep(pause).await;
                 pause = (2 * pause).min(SEARCH_PAUSE_MAX);
                 if !is_wanted() {
                     break None;
@@ -70,7 +70,8 @@ impl Core {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
             let (peers, request) =
                 (self.listen().await?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
-            let answer = tokio::time::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
+            let answer =
+                cairn_env_real::runtime::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
             if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
                 let ask = |done: Done<bool>| {
                     self.backend.may_forward(VolumeId::of_inode(inode), Box::new(|may| done(Ok(may))))
@@ -109,7 +110,7 @@ impl Core {
             if !matches!(result, Err(FORWARD)) {
                 return done(result);
             }
-            cairn_env_real::spawn_local(async move {
+            cairn_env_real::runtime::spawn(async move {
                 match core.forward(&file, action, data).await {
                     Some(Ok(answer)) => finish(&core, answer, done),
                     Some(Err(errno)) => done(Err(errno)),
@@ -157,7 +158,7 @@ impl Core {
         let core = Rc::clone(self);
         Box::new(move |result| {
             let Ok(mut stat) = result else { return done(result) };
-            cairn_env_real::spawn_local(async move {
+            cairn_env_real::runtime::spawn(async move {
                 match core.forward(&file, FileAction::Size, Buf::default()).await {
                     Some(Ok((size, _))) => stat.attr.size = size,
                     Some(Err(_)) => {}
@@ -183,7 +184,7 @@ impl Core {
 
 async fn until_withdrawn(store: &Store, key: String) {
     loop {
-        tokio::time::sleep(CHECK_PERIOD).await;
+        cairn_env_real::runtime::sleep(CHECK_PERIOD).await;
         if matches!(store.get::<Holder>(&key).await, Ok(None)) {
             return;
         }

@@ -27,7 +27,7 @@ impl Core {
             return;
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let key = key(file.inode, core.id);
             // No port is opened in a cluster that is not upgraded.
             let peers = match store.get::<Holder>(&key).await {
@@ -55,14 +55,17 @@ impl Core {
             && let Some(store) = self.backend.store()
         {
             let batch = Batch::new().delete(key(file.inode, self.id));
-            cairn_env_real::spawn_local(async move { drop(store.commit(batch).await) });
+            cairn_env_real::runtime::spawn(async move { drop(store.commit(batch).await) });
         }
     }
 
     pub(super) fn serve_guest(self: &Rc<Self>, peers: Rc<Peers>, link: LinkId, frame: Frame) {
         let core = Rc::clone(self);
-        cairn_env_real::spawn_local(async move {
+        cairn_env_real::runtime::spawn(async move {
             let (answer, data) = match cairn_wire::decode::<FileRequest>("request", &frame.prefix) {
+                Ok(request) if request.action.changes() && peers.is_late(link, frame.id) => {
+                    (FileAnswer::NotHolder, Buf::default())
+                }
                 Ok(request) if request.checksum == crc32c(&frame.payload) => core.answer(request, frame.payload).await,
                 _ => (FileAnswer::Failed(libc::EIO), Buf::default()),
             };

@@ -6,6 +6,7 @@
 //! - S1: a holder keeps nothing for a guest between two requests, and serves only under its exclusive lease.
 //! - S2: a forwarded change is durable, and the holder's kernel has dropped the affected pages, before it is answered.
 //! - S3: an append of unknown outcome fails. Any other request is sent again.
+//! - S4: a change that arrives late is not carried out, since another mount may have had its lock meanwhile.
 
 mod guest;
 mod holder;

@@ -4,7 +4,11 @@ use super::Holder;
 use super::message::{FileAnswer, FileRequest};
 use crate::core::Core;
 use cairn_env::Buf;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::since;
+use cairn_stdx::planted;
 use cairn_target::{Links, node_of};
+use cairn_types::{Duration, Instant, Level};
 use cairn_wire::{Frame, LinkId, NetEvent};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,6 +17,12 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// Requests in flight on one link. At 1 MiB each, they stay below the limit of its output buffer.
 const WINDOW_MAX: usize = 12;
+/// A holder refuses a change that took longer than this to arrive (S4).
+const TRANSIT_MAX: Duration = Duration::from_secs(3);
+/// A link takes no new requests after this long, so that the clocks of its ends cannot drift apart.
+const LINK_AGE_MAX: Duration = Duration::from_secs(30);
+/// The id of a request has a counter in these low bits, and above them the age of its link in milliseconds.
+const COUNTER_BITS: u32 = 32;
 
 /// Why a request has no answer.
 pub(super) enum Lost {
@@ -24,6 +34,8 @@ pub(super) enum Lost {
 struct Peer {
     link: LinkId,
     mount: u64,
+    /// When the link came up, or until then when it was asked for.
+    since: Cell<Instant>,
     /// Has no permits until the link is up.
     window: Semaphore,
     sent: RefCell<BTreeMap<u64, oneshot::Sender<Frame>>>,
@@ -32,7 +44,9 @@ struct Peer {
 pub(crate) struct Peers {
     pub links: Links,
     holders: RefCell<Vec<Rc<Peer>>>,
-    last_id: Cell<u64>,
+    /// When each link of a guest came up. Those of release 0.2 are missing, since they do not date their requests.
+    guests: RefCell<BTreeMap<LinkId, Instant>>,
+    last_id: Cell<u32>,
 }
 
 impl Core {
@@ -43,7 +57,7 @@ impl Core {
             let links = self.backend.listen(self.id).await?;
             let core = Rc::downgrade(self);
             links.on_event(move |event| core.upgrade().map_or((), |core| core.link_event(event)));
-            Ok(Rc::new(Peers { links, holders: RefCell::default(), last_id: Cell::new(0) }))
+            Ok(Rc::new(Peers { links, holders: RefCell::default(), guests: RefCell::default(), last_id: Cell::new(0) }))
         };
         self.peers.get_or_try_init(start).await.inspect_err(failed).ok().cloned()
     }
@@ -59,23 +73,43 @@ impl Core {
                 }
             }
             (NetEvent::Up { peer, .. }, Some(holder)) if peer == node_of(holder.mount) => {
+                holder.since.set(monotonic());
                 holder.window.add_permits(WINDOW_MAX);
             }
             (_, Some(holder)) => peers.disconnect(holder.mount),
-            (_, None) => {}
+            (NetEvent::Up { level, .. }, None) if level > Level::SERVICES => {
+                peers.guests.borrow_mut().insert(link, monotonic());
+            }
+            (_, None) => _ = peers.guests.borrow_mut().remove(&link),
         }
     }
 }
 
 impl Peers {
     fn connect(&self, holder: Holder) -> Rc<Peer> {
-        if let Some(peer) = self.holders.borrow().iter().find(|peer| peer.mount == holder.mount) {
+        let is_old = |peer: &Peer| since(peer.since.get()) > LINK_AGE_MAX;
+        let is_spent = |peer: &mut Rc<Peer>| is_old(peer) && Rc::strong_count(peer) == 1;
+        let spent: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., is_spent).collect();
+        spent.iter().for_each(|peer| self.links.close(peer.link));
+        if let Some(peer) = self.holders.borrow().iter().find(|peer| peer.mount == holder.mount && !is_old(peer)) {
             return Rc::clone(peer);
         }
         let link = self.links.connect(holder.addr);
-        let peer = Rc::new(Peer { link, mount: holder.mount, window: Semaphore::new(0), sent: RefCell::default() });
+        let peer = Rc::new(Peer {
+            link,
+            mount: holder.mount,
+            since: Cell::new(monotonic()),
+            window: Semaphore::new(0),
+            sent: RefCell::default(),
+        });
         self.holders.borrow_mut().push(Rc::clone(&peer));
         peer
+    }
+
+    /// True for a request of a guest that may have lost its locks, or given the request up, since it sent it.
+    pub(super) fn is_late(&self, link: LinkId, id: u64) -> bool {
+        let limit = Duration::from_millis(id >> COUNTER_BITS) + TRANSIT_MAX;
+        self.guests.borrow().get(&link).is_some_and(|up| since(*up) > limit) && !planted!("holder_serves_late_changes")
     }
 
     /// Closes the link to a holder. Its requests end without an answer.
@@ -91,8 +125,9 @@ impl Peers {
     pub(super) async fn ask(&self, holder: Holder, request: FileRequest, data: Buf) -> Result<(FileAnswer, Buf), Lost> {
         let peer = self.connect(holder);
         let _permit = peer.window.acquire().await.map_err(|_| Lost::NotSent)?;
-        let (id, (waiter, answer)) = (self.last_id.get() + 1, oneshot::channel());
-        self.last_id.set(id);
+        self.last_id.set(self.last_id.get().wrapping_add(1));
+        let age_ms = since(peer.since.get()).as_millis() as u64;
+        let (id, (waiter, answer)) = (age_ms << COUNTER_BITS | u64::from(self.last_id.get()), oneshot::channel());
         peer.sent.borrow_mut().insert(id, waiter);
         self.links.send(peer.link, id, &request, data);
         let frame = answer.await.map_err(|_| Lost::Unknown)?;
