@@ -1,4 +1,4 @@
-# `cargo xtask package` defines cairn_version, and cairn_tree: a directory with the files in their places.
+# `cargo xtask package` defines cairn_version, cairn_scripts, and cairn_tree: a directory with the files in their places.
 # They have no debug information, and are compressed already.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
@@ -14,14 +14,17 @@ Recommends: fuse3
 %description
 Cairn joins the disks of ordinary servers into one replicated pool. This
 package has the servers, the command line, the FUSE mount, the gateways
-and their systemd units. It enables and starts nothing.
+and their systemd units. It enables nothing, and starts no server.
 
 %install
 cp -a "%{cairn_tree}/." "%{buildroot}"
 
-# Nothing is restarted: an operator upgrades one server at a time.
-%post
-if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
+# The scripts are those of the Debian package.
+%post -f %{cairn_scripts}/postinst
+
+%preun
+if [ "$1" = 0 ]; then set -- remove; else exit 0; fi
+%include %{cairn_scripts}/prerm
 
 %postun
 if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi

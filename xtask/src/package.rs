@@ -154,6 +154,7 @@ fn pack_rpm(Staged { root, work, tree, version }: &Staged<'_>, out: &Path) -> Re
     for (key, value) in [("_topdir", *work), ("_rpmdir", *work), ("_dbpath", &database), ("cairn_tree", tree)] {
         rpmbuild.arg("--define").arg(format!("{key} {}", value.display()));
     }
+    rpmbuild.arg("--define").arg(format!("cairn_scripts {}", root.join("packaging/debian").display()));
     rpmbuild.args(["--define", &format!("cairn_version {version}"), "--define", &format!("_rpmfilename {name}")]);
     output(rpmbuild.args(["-bb", "--quiet"]).arg(root.join("packaging/rpm/cairn.spec")))?;
     let rpm = out.join(&name);
@@ -206,8 +207,8 @@ fn install_control(root: &Path, tree: &Path, fields: &str) -> Result<()> {
     let template = root.join("packaging/debian/control");
     let control = fs::read_to_string(&template).map_err(failed("read", &template))?;
     write(&tree.join("DEBIAN/control"), &format!("{control}{fields}Installed-Size: {size_kib}\n"))?;
-    for script in ["DEBIAN/postinst", "DEBIAN/postrm"] {
-        install(&root.join("packaging/debian/reload-units"), &tree.join(script), 0o755)?;
+    for script in ["postinst", "prerm", "postrm"] {
+        install(&root.join("packaging/debian").join(script), &tree.join("DEBIAN").join(script), 0o755)?;
     }
     Ok(())
 }

@@ -91,7 +91,7 @@ fn each_channel_hears_once_of_a_dead_chunk_server_and_of_its_return() {
     let alert = wait_for_alert(&api, &id);
     let cause = alert["explanation"]["cause"].as_str().expect("a cause");
     for sink in sinks {
-        assert!(sink.wait_for(1, &id)[0].contains(&format!("cairn -c quickstart replace-cs {first} -r")));
+        assert!(sink.wait_for(1, &id)[0].contains(&format!("cairn -c quickstart disk replace {first} ")));
     }
     assert!(header(&mail.containing(&id)[0], "subject").is_some_and(|it| it.starts_with("[WARNING] quickstart: CS#")));
     let attempts = flaky.wait_for(2, &id);

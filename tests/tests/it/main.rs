@@ -30,6 +30,7 @@ mod full_mds;
 mod guards;
 mod guide;
 mod ha;
+mod hosts;
 mod inspect;
 mod integrations;
 mod io_uring;

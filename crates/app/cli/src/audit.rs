@@ -22,7 +22,7 @@ const CHANGING_ARGUMENTS: [(&str, &str); 4] = [
     ("alert hold", "duration reset"),
     ("bench", "volume"),
     ("metrics retention", "space per_second per_minute reset"),
-    ("upgrade", "finalize"),
+    ("upgrade", "finalize rolling"),
 ];
 /// Arguments whose values may be secret.
 const SECRET_ARGUMENTS: [&str; 4] = ["command", "token", "url", "value"];

@@ -95,6 +95,9 @@ pub enum Verb {
     /// Runs a chunk server, sets its location, or lists its replicas for a recovery.
     #[command(subcommand)]
     Cs(verbs::cs::CsVerb),
+    /// Commands for disks and services.
+    #[command(flatten)]
+    Hosts(verbs::hosts::HostsCommand),
     /// Commands for physical drives.
     #[command(flatten)]
     Drives(verbs::drives::DrivesCommand),
@@ -115,7 +118,7 @@ pub enum Verb {
     Preflight(verbs::inspect::PreflightArgs),
     /// Collects the state of the cluster and the logs of its hosts in an archive, without keys or user data.
     MakeReport(verbs::inspect::ReportArgs),
-    /// Shows the release level of the cluster and of each node; --finalize completes an upgrade.
+    /// Shows the release level of the cluster and of each node, restarts the hosts in turn, or completes an upgrade.
     Upgrade(verbs::upgrade::UpgradeArgs),
     /// Shows the attributes of a file or directory on a mount.
     GetAttr(verbs::attr::GetAttrArgs),
@@ -266,6 +269,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::RmCs(args) => return verbs::cs::remove(&context, args),
         Verb::ReplaceCs(args) => verbs::cs::replace(&context, args)?,
         Verb::Cs(verb) => verbs::cs::run(&context, verb)?,
+        Verb::Hosts(command) => verbs::hosts::run(&context, command)?,
         Verb::Drives(command) => verbs::drives::run(&context, command)?,
         Verb::Mount(args) => verbs::mount::run(&context, args)?,
         Verb::ListServices(args) => verbs::cluster::list_services(&context, args)?,

@@ -156,11 +156,14 @@ impl Context {
 
     /// The address of this machine from which the metadata servers are reached.
     pub fn own_ip(&self) -> Result<IpAddr> {
-        let mds = self.mds()?[0];
-        let any: SocketAddr = if mds.is_ipv4() { "0.0.0.0:0".parse()? } else { "[::]:0".parse()? };
-        let socket = UdpSocket::bind(any)?;
-        socket.connect(mds).with_context(|| format!("find the route to {mds}"))?;
-        Ok(socket.local_addr()?.ip())
+        let source = |mds: &SocketAddr| {
+            let socket = UdpSocket::bind(if mds.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            socket.connect(mds).and_then(|()| socket.local_addr())
+        };
+        // The list may begin with an address in a network that is gone.
+        let all = self.mds()?;
+        let found = all.iter().find_map(|mds| source(mds).ok()).map_or_else(|| source(&all[0]), Ok);
+        Ok(found.with_context(|| format!("find the route to {}", all[0]))?.ip())
     }
 
     /// This executable, as a command that uses the same cluster from any directory.
@@ -262,7 +265,8 @@ fn told_once(error: ConnectError) -> ConnectError {
         ConnectError::Unreachable { cluster, refused: refused @ Some(AuthError::Password), .. } => {
             let reason = format!(
                 "authentication failed: the key stored on this host is not that of the cluster; run `cairn -c \
-                 {cluster} auth-node` with the right password"
+                 {cluster} auth-node` with the right password. If this host was expelled, it needs `cairn node join` \
+                 with a new token instead"
             );
             ConnectError::Unreachable { cluster, reason, refused }
         }

@@ -75,6 +75,8 @@ fn advice(error: &io::Error) -> Option<&'static str> {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             Some("the file system is full: free some space or choose a smaller size")
         }
+        ErrorKind::AddrInUse => Some("is another server using that port?"),
+        ErrorKind::AddrNotAvailable => Some("this host does not have that address"),
         ErrorKind::PermissionDenied => Some("run as root, or as the owner"),
         _ => None,
     }

@@ -75,8 +75,9 @@ fn check_voters(known: &[MdsInfo]) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "{}: no metadata server can be added while another is down or unreachable. Start it, or check the firewall; \
-         if it is lost, remove it first with `cairn rm-mds`",
+        "{}: no metadata server can be added while another is down or unreachable. Start it; if its host has a \
+         new address, run `cairn node address` there; if it is lost, remove it first with `cairn node remove` or \
+         `cairn rm-mds`",
         silent.join("; ")
     )
 }

@@ -1,5 +1,6 @@
 //! Whether servers accept connections from this machine.
 
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -21,7 +22,16 @@ pub async fn accepts(addr: SocketAddr) -> bool {
 pub fn unreachable(servers: &[Named]) -> Vec<String> {
     let try_one = |(name, addr): &Named| {
         let error = TcpStream::connect_timeout(addr, CONNECT_PATIENCE).err()?;
-        Some(format!("this machine cannot reach {name} at {addr} ({error})"))
+        let why = match error.kind() {
+            ErrorKind::ConnectionRefused => "nothing listens there: the server is stopped, or has another address",
+            ErrorKind::NetworkUnreachable => "this host has no route to that network",
+            ErrorKind::HostUnreachable => "no host has that address: it is down, or has a new one",
+            ErrorKind::TimedOut => {
+                "no answer: its host is down or has a new address, or packets are dropped on the way"
+            }
+            _ => &error.to_string(),
+        };
+        Some(format!("this machine cannot reach {name} at {addr} ({why})"))
     };
     let mut lines = Vec::new();
     for some in servers.chunks(TRIED_AT_ONCE_MAX) {

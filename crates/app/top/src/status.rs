@@ -58,7 +58,10 @@ async fn events(handle: &Handle, after: u64, limit: usize) -> Result<Vec<Cluster
 
 impl Source {
     pub async fn fetch(&mut self, handle: &Handle) -> Result<Status, Error> {
-        let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await? else { return Err(unexpected()) };
+        let MdsReply::Stat(mut stat) = handle.call(MdsRequest::Stat).await? else { return Err(unexpected()) };
+        let renames =
+            async |local: Local| Ok::<_, Error>(cairn_admin::nodes::records::Renames::read(&local.client).await);
+        handle.run(renames).await?.apply(&mut stat.cs, &mut stat.clients);
         let allocatable = async |local: Local| Ok::<_, Error>(cairn_telemetry::allocatable(&local.cluster).await?);
         let allocatable = Some(handle.run(allocatable).await?);
         self.collector.poll(handle).await?;

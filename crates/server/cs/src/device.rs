@@ -105,7 +105,8 @@ fn block_devices() -> Vec<PathBuf> {
     };
     let is_wanted = |name: &str| !SKIPPED.iter().any(|prefix| name.starts_with(prefix)) && !is_member(name);
     let entries = std::fs::read_dir("/dev").into_iter().flatten().flatten();
-    let devices = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_block_device()));
+    // Not the type in the directory entry: in a container, a device is mounted over a plain file.
+    let devices = entries.filter(|entry| entry.metadata().is_ok_and(|it| it.file_type().is_block_device()));
     let mut devices: Vec<_> =
         devices.filter(|entry| is_wanted(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect();
     devices.sort();

@@ -76,7 +76,7 @@ pub struct MdsCore<B: Base> {
     pub(crate) applied: u64,
     rng: Rng,
     pub(crate) out: Output,
-    open: bool,
+    pub(crate) open: bool,
     /// The log or the image is not for this release: nothing more is applied, and the process ends.
     cannot_read: bool,
 }

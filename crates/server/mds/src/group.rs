@@ -230,7 +230,10 @@ impl<B: Base> MdsCore<B> {
             return self.doubt_stranger(from, link);
         }
         self.group.hear(from, link);
-        if let Err(error) = self.consensus.receive(from, bytes, &mut self.out) {
+        // Every server is sent messages while it opens its log, and Raft repeats them.
+        if let Err(error) = self.consensus.receive(from, bytes, &mut self.out)
+            && self.open
+        {
             effects.log.push(format!("Raft message of {from} refused: {error}"));
         }
     }

@@ -43,7 +43,11 @@ impl Finding {
     /// Names the cluster in each `cairn` command, so that a pasted command cannot act on another cluster.
     pub(crate) fn for_cluster(mut self, cluster: &str) -> Self {
         for remedy in &mut self.commands {
-            if let Some(rest) = remedy.command.strip_prefix("cairn ") {
+            if let Some(rest) = remedy
+                .command
+                .strip_prefix("cairn ")
+                .filter(|rest| !rest.starts_with("-c ") && !rest.starts_with("--cluster="))
+            {
                 let name = cairn_types::text::shell_quote(cluster);
                 let option = if cluster.starts_with('-') { "--cluster=" } else { "-c " };
                 remedy.command = format!("cairn {option}{name} {rest}");

@@ -94,6 +94,19 @@ impl Alerts {
         Ok(AlertList { alerts: alerts.into_iter().map(mark).collect(), monitored })
     }
 
+    /// Forgets the stopped services of a host, or those of one kind, because they were stopped for good.
+    ///
+    /// # Errors
+    /// Those of the metadata servers.
+    pub async fn forget_stopped(&self, host: &str, kind: Option<&str>) -> Result<(), Error> {
+        for service in Service::list(&self.store).await? {
+            if !service.is_up && service.host == host && kind.is_none_or(|kind| kind == service.kind) {
+                service.forget(&self.store, cairn_service::Batch::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Forgets the drive or the stopped service that the alert with this id is about, so that its alerts end.
     pub async fn forget(&self, id: &str) -> Result<(), Error> {
         let (rule, name) = id.split_once(':').unwrap_or((id, ""));

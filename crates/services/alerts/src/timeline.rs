@@ -59,13 +59,20 @@ impl Timeline {
     /// True when an operator stopped the chunk server.
     pub(crate) fn was_stopped(&self, cs: &CsInfo) -> bool {
         let states = self.events_about(cs.cs, CS_STATE_CODES).filter(|event| !event.text.contains(" is offline;"));
-        states.last().is_some_and(|event| event.code == "MON-4013" && !reports_flapping(event))
+        states
+            .last()
+            .is_some_and(|event| event.code == "MON-4013" && (!reports_flapping(event) || !self.is_flapping(cs)))
     }
 
     pub(crate) fn is_flapping(&self, cs: &CsInfo) -> bool {
         let recent = self.events.iter().rev().take_while(|it| self.now_ns.saturating_sub(it.wall_ns) < FLAPPING_NS);
-        let mut states = recent.filter(|event| CS_STATE_CODES.contains(&event.code.as_str()));
-        states.any(|event| reports_flapping(event) && event.text.starts_with(&format!("{} ", cs.cs)))
+        let subject = format!("{} ", cs.cs);
+        let states = recent.filter(|event| CS_STATE_CODES.contains(&event.code.as_str()));
+        let states: Vec<&ClusterEvent> = states.filter(|event| event.text.starts_with(&subject)).collect();
+        // A server that was restarted on purpose several times is not unreliable.
+        let is_planned = states.iter().any(|event| event.code == "MON-4013")
+            && states.iter().all(|event| event.code == "MON-4013" || event.severity == Severity::Info);
+        !is_planned && states.into_iter().any(reports_flapping)
     }
 
     fn events_about(

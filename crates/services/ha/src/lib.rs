@@ -7,6 +7,7 @@
 
 mod cores;
 pub mod host;
+pub mod hosts;
 pub mod maintenance;
 pub mod model;
 pub mod operations;

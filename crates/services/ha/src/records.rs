@@ -11,7 +11,7 @@ pub const STATE: &str = "ha/state/";
 /// It sorts before the other records of the state, so a listing reads the version first.
 pub const CLUSTER: &str = "ha/state/cluster";
 const GROUP: &str = "ha/state/group/";
-const MEMBER: &str = "ha/state/member/";
+pub const MEMBER: &str = "ha/state/member/";
 const LEASE: &str = "ha/lease/";
 
 /// How often [`update`] starts over after a conflict.

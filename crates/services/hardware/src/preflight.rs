@@ -171,9 +171,13 @@ fn network(host: &Facts, found: &mut Findings) {
     for trip in &host.round_trips {
         let (from, to) = (&host.name, &trip.to);
         match trip.micros {
-            None => {
-                found.add("round-trip", Level::Error, format!("{from} cannot connect to {to}. Check the firewall."))
-            }
+            None => found.add(
+                "round-trip",
+                Level::Error,
+                format!(
+                    "{from} cannot connect to {to}. Check that the address is current, the route, and the firewall."
+                ),
+            ),
             Some(micros) if micros > ROUND_TRIP_MICROS_MAX => {
                 let text = format!("A round trip from {from} to {to} takes {micros} µs. Every write waits for one.");
                 found.add("round-trip", Level::Warning, text);

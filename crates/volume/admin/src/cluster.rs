@@ -1,5 +1,6 @@
 //! The state of the cluster, its hosts and its servers.
 
+use crate::nodes::records::Renames;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_types::HostId;
@@ -166,19 +167,25 @@ pub fn hosts(stat: &ClusterStat) -> Vec<Host> {
     hosts.into_values().collect()
 }
 
-/// Asks for the summary of the cluster.
+/// Asks for the summary of the cluster. A renamed host has its present name in it.
 pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
-    match client.call(MdsRequest::Stat).await? {
-        MdsReply::Stat(stat) => Ok(*stat),
-        other => Err(Error::unexpected(&other)),
+    match futures::join!(client.call(MdsRequest::Stat), Renames::read(client)) {
+        (Ok(MdsReply::Stat(mut stat)), renames) => {
+            renames.apply(&mut stat.cs, &mut stat.clients);
+            Ok(*stat)
+        }
+        (other, _) => Err(Error::unexpected(&other?)),
     }
 }
 
 /// Asks for all metadata servers and all chunk servers.
 pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
-    match client.call(MdsRequest::Topology).await? {
-        MdsReply::Topology { mds, cs, .. } => Ok((mds, cs)),
-        other => Err(Error::unexpected(&other)),
+    match futures::join!(client.call(MdsRequest::Topology), Renames::read(client)) {
+        (Ok(MdsReply::Topology { mds, mut cs, .. }), renames) => {
+            renames.apply(&mut cs, &mut []);
+            Ok((mds, cs))
+        }
+        (other, _) => Err(Error::unexpected(&other?)),
     }
 }
 

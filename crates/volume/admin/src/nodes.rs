@@ -1,5 +1,7 @@
 //! The hosts of a cluster by their keys: TLS, the cluster password and expulsion. Design: `docs/design/security.md`.
 
+pub mod records;
+
 use crate::{Error, Local, Result, cluster};
 use cairn_client::roster;
 use cairn_env_real::clock;
@@ -37,7 +39,7 @@ pub struct LinkSecurity {
 pub struct ClusterNode {
     /// The SHA-256 fingerprint of its public key.
     pub key: String,
-    /// Its host name when it joined.
+    /// Its host name, as its agent saw it last.
     pub name: String,
     /// Its host id when it joined.
     pub host_id: String,
@@ -45,6 +47,8 @@ pub struct ClusterNode {
     pub joined_ns: u64,
     /// When it was expelled.
     pub expelled_ns: Option<u64>,
+    /// Whether it was removed with `cairn node remove`, or replaced by a new installation. Its key stays valid.
+    pub removed: bool,
     /// Whether it is the host that answers this request.
     pub local: bool,
 }
@@ -58,6 +62,7 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
         host_id: node.host,
         joined_ns: node.joined_ns,
         expelled_ns: node.expelled_ns,
+        removed: false,
     });
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
@@ -72,7 +77,16 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
 
 /// The current state.
 pub async fn status(local: &Local) -> Result<LinkSecurity> {
-    Ok(describe(local, roster::read(&local.client).await?))
+    let mut state = describe(local, roster::read(&local.client).await?);
+    if local.cluster.has_layers().await? {
+        let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
+        let mut known = store.list::<records::KnownHost>(records::KNOWN).await?;
+        known.retain(|it| it.value.removed);
+        for node in &mut state.nodes {
+            node.removed = known.iter().any(|it| it.key[records::KNOWN.len()..] == node.host_id);
+        }
+    }
+    Ok(state)
 }
 
 /// The roster, for an operation that changes it.
@@ -182,6 +196,9 @@ pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
             || (node.expelled_ns.is_none() && (node.name == name || node.host_id == name))
     };
     let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_meant).collect();
+    if found.iter().any(|node| !node.removed) {
+        found.retain(|node| !node.removed);
+    }
     match found.len() {
         0 => Err(Error::NotFound(format!("no host `{name}` has joined; see `cairn node list`"))),
         1 => Ok(found.remove(0)),
@@ -202,8 +219,7 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     let own: Vec<&str> = servers.iter().filter(|(_, key)| *key == node.key).map(|(name, _)| name.as_str()).collect();
     if !own.is_empty() && !force {
         return Err(Error::Refused(format!(
-            "host {} runs {}; remove its servers first with `cairn rm-cs` and `cairn rm-mds`, or cut them off with \
-             --force",
+            "host {} runs {}; remove its servers first with `cairn node remove`, or cut them off with --force",
             node.name,
             own.join(", ")
         )));

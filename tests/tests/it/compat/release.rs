@@ -15,7 +15,7 @@ pub const ALL: [Release; 2] = [V0_1_0, V0_2_0];
 pub struct Release {
     pub version: &'static str,
     pub level: u32,
-    commit: &'static str,
+    pub commit: &'static str,
 }
 
 impl Release {

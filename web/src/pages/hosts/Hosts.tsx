@@ -14,6 +14,7 @@ import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { State } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
 import { Drives } from "./Drives";
+import { Services } from "./Services";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
 
 const FLAGS: Record<string, string> = {
@@ -40,7 +41,7 @@ export function Hosts() {
   const empty =
     disks?.length === 0 ? (
       <Empty title="No disks yet">
-        The cluster cannot store data. Add a disk with <code>cairn make-cs -r DIR</code> on a host.
+        The cluster cannot store data. Add a disk with <code>cairn disk add DEVICE</code> on a host.
       </Empty>
     ) : (
       <Empty title={search ? "No host or disk matches" : "No disk has a problem"} />
@@ -58,6 +59,7 @@ export function Hosts() {
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
       <MetadataServers />
+      <Services />
       <Drives />
     </Page>
   );

@@ -28,7 +28,12 @@ const COLUMNS: Columns<Node> = [
   {
     title: "State",
     width: 120,
-    cell: (node) => (node.expelled_ns ? <Status tone="bad">Expelled</Status> : <Status tone="ok">Joined</Status>),
+    cell: ({ expelled_ns, removed }) =>
+      expelled_ns ? (
+        <Status tone="bad">Expelled</Status>
+      ) : (
+        <Status tone={removed ? "idle" : "ok"}>{removed ? "Removed" : "Joined"}</Status>
+      ),
   },
   { title: "Since", width: 120, cell: (node) => <When seconds={(node.expelled_ns ?? node.joined_ns) / 1e9} /> },
   {

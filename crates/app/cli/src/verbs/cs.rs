@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
 use cairn_cs::journal::JournalFileError;
-use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs};
+use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs, RepositoryError};
+use cairn_hosts::{mounts, network};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
@@ -19,38 +20,50 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Where a chunk server keeps its chunks and how it serves them: `make-cs`, `replace-cs`.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub struct StoreArgs {
     /// Directory on the disk to use; created if missing.
     #[arg(short = 'r', value_name = "DIR")]
-    repository: PathBuf,
+    pub(super) repository: PathBuf,
     /// Address to listen on, `IP[:PORT]`. Default: the address from which the metadata servers are reached, and any
     /// free port.
     #[arg(short = 'a', value_name = "ADDR")]
-    addr: Option<String>,
+    pub(super) addr: Option<String>,
     /// Space to use. Default: 90 % of the free space.
     #[arg(long, value_parser = crate::size)]
-    size: Option<u64>,
+    pub(super) size: Option<u64>,
     /// Raw block device to use instead of a file in the directory; everything on it is lost.
     #[arg(long, value_name = "DEV")]
-    device: Option<PathBuf>,
+    pub(super) device: Option<PathBuf>,
     /// Uses the device even if it holds a file system, a partition table, another store or similar data.
     #[arg(long, requires = "device")]
-    force: bool,
+    pub(super) force: bool,
     /// Initializes the whole store now instead of in the background.
     #[arg(long)]
-    fill: bool,
+    pub(super) fill: bool,
     /// Host id, to simulate several hosts on one machine in tests.
     #[arg(long)]
-    host_id: Option<HostId>,
+    pub(super) host_id: Option<HostId>,
     /// Makes every write durable before it is acknowledged, for clients that never flush.
     #[arg(long)]
-    durable_always: bool,
+    pub(super) durable_always: bool,
     #[command(flatten)]
-    journal: super::journal::JournalArgs,
+    pub(super) journal: super::journal::JournalArgs,
 }
 
 impl StoreArgs {
+    /// Refuses a mount point without its disk, and asks before a store takes most of the root file system.
+    fn check_place(&self) -> Result<()> {
+        mounts::check_mounted(&self.repository)?;
+        if self.device.is_none() && mounts::is_on_root(&self.repository) && !self.repository.join("cs.conf").exists() {
+            warn_about_root(&self.repository, self.size);
+            if self.size.is_none() && crate::confirm::ask("Continue?")? == Some(false) {
+                bail!("nothing was changed");
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses a device that is none: whatever a file holds would be overwritten, with `--force` or without.
     fn check_device(&self) -> Result<()> {
         let Some(device) = &self.device else { return Ok(()) };
@@ -106,6 +119,7 @@ pub struct PlaceArgs {
 
 /// How long a server that cannot start waits for the cluster to notice that it is down.
 const NOTICED_WITHIN: Duration = Duration::from_secs(20);
+const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 /// Longest name of a rack, row, room or site.
 const PLACE_NAME_MAX: usize = 64;
 
@@ -190,12 +204,65 @@ pub enum CsVerb {
 }
 
 /// Who a new store is for.
-struct Role {
+pub(super) struct Role {
     replaces: Option<CsId>,
     /// The host it counts as for good; the machine that runs it when there is none.
     host: Option<HostId>,
     tier: u8,
     place: Place,
+}
+
+impl Role {
+    pub(super) fn new(tier: u8) -> Self {
+        Self { replaces: None, host: None, tier, place: Place::default() }
+    }
+
+    /// In the tier and the place of another server, and if it `replaces` that one, with its id.
+    pub(super) fn like(old: &CsInfo, replaces: bool) -> Self {
+        let cairn_wire::mds::Location { rack, row, room, site, .. } = old.location.clone();
+        Self {
+            replaces: replaces.then_some(old.cs),
+            host: None,
+            tier: old.tier,
+            place: Place { rack, row, room, site },
+        }
+    }
+}
+
+pub(super) fn warn_about_root(dir: &Path, size: Option<u64>) {
+    let share = size.map_or(format!("{} % of its free space", cairn_cs::FREE_SHARE_PERCENT), |size| {
+        cairn_types::format_size(size).to_string()
+    });
+    eprintln!(
+        "warning: {} is on the root file system, and the store takes {share}; is the disk mounted?",
+        dir.display()
+    );
+}
+
+/// Gives the raw store of a server that has lost its directory a new one.
+pub(super) fn adopt(
+    context: &Context,
+    dir: &Path,
+    device: &Path,
+    (server, store): (&CsInfo, [u8; 16]),
+    listen: SocketAddr,
+) -> Result<()> {
+    let options = CsOptions { listen, durable_always: false, place: Role::like(server, true).place };
+    let make = MakeCs {
+        dir: dir.to_owned(),
+        cluster: context.block_on(async |client| client.cluster().context("the cluster did not send its id"))?,
+        cluster_name: context.name()?.to_owned(),
+        replaces: Some(server.cs),
+        host: context.host()?,
+        host_is_given: false,
+        tier: server.tier,
+        size: None,
+        device: None,
+        force: false,
+        fill: false,
+        options: serde_json::to_string_pretty(&options)? + "\n",
+    };
+    Ok(cairn_cs::repository::adopt(&make, device, store)?)
 }
 
 /// Runs `make-cs`.
@@ -206,9 +273,10 @@ pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
 }
 
 /// Creates a chunk server.
-pub(super) fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
+fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
     args.store.check_device()?;
-    let mut role = Role { replaces: None, host: None, tier: args.tier, place: Place::default() };
+    args.store.check_place()?;
+    let mut role = Role::new(args.tier);
     args.place.apply(&mut role.place);
     make_store(context, &args.store, role)?;
     let dir = args.store.repository.display();
@@ -216,7 +284,7 @@ pub(super) fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
     Ok(())
 }
 
-fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
+pub(super) fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
     let name = context.name()?;
     let cluster = context.block_on(async |client| client.cluster().context("the cluster did not send its id"))?;
     let addr = match &args.addr {
@@ -224,9 +292,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
         None => SocketAddr::new(context.own_ip()?, 0),
     };
     // One that takes the place of another may listen where that one does until it is drained.
-    if role.replaces.is_none() {
-        super::mds::check_address(addr)?;
-    }
+    super::mds::check_address(SocketAddr::new(addr.ip(), if role.replaces.is_none() { addr.port() } else { 0 }))?;
     let given = args.host_id.or(role.host);
     let host = given.map_or_else(|| context.host(), Ok)?;
     let free = free_space(&args.repository).unwrap_or(u64::MAX);
@@ -269,6 +335,7 @@ fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
 /// Each step may be the last one before a crash; the same command goes on from there.
 pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     args.store.check_device()?;
+    args.store.check_place()?;
     let (cs, dir) = (CsId(args.id), &args.store.repository);
     let old = server(context, cs)?;
     let made = match cairn_cs::read_identity(dir) {
@@ -283,6 +350,9 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         && old.state != CsState::Dropped
         && context.call(MdsRequest::CsReplace { cs, store: made.store }).is_ok()
     {
+        if cairn_hosts::disks::has_run(dir) {
+            bail!("{} is the present store of {cs}; to replace it, name an empty directory", dir.display());
+        }
         eprintln!(
             "nothing was changed: {} is the store of {cs} already. To replace that store, name an empty directory",
             dir.display()
@@ -312,27 +382,29 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     } else if old.state != CsState::Dropped {
         context.call(MdsRequest::CsRemove { cs, force: true, cancel: false })?;
     }
+    finish_replacement(context, cs, made.store)?;
+    replaced(cs, dir)
+}
+
+/// Gives a dropped server its new store.
+pub(super) fn finish_replacement(context: &Context, cs: CsId, store: [u8; 16]) -> Result<()> {
     context.block_on(async |client| {
         loop {
-            match client.call(MdsRequest::CsReplace { cs, store: made.store }).await? {
+            match client.call(MdsRequest::CsReplace { cs, store }).await? {
                 MdsReply::CsReplaced { left: 0 } => return Ok(()),
                 MdsReply::CsReplaced { left } => eprintln!("{left} replicas of the old store are being removed"),
                 other => return Err(unexpected(&other)),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-    })?;
-    replaced(cs, dir)
+    })
 }
 
 /// Makes the new store of a server, in its tier and place.
 fn make_replacement(context: &Context, args: &StoreArgs, old: &CsInfo) -> Result<CsIdentity> {
-    let [rack, row, room, site] =
-        [&old.location.rack, &old.location.row, &old.location.room, &old.location.site].map(String::clone);
-    let place = Place { rack, row, room, site };
     let (_, servers) = context.block_on(async |client| topology(&client).await)?;
     let host = kept_host(old, &servers, context.host()?);
-    make_store(context, args, Role { replaces: Some(old.cs), host, tier: old.tier, place })?;
+    make_store(context, args, Role { host, ..Role::like(old, true) })?;
     Ok(cairn_cs::read_identity(&args.repository)?)
 }
 
@@ -403,10 +475,11 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
     match verb {
         CsVerb::Run { repository } => {
             let served = serve(repository);
-            if served.is_err() && !repository.join("cs.conf").exists() {
+            let cause = served.as_ref().err().and_then(|error| error.downcast_ref::<CsRunError>());
+            let has_no_disk = matches!(cause, Some(CsRunError::Repository(RepositoryError::NoDevice { .. })));
+            if has_no_disk || (served.is_err() && !repository.join("cs.conf").exists()) {
                 tell_missing(repository, None);
             }
-            let cause = served.as_ref().err().and_then(|error| error.downcast_ref::<CsRunError>());
             if let Some(CsRunError::Journal(JournalFileError::Lost { .. })) = cause {
                 tell_missing(repository, Some(cairn_cs::journal::LINK));
             }
@@ -481,7 +554,7 @@ fn serve(repository: &Path) -> Result<()> {
     let mut config = CsRunConfig::new(repository, name, key, context.mds().unwrap_or_default());
     let Place { rack, row, room, site } = options.place;
     config.place = [rack, row, room, site];
-    config.listen = Some(options.listen);
+    config.listen = Some(listen_address(&context, &config, options.listen)?);
     config.durable_always = options.durable_always;
     config.host_name = cairn_client::cluster::host_name();
     config.machine = machine();
@@ -490,6 +563,26 @@ fn serve(repository: &Path) -> Result<()> {
     super::nodes::follow(&config.cluster_name, config.key.clone(), known)?;
     cairn_cs::run(&config)?;
     Ok(())
+}
+
+/// The configured address, or if this host has lost that, the one from which it reaches a metadata server.
+fn listen_address(context: &Context, config: &CsRunConfig, listen: SocketAddr) -> Result<SocketAddr> {
+    if network::is_own(listen.ip()) {
+        return Ok(listen);
+    }
+    let lacking = network::lacking(listen.ip());
+    let source = |mds: &SocketAddr| std::net::TcpStream::connect_timeout(mds, CONNECT_PATIENCE).ok()?.local_addr().ok();
+    let Some(ip) = config.mds.iter().find_map(source).map(|addr| addr.ip()) else {
+        bail!("{lacking}, and reaches no metadata server; if it has a new address, see `cairn node address --help`");
+    };
+    let (id, (_, servers)) =
+        (cairn_cs::read_identity(&config.dir)?.cs, context.block_on(async |it| topology(&it).await)?);
+    if let Some(cs) = servers.iter().find(|cs| Some(cs.cs) == id && cs.state.serves() && !network::is_own(cs.addr.ip()))
+    {
+        bail!("{lacking}, and {} still runs at {}; if this host is a clone, run `cairn node new-id`", cs.cs, cs.addr);
+    }
+    eprintln!("{lacking}, so this server listens on {ip}; `cairn node address {ip}` makes that last");
+    Ok(SocketAddr::new(ip, listen.port()))
 }
 
 /// Identity of this machine. A file that cannot be read is no reason not to serve.

@@ -31,7 +31,9 @@ pub fn run(_context: &Context, verb: &DoctorVerb) -> Result<i32> {
         Err(error @ RepositoryError::InUse { .. }) => return Err(anyhow::Error::from(error).context("stop it first")),
         lock => lock.ok(),
     };
-    let path = if dir.is_dir() { dir.join("store") } else { dir.clone() };
+    let device =
+        cairn_cs::read_identity(dir).ok().map(|identity| cairn_cs::device::find(dir, &identity)).transpose()?;
+    let path = device.flatten().unwrap_or_else(|| if dir.is_dir() { dir.join("store") } else { dir.clone() });
     let file = std::fs::File::open(&path).with_context(|| format!("open {}", path.display()))?;
     let size = file_size(&file).with_context(|| format!("find the size of {}", path.display()))?;
     // A damaged `cs.conf` must not prevent the check.

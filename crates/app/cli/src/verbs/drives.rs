@@ -169,7 +169,10 @@ fn list(context: &Context) -> Result<()> {
     if context.json() {
         println!("{:#}", json!(drives));
     } else if drives.is_empty() {
-        eprintln!("no host has reported its drives; enable cairn-send-diskinfo@{}.timer on each", context.name()?);
+        eprintln!(
+            "no host has reported its drives; each needs smartmontools and cairn-send-diskinfo@{}.timer",
+            context.name()?
+        );
     } else {
         println!("{}", cairn_top::drives::table(&drives).lines(2).join("\n"));
     }

@@ -24,7 +24,7 @@ pub enum HaCommand {
     /// Keeps virtual machines, portals, addresses and scripts running when a host fails.
     #[command(subcommand)]
     Ha(Ha),
-    /// Adds and expels hosts, secures their connections, and prepares them for maintenance.
+    /// Adds, moves and removes hosts, secures their connections, and prepares them for maintenance.
     #[command(subcommand)]
     Node(node::NodeCommand),
 }

@@ -5,8 +5,10 @@ use crate::quote::escape;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::jobs::{self, Job};
+use cairn_client::cluster::host_name;
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
+use cairn_hosts::services::Kind;
 use cairn_types::format_size;
 use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobState};
 use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
@@ -210,6 +212,7 @@ pub fn agent(context: &Context) -> Result<()> {
     config.patience = PATIENCE_MAX;
     let ha = super::ha::host(context)?;
     ha.stop_leftovers();
+    let host = cairn_hosts::agent::Agent::new(context.name()?, context.host()?.to_string());
     block_on_config(config, async |client| {
         eprintln!("agent of cluster {} is running", context.name()?);
         let revoked = async {
@@ -223,12 +226,15 @@ pub fn agent(context: &Context) -> Result<()> {
         let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
         let surveys =
             cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
+        let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&client, &local.cluster));
+        let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
         // Its jobs go back to the queue when the session closes.
         tokio::select! {
             biased;
             stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
             () = surveys => Ok(()),
+            () = host.run(&local, || context.own_ip().ok(), forget) => Ok(()),
             never = super::volume::attach::agent::run(context, &local) => match never {},
             () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
             () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),

@@ -1,9 +1,8 @@
 //! `cairn node init`, `invite` and `join`: a host becomes part of a cluster with one command.
 
 mod host;
-mod units;
 
-use crate::context::{Context, block_on_config, topology};
+use crate::context::{Context, block_on_config};
 use crate::exit::{self, usage};
 use crate::units::{format_time, seconds};
 use anyhow::{Context as _, Result, bail};
@@ -16,13 +15,13 @@ use host::{Host, HostArgs};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// A joining host gets a metadata server until the cluster has this many.
-const MDS_WANTED: usize = 3;
+/// Clocks that differ by more than this many seconds get a warning.
+const CLOCK_SECONDS_MAX: u64 = 60;
 
 /// The subcommands of `cairn node` that add hosts.
 #[derive(Subcommand, Debug)]
 pub enum JoinCommand {
-    /// Creates the cluster that -c names, with this host's servers, and enables their units.
+    /// Creates the cluster that -c names, with this host's servers and the console, and enables their units.
     Init {
         /// Address at which the other hosts reach this one, `IP[:PORT]`. The port is that of the metadata server.
         #[arg(short = 'a', value_name = "ADDR")]
@@ -30,6 +29,9 @@ pub enum JoinCommand {
         /// Reads the new cluster password from the first line of a file instead of prompting.
         #[arg(long)]
         password_file: Option<PathBuf>,
+        /// Does not start the console.
+        #[arg(long)]
+        no_console: bool,
         /// The servers of this host.
         #[command(flatten)]
         host: HostArgs,
@@ -45,10 +47,11 @@ pub enum JoinCommand {
     },
     /// Authenticates this host with a token, creates its servers, and enables their units.
     ///
-    /// If a step fails, the same command continues from there.
+    /// If a step fails, the same command continues from there. A host that was installed again takes the place of its
+    /// earlier self.
     Join {
-        /// The output of `cairn node invite`, or `-` to read it from standard input.
-        token: String,
+        /// The output of `cairn node invite`, or `-` to read it from standard input. A host that has joined needs none.
+        token: Option<String>,
         /// Address at which the other hosts reach this one, `IP[:PORT]`. Default: the one that leads to the cluster.
         #[arg(short = 'a', value_name = "ADDR")]
         addr: Option<String>,
@@ -58,6 +61,9 @@ pub enum JoinCommand {
         /// Creates no metadata server.
         #[arg(long, conflicts_with = "mds")]
         no_mds: bool,
+        /// Takes the place of this lost host. One that had the same address is found without this option.
+        #[arg(long, value_name = "HOST")]
+        replaces: Option<String>,
         /// The servers of this host.
         #[command(flatten)]
         host: HostArgs,
@@ -67,33 +73,55 @@ pub enum JoinCommand {
 /// Runs the command.
 pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
     match command {
-        JoinCommand::Init { addr, password_file, host } => {
+        JoinCommand::Init { addr, password_file, no_console, host } => {
             if !context.is_named() {
                 return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
             }
-            Host::check(context, host, Some(addr))?.create_cluster(password_file.as_deref())
+            Host::check(&context.patient(), host, Some(addr))?.create_cluster(password_file.as_deref(), !no_console)
         }
         JoinCommand::Invite { count, expires_in } => invite(context, *count, *expires_in),
-        JoinCommand::Join { token, addr, mds, no_mds, host } => {
-            let token = match token.as_str() {
-                "-" => Token::parse(&crate::password::first_line(std::io::stdin().lock())?.unwrap_or_default())?,
-                text => Token::parse(text)?,
+        JoinCommand::Join { token, addr, mds, no_mds, replaces, host } => {
+            let token = match token.as_deref() {
+                Some("-") => {
+                    Some(Token::parse(&crate::password::first_line(std::io::stdin().lock())?.unwrap_or_default())?)
+                }
+                None if context.key().is_err() => {
+                    return Err(usage("give a token of `cairn node invite`; only a host that has joined needs none"));
+                }
+                text => text.map(Token::parse).transpose()?,
             };
-            let context = &context.or_cluster(&token.cluster_name);
-            if context.name()? != token.cluster_name {
+            let context = &token.as_ref().map_or(context.clone(), |token| context.or_cluster(&token.cluster_name));
+            if let Some(token) = token.as_ref().filter(|it| context.name().ok() != Some(&it.cluster_name)) {
                 return Err(usage(format!("the token is for cluster {}, not {}", token.cluster_name, context.name()?)));
             }
             // A mistake in the options must not use the token up.
-            let host = Host::check(context, host, addr.as_ref())?;
-            authenticate(context, &token)?;
-            let count = context.block_on(async |client| topology(&client).await)?.0.len();
-            host.join(*mds || (!no_mds && count < MDS_WANTED))
+            let patient = context.patient();
+            let host = Host::check(&patient, host, addr.as_ref())?;
+            token.iter().try_for_each(|token| authenticate(context, token))?;
+            host.join((*mds || *no_mds).then_some(*mds), replaces.as_deref())
         }
     }
 }
 
+/// The servers judge by their clocks whether a token has expired. The event of an invitation has the leader's.
+async fn warn_about_clock(local: &cairn_admin::Local) {
+    let found = cairn_admin::events::search(&local.client, None, true, 1, |event| event.code == "SEC-1005").await;
+    let Some(event) = found.ok().and_then(|(mut events, _)| events.pop()) else { return };
+    let seconds = event.wall_ns.abs_diff(cairn_env_real::clock::wall_ns()) / 1_000_000_000;
+    if seconds > CLOCK_SECONDS_MAX {
+        eprintln!(
+            "warning: the clocks of this host and of the metadata leader differ by {seconds} s, so the tokens expire \
+             early or late; `cairn explain` names the wrong one"
+        );
+    }
+}
+
 fn invite(context: &Context, count: usize, seconds: u64) -> Result<()> {
-    let tokens = context.with_local(async |local| Ok(invitations::invite(local, count, seconds).await?))?;
+    let tokens = context.with_local(async |local| {
+        let tokens = invitations::invite(local, count, seconds).await?;
+        warn_about_clock(local).await;
+        Ok(tokens)
+    })?;
     if context.json() {
         println!("{}", serde_json::to_string_pretty(&tokens)?);
         return Ok(());

@@ -46,6 +46,7 @@ impl JournalArgs {
         if std::path::absolute(dir)?.starts_with(std::path::absolute(repository)?) {
             return Err(usage("-j: the journal belongs on another device, outside the directory of the server"));
         }
+        cairn_hosts::mounts::check_mounted(dir)?;
         Ok(Some(NewJournal::create(dir, size)?))
     }
 }
@@ -90,6 +91,7 @@ pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
     if identity.journal.is_none() && args.add.is_none() {
         bail!("the chunk server in {} has no journal; add one with -a DIR -s MB", dir.display());
     }
+    args.add.as_deref().map(cairn_hosts::mounts::check_mounted).transpose()?;
     // Created first: if that fails, the server is not disturbed.
     let new = match (args.size, args.add.as_deref().or(present.as_deref().and_then(Path::parent))) {
         (Some(size), Some(place)) => Some((NewJournal::create(place, size)?, size)),

@@ -24,25 +24,25 @@ use std::time::Duration;
 pub struct MakeMdsArgs {
     /// Creates a new cluster; this is its first metadata server.
     #[arg(short = 'I')]
-    init: bool,
+    pub(super) init: bool,
     /// Address to listen on, `IP[:PORT]`. The default port is 2510.
     #[arg(short = 'a', value_name = "ADDR")]
-    addr: String,
+    pub(super) addr: String,
     /// Directory for log and state, with at least 10 GB free.
     #[arg(short = 'r', value_name = "DIR")]
-    repository: PathBuf,
+    pub(super) repository: PathBuf,
     /// Accepts a directory with less than 10 GB free, for tests and small clusters.
     #[arg(long)]
-    little_space: bool,
+    pub(super) little_space: bool,
     /// Prompts for the cluster password and stores its key on this host. A new cluster always needs one.
     #[arg(short = 'p')]
-    password: bool,
+    pub(super) password: bool,
     /// Reads the password from the first line of a file instead of prompting.
     #[arg(long)]
-    password_file: Option<PathBuf>,
+    pub(super) password_file: Option<PathBuf>,
     /// Metadata servers of the cluster to join, separated by commas; saved in bs.list.
     #[arg(short = 'b', value_name = "ADDR", value_delimiter = ',')]
-    bootstrap: Vec<String>,
+    pub(super) bootstrap: Vec<String>,
 }
 
 /// How often `rm-mds` looks whether a server has left, and how many times.
@@ -102,6 +102,7 @@ pub(super) fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
         true => Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "make-mds")?,
         false => context.key()?,
     };
+    cairn_hosts::mounts::check_mounted(&args.repository)?;
     let mut fresh = FreshDir::prepare(&args.repository)?;
     check_space(&args.repository, super::cs::free_space(&args.repository), args.little_space)?;
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
@@ -154,7 +155,7 @@ pub(super) fn check_address(addr: SocketAddr) -> Result<()> {
         Err(ErrorKind::AddrInUse) => {
             bail!("-a {addr}: another process listens there; stop it or choose another address")
         }
-        Err(ErrorKind::AddrNotAvailable) => bail!("-a {addr}: this machine does not have that address"),
+        Err(ErrorKind::AddrNotAvailable) => bail!("-a {addr}: {}", cairn_hosts::network::lacking(addr.ip())),
         Err(ErrorKind::PermissionDenied) => bail!("-a {addr}: ports below 1024 require root; choose another port"),
         // Anything else shows, with its words, when the server runs.
         _ => Ok(()),
@@ -240,7 +241,13 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
 
 /// Runs `rm-mds`.
 pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
-    let id = MdsId(args.id);
+    remove_id(context, MdsId(args.id))?;
+    eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
+    Ok(())
+}
+
+/// Removes a metadata server, and waits until it has left.
+pub(super) fn remove_id(context: &Context, id: MdsId) -> Result<()> {
     context.block_on(async |client| {
         begin_removal(&client, id).await?;
         // Until it has left, its address is taken and its vote counts.
@@ -254,11 +261,9 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
         bail!(
             "metadata server {} has not left yet and must keep running: it leaves as soon as a majority of the \
              others is reachable; see `cairn stat`",
-            args.id
+            id.0
         )
-    })?;
-    eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
-    Ok(())
+    })
 }
 
 /// Asks for the removal. The leader refuses it while it does not hear a majority of the other servers. If those are

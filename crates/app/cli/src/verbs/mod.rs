@@ -18,6 +18,7 @@ mod events;
 mod fixtures;
 pub mod ha;
 mod holder;
+pub mod hosts;
 pub mod inspect;
 pub mod iscsi;
 pub mod job;

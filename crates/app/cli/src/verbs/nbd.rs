@@ -152,9 +152,7 @@ async fn serve(
         return stopped;
     }
     for addr in addrs {
-        let listener = tokio::net::TcpListener::bind(addr)
-            .await
-            .with_context(|| format!("listen on {addr}; is another server using that port?"))?;
+        let listener = tokio::net::TcpListener::bind(addr).await.with_context(|| format!("listen on {addr}"))?;
         let addr = listener.local_addr()?;
         volumes.iter().for_each(|name| eprintln!("serving nbd://{addr}/{}", quote::uri(name)));
         let server = server.clone();

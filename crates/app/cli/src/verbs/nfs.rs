@@ -126,7 +126,7 @@ async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketA
     }
     let mut listeners = Vec::new();
     for address in addresses {
-        let failed = || format!("listen on {address}; is another server using that port?");
+        let failed = || format!("listen on {address}");
         listeners.push(TcpListener::bind(address).await.with_context(failed)?);
     }
     let bound = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;

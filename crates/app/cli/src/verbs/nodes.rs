@@ -104,7 +104,8 @@ fn show(state: &LinkSecurity) {
     println!("TLS: {tls}; password: {}; open invitations: {}\n", state.password, state.invitations);
     println!("{:<24} {:<16}  {:<32}  STATE", "NAME", "KEY", "HOST ID");
     for node in &state.nodes {
-        let (word, time) = node.expelled_ns.map_or(("joined", node.joined_ns), |time| ("expelled", time));
+        let joined = if node.removed { "removed; joined" } else { "joined" };
+        let (word, time) = node.expelled_ns.map_or((joined, node.joined_ns), |time| ("expelled", time));
         let (name, host, time) = (escape(&node.name), escape(&node.host_id), format_time(time));
         let this = if node.local { " (this host)" } else { "" };
         println!("{name:<24} {:.16}  {host:<32}  {word} {time}{this}", escape(&node.key));

@@ -256,7 +256,7 @@ async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAd
     }
     let (mut listeners, mut portals) = (Vec::new(), Vec::new());
     for address in addresses {
-        let failed = || format!("listen on {address}; is another server using that port?");
+        let failed = || format!("listen on {address}");
         let listener = TcpListener::bind(address).await.with_context(failed)?;
         let ip = if address.ip().is_unspecified() { own_ip } else { address.ip() };
         portals.push(SocketAddr::new(ip, listener.local_addr()?.port()));

@@ -1,10 +1,12 @@
 //! `upgrade`: who runs which release, and the end of an upgrade.
 
+mod rolling;
+
 use crate::context::{Context, unexpected};
 use anyhow::{Result, bail};
 use cairn_env_real::release_level;
 use cairn_types::{Level, NodeId};
-use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel};
+use cairn_wire::mds::{ClusterStat, MdsReply, MdsRequest, MemberLevel};
 use clap::Args;
 use serde_json::json;
 
@@ -14,10 +16,27 @@ pub struct UpgradeArgs {
     /// Enables the features of the new release. The previous release cannot be started afterwards.
     #[arg(long)]
     finalize: bool,
+    /// Restarts the units of one host after the other, once the new package is installed on all.
+    #[arg(long, conflicts_with = "finalize")]
+    rolling: bool,
+    /// Shows what --rolling would restart.
+    #[arg(long, requires = "rolling")]
+    dry_run: bool,
+    /// Time limit of each restart, and of each wait for health, at most a day.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::units::seconds, requires = "rolling")]
+    timeout: u64,
+    /// Restarts this host's units for --rolling. The unit cairn-upgrade@ runs it.
+    #[arg(long, hide = true, conflicts_with_all = ["finalize", "rolling"])]
+    helper: bool,
 }
 
 /// Runs `upgrade`.
 pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
+    if args.helper {
+        return rolling::help(context);
+    } else if args.rolling {
+        return rolling::run(context, args.dry_run, args.timeout.min(86_400));
+    }
     let (cluster, leader, members) = match context.call(MdsRequest::Levels)? {
         MdsReply::Levels { cluster, leader, members } => (cluster, leader, members),
         other => return Err(unexpected(&other)),
@@ -25,15 +44,16 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     if args.finalize {
         return finalize(context, cluster, leader, &members);
     }
+    let leading = leader_member(&context.block_on(async |client| crate::context::stat(&client).await)?, leader);
     if context.json() {
         let members: Vec<_> = members.iter().map(member_json).collect();
-        let all = json!({"level": cluster.0, "leader_level": leader.0, "members": members});
+        let all = json!({"level": cluster.0, "leader_level": leader.0, "leader": leading.as_ref().map(member_json), "members": members});
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
     println!("Cluster: {cluster}; metadata leader: {leader}");
     println!("\n{:<7} {:>6}  {:<6} WHERE", "TYPE", "ID", "LEVEL");
-    for member in &members {
+    for member in leading.iter().chain(&members) {
         let (kind, id) = name(member.node);
         let level = member.level.map_or_else(|| "?".to_owned(), |level| level.0.to_string());
         println!("{kind:<7} {id:>6}  {level:<6} {}", crate::quote::escape(&member.what));
@@ -47,6 +67,12 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
         println!("Upgrade to {} in progress: every node can still go back to the previous release.", cluster.next());
     }
     Ok(())
+}
+
+/// The leader, which is not among the members that it lists.
+fn leader_member(stat: &ClusterStat, level: Level) -> Option<MemberLevel> {
+    let info = stat.mds.iter().find(|info| Some(info.mds) == stat.leader)?;
+    Some(MemberLevel { node: NodeId::Mds(info.mds), what: format!("{}, the leader", info.addr), level: Some(level) })
 }
 
 /// The highest level that every process has, or none while the leader does not hear one of them.

@@ -590,7 +590,10 @@ impl CsCore {
         if let Phase::Up { link } = self.mds.phase {
             out.net.push(NetEffect::Close { link });
         }
-        self.mds_pause(now, "asked a follower", out);
+        // Being sent on to the leader is no trouble, so it gets no line in the log.
+        const REASON: &str = "asked a follower";
+        REASON.clone_into(&mut self.mds.last_trouble);
+        self.mds_pause(now, REASON, out);
         self.mds.hops += 1;
         self.mds.leader = leader;
         if leader.is_some() && self.mds.hops <= HOPS_MAX {

@@ -3,6 +3,7 @@
 //! Whatever a rule covers is explained by that rule's [`Finding`], so alerts and explanations have the same text.
 
 mod events;
+mod hosts;
 mod stripes;
 mod things;
 mod volume;
@@ -88,7 +89,7 @@ pub fn explain_outage(cluster: &str, thing: Option<&str>, reason: &str) -> Expla
         let summary = format!("{}, so the state of cluster {cluster} is unknown.", alert.summary);
         Explanation::new(thing.unwrap_or("cluster"), summary, Vec::new())
     });
-    explanation.findings.push(alert.explanation);
+    explanation.findings.extend(hosts::of_this_host(cluster).into_iter().chain([alert.explanation]));
     explanation
 }
 
@@ -103,12 +104,14 @@ impl Alerts {
             return Err(Error::Invalid(format!("a name has at most {THING_SIZE_MAX} bytes")));
         }
         let view = Observer::once(&self.handle).await?;
-        let alerts = self.current(&view).await?;
+        let mut alerts = self.current(&view).await?;
         if events::explain(&thing, None).is_some() {
             let log =
                 self.handle.run(async |local: Local| crate::newest_events(&local.client, EVENTS_MAX).await).await?;
             return Ok(events::explain(&thing, Some((&view.stat.name, &log))).expect("the code is known"));
         }
+        let hosts = self.handle.run(async |local: Local| hosts::Hosts::read(&local).await).await?;
+        hosts.amend(&view, &mut alerts);
         if let Some(rule) = rule_of(&thing) {
             return Ok(of_rule(rule, &thing, alerts));
         }
@@ -122,7 +125,7 @@ impl Alerts {
             return Ok(things::channel(channel, &alerts));
         }
         let name = thing.strip_prefix("volume:").or_else(|| thing.strip_prefix("vol#")).unwrap_or(&thing).to_owned();
-        let host = things::host(&thing, &view, &alerts);
+        let host = things::host(&thing, &view, &alerts).or_else(|| hosts.explain(&thing, &alerts));
         match self.handle.run(async move |local: Local| volume::explain(&local, &name, &view, &alerts).await).await {
             Err(error) if error.is_not_found() => host.ok_or_else(|| {
                 Error::NotFound(format!(

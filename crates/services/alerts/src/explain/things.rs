@@ -67,7 +67,7 @@ fn server_note(cs: &CsInfo) -> Option<Finding> {
         ),
         CsState::Dropped => Some(
             note("An operator removed it.", "Its directory can never rejoin the cluster.")
-                .run("cairn make-cs -r NEW_DIRECTORY", "To use its disk again, create a new server"),
+                .run("cairn disk add DEVICE_OR_MOUNT_POINT", "To use its disk again, run this on its host"),
         ),
         _ => None,
     }

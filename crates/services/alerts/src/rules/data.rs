@@ -34,7 +34,7 @@ pub(super) fn add_space(finding: Finding) -> Finding {
     finding
         .run("cairn volume list", "Look for volumes to delete")
         .run("cairn snapshot list", "Look for snapshots to delete")
-        .run("cairn make-cs -r DIRECTORY", "Add a chunk server on a new disk, then start it")
+        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
 }
 
 pub(super) fn offline(view: &View) -> Vec<Condition> {
@@ -125,7 +125,7 @@ pub(super) fn stuck(view: &View) -> Vec<Condition> {
         "These chunks stay degraded until a server returns or is added.",
     );
     let finding = bring_back(view, finding)
-        .run("cairn make-cs -r DIRECTORY", "Add a chunk server in another failure domain, then start it");
+        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk");
     Condition::of_cluster("Repair cannot proceed", finding)
 }
 
@@ -167,7 +167,7 @@ pub(super) fn placement(view: &View) -> Vec<Condition> {
     }
     let cause: Vec<String> = view.shortfalls.iter().take(NAMED_MAX).map(sentence).collect();
     let finding = Finding::new(Warning, cause.join(" "), "The data does not get the redundancy that was configured.")
-        .run("cairn make-cs -r DIRECTORY", "Add a chunk server in another failure domain, then start it")
+        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk")
         .run("cairn volume set VOLUME replicas=NUMBER", "Or lower the replica count of a volume")
         .run("cairn set-attr -p / replicas=NUMBER", "Or lower the default for new files and volumes");
     Condition::of_cluster("The cluster has too few failure domains", finding)

@@ -21,7 +21,7 @@ pub(super) fn none(view: &View) -> Vec<Condition> {
         return Vec::new();
     }
     let finding = Finding::new(Warning, "No chunk server has joined the cluster.", "The cluster cannot store data.")
-        .run("cairn make-cs -r DIRECTORY", "On each storage host, create a chunk server for each disk, then start it");
+        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On each storage host, add its disks");
     Condition::of_cluster("The cluster has no chunk servers", finding)
 }
 
@@ -64,7 +64,7 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             .run(format!("cairn cs run -r {}", shell_quote(&cs.repository)), "Or start it without systemd")
             .run(format!("cairn rm-cs {} -f --dry-run", id.0), "Show what would be lost without it");
         let finding = match cs.draining {
-            true => finding.run(format!("cairn rm-cs {} -f", id.0), "If it is lost, finish its removal"),
+            true => finding.run(format!("cairn disk remove {}", id.0), "If it is lost, finish its removal"),
             false => replace(finding, cs, "If the disk is lost"),
         };
         let predicate = match cs.state {
@@ -99,8 +99,8 @@ fn down_effect(view: &View, cs: &CsInfo) -> String {
 }
 
 pub(super) fn replace(finding: Finding, cs: &CsInfo, when: &str) -> Finding {
-    let purpose = format!("{when}, mount a new one on {} and move the server to it", cs.location.host_name);
-    finding.run(format!("cairn replace-cs {} -r NEW_DIRECTORY", cs.cs.0), purpose)
+    let purpose = format!("{when}, attach a new one to {} and run this there", cs.location.host_name);
+    finding.run(format!("cairn disk replace {} NEW_DEVICE_OR_MOUNT_POINT", cs.cs.0), purpose)
 }
 
 pub(super) fn flapping(view: &View) -> Vec<Condition> {
@@ -164,6 +164,7 @@ fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {
                 .run("lsblk -f", format!("On {host}, see whether the disk is attached"))
                 .run("findmnt --verify", "Check /etc/fstab")
                 .run(format!("ls {directory}"), "Mount the disk, then check that the directory is back")
+                .run(format!("cairn disk replace {} NEW_DEVICE_OR_MOUNT_POINT", cs.cs.0), "If the disk is lost")
         }
     }
 }
@@ -198,7 +199,7 @@ pub(super) fn mds_down(view: &View) -> Vec<Condition> {
             .run(format!("systemctl restart {}", unit("cairn-mdsd", &mds.repository)), "On that host, start it again")
             .run(format!("cairn mds run -r {}", shell_quote(&mds.repository)), "Or start it without systemd")
             .run(format!("cairn rm-mds {}", mds.mds.0), "If it is lost, remove it first")
-            .run("cairn make-mds -a ADDRESS -r DIRECTORY", "Then create a new one on another host, and start it");
+            .run("cairn node join --mds", "Then create a new one, on a host that has none");
         mds_condition(mds, "is down", finding)
     };
     view.stat.mds.iter().filter(|mds| view.is_mds_down(mds.mds)).map(condition).collect()

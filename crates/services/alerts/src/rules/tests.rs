@@ -226,7 +226,7 @@ fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
 #[test]
 fn each_disk_flag_has_its_own_remedy() {
     for ((flag, letter, _), remedy) in
-        CsFlags::KNOWN.into_iter().zip(["replace-cs 1025", "doctor cs", "journalctl -k", "lsblk", "/journal"])
+        CsFlags::KNOWN.into_iter().zip(["disk replace 1025", "doctor cs", "journalctl -k", "lsblk", "/journal"])
     {
         let finding = conditions(|view| view.stat.cs[0].stats.flags = flag).remove(0).finding;
         assert!(finding.cause.contains(&format!("(flag {letter})")), "{finding:?}");

@@ -23,7 +23,7 @@ pub(super) fn drain(view: &View) -> Vec<Condition> {
             format!("{} still holds {}, and none is being copied. {why}", cs.cs, count(cs.stats.chunks, "chunk"));
         let finding = Finding::new(Warning, cause, "The server must keep running. The drain resumes by itself.")
             .run(format!("cairn rm-cs {} --dry-run", cs.cs.0), "Show what must move, and whether it fits")
-            .run("cairn make-cs -r DIRECTORY", "Add a chunk server, then start it")
+            .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
             .run(format!("cairn rm-cs {} --cancel", cs.cs.0), "Or keep the server");
         Condition::of_server(cs, "is not draining", finding)
     };

@@ -157,6 +157,10 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
         None
     };
     let ha = if jobs.is_some() { timeout(ANSWER_DEADLINE, super::ha::counts(&app)).await.ok().flatten() } else { None };
+    let placed = match jobs.is_some() {
+        true => timeout(ANSWER_DEADLINE, super::services::counts(&app)).await.ok().flatten(),
+        false => None,
+    };
     let services = match live.is_some() && !only_volumes {
         true => crate::service_metrics::render(&app, ANSWER_DEADLINE).await,
         false => String::new(),
@@ -171,6 +175,7 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
             allocatable: live.as_ref().map(|known| known.space),
             jobs: jobs.as_deref(),
             ha: ha.unwrap_or_default(),
+            services: placed.unwrap_or_default(),
             volumes: volumes.iter().map(|volume| &volume.info).collect(),
             only_volumes,
         };

@@ -21,6 +21,7 @@ pub(crate) mod policies;
 pub(crate) mod replication;
 mod s3;
 mod servers;
+mod services;
 mod session;
 mod snapshots;
 mod stream;
@@ -47,6 +48,7 @@ fn api() -> OpenApiRouter<App> {
         cluster::routes(),
         servers::routes(),
         drives::routes(),
+        services::routes(),
         volume_list::routes(),
         volumes::routes(),
         snapshots::routes(),

@@ -32,6 +32,8 @@ pub struct Page<'a> {
     pub jobs: Option<&'a [JobInfo]>,
     /// The numbers of HA nodes and of HA groups in each state.
     pub ha: [Vec<(&'static str, usize)>; 2],
+    /// The number of placed services in each state.
+    pub services: Vec<(&'static str, usize)>,
     /// The volumes that the caller may see.
     pub volumes: Vec<&'a VolumeInfo>,
     /// The caller may see nothing but these volumes.
@@ -163,7 +165,8 @@ impl Page<'_> {
             }
         }
         let families = [("cluster_ha_nodes", "HA nodes."), ("cluster_ha_groups", "Groups of HA resources.")];
-        for ((name, help), counts) in families.into_iter().zip(&self.ha) {
+        let services = (("cluster_services", "Services that are placed on hosts."), &self.services);
+        for ((name, help), counts) in families.into_iter().zip(&self.ha).chain([services]) {
             let family = out.gauge(name, &["state"], help);
             counts.iter().for_each(|(state, count)| family.set(vec![(*state).to_owned()], *count as f64));
         }

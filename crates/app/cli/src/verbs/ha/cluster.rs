@@ -7,11 +7,19 @@ use crate::quote::escape;
 use crate::units;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
+use cairn_command::reachability::accepts;
 use cairn_ha::maintenance::{absent, enter, pending};
 use cairn_ha::model::Stage;
+use cairn_hosts::inventory::{Host, Inventory};
+use cairn_hosts::tasks::{self, Reply, Task};
+use cairn_hosts::units::Units;
 use clap::{Args, Subcommand};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long an agent may take to connect once the metadata servers are back.
+const AGENT_SECONDS_MAX: u64 = 20;
 
 /// How long each step may take.
 #[derive(Args, Debug)]
@@ -46,8 +54,7 @@ impl Patience {
     }
 
     /// Waits until `look` lists nothing.
-    async fn wait(&self, step: &str, look: impl AsyncFn() -> cairn_ha::Result<Vec<String>>) -> Result<()> {
-        eprintln!("{step}");
+    async fn wait(&self, look: impl AsyncFn() -> cairn_ha::Result<Vec<String>>) -> Result<()> {
         let (deadline, mut named) = (self.deadline(), String::new());
         loop {
             let left = match look().await {
@@ -72,9 +79,36 @@ impl Patience {
         }
     }
 
-    async fn pass(&self, local: &Local, stage: Stage, step: &str) -> Result<()> {
+    /// Gives a task to the agents that have units, and returns the ids of the hosts that have done it.
+    async fn order(&self, local: &Local, task: Task) -> Result<Vec<String>> {
+        let inventory = Inventory::read(local).await?;
+        let hosts: Vec<&Host> =
+            inventory.members().filter(|it| it.agents.iter().any(|agent| agent.has_units)).collect();
+        let silent = |replies: &[Reply]| -> Vec<String> {
+            let silent = hosts.iter().filter(|host| replies.iter().all(|it| it.host_id != host.id));
+            silent.map(|host| format!("the agent of {} does not answer", host.name)).collect()
+        };
+        let (store, patience) = (cairn_hosts::store(local), self.deadline() - Instant::now());
+        let replies = tasks::ask(&store, None, task, patience, |replies| silent(replies).is_empty()).await?;
+        for Reply { name, units, .. } in &replies {
+            units.iter().filter(|it| !it.is_empty()).for_each(|units| eprintln!("  on {name}: {}", units.join(" ")));
+        }
+        let failures = replies.iter().filter_map(|it| Some(format!("on {}, {}", it.name, it.error.as_ref()?)));
+        match failures.chain(silent(&replies)).collect::<Vec<_>>().join("; ") {
+            trouble if trouble.is_empty() => {}
+            trouble if self.force => eprintln!("warning: {trouble}"),
+            trouble => bail!("{trouble}; run the command again, or with --force"),
+        }
+        Ok(replies.into_iter().filter(|it| it.units.is_some()).map(|it| it.host_id).collect())
+    }
+
+    async fn pass(&self, local: &Local, stage: Stage, step: &str, task: Option<Task>) -> Result<()> {
+        eprintln!("{step}");
         enter(local, Some(stage)).await?;
-        self.wait(step, async || pending(local, stage).await).await
+        if let Some(task) = task {
+            self.order(local, task).await?;
+        }
+        self.wait(async || pending(local, stage).await).await
     }
 }
 
@@ -93,21 +127,49 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
         Some(false) => bail!("nothing was stopped"),
         None => return Err(usage("this stops the whole cluster; confirm it with --yes")),
     }
-    context.with_local(async |local| {
-        patience.pass(local, Stage::StopResources, "stopping the HA resources").await?;
-        patience.pass(local, Stage::StopClients, "stopping the clients").await?;
-        patience.pass(local, Stage::StopServers, "stopping the servers").await
+    let (inventory, obedient) = context.with_local(async |local| {
+        patience.pass(local, Stage::StopResources, "stopping the HA resources", None).await?;
+        patience.pass(local, Stage::StopClients, "stopping the clients", Some(Task::StopClients)).await?;
+        let inventory = Inventory::read(local).await?;
+        let has_units = inventory.members().flat_map(|host| &host.agents).any(|agent| agent.has_units);
+        eprintln!("stopping the servers");
+        enter(local, Some(Stage::StopServers)).await?;
+        // Hooks stop their metadata servers a few seconds after the stage begins, so this must not wait for them.
+        let order = async { if has_units { patience.order(local, Task::StopServers).await } else { Ok(Vec::new()) } };
+        let (obedient, ()) = tokio::try_join!(order, patience.wait(async || pending(local, Stage::StopServers).await))?;
+        Ok((inventory, obedient))
     })?;
-    eprintln!(
-        "all hosts can be powered off; nodes with the hook `services` stop their servers in a few seconds. After \
-         power-on, run `cairn cluster start`"
-    );
+    let (stopping, others): (Vec<&Host>, Vec<&Host>) =
+        inventory.members().filter(|host| !servers(host).is_empty()).partition(|host| obedient.contains(&host.id));
+    let still_running = async || {
+        let all: Vec<(String, SocketAddr)> = stopping.iter().flat_map(|host| servers(host)).collect();
+        let accepted = futures::future::join_all(all.iter().map(|(_, addr)| accepts(*addr))).await;
+        Ok(all.into_iter().zip(accepted).filter(|(_, accepts)| *accepts).map(|((name, _), _)| name).collect())
+    };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(patience.wait(still_running))?;
+    if !others.is_empty() {
+        let names: Vec<&str> = others.iter().map(|host| host.name.as_str()).collect();
+        eprintln!(
+            "note: the servers on {} stop in a few seconds if the host has the hook `services`, and otherwise when it \
+             is shut down",
+            names.join(", ")
+        );
+    }
+    eprintln!("all hosts can be powered off; afterwards run `cairn cluster start` on a host with a metadata server");
     Ok(())
+}
+
+fn servers(host: &Host) -> Vec<(String, SocketAddr)> {
+    let mds = host.metadata_servers.iter().map(|it| (it.mds.to_string(), it.addr));
+    mds.chain(host.chunk_servers.iter().map(|it| (it.cs.to_string(), it.addr))).collect()
 }
 
 fn start(context: &Context, patience: &Patience) -> Result<()> {
     let (host, runtime) = (host(context)?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
-    runtime.block_on(host.run_hook("services", &["start-servers"])).map_err(|why| anyhow!(why))?;
+    let has_hook = runtime.block_on(host.run_hook("services", &["start-servers"])).map_err(|why| anyhow!(why))?;
+    if let Some(units) = Units::find(context.name()?).filter(|_| !has_hook) {
+        cairn_hosts::power::start_servers(&units)?.iter().for_each(|name| eprintln!("started {name}"));
+    }
     eprintln!("waiting for the metadata servers");
     let deadline = patience.deadline();
     while let Err(error) = context.call(cairn_wire::mds::MdsRequest::Stat) {
@@ -122,12 +184,23 @@ fn start(context: &Context, patience: &Patience) -> Result<()> {
             eprintln!("the cluster is not stopped");
             return Ok(());
         }
-        patience.wait("waiting for the chunk servers and agents", async || absent(local).await).await?;
+        eprintln!("waiting for the chunk servers and agents");
+        patience.wait(async || absent(local).await).await?;
+        wait_for_agents(local).await?;
         // Agents run a hook when its stage begins, so a second attempt must leave that stage first.
-        patience.pass(local, Stage::StopResources, "checking the agents").await?;
-        patience.pass(local, Stage::StartClients, "starting the clients").await?;
+        patience.pass(local, Stage::StopResources, "checking the agents", None).await?;
+        patience.pass(local, Stage::StartClients, "starting the clients", Some(Task::Start)).await?;
         enter(local, None).await?;
         eprintln!("the HA resources are starting; `cairn ha status` shows them");
         Ok(())
     })
+}
+
+/// Waits briefly until the agents that `cluster stop` has used are back. One that comes later does its part then.
+async fn wait_for_agents(local: &Local) -> Result<()> {
+    let patience = Duration::from_secs(AGENT_SECONDS_MAX);
+    let known = Inventory::read(local).await?.members().filter(|host| host.has_had_units).count();
+    let is_enough = |replies: &[Reply]| replies.len() >= known;
+    tasks::ask(&cairn_hosts::store(local), None, Task::Report, patience, is_enough).await?;
+    Ok(())
 }

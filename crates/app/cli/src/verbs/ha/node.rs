@@ -4,7 +4,7 @@ use super::{LOOK_PERIOD, show};
 use crate::context::Context;
 use crate::quote::escape;
 use crate::units::{self, format_seconds};
-use crate::verbs::{join, nodes};
+use crate::verbs::{hosts, join, nodes};
 use anyhow::{Result, bail};
 use cairn_ha::maintenance;
 use cairn_service::Handle;
@@ -16,6 +16,9 @@ pub enum NodeCommand {
     /// Commands that add hosts.
     #[command(flatten)]
     Join(join::JoinCommand),
+    /// Commands that change or remove a host.
+    #[command(flatten)]
+    Change(hosts::ChangeCommand),
     /// Commands that decide who may connect.
     #[command(flatten)]
     Trust(nodes::TrustCommand),
@@ -51,6 +54,7 @@ pub enum MaintenanceCommand {
 pub fn run(context: &Context, command: &NodeCommand) -> Result<()> {
     match command {
         NodeCommand::Join(command) => join::run(context, command),
+        NodeCommand::Change(command) => hosts::change(context, command),
         NodeCommand::Trust(command) => nodes::run(context, command),
         NodeCommand::Maintenance(command) => maintain(context, command),
     }
@@ -58,9 +62,12 @@ pub fn run(context: &Context, command: &NodeCommand) -> Result<()> {
 
 fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<()> {
     context.with_local(async |local| {
-        let (node, seconds, dry_run, force) = match command {
-            MaintenanceCommand::Resume { node } => return Ok(maintenance::resume(local, node).await?),
-            MaintenanceCommand::Drain { node, seconds, dry_run, force } => (node, *seconds, *dry_run, *force),
+        let store = Handle::attach(&local.client, &local.cluster).store();
+        let (MaintenanceCommand::Resume { node } | MaintenanceCommand::Drain { node, .. }) = command;
+        let node = &cairn_ha::hosts::node_called(&store, node).await?;
+        let (seconds, dry_run, force) = match command {
+            MaintenanceCommand::Resume { .. } => return Ok(maintenance::resume(local, node).await?),
+            MaintenanceCommand::Drain { seconds, dry_run, force, .. } => (*seconds, *dry_run, *force),
         };
         let (plan, name) = (maintenance::plan_drain(local, node).await?, escape(node));
         if context.json() {
@@ -77,7 +84,6 @@ fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<()> {
             return Ok(());
         }
         maintenance::drain(local, node, seconds, force).await?;
-        let store = Handle::attach(&local.client, &local.cluster).store();
         while !maintenance::evacuation(&store, node).await?.is_empty() {
             tokio::time::sleep(LOOK_PERIOD).await;
         }

@@ -24,8 +24,7 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
         let (mut listeners, mut bound) = (Vec::new(), Vec::new());
         for address in addresses {
             let listener = TcpListener::bind(address).await;
-            let listener =
-                listener.with_context(|| format!("listen on {address}; is another server using that port?"))?;
+            let listener = listener.with_context(|| format!("listen on {address}"))?;
             bound.push(listener.local_addr()?);
             listeners.push(listener);
         }

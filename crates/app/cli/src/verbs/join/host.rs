@@ -1,18 +1,27 @@
-//! Creates the servers of a host through `make-mds` and `make-cs`. A server that exists is kept.
+//! The plans of `node init` and `node join`: the servers, the agent and the console of this host.
 
-use super::units;
 use crate::address::advertised;
-use crate::context::Context;
+use crate::context::{Context, topology};
 use crate::exit::usage;
-use crate::{Cli, Verb, verbs};
+use crate::verbs::hosts::plan::{Consent, Plan};
+use crate::verbs::hosts::site::{Job, Site, StoreOptions};
+use crate::verbs::hosts::{identity, inventory, leaving, service};
+use crate::verbs::mds::{self, MakeMdsArgs};
 use anyhow::{Context as _, Result, bail};
-use cairn_client::cluster::MDS_PORT_DEFAULT;
-use clap::{Args, Parser};
-use std::ffi::OsString;
-use std::net::SocketAddr;
-use std::os::unix::fs::FileTypeExt;
+use cairn_client::cluster::{MDS_PORT_DEFAULT, host_name};
+use cairn_hosts::disks::{self, Disk};
+use cairn_hosts::inventory::{self, Inventory};
+use cairn_hosts::services::{Kind, Options, State};
+use cairn_hosts::units::{Units, mds_identity};
+use cairn_hosts::{network, removal, store};
+use cairn_wire::mds::MdsInfo;
+use clap::Args;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+
+/// A joining host gets a metadata server until the cluster has this many.
+const MDS_WANTED: usize = 3;
 
 /// Options for the servers of a host.
 #[derive(Args, Debug)]
@@ -20,32 +29,19 @@ pub struct HostArgs {
     /// A block device, whose content is lost, or the mount point of a disk. Each gets a chunk server. May be repeated.
     #[arg(long, value_name = "DEV|DIR")]
     disk: Vec<PathBuf>,
-    /// Space to use on each disk. Default: as for `make-cs`.
-    #[arg(long, value_parser = crate::size)]
-    size: Option<u64>,
     /// Tier of the chunk servers, 0 to 3.
     #[arg(short = 't', default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=3))]
     tier: u8,
-    /// Port of the first chunk server; the others follow it. Default: any free ports.
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    first_port: Option<u16>,
-    /// Directory for the metadata server, and for the files of chunk servers on block devices.
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/cairn")]
-    state_dir: PathBuf,
     /// Accepts less than 10 GB of free space for the metadata server, for tests and small clusters.
     #[arg(long)]
     little_space: bool,
-    /// Does not enable or start systemd units.
-    #[arg(long)]
-    no_units: bool,
+    #[command(flatten)]
+    store: StoreOptions,
 }
-
-/// The directory of a chunk server, its device and its port.
-struct Disk(PathBuf, Option<PathBuf>, u16);
 
 /// A host whose options were checked.
 pub(super) struct Host<'a> {
-    context: &'a Context,
+    site: Site<'a>,
     args: &'a HostArgs,
     addr: Option<SocketAddr>,
     mds_dir: PathBuf,
@@ -61,114 +57,271 @@ impl Drop for Temporary {
     }
 }
 
-fn words(words: &[&dyn AsRef<std::ffi::OsStr>]) -> Vec<OsString> {
-    words.iter().map(OsString::from).collect()
+/// True for an address that only this machine can have.
+fn is_only_here(ip: IpAddr) -> bool {
+    !ip.is_loopback() && network::is_own(ip)
 }
 
 impl<'a> Host<'a> {
     /// Checks what can be checked before anything is changed.
     pub(super) fn check(context: &'a Context, args: &'a HostArgs, addr: Option<&String>) -> Result<Self> {
         let addr = addr.map(|text| advertised(text, MDS_PORT_DEFAULT)).transpose()?;
-        let state = std::path::absolute(&args.state_dir).context("resolve --state-dir")?.join(context.name()?);
-        let mut disks = Vec::new();
-        for (index, given) in (0..).zip(&args.disk) {
-            let path = given.canonicalize().with_context(|| format!("--disk {}", given.display()))?;
-            let port = args.first_port.map_or(Some(0), |first| first.checked_add(index));
-            let port = port.ok_or_else(|| usage("--first-port leaves no port for the last disk"))?;
-            disks.push(match path.metadata()?.file_type() {
-                kind if kind.is_dir() => Disk(path.join("cs"), None, port),
-                kind if kind.is_block_device() => {
-                    let name = path.display().to_string().replace('/', "-");
-                    Disk(state.join(format!("cs{name}")), Some(path), port)
-                }
-                _ => {
-                    return Err(usage(format!("--disk {} is neither a block device nor a directory", given.display())));
-                }
-            });
-        }
-        if !args.no_units {
-            units::check()?;
-        }
-        Ok(Self { context, args, addr, mds_dir: state.join("mds"), disks })
+        let mut site = Site::new(context, &args.store, addr.map(|addr| addr.ip()))?;
+        let disks = site.examine(&args.disk)?;
+        Ok(Self { mds_dir: site.state_dir.join("mds"), site, args, addr, disks })
     }
 
-    pub(super) fn create_cluster(&self, password_file: Option<&Path>) -> Result<()> {
-        let password = password_file.map_or(words(&[&"-p"]), |file| words(&[&"--password-file", &file]));
-        self.add_mds([words(&[&"-I"]), password].concat())?;
+    pub(super) fn create_cluster(&self, password_file: Option<&Path>, with_console: bool) -> Result<()> {
+        let (context, temporary) = (self.site.context, std::cell::OnceCell::new());
         // `make-cs` asks the cluster.
-        let _temporary = match self.args.no_units && !self.disks.is_empty() {
-            true => {
+        let run_for_now = || {
+            if self.site.units.is_none() && !self.disks.is_empty() {
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(["mds", "run", "-r"]).arg(&self.mds_dir).stdin(Stdio::null()).stderr(Stdio::null());
-                Some(Temporary(command.spawn().context("start the metadata server")?))
+                let _ = temporary.set(Temporary(command.spawn().context("start the metadata server")?));
             }
-            false => None,
+            anyhow::Ok(())
         };
-        self.add_disks_and_agent()
-    }
-
-    pub(super) fn join(&self, with_mds: bool) -> Result<()> {
-        if with_mds || self.has_mds() {
-            self.add_mds(Vec::new())?;
+        let mut plan = Plan::default();
+        match mds_identity(&self.mds_dir).filter(|_| context.key().is_ok() || self.has_run()) {
+            Some(found) if Some(found.addr) != self.addr => {
+                bail!(
+                    "this host has a metadata server of this cluster at {}; `cairn node address` moves it",
+                    found.addr
+                )
+            }
+            Some(found) => {
+                eprintln!("cluster {} exists; adding what this host lacks", found.cluster_name);
+                if !context.files()?.dir().join("nodes.json").exists() {
+                    cairn_command::metadata_server::begin_cluster(&context.files()?, found.cluster)?;
+                }
+                context.add_to_bs_list(&[found.addr])?;
+                self.start_mds().and_then(|()| run_for_now())?;
+                self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&inventory(context)?, &[]))?;
+            }
+            None => {
+                let addr = self.addr()?;
+                let text = format!("create cluster {} with a metadata server at {addr}", context.name()?);
+                plan.step(text, move || self.make_mds(addr, Some(password_file)).and_then(|()| run_for_now()));
+                self.plan_mds_start(&mut plan);
+                for disk in self.disks.clone() {
+                    let (usage, tier) = (disk.judge_alone(self.args.store.force)?, self.args.tier);
+                    self.site.plan_disk(&mut plan, Job { disk, usage, model: None, replaces: false, tier })?;
+                }
+            }
         }
-        self.add_disks_and_agent()
+        self.plan_agent(&mut plan)?;
+        if let Some(units) = self.site.units.as_ref().filter(|_| with_console) {
+            plan.step_with_result("start the console", "console", || self.start_console(units));
+        }
+        plan.run(context, false, self.args.store.yes)
     }
 
-    fn has_mds(&self) -> bool {
-        self.mds_dir.join("mds.json").exists()
+    /// `wants_mds` is what the options say, if anything.
+    pub(super) fn join(&self, wants_mds: Option<bool>, replaces: Option<&str>) -> Result<()> {
+        let context = self.site.context;
+        let (mut found, mut first) = (inventory(context)?, Plan::default());
+        if identity::plan_new_id(context, &mut first, &found)? {
+            eprintln!("this host is a clone of another one, so it first gets an identity of its own");
+            first.run_aside()?;
+            found = inventory(context)?;
+        }
+        let (own, ip) = (context.host()?.to_string(), self.addr()?.ip());
+        if ip.is_loopback() && found.stat.mds.iter().all(|mds| !mds.addr.ip().is_loopback()) {
+            return Err(usage(format!("-a {ip} is a loopback address, which the other hosts cannot reach")));
+        }
+        let (predecessors, mut plan) = (self.predecessors(&found, &own, replaces)?, Plan::default());
+        if found.get(&own).is_some_and(|host| host.is_removed) {
+            plan.step("take the removal of this host back", || {
+                context.with_local(async |local| Ok(removal::readmit(&store(local), &own).await?))
+            });
+        }
+        self.plan_mds(&mut plan, &found, &predecessors, wants_mds)?;
+        let ids: Vec<String> = predecessors.iter().map(|host| host.id.clone()).collect();
+        self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&found, &ids))?;
+        for old in predecessors.iter().filter(|host| !host.id.is_empty()) {
+            plan.ask(Consent::Wanted);
+            plan.step(format!("take the place and the services of the earlier installation of {}", old.name), || {
+                if let Some(node) = &old.ha_node {
+                    leaving::leave_ha(context, node)?;
+                    eprintln!("  the HA node {node} was removed; run `cairn ha join` here to have it back");
+                }
+                context.with_local(async |local| Ok(removal::record(&store(local), old, Some(&own)).await?))
+            });
+        }
+        self.plan_agent(&mut plan)?;
+        plan.run(context, false, self.args.store.yes)
+    }
+
+    /// The hosts of the cluster that this machine was before it was installed again.
+    fn predecessors<'i>(
+        &self,
+        found: &'i Inventory,
+        own: &str,
+        named: Option<&str>,
+    ) -> Result<Vec<&'i inventory::Host>> {
+        let others = || found.members().filter(|host| host.id != own);
+        let mut all: Vec<&inventory::Host> = others()
+            .filter(|host| !host.id.is_empty() && host.addresses.iter().any(|ip| is_only_here(*ip)))
+            .filter(|host| !host.chunk_servers.iter().any(|cs| cs.state.serves() && !disks::is_absent(cs)))
+            .collect();
+        if let Some(word) = named {
+            // This host may have joined under the same name.
+            let rest = Inventory {
+                stat: found.stat.clone(),
+                hosts: found.hosts.iter().filter(|it| it.id != own).cloned().collect(),
+            };
+            let meant = rest.find(word)?;
+            let meant = others().filter(|host| host.id == meant.id && host.name == meant.name);
+            for host in meant.filter(|host| all.iter().all(|it| it.id != host.id)).collect::<Vec<_>>() {
+                if !found.is_down(host) {
+                    bail!(
+                        "{word} is running, so this host cannot replace it; switch it off, or use `cairn node remove`"
+                    );
+                }
+                all.push(host);
+            }
+        }
+        let is_namesake = |host: &&inventory::Host| {
+            let has_servers = !host.chunk_servers.is_empty() || !host.metadata_servers.is_empty();
+            let is_new = found.get(own).is_none_or(|it| it.chunk_servers.is_empty() && it.agents.is_empty());
+            let is_remote = host.addresses.iter().all(|ip| !network::is_own(*ip));
+            is_new && is_remote && has_servers && host.name == host_name() && found.is_down(host)
+        };
+        if let Some(host) = others().filter(is_namesake).find(|host| all.iter().all(|it| it.id != host.id)) {
+            bail!(
+                "the cluster has another host called {0}, which is down. If this host takes its place, add `--replaces \
+                 {0}`; otherwise give this host another name",
+                host.name
+            );
+        }
+        Ok(all)
+    }
+
+    fn plan_mds<'p>(
+        &'p self,
+        plan: &mut Plan<'p>,
+        found: &Inventory,
+        predecessors: &[&inventory::Host],
+        wanted: Option<bool>,
+    ) -> Result<()> {
+        let (context, addr, all) = (self.site.context, self.addr()?, &found.stat.mds);
+        let is_in = |dir: &Path, mds: &MdsInfo| {
+            mds_identity(dir).is_some_and(|it| it.id == mds.mds.0 && it.cluster_id() == Some(found.stat.cluster))
+        };
+        match all.iter().find(|mds| is_in(&self.mds_dir, mds)) {
+            Some(mds) if network::is_own(mds.addr.ip()) => {
+                self.plan_mds_start(plan);
+                return Ok(());
+            }
+            Some(mds) if !found.is_running(mds) => bail!(
+                "{} of this host is set to another address: {}; run `cairn node address {}` first",
+                mds.mds,
+                network::lacking(mds.addr.ip()),
+                addr.ip()
+            ),
+            _ => {}
+        }
+        if let Some(mds) = all.iter().find(|mds| is_only_here(mds.addr.ip()) && is_in(mds.repository.as_ref(), mds)) {
+            plan.note(format!("this host keeps {} in {}", mds.mds, mds.repository));
+            return Ok(());
+        }
+        let is_lost = |mds: &&MdsInfo| {
+            let was_here = (is_only_here(mds.addr.ip()) || mds.addr == addr) && !is_in(mds.repository.as_ref(), mds);
+            was_here || predecessors.iter().any(|host| host.metadata_servers.contains(mds))
+        };
+        let lost: Vec<&MdsInfo> = all.iter().filter(is_lost).collect();
+        for &&MdsInfo { mds: id, addr, .. } in &lost {
+            plan.step(format!("remove {id} at {addr}, whose directory is gone"), move || mds::remove_id(context, id));
+        }
+        if !wanted.unwrap_or(!lost.is_empty() || all.len() < MDS_WANTED) {
+            return Ok(());
+        }
+        plan.step(format!("create a metadata server at {addr}"), move || self.make_mds(addr, None));
+        self.plan_mds_start(plan);
+        let count = all.len() - lost.len() + 1;
+        if count % 2 == 0 {
+            plan.note(format!("{count} metadata servers tolerate no more failures than {}; add another", count - 1));
+        }
+        Ok(())
     }
 
     fn addr(&self) -> Result<SocketAddr> {
-        self.addr.map_or_else(|| Ok(SocketAddr::new(self.context.own_ip()?, MDS_PORT_DEFAULT)), Ok)
+        self.addr.map_or_else(|| Ok(SocketAddr::new(self.site.ip()?, MDS_PORT_DEFAULT)), Ok)
     }
 
-    fn add_mds(&self, mut options: Vec<OsString>) -> Result<()> {
-        if !self.has_mds() {
-            options.extend(self.args.little_space.then(|| "--little-space".into()));
-            self.make([words(&[&"make-mds", &"-a", &self.addr()?.to_string(), &"-r", &self.mds_dir]), options])?;
+    fn has_run(&self) -> bool {
+        self.mds_dir.join("image.redb").exists()
+    }
+
+    /// With `password`, it creates the cluster.
+    fn make_mds(&self, addr: SocketAddr, password: Option<Option<&Path>>) -> Result<()> {
+        let dir = &self.mds_dir;
+        if !self.has_run() {
+            // What an interrupted attempt has left.
+            ["mds.json", "log"].iter().for_each(|name| drop(std::fs::remove_file(dir.join(name))));
+        } else if password.is_none() {
+            let name = Units::of_directory("mdsd", dir);
+            self.site.units.iter().try_for_each(|units| units.disable(&[&name]))?;
+            let aside = dir.with_extension(format!("old-{:.8}", cairn_admin::access::new_id()));
+            std::fs::rename(dir, &aside).with_context(|| format!("rename {}", dir.display()))?;
+            eprintln!("  a metadata server that is not this host's any more was moved to {}", aside.display());
         }
-        self.enable("cairn-mdsd", &self.mds_dir)
+        let args = MakeMdsArgs {
+            init: password.is_some(),
+            addr: addr.to_string(),
+            repository: dir.clone(),
+            little_space: self.args.little_space,
+            password: false,
+            password_file: password.flatten().map(Path::to_owned),
+            bootstrap: Vec::new(),
+        };
+        mds::create(self.site.context, &args).map(drop)
     }
 
-    fn add_disks_and_agent(&self) -> Result<()> {
-        let name = self.context.name()?;
-        for Disk(dir, device, port) in &self.disks {
-            match cairn_cs::read_identity(dir) {
-                Ok(found) if found.cluster_name == name => eprintln!("keeping the chunk server in {}", dir.display()),
-                Ok(found) => bail!("{} is a chunk server of cluster {}", dir.display(), found.cluster_name),
-                Err(_) => {
-                    let (addr, tier) =
-                        (SocketAddr::new(self.addr()?.ip(), *port).to_string(), self.args.tier.to_string());
-                    let size = self.args.size.map_or(Vec::new(), |size| words(&[&"--size", &size.to_string()]));
-                    let device = device.as_ref().map_or(Vec::new(), |device| words(&[&"--device", device]));
-                    self.make([words(&[&"make-cs", &"-r", dir, &"-a", &addr, &"-t", &tier]), [size, device].concat()])?;
-                }
+    fn plan_mds_start<'p>(&'p self, plan: &mut Plan<'p>) {
+        let name = Units::of_directory("mdsd", &self.mds_dir);
+        match &self.site.units {
+            Some(_) => plan.step(format!("enable and start {name}, and wait until it votes"), || self.start_mds()),
+            None => plan.note(format!("run the server with: cairn mds run -r {}", crate::quote::shell(&self.mds_dir))),
+        }
+    }
+
+    fn start_mds(&self) -> Result<()> {
+        let Some(units) = &self.site.units else { return Ok(()) };
+        let id = mds_identity(&self.mds_dir).context("the metadata server has no identity")?.id;
+        self.site.start(units, "cairn-mdsd.target", &Units::of_directory("mdsd", &self.mds_dir), async |client| {
+            let voter = topology(client).await?.0.into_iter().find(|mds| mds.mds.0 == id && mds.voter);
+            Ok(voter.map(|mds| format!("{} votes at {}", mds.mds, mds.addr)))
+        })
+    }
+
+    fn plan_agent<'p>(&'p self, plan: &mut Plan<'p>) -> Result<()> {
+        if let Some(units) = &self.site.units {
+            let names = [cairn_hosts::agent::unit_of(units)?, format!("cairn-send-diskinfo@{}.timer", units.cluster())];
+            plan.step(format!("enable and start {}", names.join(" ")), move || Ok(units.enable(&names)?));
+        }
+        Ok(())
+    }
+
+    /// Returns the link. The cluster works without a console, so its failure is only a warning.
+    fn start_console(&self, units: &Units) -> Result<Option<String>> {
+        let context = self.site.context;
+        if units.get(&cairn_hosts::agent::unit_of(units)?)?.is_none() {
+            eprintln!("warning: systemd does not know the agent, so there is no console");
+            return Ok(None);
+        }
+        let start = || {
+            let mut placed = context.with_local(async |local| service::read(local).await)?;
+            placed.retain(|it| it.service == Kind::Console);
+            let own = context.host()?.to_string();
+            if !placed.iter().any(|it| it.state == State::Running) {
+                let options =
+                    placed.into_iter().find(|it| it.host_id == own).map_or(Options::default(), |it| it.options);
+                service::check(&service::add(context, Kind::Console, &[own], &options)?, |it| it == State::Running)?;
             }
-            self.enable("cairn-csd", dir)?;
-        }
-        if self.args.no_units {
-            return Ok(());
-        }
-        units::enable(&[&format!("cairn-agent@{name}.service"), &format!("cairn-send-diskinfo@{name}.timer")])
-    }
-
-    /// Runs `make-mds` or `make-cs` in this process, with all its checks.
-    fn make(&self, line: [Vec<OsString>; 2]) -> Result<()> {
-        let context = &self.context.patient();
-        match Cli::try_parse_from([words(&[&"cairn"]), line.concat()].concat())?.verb {
-            Verb::MakeMds(args) if self.args.no_units => verbs::mds::make(context, &args),
-            Verb::MakeCs(args) if self.args.no_units => verbs::cs::make(context, &args),
-            Verb::MakeMds(args) => verbs::mds::create(context, &args).map(drop),
-            Verb::MakeCs(args) => verbs::cs::create(context, &args),
-            _ => unreachable!("only these two are called"),
-        }
-    }
-
-    fn enable(&self, unit: &str, dir: &Path) -> Result<()> {
-        if self.args.no_units {
-            return Ok(());
-        }
-        let dir = dir.canonicalize().with_context(|| format!("resolve {}", dir.display()))?;
-        units::enable(&[&format!("{unit}.target"), &format!("{unit}@{}.service", units::instance(&dir))])
+            service::login_link(context)
+        };
+        Ok(start().inspect_err(|error| eprintln!("warning: {error:#}; see `cairn service list`")).ok())
     }
 }

@@ -1,6 +1,6 @@
 //! Whether a new chunk server and the others reach each other.
 
-use crate::context::{Context, topology, unexpected};
+use crate::context::{Context, stat, unexpected};
 use anyhow::Result;
 use cairn_client::{ClientConfig, LocalClient};
 use cairn_command::reachability::{Named, unreachable};
@@ -18,13 +18,16 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 /// `addr`; the one that it `replaces` need not be reached. Says nothing when the cluster does not tell who they are.
 pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: SocketAddr, replaces: Option<CsId>) {
     let told = context.block_on(async |client| {
-        let servers = topology(&client).await?;
+        let stat = stat(&client).await?;
+        let servers = (stat.mds, stat.cs, stat.mds_silent);
         match client.call(MdsRequest::Levels).await? {
             MdsReply::Levels { cluster: level, .. } => Ok((servers, level)),
             other => Err(unexpected(&other)),
         }
     });
-    let Ok(((mds, cs), level)) = told else { return };
+    let Ok(((mut mds, cs, silent), level)) = told else { return };
+    // The cluster knows that these are down, so they say nothing about this machine.
+    mds.retain(|info| !silent.contains(&info.mds));
     let mds: Vec<Named> = mds.iter().filter(|info| info.voter).map(|info| (info.mds.to_string(), info.addr)).collect();
     let others = cs.iter().filter(|info| info.state.serves() && Some(info.cs) != replaces);
     let cs = others.map(|info| (info.cs.to_string(), info.addr));
@@ -38,10 +41,7 @@ pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: Sock
 /// Warns of servers this machine cannot connect to: it would get no copies from them, and they none from it.
 fn warn_about_unreachable(servers: &[Named]) {
     for line in unreachable(servers) {
-        eprintln!(
-            "warning: {line}; allow the connection in the firewalls of both machines, or they cannot replicate to \
-             each other"
-        );
+        eprintln!("warning: {line}; the two cannot replicate to each other until that changes");
     }
 }
 
@@ -54,6 +54,8 @@ fn warn_about_closed_port(context: &Context, cluster: ClusterId, addr: SocketAdd
     };
     // What cannot be found out is no reason for a warning.
     for line in shut_out(context, cluster, addr, mds).unwrap_or_default() {
+        let has_no_route = addr.ip().is_loopback() || line.contains("Network is unreachable");
+        let advice = if has_no_route { "give -a an address that the other hosts have a route to" } else { advice };
         eprintln!("warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
     }
 }

@@ -1,0 +1,97 @@
+//! `cairn node new-id`: a clone becomes a host of its own.
+
+use super::inventory;
+use super::plan::{DryRun, Plan};
+use crate::context::Context;
+use anyhow::{Context as _, Result};
+use cairn_client::cluster::{config_dir, host_name};
+use cairn_client::roster;
+use cairn_env_real::trust::{Node, NodeKey, Roster, files};
+use cairn_hosts::inventory::Inventory;
+use cairn_hosts::network;
+use cairn_hosts::units::{self, Role, Unit, Units};
+use cairn_types::HostId;
+
+/// Exists in the cluster's directory until the units have restarted with the new id.
+const PENDING: &str = "new-id.pending";
+
+pub fn run(context: &Context, args: &DryRun) -> Result<()> {
+    let mut plan = Plan::default();
+    if !plan_new_id(context, &mut plan, &inventory(context)?)? {
+        plan.note("no other running machine has the id of this host");
+    }
+    plan.run(context, args.dry_run, true)
+}
+
+/// Returns false if this host is no clone.
+pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &Inventory) -> Result<bool> {
+    let (twin, pending) = (inventory.twin_of(&context.host()?.to_string()), context.files()?.dir().join(PENDING));
+    if twin.is_none() && !pending.exists() {
+        return Ok(false);
+    }
+    let units = Units::find(context.name()?);
+    let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();
+    let (copies, others): (Vec<Unit>, Vec<Unit>) = listed.into_iter().partition(|unit| is_copy(unit, inventory));
+    if let Some(units) = units.clone().filter(|_| !copies.is_empty()) {
+        let names = units::names(&copies);
+        plan.note("the copies keep their files; `cairn disk add --force` erases a disk and uses it");
+        let text = format!("stop and disable the copies of servers that run elsewhere: {}", names.join(" "));
+        plan.step(text, move || Ok(units.disable(&names)?));
+    }
+    let marker = pending.clone();
+    if let Some((name, ip)) = twin {
+        plan.step(format!("give this host an id and a key that differ from those of {name} at {ip}"), move || {
+            cairn_env_real::replace_file(&marker, b"", 0o644).context("write to the cluster's directory")?;
+            replace_identity(context)
+        });
+    }
+    let is_affected =
+        |unit: &&Unit| unit.is_started() && matches!(unit.role, Role::ChunkServer | Role::Service | Role::Agent);
+    let names = units::names(others.iter().filter(is_affected));
+    let which = if names.is_empty() { "no unit".to_owned() } else { names.join(" ") };
+    plan.step(format!("restart {which}"), move || {
+        units.iter().try_for_each(|units| units.run(&["restart"], &names))?;
+        std::fs::remove_file(&pending).with_context(|| format!("delete {}", pending.display()))
+    });
+    Ok(true)
+}
+
+/// True for the unit of a server that the cluster has at an address of another machine, where it runs.
+fn is_copy(unit: &Unit, inventory: &Inventory) -> bool {
+    let mds = inventory.stat.mds.iter().filter(|it| inventory.is_running(it)).map(|it| (it.mds.to_string(), it.addr));
+    let cs = inventory.stat.cs.iter().filter(|it| it.state.serves()).map(|it| (it.cs.to_string(), it.addr));
+    let own = unit.is_server().then(|| unit.server()).flatten();
+    own.is_some_and(|(own, _)| mds.chain(cs).any(|(name, addr)| name == own && !network::is_own(addr.ip())))
+}
+
+/// The id is written last: until then this host is still found to be a clone.
+fn replace_identity(context: &Context) -> Result<()> {
+    let (id, dir) = (HostId(cairn_env_real::random_bytes()), context.files()?.dir().to_owned());
+    let (fresh, name) = (NodeKey::generate(), host_name().chars().take(64).collect());
+    let node = Node { name, host: id.to_string(), joined_ns: 0, expelled_ns: None };
+    context.block_on(async |client| {
+        let (trust, mut is_shared) = (client.trust(), true);
+        let own = trust.host_key().unwrap_or_default();
+        let change = |roster: &mut Roster| {
+            // A clone that joined by itself has a key of its own already.
+            let first = roster.nodes.get(own).and_then(|own| {
+                let same_id = roster.nodes.iter().filter(|(_, it)| it.host == own.host && it.expelled_ns.is_none());
+                same_id.min_by_key(|(_, it)| it.joined_ns).map(|(key, _)| key.clone())
+            });
+            is_shared = first.is_none_or(|first| first == own);
+            if is_shared {
+                return Ok::<_, cairn_admin::Error>(roster::register(roster, fresh.fingerprint(), &node));
+            }
+            roster.nodes.get_mut(own).into_iter().for_each(|it| it.host.clone_from(&node.host));
+            Ok(None)
+        };
+        roster::update(&client, change).await?;
+        if is_shared {
+            files::write_key(&dir, &fresh).context("save the key of this host")?;
+        }
+        Ok(())
+    })?;
+    let path = config_dir().join("host_id");
+    cairn_env_real::replace_file(&path, format!("{id}\n").as_bytes(), 0o644)
+        .with_context(|| format!("write {}", path.display()))
+}

@@ -1,0 +1,179 @@
+//! `cairn service`: which services run on which hosts.
+
+use super::{list, poll};
+use crate::context::Context;
+use crate::verbs::diagnose::print_table;
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::Local;
+use cairn_admin::access::Role;
+use cairn_admin::access::tokens::{self, NewToken};
+use cairn_command::operations::with_store;
+use cairn_hosts::inventory::Inventory;
+use cairn_hosts::services::{self, Kind, Options, Placed, State};
+use clap::{Args, Subcommand};
+
+/// How long the agents may take, and how long one that has just been enabled may take to appear.
+const START_SECONDS_MAX: u64 = 120;
+const AGENT_SECONDS_MAX: u64 = 15;
+const LINK_SECONDS: u64 = 86_400;
+
+/// The subcommands of `cairn service`.
+#[derive(Subcommand, Debug)]
+pub enum ServiceCommand {
+    /// Runs a service on hosts, or changes its options there, and waits until it accepts connections.
+    Add(AddArgs),
+    /// Lists the placed services and their states.
+    List,
+    /// Stops a service and disables its unit.
+    Remove {
+        /// console, s3, iscsi, nvme, nfs or bridge.
+        service: Kind,
+        /// The hosts, separated by commas. Default: all that have it.
+        #[arg(long, value_name = "HOST", value_delimiter = ',', num_args = 1..)]
+        hosts: Vec<String>,
+    },
+    /// Prints a link that logs in to the console as an administrator, for a day.
+    Login,
+}
+
+/// Options of `service add`.
+#[derive(Args, Debug)]
+pub struct AddArgs {
+    /// console, s3, iscsi, nvme, nfs or bridge.
+    service: Kind,
+    /// Names, addresses or ids of hosts, separated by commas, or `all`.
+    #[arg(long, required = true, value_name = "HOST", value_delimiter = ',', num_args = 1..)]
+    hosts: Vec<String>,
+    /// Address to listen on, or a network in which each host has one. Default: each host's address in the cluster.
+    #[arg(long, value_name = "IP|NETWORK")]
+    listen: Option<String>,
+    /// Port to listen on. Default: the usual one of the service.
+    #[arg(long)]
+    port: Option<u16>,
+    /// Serves S3 over HTTPS, with a generated certificate. The console always has HTTPS.
+    #[arg(long)]
+    tls: bool,
+    /// Certificate chain on each host, instead of a generated one.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<String>,
+    /// Private key of the certificate.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<String>,
+    /// Also serves each S3 bucket as the host `BUCKET.DOMAIN`. May be repeated.
+    #[arg(long)]
+    domain: Vec<String>,
+}
+
+pub fn run(context: &Context, command: &ServiceCommand) -> Result<()> {
+    let words = |hosts: &[String]| hosts.iter().filter(|it| !it.trim().is_empty()).cloned().collect::<Vec<_>>();
+    match command {
+        ServiceCommand::List => show(context, &context.with_local(async |local| read(local).await)?),
+        ServiceCommand::Add(args) => {
+            let AddArgs { service, hosts, listen, port, tls, tls_cert, tls_key, domain } = args;
+            let (listen, tls_cert, tls_key) = (listen.clone(), tls_cert.clone(), tls_key.clone());
+            let options = Options { listen, port: *port, tls: *tls, tls_cert, tls_key, domains: domain.clone() };
+            let placed = add(context, *service, &words(hosts), &options)?;
+            show(context, &placed)?;
+            check(&placed, |state| matches!(state, State::Running | State::Manual | State::Stopped))
+                .context("the cluster keeps the wish, and the agents go on trying")
+        }
+        ServiceCommand::Remove { service, hosts } => {
+            if words(hosts).is_empty() && !hosts.is_empty() {
+                return Err(crate::exit::usage("--hosts names no host"));
+            }
+            remove(context, *service, &words(hosts))
+        }
+        ServiceCommand::Login => {
+            let link = login_link(context)?;
+            match context.json() {
+                true => println!("{:#}", serde_json::json!({"console": link})),
+                false => println!("{link}"),
+            }
+            Ok(())
+        }
+    }
+}
+
+pub async fn read(local: &Local) -> Result<Vec<Placed>> {
+    Ok(services::list(local, &Inventory::read(local).await?).await?)
+}
+
+/// Places a service, and returns its states once they are settled.
+pub fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
+    context.with_local(async |local| {
+        let (ids, mut placed) = (services::add(local, kind, hosts, options).await?, Vec::new());
+        for (seconds, awaited) in [(AGENT_SECONDS_MAX, State::Unknown), (START_SECONDS_MAX, State::Starting)] {
+            let look = async || {
+                placed = read(local).await?;
+                placed.retain(|it| it.service == kind && ids.contains(&it.host_id));
+                Ok(placed.iter().all(|it| it.state != awaited).then_some(()))
+            };
+            poll(seconds, look).await?;
+        }
+        Ok(placed)
+    })
+}
+
+/// Fails with the first service whose state is not good.
+pub fn check(placed: &[Placed], is_good: impl Fn(State) -> bool) -> Result<()> {
+    placed.iter().filter(|it| !is_good(it.state)).try_for_each(|Placed { service, host, state, detail, .. }| {
+        let detail = detail.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
+        bail!("{service} on {host} has the state {}{detail}", state.word())
+    })
+}
+
+fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<()> {
+    let (removed, left) = context.with_local(async |local| {
+        let (removed, mut left) = (services::remove(local, kind, hosts).await?, Vec::new());
+        let look = async || {
+            left = read(local).await?;
+            left.retain(|it| it.service == kind && removed.iter().any(|other| other.host_id == it.host_id));
+            Ok(left.is_empty().then_some(()))
+        };
+        poll(START_SECONDS_MAX, look).await?;
+        Ok((removed, left))
+    })?;
+    check(&left, |_| false)?;
+    if removed.is_empty() {
+        eprintln!(
+            "{kind} is not placed on {}; nothing was changed",
+            if hosts.is_empty() { "any host".into() } else { list(hosts) }
+        );
+    }
+    for Placed { host, state, .. } in &removed {
+        match state {
+            State::Unknown => eprintln!("{kind} is no longer placed on {host}; its agent stops it when it runs again"),
+            State::Manual => eprintln!("{kind} is no longer placed on {host}; the unit that was set up by hand stays"),
+            _ => eprintln!("{kind} is no longer placed on {host}"),
+        }
+    }
+    if context.json() { show(context, &removed) } else { Ok(()) }
+}
+
+/// A link to a running console, that of this host if it has one, with a new token.
+pub fn login_link(context: &Context) -> Result<String> {
+    let (placed, own) = (context.with_local(async |local| read(local).await)?, context.host()?.to_string());
+    let running = placed.into_iter().filter(|it| it.service == Kind::Console && it.state == State::Running);
+    let url = running.max_by_key(|it| it.host_id == own).and_then(|it| it.endpoint);
+    let url = url.context("no placed console is running; see `cairn service list`, or `cairn service add console`")?;
+    let new = serde_json::json!({"name": "console-login", "role": Role::Admin, "expires_in_seconds": LINK_SECONDS});
+    let new: NewToken = serde_json::from_value(new)?;
+    let created = with_store(context, async |store| tokens::create(store, cairn_service::Batch::new(), new).await)?;
+    eprintln!("the link logs in as an administrator for a day; keep it secret, and create a user there");
+    Ok(format!("{url}/#token={}", created.token))
+}
+
+fn show(context: &Context, placed: &[Placed]) -> Result<()> {
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(placed)?);
+    } else if placed.is_empty() {
+        eprintln!("no service is placed; `cairn service add console --hosts HOST` places one");
+    } else {
+        let row = |it: &Placed| {
+            let [endpoint, detail] = [&it.endpoint, &it.detail].map(|text| text.clone().unwrap_or_default());
+            [it.service.to_string(), it.host.clone(), it.state.word().to_owned(), endpoint, detail]
+        };
+        print_table(["SERVICE", "HOST", "STATE", "ENDPOINT", "DETAIL"], placed.iter().map(row));
+    }
+    Ok(())
+}

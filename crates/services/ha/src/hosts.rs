@@ -1,0 +1,46 @@
+//! The host of a node: finding the node of a host, and following a host's new name or address.
+
+use crate::Result;
+use crate::model::Cluster;
+use crate::records::{self, update};
+use cairn_service::Store;
+use std::net::IpAddr;
+
+/// The names of the nodes, by the ids of their hosts.
+pub async fn nodes(store: &Store) -> Result<std::collections::BTreeMap<String, String>> {
+    let members = store.list::<crate::model::Member>(records::MEMBER).await?;
+    Ok(members.into_iter().map(|it| (it.value.host_id, it.key[records::MEMBER.len()..].to_owned())).collect())
+}
+
+/// The node of the only host with this name. A node keeps its name when its host is renamed. Any other name stays.
+pub async fn node_called(store: &Store, name: &str) -> Result<String> {
+    let members = records::load(store).await?.state.members;
+    let found: Vec<&String> = members.iter().filter(|(_, it)| it.host_name == name).map(|(node, _)| node).collect();
+    Ok(match found[..] {
+        [node] if !members.contains_key(name) => node.clone(),
+        _ => name.to_owned(),
+    })
+}
+
+/// True from the step of `cluster stop` that stops the clients until `cluster start` starts them.
+pub async fn are_clients_stopped(store: &Store) -> Result<bool> {
+    use crate::model::Stage::StartClients;
+    let stage = store.get::<Cluster>(records::CLUSTER).await?.and_then(|it| it.value.stage);
+    Ok(stage.is_some_and(|stage| stage != StartClients))
+}
+
+/// Records the name and the address of a host, if it is a node and they have changed.
+pub async fn follow(store: &Store, host_id: &str, name: &str, address: Option<IpAddr>) -> Result<()> {
+    let members = records::load(store).await?.state.members;
+    let is_current = |it: &crate::model::Member| it.host_name == name && (address.is_none() || it.address == address);
+    if members.values().all(|member| member.host_id != host_id || is_current(member)) {
+        return Ok(());
+    }
+    update(store, |_, change| {
+        for member in change.state.members.values_mut().filter(|member| member.host_id == host_id) {
+            (member.host_name, member.address) = (name.to_owned(), address.or(member.address));
+        }
+        Ok(())
+    })
+    .await
+}

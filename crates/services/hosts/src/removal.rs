@@ -1,0 +1,103 @@
+//! Removing a host from the cluster: what it takes, the guards, and the records.
+
+use crate::inventory::{Host, Inventory};
+use crate::units::{Role, Units, names};
+use crate::{Error, Result, services};
+use cairn_admin::nodes::records::{KNOWN, KnownHost};
+use cairn_admin::placement::Placement;
+use cairn_admin::servers::{Lost, Removal};
+use cairn_service::{Local, Store};
+use cairn_types::{CsId, FailureDomain, InodeId};
+use cairn_wire::mds::Severity;
+
+/// What removing a host takes.
+#[derive(Clone, Debug, Default)]
+pub struct HostRemoval {
+    /// The chunk servers that run, whose replicas move away first.
+    pub drained: Vec<CsId>,
+    /// Those that are down, and are dropped at once.
+    pub dropped: Vec<CsId>,
+    /// What has no other reachable replica than on those.
+    pub lost: Vec<Lost>,
+}
+
+impl HostRemoval {
+    /// Refuses a removal that could not end. It changes nothing.
+    pub async fn examine(local: &Local, inventory: &Inventory, host: &Host) -> Result<Self> {
+        let (name, stat) = (&host.name, &inventory.stat);
+        let staying = || stat.mds.iter().filter(|mds| mds.voter && !host.metadata_servers.contains(mds));
+        let (all, running) = (staying().count(), staying().filter(|mds| inventory.is_running(mds)).count());
+        if !host.metadata_servers.is_empty() && 2 * running <= all {
+            return Err(Error::Refused(format!(
+                "without {name}, {running} of {all} metadata servers would be running, which is no majority; start \
+                 the others, or first add one with `cairn node join --mds` on another host"
+            )));
+        }
+        let mut removal = Self::default();
+        for cs in &host.chunk_servers {
+            let examined = Removal::examine(&local.client, cs.cs).await?;
+            if !cs.state.serves() {
+                removal.lost.extend(examined.lost);
+                removal.dropped.push(cs.cs);
+                continue;
+            }
+            if !cs.draining {
+                check_places(local, inventory, host, examined.plan(false, false).chunks).await?;
+                examined.check_drain()?;
+            }
+            removal.drained.push(cs.cs);
+        }
+        Ok(removal)
+    }
+}
+
+/// The check of a single drain counts on the other disks of the same host.
+async fn check_places(local: &Local, inventory: &Inventory, host: &Host, chunks: u64) -> Result<()> {
+    let root = Placement::of_inode(&local.client, InodeId::ROOT).await?;
+    let others = inventory.members().filter(|other| other.id != host.id);
+    let left = others.filter(|other| other.chunk_servers.iter().any(|cs| cs.state.serves() && !cs.draining)).count();
+    if chunks > 0 && root.domain() != FailureDomain::Disk && left < usize::from(root.replicas()) {
+        return Err(Error::Refused(format!(
+            "without {}, {left} host(s) with disks would be left for {} replicas; first let another host join, or \
+             lower the replicas",
+            host.name,
+            root.replicas()
+        )));
+    }
+    Ok(())
+}
+
+/// Records that a host was removed, which makes its agent disable its units. Its services pass to `heir`, if any.
+pub async fn record(store: &Store, host: &Host, heir: Option<&str>) -> Result<()> {
+    let known = KnownHost { address: host.addresses.last().copied(), removed: true, ..KnownHost::default() };
+    let how = if heir.is_some() { "was replaced by a new installation" } else { "was removed" };
+    let text = format!("host {:.64} with id {} {how}", host.name, host.id);
+    let batch = services::hand_over(store, &host.id, heir).await?.put(format!("{KNOWN}{}", host.id), &known);
+    store.commit(batch.event(Severity::Info, "HST-1002", text)).await?;
+    Ok(())
+}
+
+/// True when the units of a removed host are disabled.
+pub async fn is_retired(store: &Store, host_id: &str) -> Result<bool> {
+    Ok(store.get::<KnownHost>(&format!("{KNOWN}{host_id}")).await?.is_some_and(|it| it.value.retired))
+}
+
+/// Takes the removal of a host back, because it joins again.
+pub async fn readmit(store: &Store, host_id: &str) -> Result<()> {
+    let key = format!("{KNOWN}{host_id}");
+    if store.get::<KnownHost>(&key).await?.is_some_and(|it| it.value.removed) {
+        store.commit(cairn_service::Batch::new().delete(key)).await?;
+    }
+    Ok(())
+}
+
+/// Stops and disables the servers, services and timers of this host. Returns the agent's units, which go last.
+pub fn retire(units: &Units) -> Result<Vec<String>> {
+    let listed = units.list()?;
+    let (agents, others): (Vec<_>, Vec<_>) =
+        listed.iter().filter(|unit| unit.role != Role::Attachment).partition(|unit| unit.role == Role::Agent);
+    units.disable(&names(others))?;
+    // It may never have joined.
+    let _ = cairn_ha::host::Host::new(&cairn_client::cluster::config_dir(), units.cluster()).leave();
+    Ok(names(agents))
+}

@@ -1,0 +1,172 @@
+//! Asks other hosts to do something once, through ephemeral records. A request ends with the session that made it.
+
+use crate::Result;
+use cairn_admin::access::new_id;
+use cairn_env_real::clock::wall_ns;
+use cairn_service::{Batch, Record, Store};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(crate) const REQUESTS: &str = "hosts/requests/";
+const REPLIES: &str = "hosts/replies/";
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// What a host is asked to do. Each task may be done twice.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "task", rename_all = "snake_case")]
+pub enum Task {
+    /// Tell its clock, and the servers whose address it lacks.
+    Report,
+    /// Stop and disable the unit of a chunk server that was removed.
+    Disable {
+        /// The id of the server.
+        cs: u32,
+        /// Its directory.
+        directory: PathBuf,
+    },
+    /// Stop mounts, exports, gateways and management services.
+    StopClients,
+    /// Answer, and then stop the servers.
+    StopServers,
+    /// Start what the two before have stopped.
+    Start,
+    /// Tell the units that run an outdated executable.
+    ListOutdated,
+    /// Restart one of those.
+    Restart {
+        /// Its name.
+        unit: String,
+    },
+    /// That of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    /// The id of the host; none for all.
+    host: Option<String>,
+    #[serde(flatten)]
+    task: Task,
+}
+
+impl Record for Request {}
+
+/// The answer of one host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reply {
+    /// Its id.
+    pub host_id: String,
+    /// Its name.
+    pub name: String,
+    /// The release of the process that answers.
+    pub release: String,
+    /// Why the task failed.
+    pub error: Option<String>,
+    /// The units that the task is about. `None` when the host leaves its units alone.
+    pub units: Option<Vec<String>>,
+    /// Outdated units that only their users can restart.
+    pub attachments: Vec<String>,
+    /// Servers that are set to an address which the host lacks.
+    pub misplaced: Vec<(String, IpAddr)>,
+    /// Its address in the cluster's network.
+    pub address: Option<IpAddr>,
+    /// Its clock, in nanoseconds since 1970.
+    pub clock_ns: u64,
+    /// By how many seconds its clock is at least ahead of the asking host's; negative when behind.
+    #[serde(skip)]
+    pub clock_offset_seconds: i64,
+}
+
+impl Record for Reply {}
+
+/// Gives a task to one host or to all, and collects the answers until they are enough or the time is over.
+pub async fn ask(
+    store: &Store,
+    host: Option<&str>,
+    task: Task,
+    patience: Duration,
+    is_enough: impl Fn(&[Reply]) -> bool,
+) -> Result<Vec<Reply>> {
+    let (name, asked_ns, deadline) = (new_id(), wall_ns(), Instant::now() + patience);
+    let (key, prefix) = (format!("{REQUESTS}{name}"), format!("{REPLIES}{name}/"));
+    store.commit(Batch::new().put_ephemeral(&key, &Request { host: host.map(str::to_owned), task })).await?;
+    let (mut replies, mut seen) = (Vec::new(), Vec::new());
+    while !is_enough(&replies) && Instant::now() < deadline {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let found = match store.list::<Reply>(&prefix).await {
+            // The task may be the restart of a metadata server.
+            Err(error) if error.is_unavailable() => continue,
+            found => found?,
+        };
+        for stored in found {
+            if !seen.contains(&stored.key) {
+                let seconds = |ns: u64| (ns / 1_000_000_000) as i64;
+                let clock = stored.value.clock_ns;
+                let offset = seconds(clock.saturating_sub(wall_ns())) - seconds(asked_ns.saturating_sub(clock));
+                seen.push(stored.key);
+                replies.push(Reply { clock_offset_seconds: offset, ..stored.value });
+            }
+        }
+    }
+    // It also ends with the session.
+    let _ = store.commit(Batch::new().delete(key)).await;
+    Ok(replies)
+}
+
+/// The requests that one process has seen.
+pub(crate) struct Inbox {
+    host_id: String,
+    /// By the key of its request, the key of each reply.
+    answered: BTreeMap<String, String>,
+}
+
+impl Inbox {
+    pub fn new(host_id: String) -> Self {
+        Self { host_id, answered: BTreeMap::new() }
+    }
+
+    /// The keys and tasks of the requests for this host that have no answer. It deletes replies that are not needed.
+    pub async fn open(&mut self, store: &Store) -> Result<Vec<(String, Task)>> {
+        let requests = store.list::<Request>(REQUESTS).await?;
+        for (request, reply) in self.answered.clone() {
+            if requests.iter().all(|it| it.key != request) {
+                store.commit(Batch::new().delete(reply)).await?;
+                self.answered.remove(&request);
+            }
+        }
+        let own = requests.into_iter().filter(|it| it.value.host.as_ref().is_none_or(|host| *host == self.host_id));
+        Ok(own.filter(|it| !self.answered.contains_key(&it.key)).map(|it| (it.key, it.value.task)).collect())
+    }
+
+    pub async fn answer(&mut self, store: &Store, request: &str, outcome: Result<Reply>) -> Result<()> {
+        let reply = Reply {
+            host_id: self.host_id.clone(),
+            name: cairn_client::cluster::host_name(),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            clock_ns: wall_ns(),
+            ..outcome.unwrap_or_else(|error| Reply { error: Some(error.to_string()), ..Reply::default() })
+        };
+        let key = format!("{REPLIES}{}/{}", &request[REQUESTS.len()..], new_id());
+        store.commit(Batch::new().put_ephemeral(&key, &reply)).await?;
+        self.answered.insert(request.to_owned(), key);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_read_in_its_documented_form_and_an_unknown_task_is_no_error() {
+        let task = |json: &str| serde_json::from_str::<Request>(json).unwrap().task;
+        assert_eq!(task(r#"{"host":"01","task":"restart","unit":"a"}"#), Task::Restart { unit: "a".into() });
+        assert_eq!(task(r#"{"host":null,"task":"dance","steps":2}"#), Task::Unknown);
+    }
+}

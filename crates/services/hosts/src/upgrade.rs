@@ -1,0 +1,133 @@
+//! The two sides of a rolling upgrade: the records of the command, and the helper that restarts a host's units.
+//!
+//! The helper is a process of its own, which the package starts. The agent cannot do it: it may still be of a release
+//! that knows no tasks, and it is among the units to restart.
+
+use crate::tasks::{Inbox, REQUESTS, Reply, Task};
+use crate::units::{Role, Units, names};
+use crate::{Error, Result, blocking, failed};
+use cairn_admin::cluster::{health_word, mds_word, state_word};
+use cairn_service::{Batch, Handle, Record, Store};
+use cairn_wire::mds::{ClusterStat, CsState};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Exists while a command runs.
+const LOCK: &str = "hosts/upgrade/lock";
+/// Names the host that is being restarted, also after the command was interrupted.
+const CURRENT: &str = "hosts/upgrade/current";
+/// How long a restarted process must last.
+const PROBATION: Duration = Duration::from_secs(2);
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The host whose units are being restarted.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Restarting {
+    /// Its name.
+    pub host: String,
+    /// The HA node that was drained for it.
+    pub drained: Option<String>,
+}
+
+impl Record for Restarting {}
+
+/// Keeps other upgrades out for as long as this session lasts. False when one runs.
+pub async fn lock(store: &Store) -> Result<bool> {
+    let holder = Restarting { host: cairn_client::cluster::host_name(), drained: None };
+    match store.commit(Batch::new().expect(LOCK, 0).put_ephemeral(LOCK, &holder)).await {
+        Err(cairn_service::Error::Conflict { .. }) => Ok(false),
+        outcome => Ok(outcome.map(|_| true)?),
+    }
+}
+
+/// True while a command runs.
+pub async fn is_running(store: &Store) -> Result<bool> {
+    Ok(store.get::<Restarting>(LOCK).await?.is_some())
+}
+
+/// The host that is being restarted, or was when the command ended early.
+pub async fn current(store: &Store) -> Result<Option<Restarting>> {
+    Ok(store.get(CURRENT).await?.map(|it| it.value))
+}
+
+/// Records the host that is being restarted, or that none is.
+pub async fn set_current(store: &Store, host: Option<&Restarting>) -> Result<()> {
+    store.commit(host.map_or(Batch::new().delete(CURRENT), |host| Batch::new().put(CURRENT, host))).await?;
+    Ok(())
+}
+
+/// What speaks against restarting a server now.
+pub fn trouble(stat: &ClusterStat) -> Option<String> {
+    let mds = stat.mds.iter().map(|it| (it.mds, mds_word(stat, it).replace("silent", "unreachable")));
+    let mds =
+        mds.filter(|(_, word)| word != "leader" && word != "follower").map(|(id, word)| format!("{id} is {word}"));
+    let down = stat.cs.iter().filter(|cs| !cs.state.serves() && cs.state != CsState::Dropped);
+    let down = down.map(|cs| format!("{} on {} is {}", cs.cs, cs.location.host_name, state_word(cs.state)));
+    let chunks = &stat.chunks;
+    let weak = chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline;
+    let is_unsure = stat.counting || matches!(health_word(stat), "unknown" | "failed");
+    let others = [
+        (weak > 0).then(|| format!("{weak} chunks lack replicas")),
+        is_unsure.then(|| "the replicas are being counted".to_owned()),
+    ];
+    mds.chain(down).chain(others.into_iter().flatten()).next()
+}
+
+/// The outdated units that can be restarted, and those that only their users can.
+fn outdated(units: &Units) -> Result<Reply> {
+    let installed = installed()?;
+    let (attachments, others): (Vec<_>, Vec<_>) =
+        units.list()?.into_iter().filter(|it| it.is_outdated(&installed)).partition(|it| it.role == Role::Attachment);
+    Ok(Reply { units: Some(names(&others)), attachments: names(&attachments), ..Reply::default() })
+}
+
+fn installed() -> Result<PathBuf> {
+    let path = std::env::current_exe().map_err(failed)?;
+    if path.exists() { Ok(path) } else { Err(failed("another executable was installed meanwhile")) }
+}
+
+#[expect(clippy::disallowed_methods, reason = "watches a process that was just started")]
+fn restart(units: &Units, name: &str) -> Result<Reply> {
+    if outdated(units)?.units.is_some_and(|all| all.iter().any(|it| it == name)) {
+        units.run(&["restart"], &[name])?;
+    }
+    let pid = || Ok::<_, Error>(units.get(name)?.map_or(0, |unit| unit.pid));
+    let first = pid()?;
+    std::thread::sleep(PROBATION);
+    if first == 0 || pid()? != first {
+        return Err(failed(format!("{name} does not stay up: {}", units.failure(name))));
+    }
+    Ok(Reply { units: Some(vec![name.to_owned()]), ..Reply::default() })
+}
+
+/// Serves `cairn upgrade --rolling` until none runs and no unit of this host is outdated.
+pub async fn help(handle: &Handle, units: &Units, host_id: String) -> Result<()> {
+    let (store, mut inbox, mut changes) = (handle.store(), Inbox::new(host_id), handle.subscribe().await?);
+    loop {
+        match help_once(&store, units, &mut inbox).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => drop(tokio::time::timeout(IDLE_PERIOD, changes.key_changed(REQUESTS)).await),
+            Err(Error::Service(error)) if error.is_unavailable() => tokio::time::sleep(PROBATION).await,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// True when nothing is left to do.
+async fn help_once(store: &Store, units: &Units, inbox: &mut Inbox) -> Result<bool> {
+    // It fails, and systemd starts the new one.
+    installed()?;
+    for (key, task) in inbox.open(store).await? {
+        let units = units.clone();
+        let outcome = match task {
+            Task::ListOutdated => blocking(move || outdated(&units)).await,
+            Task::Restart { unit } => blocking(move || restart(&units, &unit)).await,
+            _ => continue,
+        };
+        inbox.answer(store, &key, outcome).await?;
+    }
+    let units = units.clone();
+    Ok(!is_running(store).await? && blocking(move || outdated(&units)).await?.units.unwrap_or_default().is_empty())
+}

@@ -1,0 +1,75 @@
+//! What the cluster remembers of a host beyond its key. Format: `docs/formats/hosts.md`.
+
+use cairn_client::LocalClient;
+use cairn_service::Record;
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+use cairn_wire::mds::{CsInfo, MdsReply, MdsRequest, SessionInfo};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// The key of a [`KnownHost`] is this prefix and its id.
+pub const KNOWN: &str = "hosts/known/";
+/// The key of [`Renames`].
+pub const RENAMES: &str = "hosts/renames";
+
+/// A host as its agent saw it last.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KnownHost {
+    /// Its address in the cluster's network.
+    pub address: Option<IpAddr>,
+    /// Its agent ran under systemd.
+    pub has_units: bool,
+    /// It was removed from the cluster.
+    pub removed: bool,
+    /// After that, its units were disabled.
+    pub retired: bool,
+}
+
+impl Record for KnownHost {}
+
+/// The new name of a host, and those that processes from before the change still give.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rename {
+    /// The present name.
+    pub name: String,
+    /// The earlier ones.
+    pub former: Vec<String>,
+}
+
+/// The renamed hosts, by id. An entry ends when no process gives a former name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renames(pub BTreeMap<String, Rename>);
+
+impl Record for Renames {}
+
+impl Renames {
+    /// Reads them. A cluster that cannot tell has none.
+    pub async fn read(client: &LocalClient) -> Self {
+        #[derive(Deserialize)]
+        struct Envelope {
+            data: Renames,
+        }
+        let reply = client.call(MdsRequest::Service(ServiceRequest::Get { key: RENAMES.to_owned() })).await;
+        let Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) = reply else { return Self::default() };
+        let stored = entries.first().and_then(|entry| serde_json::from_slice::<Envelope>(&entry.value).ok());
+        stored.map(|envelope| envelope.data).unwrap_or_default()
+    }
+
+    /// Gives servers and sessions the present names of their hosts.
+    pub fn apply(&self, servers: &mut [CsInfo], sessions: &mut [SessionInfo]) {
+        for (id, Rename { name, former }) in &self.0 {
+            for server in servers.iter_mut().filter(|it| it.location.host.to_string() == *id) {
+                if former.contains(&server.location.host_name) {
+                    server.location.host_name.clone_from(name);
+                }
+            }
+            // A session gives no host id, and another host may have taken the name.
+            let is_taken = |name: &String| servers.iter().any(|it| it.location.host_name == *name);
+            for session in sessions.iter_mut().filter(|it| former.contains(&it.host_name) && !is_taken(&it.host_name)) {
+                session.host_name.clone_from(name);
+            }
+        }
+    }
+}

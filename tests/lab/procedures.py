@@ -1,0 +1,295 @@
+#!/usr/bin/env python3
+"""Runs the procedures of the guide in the lab, as they are written, under a writer whose data is checked.
+
+A procedure is a block of shell lines below a heading. The comment of each line says where it runs. This file adds only
+what the guide leaves to hands and to fate: plugging disks, changing addresses, and failures.
+"""
+
+import argparse
+import contextlib
+import fcntl
+import hashlib
+import json
+import re
+import shlex
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from lab import SOURCES, Host, Lab, wait
+
+BLOCK_SIZE = 65536
+MOUNT = "/mnt/stor1"
+# Block N of the file repeats the number N. The number is printed once the block is flushed.
+WRITER = """
+n=%d
+until [ -e /run/stop-writer ]; do
+    yes $n | dd of=%s/log bs=%d seek=$n count=1 iflag=fullblock conv=notrunc,fsync status=none || exit 1
+    echo $n; n=$((n + 1)); sleep 0.5
+done
+"""
+
+
+def block(page: str, heading: str, index: int = 0, kind: str = "sh") -> list[str]:
+    text = (SOURCES / "docs/guide" / page).read_text()
+    section = re.split(r"^#+ ", re.sub(r"(?s)```.*?```", lambda it: it[0].replace("\n#", "\n #"), text), flags=re.M)
+    [body] = [part for part in section if part.startswith(heading + "\n")]
+    return str(re.findall(rf"(?s)```{kind}\n(.*?)```", body)[index]).splitlines()
+
+
+class Site:
+    """The hosts of the cluster, and what the writer was promised."""
+
+    def __init__(self, lab: Lab, package: Path) -> None:
+        self.lab, self.package, self.flushed = lab, package, 0
+        self.node = {number: lab.host(number) for number in range(1, 5)}
+        self.members = [self.node[number] for number in (1, 2, 3)]
+
+    def follow(self, page: str, heading: str, index: int = 0) -> str:
+        """Runs a procedure on a terminal that answers yes, and returns all that it printed."""
+        print(f"--- {page}: {heading}", flush=True)
+        said = ""
+        for line in block(page, heading, index):
+            command, place = re.split(r"\s+# on (each host|any host|node\d)", line)[:2]
+            tokens = re.findall(r"cairn-join-1-\S+", said)
+            command = re.sub(r"TOKEN(\d?)", lambda it: tokens[int(it[1] or 1) - 1], command)
+            named = {"each host": self.members, "any host": self.members[:1]}
+            for host in named.get(place) or [self.node[int(place[4:])]]:
+                if "node init" in command:
+                    output = host.run(command, "a password\n")
+                else:
+                    output = host.run(f"script --quiet --return --command {shlex.quote(command)} /dev/null", "y\n")
+                print(f"{host.name}# {line}\n{output}", flush=True)
+                said += output
+        return said
+
+    def ask(self, command: str) -> Any:
+        code, said = self.node[1].attempt(f"cairn {command} -o json 2>/dev/null")
+        return json.loads(said) if code == 0 else None
+
+    def settle(self, disks: int) -> None:
+        """Waits until the cluster is whole, and no unit of any host has failed or keeps restarting."""
+
+        def is_whole() -> bool:
+            stat = self.ask("stat")
+            states = stat and [it["state"] for it in stat["cs"] if it["state"] != "dropped"]
+            voters = stat and [it["state"] in ("leader", "follower") for it in stat["mds"]]
+            return bool(stat) and (stat["health"], states, voters) == ("healthy", ["active"] * disks, [True] * 3)
+
+        def troubled() -> list[str]:
+            units = "systemctl list-units --no-legend --state=failed,auto-restart 'cairn-*'"
+            return [found for host in self.members if (found := host.run(units))]
+
+        try:
+            wait(f"the cluster is healthy with {disks} disks", is_whole)
+            wait("no unit is in trouble", lambda: not troubled(), 60)
+        except TimeoutError:
+            print(self.node[1].attempt("cairn stat; cairn explain")[1], *troubled())
+            raise
+
+    @contextlib.contextmanager
+    def writing(self, survives: bool = True) -> Iterator[None]:
+        """Writes through the mount of node1 meanwhile."""
+        host = self.node[1]
+        wait("the cluster is mounted", lambda: host.attempt(f"mountpoint {MOUNT}")[0] == 0)
+        host.run("rm -f /run/stop-writer")
+        line = WRITER % (self.flushed, MOUNT, BLOCK_SIZE)
+        writer = subprocess.Popen(host.command(line), stdout=subprocess.PIPE, text=True)
+        assert writer.stdout is not None
+        first = int(writer.stdout.readline())
+        yield
+        if survives:
+            host.run("touch /run/stop-writer")
+        numbers = writer.communicate(timeout=300)[0].split()
+        assert writer.returncode == 0 or not survives, "a write has failed"
+        self.flushed = max([first, *map(int, numbers)]) + 1
+
+    def check(self, disks: int) -> None:
+        """Reads all that was flushed through a new mount of another host."""
+        self.settle(disks)
+        wanted = hashlib.sha256()
+        for number in range(self.flushed):
+            wanted.update((f"{number}\n" * BLOCK_SIZE).encode()[:BLOCK_SIZE])
+        read = f"head -c {self.flushed * BLOCK_SIZE} /mnt/check/log | sha256sum && cd /mnt/check && md5sum -c sums"
+        said = self.members[-1].run(f"mkdir -p /mnt/check && cairn mount /mnt/check && ({read}) && umount /mnt/check")
+        assert wanted.hexdigest() in said, f"flushed data has changed: {said}"
+        print(f"    {self.flushed} flushed blocks and all files are intact", flush=True)
+
+    @contextlib.contextmanager
+    def task(self, disks: int) -> Iterator[None]:
+        with self.writing():
+            yield
+        self.check(disks)
+
+    def explains(self, part: str) -> None:
+        wait(f"explain says {part!r}", lambda: part in self.node[1].attempt("cairn explain")[1], 120)
+
+    def add_host(self, number: int, mounted: bool = True) -> Host:
+        host = self.node[number]
+        host.boot()
+        host.install(self.package)
+        host.plug("sdb")
+        if mounted:
+            host.mount("sdb", "/srv/disk1")
+        return host
+
+    def set_up(self) -> str:
+        for number in (1, 2, 3):
+            self.add_host(number, mounted=number != 3)
+        self.node[3].plug("sdc")
+        said = self.follow("setup.md", "Setting up a cluster")
+        self.settle(4)
+        entry = shlex.quote(block("setup.md", "Connect clients", kind="text")[0])
+        self.node[1].run(f"mkdir {MOUNT} && echo {entry} >>/etc/fstab && systemctl daemon-reload && mount {MOUNT}")
+        files = "for n in 1 2 3 4 5 6; do head -c 1M /dev/urandom >file$n; done; md5sum file* >sums; sync file* sums"
+        self.node[1].run(f"cd {MOUNT} && {files} && sync --file-system /")
+        return said
+
+
+def services(site: Site, link: str) -> None:
+    node, (url, token) = site.node, link.split("/#token=")
+    login = f"""-H 'content-type: application/json' -d '{{"token": "{token}"}}' {url}/api/v1/session"""
+    assert '"admin"' in node[1].run(f"curl --silent --fail --cacert /etc/cairn/clusters/stor1/console.crt {login}")
+    site.follow("services.md", "Placing services")
+    assert "AccessDenied" in node[1].run("curl --silent http://10.0.0.13:9000/")
+    node[1].run("iscsi-ls iscsi://10.0.0.12")
+    site.follow("services.md", "Removing a service")
+    assert node[3].attempt("systemctl is-enabled cairn-iscsi@stor1 || systemctl is-active cairn-iscsi@stor1")[0] != 0
+
+
+def disks(site: Site) -> None:
+    node = site.node
+    with site.task(disks=5):
+        node[2].plug("sdc")
+        site.follow("hosts.md", "Adding a disk")
+    with site.task(disks=5):
+        node[3].plug("sdd")
+        site.follow("hosts.md", "Replacing a disk", 0)
+    with site.task(disks=5):
+        node[3].pull("sdb")
+        node[3].plug("sdb")
+        site.follow("hosts.md", "Replacing a disk", 1)
+    with site.task(disks=5):
+        node[2].pull("sdb")
+        node[2].plug("sdb")
+        node[2].mount("sdb", "/srv/disk1")
+        site.follow("hosts.md", "Replacing a disk", 2)
+    with site.task(disks=4):
+        site.follow("hosts.md", "Removing a disk")
+
+
+def restarts(site: Site) -> None:
+    node = site.node
+    with site.task(disks=4):
+        site.follow("hosts.md", "Rebooting a host", 0)
+        node[3].shut_down()
+        site.explains("as planned")
+        node[3].swap_names("sdb", "sdd")
+        node[3].boot()
+        site.follow("hosts.md", "Rebooting a host", 1)
+    with site.writing(survives=False):
+        time.sleep(3)
+        site.lab.cut_power(site.members)
+    for host in site.members:
+        host.boot()
+    site.check(disks=4)
+    for is_powered_off in (False, True):
+        site.follow("hosts.md", "Stopping and starting the cluster", 0)
+        for host in site.members:
+            running = host.run("systemctl list-units --no-legend --state=running 'cairn-*' | grep -v agent@ || true")
+            assert not running, running
+        for action in [Host.shut_down, Host.boot] if is_powered_off else []:
+            for host in site.members:
+                action(host)
+        site.follow("hosts.md", "Stopping and starting the cluster", 1)
+        with site.task(disks=4):
+            wait("the services run", lambda: all(it["state"] == "running" for it in site.ask("service list")))
+
+
+def hosts(site: Site) -> None:
+    node = site.node
+    with site.task(disks=4):
+        node[2].reinstall()
+        node[2].install(site.package)
+        node[2].mount("sdb", "/srv/disk1")
+        site.follow("hosts.md", "Rejoining a reinstalled host")
+    with site.task(disks=5):
+        site.members.append(site.add_host(4))
+        site.follow("hosts.md", "Adding a host")
+    with site.task(disks=4):
+        site.follow("hosts.md", "Removing a host", 0)
+        site.members.remove(node[2])
+        assert not node[2].run("systemctl list-units --no-legend --state=running 'cairn-*'")
+        site.follow("hosts.md", "Adding a metadata server")
+    with site.task(disks=4):
+        site.lab.cut_power([node[4]])
+        site.members.remove(node[4])
+        site.explains("node remove node4")
+        site.follow("hosts.md", "Removing a host", 1)
+        node[2].run("cairn node join --disk /srv/disk1")
+        site.members.append(node[2])
+
+
+def addresses(site: Site) -> None:
+    node = site.node
+    with site.task(disks=4):
+        node[3].set_address("10.0.0.23")
+        site.explains("node address 10.0.0.23")
+        site.follow("hosts.md", "A new address for one host")
+    node[1].run(f"umount {MOUNT}")
+    for host in site.members:
+        host.set_address((host.dir / "address").read_text().replace("10.0.0.", "10.1.0."))
+    site.follow("hosts.md", "New addresses for all hosts")
+    site.check(disks=4)
+    site.lab.cut_power(site.members)
+    for host in site.members:
+        host.boot()
+    with site.task(disks=4):
+        wait("the services move", lambda: all("10.1.0." in str(it["endpoint"]) for it in site.ask("service list")))
+        site.follow("hosts.md", "Renaming a host")
+        shown = "cairn node list && cairn disk list && cairn service list && cairn stat"
+        wait("the old name is gone", lambda: "node3" not in node[1].run(shown))
+        site.explains("Nothing needs attention")
+
+
+def upgrade(site: Site, package: Path) -> None:
+    with site.task(disks=4):
+        for host in site.members:
+            host.put_package(package)
+        said = site.follow("upgrades.md", "Rolling upgrade", 0)
+        assert all(f"{host.name}: restart cairn-mdsd@" in said for host in site.members), said
+    site.node[1].run("systemctl restart mnt-stor1.mount")
+    with site.task(disks=4):
+        site.follow("upgrades.md", "Rolling upgrade", 1)
+        levels = site.ask("upgrade")
+        assert levels["level"] == levels["leader_level"], levels
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=Path, help="the executable to test")
+    parser.add_argument("--from", dest="old", nargs=2, metavar=("BINARY", "COMMIT"), help="only upgrade from it")
+    parser.add_argument("--keep", action="store_true", help="leave the hosts running afterwards")
+    args, lab = parser.parse_args(), Lab()
+    with open(lab.dir / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        lab.down()
+        try:
+            package = lab.package(args.binary.resolve())
+            site = Site(lab, lab.package(Path(args.old[0]), args.old[1]) if args.old else package)
+            said = site.set_up()
+            if args.old:
+                upgrade(site, package)
+                return
+            services(site, re.findall(r"https://\S+#token=\S+", said)[0])
+            for part in (disks, restarts, hosts, addresses):
+                part(site)
+        finally:
+            if not args.keep:
+                lab.down()
+
+
+if __name__ == "__main__":
+    main()
