@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn changes_are_recorded_and_reads_are_not() {
-        let changes = "volume delete a -y, policy run p, replication test a, upgrade --finalize, set-config a=1, \
+        let changes = "volume delete a -y, policy run p, replication test a, upgrade --finalize, revoke 7, \
                        alert hold drive-failing 5m, metrics retention --reset, bench --volume a, node tls on";
         for line in changes.split(", ") {
             assert_eq!(recorded(line), Some(format!("cairn {line}")));

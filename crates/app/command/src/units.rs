@@ -46,7 +46,7 @@ pub fn rate(text: &str) -> Result<u64, String> {
     let amount = per_second.unwrap_or(trimmed).trim_end();
     let bits = ["bits", "bit", "Bit", "BIT"].iter().find_map(|end| amount.strip_suffix(end));
     let Some(number) = bits.or(amount.strip_suffix('b')) else { return size(amount) };
-    let (bytes, number) = (size(number)?, number.trim_end());
+    let (bytes, number) = (size(number)?, number.replace(char::is_whitespace, ""));
     let factor =
         number.trim_end_matches(['i', 'I']).chars().last().and_then(|it| "kmgtp".find(it.to_ascii_lowercase()));
     // The prefixes of bit rates are powers of 1000.
