@@ -1,5 +1,5 @@
-//! Whole processes in the simulator: guests, gateways, mounts, bridges and the witness, in one cluster or two. They are the
-//! shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
+//! Whole processes in the simulator: guests, gateways, mounts, bridges and the witness, in one cluster or two. They
+//! are the shipped code, down to the client's shell and TLS. Design: `docs/design/simulator.md`, "Whole processes".
 
 mod faults;
 mod ledger;
