@@ -228,7 +228,7 @@ def hosts(site: Site) -> None:
         site.members.remove(node[4])
         site.explains("node remove node4")
         site.follow("hosts.md", "Removing a host", 1)
-        node[2].run("cairn node join --disk /srv/disk1")
+        node[2].run("cairn node join --disk /srv/disk1 --yes")
         site.members.append(node[2])
 
 

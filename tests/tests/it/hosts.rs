@@ -112,6 +112,8 @@ fn disks_are_added_replaced_and_removed_with_one_command_each() {
     done(&site.nodes[2], &format!("disk replace disk3 new -y {options}"));
     assert!(done(&site.nodes[0], "disk remove 1027").contains("removed already"));
     site.nodes[2].stop("cs3");
+    site.check(3);
+    run(&site.nodes[2], &format!("disk add disk3 {options}")).must_fail("erasing without consent", 2, "--yes");
 
     site.nodes[2].stop("new");
     std::fs::remove_dir_all(site.scratch.path().join("new/cs")).expect("lose the disk");
@@ -125,6 +127,112 @@ fn disks_are_added_replaced_and_removed_with_one_command_each() {
     site.nodes[2].start("cs3", &["cs", "run", "-r", "disk3/cs"]);
     site.check(3);
     assert_eq!(site.disks(), [(1025, "disk1"), (1026, "disk2"), (1028, "disk3")].map(|(id, it)| (id, it.to_owned())));
+}
+
+#[test]
+fn servers_that_run_are_neither_erased_nor_replaced() {
+    let mut site = Site::new();
+    let (root, options) = (site.scratch.path().to_owned(), format!("-a 127.0.38.3 {OPTIONS} var3"));
+    site.nodes[0].start("upgrade", &["upgrade", "--rolling"]);
+    let token = site.nodes[0].done(&["node", "invite"]);
+    let join = format!("node join {} -a 127.0.38.3:{} --little-space {OPTIONS} var4", token.trim(), site.port);
+    assert!(!done(&Node::new(&root, "etc4"), &join).contains("remove MDS"));
+    assert_eq!(voters(&site.nodes[0].json(&["stat"])), 3);
+
+    let mut copy = Command::new("cp");
+    process::run(copy.args(["-a", "--sparse=always", "disk3", "copy"]).current_dir(&root), HANGS).must_succeed("cp");
+    run(&site.nodes[2], &format!("disk add copy {options}")).must_fail("a copy", 1, "a copy of CS#1027");
+    std::fs::write(root.join("copy/cs/store.backup"), "mine").expect("write a file");
+    run(&site.nodes[2], &format!("disk add copy --force {options}")).must_fail("a foreign file", 1, "store.backup");
+    assert!(root.join("copy/cs/store.backup").exists());
+
+    site.nodes[2].stop("cs3");
+    site.nodes[0].wait_for("its stop is noticed", |stat| active(stat) == 2);
+    let replace = format!("disk replace disk3 --force -y {options}");
+    site.nodes[2].start("replace", &replace.split(' ').collect::<Vec<_>>());
+    let log = || std::fs::read_to_string(root.join("replace.log")).ok();
+    poll("the command waits", HANGS, || log().filter(|text| text.contains("in case it is restarting")));
+    site.nodes[2].start("cs3", &["cs", "run", "-r", "disk3/cs"]);
+    assert!(site.nodes[2].gives_up("replace").contains("nothing was erased"), "{:?}", log());
+    site.check(3);
+    assert!(site.nodes[0].gives_up("upgrade").contains("nothing was restarted"));
+}
+
+/// A loop device, until it is dropped.
+struct Device(String);
+
+impl Device {
+    fn losetup() -> Command {
+        Command::new(process::find_tool("losetup").expect("losetup"))
+    }
+
+    fn attach(image: &Path) -> Self {
+        std::fs::File::create(image).and_then(|file| file.set_len(256 << 20)).expect("create an image");
+        let attached = process::run(Self::losetup().args(["--find", "--show"]).arg(image), HANGS);
+        Self(attached.must_succeed("losetup").trim().to_owned())
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        let _ = Self::losetup().args(["--detach", &self.0]).status();
+    }
+}
+
+#[test]
+fn a_raw_disk_is_replaced_when_its_name_is_gone_and_erased_only_with_consent() {
+    needs!("losetup");
+    if !process::is_root() || !Path::new("/dev/loop-control").exists() {
+        return process::skip("loop devices need root");
+    }
+    let mut site = Site::new();
+    let (root, options) = (site.scratch.path().to_owned(), "-a 127.0.38.3 --no-units --state-dir var3");
+    let device = Device::attach(&root.join("image"));
+    let Device(name) = &device;
+    let serve_once = |site: &mut Site, said: String| {
+        let dir = said.lines().find_map(|line| line.split_once("cs run -r ")).expect("a directory").1;
+        site.nodes[2].start("raw", &["cs", "run", "-r", dir]);
+        site.check(4);
+        site.nodes[2].stop("raw");
+        site.nodes[0].wait_for("its stop is noticed", |stat| active(stat) == 3);
+        root.join(dir)
+    };
+    let said = done(&site.nodes[2], &format!("disk add {name} {options}"));
+    let link = serve_once(&mut site, said).join("store");
+    let mut blank = std::fs::OpenOptions::new().write(true).open(name).expect("open the device");
+    std::io::Write::write_all(&mut blank, &vec![0; 4 << 20]).and_then(|()| blank.sync_all()).expect("swap the disk");
+    drop(blank);
+    std::fs::remove_file(&link).and_then(|()| std::os::unix::fs::symlink("/dev/disk/by-id/gone", &link)).expect("link");
+    let said = done(&site.nodes[2], &format!("disk replace {name} -y {options}"));
+    assert!(said.contains("give CS#1028 this disk"), "{said}");
+
+    std::fs::remove_dir_all(serve_once(&mut site, said)).expect("lose the directory");
+    run(&site.nodes[2], &format!("disk add {name} {options}")).must_fail("the store of a member", 2, "--yes");
+    let said = done(&site.nodes[2], &format!("disk add {name} -y {options}"));
+    assert!(said.contains("1. drop CS#1028") && said.contains("2. create"), "{said}");
+    serve_once(&mut site, said);
+
+    // A removal of the host that was interrupted after its disks still finds its metadata server.
+    let id = site.nodes[0].json(&["stat"])["cs"][2]["host_id"].as_str().expect("an id").to_owned();
+    site.nodes[2].stop("cs3");
+    for cs in [1027, 1028] {
+        process::until_accepted("the server is dropped", || run(&site.nodes[0], &format!("rm-cs {cs} -f")));
+    }
+    assert!(done(&site.nodes[0], &format!("node remove {id} -y")).contains("remove MDS#3"));
+    run(&site.nodes[2], &format!("disk add {name} -y {options}")).must_fail("a removed host", 1, "was removed");
+}
+
+#[test]
+fn an_address_that_can_merely_be_bound_is_not_taken_for_this_hosts() {
+    needs!("unshare");
+    if !process::is_root() {
+        return process::skip("a network namespace needs root");
+    }
+    let (scratch, mut command) = (scratch(), Command::new("unshare"));
+    let line = "echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind && exec \"$0\" -c c disk add . -a 192.0.2.1 --no-units";
+    command.args(["--net", "sh", "-c", line]).arg(process::binary());
+    command.env("CAIRN_CONFIG_DIR", scratch.path()).current_dir(scratch.path());
+    process::run(&mut command, HANGS).must_fail("ip_nonlocal_bind", 1, "does not have the address 192.0.2.1");
 }
 
 #[test]

@@ -95,7 +95,8 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     let command: Vec<&str> = command.iter().map(String::as_str).collect();
     cluster.cairn(&command).must_succeed("replace-cs of a server that answers");
     run(&mut cluster, "second", &second, *worn_id);
-    cluster.cairn(&command).must_fail("the directory with which the server runs", 1, "is the present store");
+    let repeated = cluster.cairn(&command);
+    assert!(repeated.code == 0 && repeated.stderr.contains("nothing was changed"), "{}", repeated.text());
     assert_eq!([*lost_id, *worn_id].map(|id| host_of(&cluster, id)), hosts, "each stands where it stood");
 
     // The old directory has no way back.

@@ -13,8 +13,11 @@ use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsError, MdsRequest};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+/// The files in the directory of a chunk server, besides its identity and its lock.
+const SERVER_FILES: [&str; 7] = ["store", "journal", "mds.list", "disks.list", "options.json", "pause", "replaced"];
+
 /// What is on a disk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Content {
     /// Nothing that is known, or what an interrupted attempt has left.
     Empty,
@@ -113,9 +116,28 @@ impl Disk {
         Ok(Self { path, is_raw: true, is_half_made: unfinished == Some(&directory), directory, content })
     }
 
-    /// True for a directory on the root file system that has no server yet.
+    /// Refuses a disk that was swapped, unmounted or formatted since it was examined.
+    pub fn check_unchanged(&self, state_dir: &Path) -> Result<()> {
+        if Self::examine(&self.path, state_dir, std::slice::from_ref(&self.directory))?.content != self.content {
+            return Err(Error::Refused(format!("{} has changed since the plan was made", self.path.display())));
+        }
+        Ok(())
+    }
+
+    /// True when it holds a store that an interrupted command has made, and that no server has used.
+    pub fn is_unused(&self) -> bool {
+        (self.is_half_made || matches!(self.content, Content::Server(_))) && !has_run(&self.directory)
+    }
+
+    /// True when the server has its store in another file of this host.
+    fn is_local_copy_of(&self, server: &CsInfo) -> bool {
+        let file = |dir: &Path| dir.join("store").metadata().ok().map(|found| (found.dev(), found.ino()));
+        !self.is_raw && !is_absent(server) && file(&self.directory) != file(Path::new(&server.repository))
+    }
+
+    /// True for a directory on the root file system.
     pub fn would_fill_root(&self) -> bool {
-        !self.is_raw && !matches!(self.content, Content::Server(_)) && mounts::is_on_root(&self.path)
+        !self.is_raw && mounts::is_on_root(&self.path)
     }
 
     /// True when this disk is where that of a server was: under its name, or on its mount point.
@@ -169,8 +191,9 @@ impl Disk {
             }
             let (id, host) = (server.cs, &server.location.host_name);
             let is_elsewhere = !network::is_own(server.addr.ip()) || Path::new(&server.repository) != self.directory;
+            let is_copy = !network::is_own(server.addr.ip()) || self.is_local_copy_of(server);
             return match &self.content {
-                Content::Server(_) if server.state.serves() && !network::is_own(server.addr.ip()) => {
+                Content::Server(_) if server.state.serves() && is_copy => {
                     self.erase(format!("a copy of {id}, which runs on {host}"), force)
                 }
                 Content::Store(_) if server.state.serves() && is_elsewhere => Err(Error::Refused(format!(
@@ -181,13 +204,11 @@ impl Disk {
                 _ => Ok(Use::Keep(Some(server.clone()))),
             };
         }
-        if self.is_half_made {
-            return Ok(Use::Format(Some("what an interrupted attempt has left".to_owned())));
-        }
         // A recovery of the metadata may need a store that the cluster no longer lists.
         let on_hold =
             config::values(client).await?.iter().any(|(key, value)| key == "mds.recovery.hold" && value == "1");
-        match is_known && !on_hold && stat.chunks.offline == 0 {
+        match is_known && !on_hold && !stat.counting && stat.chunks.offline == 0 {
+            true if self.is_unused() => Ok(Use::Format(Some("what an interrupted attempt has left".to_owned()))),
             true => Ok(Use::Format(Some("a store that the cluster no longer uses".to_owned()))),
             false => {
                 self.erase("a store that the cluster does not list, which may have missing data".to_owned(), force)
@@ -233,7 +254,8 @@ pub fn servers_at<'a>(path: &Path, servers: &[&'a CsInfo]) -> Vec<&'a CsInfo> {
         dir == path || dir.parent() == Some(&path) || by_store || is_mounted_from_it
     };
     let was_there = |server: &&CsInfo| {
-        is_absent(server)
+        // A failing disk may still be attached, with no readable superblock.
+        (is_absent(server) || (path.exists() && device::label(&path).is_err()))
             && device::last_name(server.repository.as_ref()).is_some_and(|it| mounts::resolve(&it) == path)
     };
     let found: Vec<&CsInfo> = servers.iter().copied().filter(holds).collect();
@@ -255,9 +277,10 @@ pub fn disable_unit(units: &Units, cs: u32, directory: &Path) -> Result<Vec<Stri
 pub fn erase_directory(dir: &Path) -> Result<()> {
     let _lock = cairn_cs::repository::lock(dir).map_err(failed)?;
     let is_own = |name: &str| {
-        ["store", "journal", "mds.", "disks.", "options.", "cs.new.", "pause", "replaced"]
-            .iter()
-            .any(|it| name.starts_with(it))
+        let (stem, end) = name.split_once('.').unwrap_or((name, ""));
+        let is_temporary = end == "unfinished" || end.split('.').next() == Some("new");
+        let is_stem = |file: &&str| file.split('.').next() == Some(stem);
+        SERVER_FILES.contains(&name) || (is_temporary && (stem == "cs" || SERVER_FILES.iter().any(is_stem)))
     };
     let mut files = subdirectories(dir);
     files.retain(|path| path.file_name().is_some_and(|name| is_own(&name.to_string_lossy())));

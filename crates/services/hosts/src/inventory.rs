@@ -118,6 +118,16 @@ impl Inventory {
             host.has_had_units = known.has_units;
             host.addresses.extend(known.address);
         }
+        // A host without an agent keeps its metadata server when its last disk is removed.
+        for cs in stat.cs.iter().rev().filter(|cs| cs.state == CsState::Dropped) {
+            let is_free = hosts.values().all(|host| host.is_removed || !host.addresses.contains(&cs.addr.ip()));
+            if let Some(host) = hosts.get_mut(&cs.location.host.to_string())
+                && is_free
+                && host.addresses.is_empty()
+            {
+                host.addresses.push(cs.addr.ip());
+            }
+        }
         let mut hosts: Vec<Host> = hosts.into_iter().map(|(id, host)| Host { id, ..host }).collect();
         for mds in &stat.mds {
             let ip = mds.addr.ip();

@@ -6,6 +6,13 @@ use std::str::FromStr;
 
 /// True when this host has an address, or it is the wildcard.
 pub fn is_own(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    let is_listed = || if_addrs::get_if_addrs().ok().is_none_or(|all| all.iter().any(|found| found.ip() == ip));
+    can_bind(ip) && (ip.is_loopback() || ip.is_unspecified() || is_listed())
+}
+
+/// True when a server can listen on an address. With `ip_nonlocal_bind`, that includes those of other hosts.
+pub fn can_bind(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 

@@ -25,6 +25,16 @@ impl HostRemoval {
     /// Refuses a removal that could not end. It changes nothing.
     pub async fn examine(local: &Local, inventory: &Inventory, host: &Host) -> Result<Self> {
         let (name, stat) = (&host.name, &inventory.stat);
+        // The agent would stop a metadata server whose vote still counts.
+        let shared =
+            stat.mds.iter().find(|mds| host.addresses.contains(&mds.addr.ip()) && !host.metadata_servers.contains(mds));
+        if let Some(mds) = shared.filter(|_| !host.is_removed && host.agents.iter().any(|agent| agent.has_units)) {
+            return Err(Error::Refused(format!(
+                "{name} and another host both have the address of {}; first remove the other host, or run `cairn \
+                 rm-mds {}`",
+                mds.mds, mds.mds.0
+            )));
+        }
         let staying = || stat.mds.iter().filter(|mds| mds.voter && !host.metadata_servers.contains(mds));
         let (all, running) = (staying().count(), staying().filter(|mds| inventory.is_running(mds)).count());
         if !host.metadata_servers.is_empty() && 2 * running <= all {

@@ -29,13 +29,15 @@ pub struct Restarting {
     pub host: String,
     /// The HA node that was drained for it.
     pub drained: Option<String>,
+    /// The unit that is being restarted.
+    pub unit: Option<String>,
 }
 
 impl Record for Restarting {}
 
 /// Keeps other upgrades out for as long as this session lasts. False when one runs.
 pub async fn lock(store: &Store) -> Result<bool> {
-    let holder = Restarting { host: cairn_client::cluster::host_name(), drained: None };
+    let holder = Restarting { host: cairn_client::cluster::host_name(), ..Restarting::default() };
     match store.commit(Batch::new().expect(LOCK, 0).put_ephemeral(LOCK, &holder)).await {
         Err(cairn_service::Error::Conflict { .. }) => Ok(false),
         outcome => Ok(outcome.map(|_| true)?),
@@ -90,6 +92,10 @@ fn installed() -> Result<PathBuf> {
 
 #[expect(clippy::disallowed_methods, reason = "watches a process that was just started")]
 fn restart(units: &Units, name: &str) -> Result<Reply> {
+    if units.get(name)?.is_none_or(|unit| !unit.is_enabled && !unit.is_started()) {
+        // An operator has disabled it meanwhile.
+        return Ok(Reply::default());
+    }
     if outdated(units)?.units.is_some_and(|all| all.iter().any(|it| it == name)) {
         units.run(&["restart"], &[name])?;
     }

@@ -196,9 +196,6 @@ pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
             || (node.expelled_ns.is_none() && (node.name == name || node.host_id == name))
     };
     let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_meant).collect();
-    if found.iter().any(|node| !node.removed) {
-        found.retain(|node| !node.removed);
-    }
     match found.len() {
         0 => Err(Error::NotFound(format!("no host `{name}` has joined; see `cairn node list`"))),
         1 => Ok(found.remove(0)),

@@ -350,9 +350,6 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
         && old.state != CsState::Dropped
         && context.call(MdsRequest::CsReplace { cs, store: made.store }).is_ok()
     {
-        if cairn_hosts::disks::has_run(dir) {
-            bail!("{} is the present store of {cs}; to replace it, name an empty directory", dir.display());
-        }
         eprintln!(
             "nothing was changed: {} is the store of {cs} already. To replace that store, name an empty directory",
             dir.display()
@@ -567,7 +564,7 @@ fn serve(repository: &Path) -> Result<()> {
 
 /// The configured address, or if this host has lost that, the one from which it reaches a metadata server.
 fn listen_address(context: &Context, config: &CsRunConfig, listen: SocketAddr) -> Result<SocketAddr> {
-    if network::is_own(listen.ip()) {
+    if network::can_bind(listen.ip()) {
         return Ok(listen);
     }
     let lacking = network::lacking(listen.ip());

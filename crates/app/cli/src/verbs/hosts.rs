@@ -62,6 +62,11 @@ pub(super) fn inventory(context: &Context) -> Result<Inventory> {
     context.with_local(async |local| Ok(Inventory::read(local).await?))
 }
 
+/// True when a server accepts connections now. The cluster's view lags by some seconds.
+pub(super) fn answers(addr: std::net::SocketAddr) -> bool {
+    cairn_command::reachability::unreachable(&[(String::new(), addr)]).is_empty()
+}
+
 /// Looks until `look` finds something, or the time is over.
 pub(super) async fn poll<T>(seconds: u64, mut look: impl AsyncFnMut() -> Result<Option<T>>) -> Result<Option<T>> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);

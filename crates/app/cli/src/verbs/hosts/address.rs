@@ -1,12 +1,11 @@
 //! `cairn node address`: this host follows a change of its own address, or of all hosts' addresses.
 
 use super::plan::{DryRun, Plan};
-use super::{inventory, list, poll};
+use super::{answers, inventory, list, poll};
 use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::verbs::cs::CsOptions;
 use anyhow::{Context as _, Result, bail};
-use cairn_command::reachability;
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::network::{self, Moves, Network};
 use cairn_hosts::units::{self, Role, Unit, Units};
@@ -96,7 +95,7 @@ impl Server {
 }
 
 fn refuse_clone(name: &str, old: SocketAddr) -> Result<()> {
-    if !network::is_own(old.ip()) && reachability::unreachable(&[(name.to_owned(), old)]).is_empty() {
+    if !network::is_own(old.ip()) && answers(old) {
         bail!("{name} still answers at {old}, on another machine; if this host is a clone, run `cairn node new-id`");
     }
     Ok(())

@@ -8,7 +8,7 @@ use crate::exit::usage;
 use crate::verbs::{cs, diagnose::print_table, waits};
 use anyhow::{Result, bail};
 use cairn_admin::cluster::Server;
-use cairn_hosts::disks::{self, Use};
+use cairn_hosts::disks::{self, Content, Disk, Use};
 use cairn_hosts::inventory::Inventory;
 use cairn_types::format_size;
 use cairn_wire::mds::{CsInfo, CsState};
@@ -74,7 +74,7 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
         DiskCommand::Add { disks, tier, new } => {
             let mut site = Site::new(context, &new.store, new.ip)?;
             let (disks, mut plan) = (site.examine(disks)?, Plan::default());
-            site.plan_disks(&mut plan, disks, *tier, (&inventory(context)?, &[]))?;
+            site.plan_disks(&mut plan, disks, *tier, (&inventory_of_member(context)?, &[]))?;
             plan.run(context, new.plan.dry_run, new.store.yes)
         }
         DiskCommand::Replace { old, disk, lose_data, new } => {
@@ -96,6 +96,15 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
             plan.run(context, how.plan.dry_run, how.yes)
         }
     }
+}
+
+/// Refuses a host that was removed, whose agent would disable a new server.
+fn inventory_of_member(context: &Context) -> Result<Inventory> {
+    let inventory = inventory(context)?;
+    if inventory.get(&context.host()?.to_string()).is_some_and(|host| host.is_removed) {
+        bail!("this host was removed from the cluster; `cairn node join --disk DEV|DIR` brings it back");
+    }
+    Ok(inventory)
 }
 
 fn show(context: &Context) -> Result<()> {
@@ -145,6 +154,21 @@ fn find(context: &Context, inventory: &Inventory, word: &str) -> Result<CsInfo> 
     }
 }
 
+/// The server that a new raw disk is for: the one that an interrupted command has chosen, or the only one of this host
+/// whose raw disk is gone. That disk's name in `/dev/disk/by-id` went with it, so its kernel name is unknown.
+fn vacancy(inventory: &Inventory, host_id: &str, disk: &Disk) -> Option<CsInfo> {
+    if let Content::Server(identity) = &disk.content
+        && identity.cluster == inventory.stat.cluster
+        && disk.is_unused()
+    {
+        return inventory.stat.cs.iter().find(|cs| Some(cs.cs) == identity.cs).cloned();
+    }
+    let is_vacant =
+        |cs: &&CsInfo| cairn_cs::device::last_name(Path::new(&cs.repository)).is_some() && disks::is_absent(cs);
+    let mut vacant = inventory.get(host_id)?.chunk_servers.iter().filter(is_vacant);
+    vacant.next().filter(|_| vacant.next().is_none()).cloned()
+}
+
 /// The server once it is clear whether it works, and whether it does. One that may be restarting is waited for.
 fn condition(context: &Context, server: CsInfo, dry_run: bool) -> Result<(CsInfo, bool)> {
     if server.location.host == context.host()? && disks::is_absent(&server) {
@@ -157,12 +181,15 @@ fn condition(context: &Context, server: CsInfo, dry_run: bool) -> Result<(CsInfo
 
 fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &NewArgs) -> Result<()> {
     let mut site = Site::new(context, &args.store, args.ip)?;
-    let (disk, inventory) = (site.examine(&[path])?.remove(0), inventory(context)?);
+    let (disk, inventory) = (site.examine(&[path])?.remove(0), inventory_of_member(context)?);
     let (mut usage, mut plan) = (site.judge(&disk, &inventory)?, Plan::default());
     let was_replaced = disk.directory.join(REPLACED).exists();
     let old = match (find(context, &inventory, old), &usage) {
         // The old name leads nowhere once the replacement is done.
         (Err(_), Use::Keep(Some(server))) if was_replaced && cs::server_id(old).is_err() => server.clone(),
+        (Err(error), Use::Format(_)) if disk.is_raw && cairn_hosts::mounts::resolve(Path::new(old)) == disk.path => {
+            vacancy(&inventory, &context.host()?.to_string(), &disk).ok_or(error)?
+        }
         (found, _) => found?,
     };
     let is_same = matches!(&usage, Use::Keep(Some(it)) if it.cs == old.cs);
@@ -182,6 +209,9 @@ fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &
         return plan.run(context, args.plan.dry_run, args.store.yes);
     }
     let (old, is_working) = condition(context, old, args.plan.dry_run)?;
+    if is_same && is_working {
+        bail!("{} is running again on {}, so nothing was erased; stop it first", old.cs, disk.path.display());
+    }
     let is_whole =
         site.lost_with(&old)?.is_empty() && (old.state != CsState::Dropped || inventory.stat.chunks.offline == 0);
     let is_own_store = matches!(&usage, Use::Orphan(it, _) if it.cs == old.cs);

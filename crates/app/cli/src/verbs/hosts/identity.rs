@@ -1,7 +1,7 @@
 //! `cairn node new-id`: a clone becomes a host of its own.
 
-use super::inventory;
 use super::plan::{DryRun, Plan};
+use super::{answers, inventory};
 use crate::context::Context;
 use anyhow::{Context as _, Result};
 use cairn_client::cluster::{config_dir, host_name};
@@ -18,14 +18,14 @@ const PENDING: &str = "new-id.pending";
 pub fn run(context: &Context, args: &DryRun) -> Result<()> {
     let mut plan = Plan::default();
     if !plan_new_id(context, &mut plan, &inventory(context)?)? {
-        plan.note("no other running machine has the id of this host");
+        plan.note("this host is not a clone of a running machine; run the command on the clone");
     }
     plan.run(context, args.dry_run, true)
 }
 
 /// Returns false if this host is no clone.
 pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &Inventory) -> Result<bool> {
-    let (twin, pending) = (inventory.twin_of(&context.host()?.to_string()), context.files()?.dir().join(PENDING));
+    let (twin, pending) = (original(inventory, &context.host()?.to_string()), context.files()?.dir().join(PENDING));
     if twin.is_none() && !pending.exists() {
         return Ok(false);
     }
@@ -56,12 +56,24 @@ pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &In
     Ok(true)
 }
 
+/// The machine that this one is a clone of. If servers run under the host id, one must answer on another machine:
+/// otherwise this is the original, or it has just changed its address.
+fn original(inventory: &Inventory, host_id: &str) -> Option<(String, std::net::IpAddr)> {
+    let (twin, host) = (inventory.twin_of(host_id)?, inventory.get(host_id)?);
+    let mds = host.metadata_servers.iter().filter(|mds| inventory.is_running(mds)).map(|mds| mds.addr);
+    let running: Vec<_> =
+        mds.chain(host.chunk_servers.iter().filter(|cs| cs.state.serves()).map(|cs| cs.addr)).collect();
+    (running.is_empty() || running.iter().any(|addr| !network::is_own(addr.ip()) && answers(*addr))).then_some(twin)
+}
+
 /// True for the unit of a server that the cluster has at an address of another machine, where it runs.
 fn is_copy(unit: &Unit, inventory: &Inventory) -> bool {
     let mds = inventory.stat.mds.iter().filter(|it| inventory.is_running(it)).map(|it| (it.mds.to_string(), it.addr));
     let cs = inventory.stat.cs.iter().filter(|it| it.state.serves()).map(|it| (it.cs.to_string(), it.addr));
     let own = unit.is_server().then(|| unit.server()).flatten();
-    own.is_some_and(|(own, _)| mds.chain(cs).any(|(name, addr)| name == own && !network::is_own(addr.ip())))
+    own.is_some_and(|(own, _)| {
+        mds.chain(cs).any(|(name, addr)| name == own && !network::is_own(addr.ip()) && answers(addr))
+    })
 }
 
 /// The id is written last: until then this host is still found to be a clone.

@@ -236,14 +236,15 @@ impl<'a> Site<'a> {
     }
 
     fn plan_store(&'a self, plan: &mut Plan<'a>, job: Job, erased: Option<String>) -> Result<()> {
-        let Job { disk, model, replaces, tier, .. } = job;
+        let Job { disk, usage, model, replaces, tier } = job;
         let (path, old_dir) = (disk.path.display().to_string(), disk.directory.clone());
         let has_old_dir = old_dir.join("cs.conf").exists();
         let dir = if disk.is_raw && has_old_dir { disks::new_directory(&self.state_dir) } else { old_dir.clone() };
         let replaced = model.clone().filter(|_| replaces);
         if disk.would_fill_root() {
             cs::warn_about_root(&disk.path, self.options.size);
-            plan.ask(Consent::Wanted);
+            // The disk of the server that would be replaced may only be unmounted.
+            plan.ask(if replaces { Consent::Needed } else { Consent::Wanted });
         }
         self.plan_disable(plan, &old_dir, None);
         if let Some(old) = replaced.as_ref().filter(|old| Path::new(&old.repository) != old_dir) {
@@ -255,10 +256,23 @@ impl<'a> Site<'a> {
         if erased.is_some() || replaces {
             plan.ask(Consent::Wanted);
         }
+        let is_orphan = matches!(usage, Use::Orphan(..));
+        let erases_data = erased.is_some() && (is_orphan || !disk.is_unused());
+        if erases_data && !self.options.force {
+            plan.ask(Consent::Needed);
+        }
+        // The cluster checks at the drop that no data is lost, so the server's own store must outlast it.
+        let is_own_store =
+            |old: &&CsInfo| is_orphan || matches!(&disk.content, Content::Server(found) if found.cs == Some(old.cs));
+        if let Some(cs) = replaced.as_ref().filter(is_own_store).map(|old| old.cs) {
+            let text = format!("drop {cs}, unless data would be lost with it");
+            plan.step(text, move || leaving::drop_server(self.context, cs, false));
+        }
         let (port, made) = (self.port(replaced.as_ref()), dir.clone());
         let erasing = erased.as_ref().map(|what| format!(", erasing {what}")).unwrap_or_default();
         let role = model.as_ref().map_or(Role::new(tier), |old| Role::like(old, replaces));
         plan.step(format!("create a chunk server on {path}{erasing}"), move || {
+            disk.check_unchanged(&self.state_dir)?;
             if has_old_dir && !disk.is_raw {
                 disks::erase_directory(&old_dir)?;
             }

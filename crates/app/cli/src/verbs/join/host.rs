@@ -5,15 +5,15 @@ use crate::context::{Context, topology};
 use crate::exit::usage;
 use crate::verbs::hosts::plan::{Consent, Plan};
 use crate::verbs::hosts::site::{Job, Site, StoreOptions};
-use crate::verbs::hosts::{identity, inventory, leaving, service};
+use crate::verbs::hosts::{answers, identity, inventory, leaving, service};
 use crate::verbs::mds::{self, MakeMdsArgs};
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::{MDS_PORT_DEFAULT, host_name};
-use cairn_hosts::disks::{self, Disk};
+use cairn_hosts::disks::Disk;
 use cairn_hosts::inventory::{self, Inventory};
 use cairn_hosts::services::{Kind, Options, State};
 use cairn_hosts::units::{Units, mds_identity};
-use cairn_hosts::{network, removal, store};
+use cairn_hosts::{mounts, network, removal, store};
 use cairn_wire::mds::MdsInfo;
 use clap::Args;
 use std::net::{IpAddr, SocketAddr};
@@ -97,7 +97,9 @@ impl<'a> Host<'a> {
                 }
                 context.add_to_bs_list(&[found.addr])?;
                 self.start_mds().and_then(|()| run_for_now())?;
-                self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&inventory(context)?, &[]))?;
+                if !self.disks.is_empty() {
+                    self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&inventory(context)?, &[]))?;
+                }
             }
             None => {
                 let addr = self.addr()?;
@@ -163,7 +165,8 @@ impl<'a> Host<'a> {
         let others = || found.members().filter(|host| host.id != own);
         let mut all: Vec<&inventory::Host> = others()
             .filter(|host| !host.id.is_empty() && host.addresses.iter().any(|ip| is_only_here(*ip)))
-            .filter(|host| !host.chunk_servers.iter().any(|cs| cs.state.serves() && !disks::is_absent(cs)))
+            .filter(|host| !host.chunk_servers.iter().any(|cs| cs.state.serves() && answers(cs.addr)))
+            .filter(|host| host.agents.iter().filter_map(|agent| agent.address).all(network::is_own))
             .collect();
         if let Some(word) = named {
             // This host may have joined under the same name.
@@ -230,7 +233,9 @@ impl<'a> Host<'a> {
             let was_here = (is_only_here(mds.addr.ip()) || mds.addr == addr) && !is_in(mds.repository.as_ref(), mds);
             was_here || predecessors.iter().any(|host| host.metadata_servers.contains(mds))
         };
-        let lost: Vec<&MdsInfo> = all.iter().filter(is_lost).collect();
+        let lost: Vec<&MdsInfo> = all.iter().filter(is_lost).filter(|mds| !answers(mds.addr)).collect();
+        // Its directory may be on a disk that is only unmounted.
+        lost.iter().try_for_each(|mds| mounts::check_mounted(Path::new(&mds.repository)))?;
         for &&MdsInfo { mds: id, addr, .. } in &lost {
             plan.step(format!("remove {id} at {addr}, whose directory is gone"), move || mds::remove_id(context, id));
         }
@@ -257,15 +262,15 @@ impl<'a> Host<'a> {
     /// With `password`, it creates the cluster.
     fn make_mds(&self, addr: SocketAddr, password: Option<Option<&Path>>) -> Result<()> {
         let dir = &self.mds_dir;
-        if !self.has_run() {
-            // What an interrupted attempt has left.
-            ["mds.json", "log"].iter().for_each(|name| drop(std::fs::remove_file(dir.join(name))));
-        } else if password.is_none() {
+        mds::check_address(addr)?;
+        // Nothing is deleted: what looks like an interrupted attempt may be the log of a server that lost its image.
+        let is_taken = self.has_run() || ["mds.json", "log"].iter().any(|name| dir.join(name).exists());
+        if is_taken && (password.is_none() || (!self.has_run() && self.site.context.key().is_err())) {
             let name = Units::of_directory("mdsd", dir);
             self.site.units.iter().try_for_each(|units| units.disable(&[&name]))?;
             let aside = dir.with_extension(format!("old-{:.8}", cairn_admin::access::new_id()));
             std::fs::rename(dir, &aside).with_context(|| format!("rename {}", dir.display()))?;
-            eprintln!("  a metadata server that is not this host's any more was moved to {}", aside.display());
+            eprintln!("  the files of an earlier metadata server were moved to {}", aside.display());
         }
         let args = MakeMdsArgs {
             init: password.is_some(),

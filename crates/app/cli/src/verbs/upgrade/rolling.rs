@@ -56,7 +56,7 @@ pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
         if dry_run {
             eprintln!("this was a dry run; nothing was changed");
         } else {
-            rollout.restart_all(&work).await.inspect_err(|_| {
+            rollout.restart_all(&hosts, &work).await.inspect_err(|_| {
                 eprintln!("the upgrade has stopped; when the cause is fixed, the same command continues from there");
             })?;
         }
@@ -110,10 +110,12 @@ impl Rollout<'_> {
         for host in expected.iter().filter(|host| !has_answered(host, &replies)) {
             let is_behind = |node: NodeId| behind.iter().any(|member| member.node == node);
             let advice = format!(
-                "install the package of release {RELEASE} there, or start cairn-upgrade@{}",
+                "install the package of release {RELEASE} there, and start its agent or cairn-upgrade@{}",
                 inventory.stat.name
             );
-            if host.chunk_servers.iter().any(|it| is_behind(NodeId::Cs(it.cs)))
+            if replies.is_empty()
+                || (host.has_had_units && has_servers(host))
+                || host.chunk_servers.iter().any(|it| is_behind(NodeId::Cs(it.cs)))
                 || host.metadata_servers.iter().any(|it| is_behind(NodeId::Mds(it.mds)))
             {
                 bail!("nothing was restarted, because {} does not answer; {advice}", host.name);
@@ -132,9 +134,13 @@ impl Rollout<'_> {
         Ok(replies)
     }
 
-    async fn restart_all(&self, work: &[(&Reply, &[String])]) -> Result<()> {
+    async fn restart_all(&self, hosts: &[Reply], work: &[(&Reply, &[String])]) -> Result<()> {
         if let Some(left) = upgrade::current(&self.store).await? {
             self.wait_for_health(self.seconds).await?;
+            // A unit that fails with the new release is no longer outdated, and would fail on the next host too.
+            if let Some((host, unit)) = hosts.iter().find(|host| host.name == left.host).zip(left.unit.as_ref()) {
+                self.restart(host, unit).await.with_context(|| format!("on {}", host.name))?;
+            }
             self.release(&left).await?;
         }
         let ha = cairn_ha::status::Status::read_if_used(&self.store).await?;
@@ -147,7 +153,7 @@ impl Rollout<'_> {
             let node = cairn_ha::hosts::nodes(&self.store).await?.remove(&host.host_id);
             // A node that an operator has drained stays so.
             let drained = node.filter(|node| !ha.nodes.iter().any(|it| it.name == *node && it.draining));
-            let current = Restarting { host: host.name.clone(), drained };
+            let mut current = Restarting { host: host.name.clone(), drained, unit: None };
             upgrade::set_current(&self.store, Some(&current)).await?;
             if let Some(node) = &current.drained {
                 eprintln!("[{number}/{}] {}: move its HA resources away", work.len(), host.name);
@@ -156,6 +162,8 @@ impl Rollout<'_> {
                 }
             }
             for unit in *units {
+                current.unit = Some(unit.clone());
+                upgrade::set_current(&self.store, Some(&current)).await?;
                 eprintln!("[{number}/{}] {}: restart {unit}", work.len(), host.name);
                 self.restart(host, unit).await.with_context(|| format!("on {}", host.name))?;
             }
@@ -212,6 +220,9 @@ impl Rollout<'_> {
                 let name =
                     |it: &MemberLevel| format!("{} {} ({})", super::name(it.node).0, super::name(it.node).1, it.what);
                 eprintln!("these still run the previous release; restart them: {}", list(behind.iter().map(name)));
+                if behind.iter().any(|member| matches!(member.node, NodeId::Mds(_) | NodeId::Cs(_))) {
+                    bail!("the upgrade is not complete: no packaged unit has restarted those servers");
+                }
             }
             (_, true) => {
                 eprintln!("all processes run release {RELEASE}; `cairn upgrade --finalize` completes the upgrade")
