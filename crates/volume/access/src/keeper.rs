@@ -157,7 +157,11 @@ impl Inner {
             (self.baseline.get(), self.volume(), route.volume())
         {
             sleep(UPGRADE_POLL).await;
-            if let (Ok(Some(baseline)), false) = (self.site.baseline(id).await, volume.is_lost()) {
+            let Ok(Some(baseline)) = self.site.baseline(id).await else { continue };
+            // Queries need no session. If ours has ended unnoticed, the answer may name the next writer.
+            let client = &self.site.local.client;
+            let Ok(stat) = cluster::stat(client).await else { continue };
+            if !volume.is_lost() && stat.clients.iter().any(|it| Some(it.client) == client.session()) {
                 self.baseline.set(Some(baseline));
             }
         }

@@ -3,7 +3,8 @@
 //! They may be lost with a lease, and a user that cannot reconnect would never learn of it.
 
 use cairn_env::block::BlockOp;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 /// A flush starts in the background when the kept writes take so many bytes.
 const SIZE_MAX: usize = 32 << 20;
@@ -23,6 +24,26 @@ fn size_of(operation: &BlockOp) -> usize {
     OPERATION_SIZE + if let BlockOp::Write { data, .. } = operation { data.len() } else { 0 }
 }
 
+fn range_of(change: &BlockOp) -> Range<u64> {
+    use BlockOp::{Discard, Write, WriteZeroes, ZeroRest};
+    match change {
+        Write { offset, data, .. } => *offset..offset + data.len() as u64,
+        Discard { offset, len } | WriteZeroes { offset, len, .. } | ZeroRest { offset, len } => *offset..offset + len,
+        _ => unreachable!("only changes are kept"),
+    }
+}
+
+fn part_of(change: &BlockOp, Range { start, end }: Range<u64>) -> BlockOp {
+    match change {
+        BlockOp::Write { offset, data, fua } => {
+            let data = data.slice((start - offset) as usize, (end - start) as usize);
+            BlockOp::Write { offset: start, data, fua: *fua }
+        }
+        BlockOp::WriteZeroes { fua, .. } => BlockOp::WriteZeroes { offset: start, len: end - start, fua: *fua },
+        _ => BlockOp::Discard { offset: start, len: end - start },
+    }
+}
+
 impl Unflushed {
     /// The position that a flush which begins now will cover.
     pub fn end(&self) -> u64 {
@@ -34,16 +55,20 @@ impl Unflushed {
         let change = match operation {
             BlockOp::Read { .. } | BlockOp::Extents { .. } => return,
             BlockOp::Flush => return self.forget_before(end),
-            // A durable write is kept only because it may cover an earlier one that is not.
-            BlockOp::Write { fua: true, .. } if self.operations.is_empty() => return,
             BlockOp::CompareAndWrite { offset, data, fua, .. } => BlockOp::Write { offset, data, fua },
             change => change,
         };
+        // A durable change is kept only because it may cover an earlier one that is not.
+        let is_durable = matches!(change, BlockOp::Write { fua: true, .. } | BlockOp::WriteZeroes { fua: true, .. });
+        if is_durable && self.operations.is_empty() {
+            return;
+        }
         self.size += size_of(&change);
         self.operations.push_back(change);
     }
 
     pub fn forget_before(&mut self, end: u64) {
+        assert!(end <= self.end(), "A3: a flush covers writes that were not acknowledged");
         while self.flushed_count < end
             && let Some(operation) = self.operations.pop_front()
         {
@@ -56,8 +81,20 @@ impl Unflushed {
         self.size > cairn_stdx::limit!(SIZE_MAX, 64 << 10)
     }
 
+    /// The newest change of each byte. An older one is never repeated: a crash right after it would undo a newer write
+    /// that was durable. The parts do not overlap, so they may run in any order.
     pub fn operations(&self) -> Vec<BlockOp> {
-        self.operations.iter().cloned().collect()
+        // Each entry holds from its offset up to that of the next.
+        let mut newest: BTreeMap<u64, Option<&BlockOp>> = BTreeMap::new();
+        for change in &self.operations {
+            let range = range_of(change);
+            let after = newest.range(..=range.end).next_back().and_then(|(_, older)| *older);
+            newest.extract_if(range.clone(), |_, _| true).for_each(drop);
+            newest.insert(range.start, Some(change));
+            newest.insert(range.end, after);
+        }
+        let parts = newest.iter().zip(newest.keys().skip(1));
+        parts.filter_map(|((start, change), end)| Some(part_of((*change)?, *start..*end))).collect()
     }
 }
 
@@ -67,6 +104,32 @@ mod tests {
 
     fn discard(offset: u64) -> BlockOp {
         BlockOp::Discard { offset, len: 1 }
+    }
+
+    #[test]
+    fn only_the_newest_value_of_a_byte_is_written_again() {
+        let ranges = || (0..6).flat_map(|start| (start..=6).map(move |end| start..end));
+        let write = |range: Range<u64>, base: u8, fua| {
+            let bytes: Vec<u8> = range.clone().map(|at| base + at as u8).collect();
+            BlockOp::Write { offset: range.start, data: cairn_env::Buf::copy_from(&bytes), fua }
+        };
+        let bytes = |change: &BlockOp| -> Vec<(u64, u8)> {
+            let data = if let BlockOp::Write { data, .. } = change { data.to_vec() } else { vec![0; 6] };
+            range_of(change).zip(data).collect()
+        };
+        for first in ranges() {
+            for hole in ranges() {
+                for last in ranges() {
+                    let hole = BlockOp::Discard { offset: hole.start, len: hole.end - hole.start };
+                    let changes = [write(first.clone(), 10, false), hole, write(last, 20, true)];
+                    let (mut kept, mut expected) = (Unflushed::default(), BTreeMap::new());
+                    expected.extend(changes.iter().flat_map(bytes));
+                    changes.into_iter().for_each(|change| kept.completed(change, 0));
+                    let repeated: Vec<_> = kept.operations().iter().flat_map(bytes).collect();
+                    assert_eq!(repeated, Vec::from_iter(expected));
+                }
+            }
+        }
     }
 
     #[test]

@@ -107,7 +107,12 @@ impl Claim {
                 let _ = route.close().await;
                 Err(broken_continuity())
             }
-            known => Ok(Opened { route, baseline, is_continuous: known.is_some() }),
+            known => {
+                if let (Intent::Resume(writer), Some(now)) = (intent, continuity) {
+                    assert_eq!(now.writer, writer, "A2: {volume} resumes after another writer");
+                }
+                Ok(Opened { route, baseline, is_continuous: known.is_some() })
+            }
         }
     }
 
