@@ -55,8 +55,7 @@ pub async fn serve<R: Record>(
         () = &mut stop => return Ok(()),
         device = open(&site, state) => device?,
     };
-    (state.lease, state.baseline) = (None, device.baseline());
-    slot.write(state)?;
+    store_baseline(&device, slot, state)?;
     let record = |state: &State| Batch::new().put_ephemeral(key, &describe(state));
     let outcome = tokio::select! {
         error = device.failed() => Err(ServeError::Lost(error)),
@@ -66,6 +65,16 @@ pub async fn serve<R: Record>(
     // The record would also end with the session, but `detach` must not return before it is gone.
     let _ = tokio::time::timeout(PATIENCE_MAX, store.commit(Batch::new().delete(key))).await;
     outcome
+}
+
+/// Until an upgrade is finalized the next server may be of release 0.2, which checks nothing without `lease`.
+fn store_baseline(device: &Attachment, slot: &Slot, state: &mut State) -> std::io::Result<()> {
+    state.baseline = device.baseline();
+    state.lease = match state.baseline {
+        Some(Baseline::Epoch(_, data, epoch)) if !state.read_only => Some((data, epoch)),
+        _ => None,
+    };
+    slot.write(state)
 }
 
 fn chain_of(state: &State) -> ChainOf {
@@ -126,8 +135,7 @@ async fn present(
             tracing::warn!("the device of {} keeps its old size: {error}", state.name);
         }
         if state.baseline != device.baseline() {
-            state.baseline = device.baseline();
-            slot.write(state)?;
+            store_baseline(device, slot, state)?;
         }
         tokio::select! {
             biased;

@@ -56,7 +56,7 @@ pub struct State {
     pub driver: Driver,
     /// Number of the kernel's device, once it exists.
     pub index: Option<u32>,
-    /// The data volume and the epoch of the last lease of a server of release 0.2.
+    /// The data volume and the epoch of the last lease, for servers of release 0.2.
     pub lease: Option<(u64, u64)>,
     /// What tells the next server whether anybody else has written to the volume.
     #[serde(default)]

@@ -246,7 +246,13 @@ impl ForwardAnswer {
     /// The same with the checksum of its payload, as gateways send it.
     pub fn seal(self, pieces: &[Buf]) -> (Self, Buf) {
         let (payload, checksum) = sealed(pieces);
-        (if let Self::Data(_) = self { Self::Data(checksum) } else { self }, payload)
+        let answer = match self {
+            Self::Data(_) => Self::Data(checksum),
+            // A gateway of release 0.2 cannot decode it.
+            Self::Failed(ForwardError::ReadOnly) => Self::Failed(ForwardError::Other(BlockError::ReadOnly.to_string())),
+            other => other,
+        };
+        (answer, payload)
     }
 
     /// False if the payload has changed since [`ForwardAnswer::seal`].

@@ -25,10 +25,12 @@ const NOT_POSTCARD: &[&str] = &[
     "RecoveredVolume",
     "Report",
     "Scope",
+    "StoredReservations",
 ];
 
 /// Files of such crates whose types are all stored or sent as JSON.
 const JSON_FILES: &[&str] = &[
+    "forward/src/peer.rs",
     "objects/src/admin.rs",
     "objects/src/catalog.rs",
     "objects/src/scheme.rs",
@@ -38,7 +40,7 @@ const JSON_FILES: &[&str] = &[
 ];
 
 /// Crates that define postcard types without depending on postcard.
-const INDIRECT_USERS: &[&str] = &["layers", "target", "types", "vfs"];
+const INDIRECT_USERS: &[&str] = &["forward", "gateway", "layers", "types", "vfs"];
 
 /// Traces messages and enums. Structs within them are found by themselves; each enum must be named.
 fn trace_all(schema: &mut Schema) {
