@@ -123,8 +123,12 @@ impl Peers {
     }
 
     pub(super) async fn ask(&self, holder: Holder, request: FileRequest, data: Buf) -> Result<(FileAnswer, Buf), Lost> {
-        let peer = self.connect(holder);
+        let (peer, begun) = (self.connect(holder), monotonic());
         let _permit = peer.window.acquire().await.map_err(|_| Lost::NotSent)?;
+        // The holder cannot see this wait, in which the writer may have lost its locks.
+        if request.action.changes() && since(begun) > TRANSIT_MAX {
+            return Err(Lost::NotSent);
+        }
         self.last_id.set(self.last_id.get().wrapping_add(1));
         let age_ms = since(peer.since.get()).as_millis() as u64;
         let (id, (waiter, answer)) = (age_ms << COUNTER_BITS | u64::from(self.last_id.get()), oneshot::channel());
