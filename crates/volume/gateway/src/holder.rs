@@ -202,12 +202,13 @@ impl Holder {
         if !self.is_serving() {
             return None;
         }
-        let mut state = self.reservations.borrow().clone();
+        let before = self.reservations.borrow().clone();
+        let mut state = before.clone();
         let attentions = match state.apply(nexus, command) {
             Ok(attentions) => attentions,
             Err(refusal) => return Some(Err(refusal.into())),
         };
-        if state != *self.reservations.borrow() {
+        if state != before {
             let (key, batch) = (reservations_key(self.id), Batch::new().expect(holder_key(self.id), self.term));
             let is_empty = state.registrations.is_empty() && state.legacy_holder.is_none();
             let batch = if is_empty { batch.delete(key) } else { batch.put(key, &StoredReservations(state.clone())) };
@@ -216,8 +217,8 @@ impl Holder {
                 self.give_up();
                 return None;
             }
-            assert!(self.reserving.try_lock().is_none(), "rule 5: two reservation commands overlap");
-            self.reservations.replace(state.clone());
+            let replaced = self.reservations.replace(state.clone());
+            assert_eq!(replaced, before, "rule 5: two reservation commands overlap");
             self.drain().await;
         }
         for (nexus, attention) in attentions {

@@ -1,6 +1,6 @@
 //! The secondary of a mirrored volume, in the bridge: it applies what the primary sends.
 
-use super::server::{COST_MIN, Outbox, WINDOW, write};
+use super::server::{COST_MIN, Outbox, WINDOW};
 use crate::manager::{self, Registration};
 use crate::mirror::message::{Hello, MirrorReply};
 use crate::mirror::records::{BEFORE_RESYNC, Content, Pair, Progress, StoredLog};
@@ -125,7 +125,7 @@ impl Secondary {
                 ended = follow_records(site, &pair, &witness, changes) => ended,
                 ended = store_rounds(site, &pair, &witness, announced, &outbox) => ended,
                 ended = self.read(&mut link.reader, &volume, &window, (&outbox, rounds)) => ended,
-                ended = write(&mut link.writer, queued) => ended,
+                ended = link.writer.send_all(queued) => ended,
             }
         };
         let ended: Result<()> = served.await;

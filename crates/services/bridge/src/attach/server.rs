@@ -1,7 +1,7 @@
 //! Serves an exported volume to the front end of a peer, as any other client of this cluster would open it.
 
 use crate::exports::{self, Export};
-use crate::net::link::{Link, PAYLOAD_MAX, Reader, Writer};
+use crate::net::link::{Link, PAYLOAD_MAX, Reader};
 use crate::net::message::Reply;
 use crate::peers::{Peer, peer_key};
 use crate::site::{Site, unavailable};
@@ -119,15 +119,21 @@ impl Server {
                 Opened { route: self.site.cluster.open(snapshot, true).await?, baseline: None, is_continuous: true },
             ),
         };
+        assert!(export.peer == peer.fingerprint, "a volume is served to a peer that its export does not name");
+        assert!(volume.read_only() || !export.read_only, "a read-only export is open for writing");
+        let (lost, is_lost) = tokio::sync::oneshot::channel();
+        volume.on_lost(move || _ = lost.send(()));
         let window = Arc::new(Semaphore::new(WINDOW));
         let served = async {
             link.writer.send(&Reply::Attached { size: volume.size(), baseline, is_continuous }).await?;
             let (outbox, queued) = mpsc::unbounded_channel();
             tokio::select! {
                 biased;
+                // It comes first, so that the peer repeats what fails for it and never sees those errors.
+                Ok(()) = is_lost => Err(unavailable("the lease of the volume was lost")),
                 ended = self.watch(peer, &export, &volume, changes, &outbox) => ended,
                 ended = read(&mut link.reader, &volume, &window, &outbox) => ended,
-                ended = write(&mut link.writer, queued) => ended,
+                ended = link.writer.send_all(queued) => ended,
             }
         };
         let ended: Result<()> = served.await;
@@ -143,7 +149,7 @@ impl Server {
         Ok(())
     }
 
-    /// Ends when the export does, or the lease. It passes on a new size and a move.
+    /// Ends when the export does. It passes on a new size and a move.
     async fn watch(
         &self,
         peer: &Peer,
@@ -152,20 +158,11 @@ impl Server {
         mut changes: Subscription,
         out: &Outbox,
     ) -> Result<()> {
-        let (lost, mut is_lost) = tokio::sync::oneshot::channel();
-        volume.on_lost(move || _ = lost.send(()));
-        let (id, mut size, mut is_closed) = (VolumeId(export.volume), volume.size(), false);
+        let (id, mut size) = (VolumeId(export.volume), volume.size());
         let keys = [peer_key(&peer.fingerprint), export.key(), tracked::key(id)];
         loop {
-            let changed = tokio::select! {
-                biased;
-                lost = &mut is_lost, if !is_closed => match lost {
-                    Ok(()) => return Err(unavailable("the lease of the volume was lost")),
-                    Err(_) => { is_closed = true; continue }
-                },
-                changed = changes.next() => changed?,
-            };
-            if keys.iter().any(|key| changed.touches(key)) && !is_closed {
+            let changed = changes.next().await?;
+            if keys.iter().any(|key| changed.touches(key)) && !volume.is_lost() {
                 self.permission(peer, &export.global_id, volume.read_only()).await?;
                 if self.is_switching(export).await? {
                     let _ = out.send((Tell::Recall, Vec::new(), None));
@@ -209,17 +206,4 @@ async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, out
             None => answer(volume.clone().close().await.map(|()| BlockReply::Done).map_err(Into::into)),
         }
     }
-}
-
-pub(super) async fn write(
-    writer: &mut Writer,
-    mut queued: mpsc::UnboundedReceiver<(Tell, Vec<Buf>, Option<OwnedSemaphorePermit>)>,
-) -> Result<()> {
-    while let Some((tell, payload, _permit)) = queued.recv().await {
-        writer.write(&tell, &payload).await?;
-        if queued.is_empty() {
-            writer.flush().await?;
-        }
-    }
-    Ok(())
 }

@@ -9,14 +9,14 @@ use cairn_env::block::{BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::Tasks;
 use cairn_forward::message::Action;
 use cairn_forward::peer::{Ask, Tell};
-use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader, Writer};
+use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader};
 use cairn_peer::net::message::{Reply, Request, expect_reply};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::{Notify, mpsc};
 
-type Frame = ((u64, Ask), Vec<Buf>);
+type Frame = ((u64, Ask), Vec<Buf>, ());
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -64,11 +64,11 @@ impl Remote {
         let (outbox, queued) = mpsc::unbounded_channel();
         let (mut task, shared) = (Tasks::default(), Rc::clone(&state));
         task.spawn(async move {
-            let Link { reader, writer, .. } = link;
+            let Link { reader, mut writer, .. } = link;
             let ended = tokio::select! {
                 biased;
                 ended = read(reader, &shared) => ended,
-                ended = write(writer, queued) => ended,
+                ended = writer.send_all(queued) => ended,
             };
             shared.is_lost.set(true);
             if let (Err(error), false) = (ended, shared.is_detached.get()) {
@@ -86,7 +86,7 @@ impl Remote {
         }
         let id = self.state.last_id.replace(self.state.last_id.get() + 1);
         self.state.pending.borrow_mut().insert(id, (ask, done));
-        let _ = self.outbox.send(((id, ask), payload));
+        let _ = self.outbox.send(((id, ask), payload, ()));
     }
 
     pub(crate) fn submit(&self, op: BlockOp, done: BlockDone) {
@@ -120,14 +120,4 @@ async fn read(mut reader: Reader, state: &State) -> Result<()> {
         }
         state.news.notify_one();
     }
-}
-
-async fn write(mut writer: Writer, mut queued: mpsc::UnboundedReceiver<Frame>) -> Result<()> {
-    while let Some((header, payload)) = queued.recv().await {
-        writer.write(&header, &payload).await?;
-        if queued.is_empty() {
-            writer.flush().await?;
-        }
-    }
-    Ok(())
 }

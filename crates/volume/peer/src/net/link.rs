@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_rustls::TlsAcceptor;
 
 /// Largest payload: a compare-and-write or the largest request of a front end.
@@ -86,6 +87,17 @@ impl Writer {
 
     pub async fn flush(&mut self) -> Result<()> {
         self.0.flush().await.map_err(broken)
+    }
+
+    /// Sends the frames of a queue until that is closed. The third item of each is dropped when it is written.
+    pub async fn send_all<T>(&mut self, mut queued: UnboundedReceiver<(impl Serialize, Vec<Buf>, T)>) -> Result<()> {
+        while let Some((header, payload, _held)) = queued.recv().await {
+            self.write(&header, &payload).await?;
+            if queued.is_empty() {
+                self.flush().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends a frame without a payload.
