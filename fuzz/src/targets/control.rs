@@ -9,14 +9,14 @@ use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 
 /// Elements of lists take a few bytes on the wire and up to two hundred in memory.
-const BOUND: Bound = Bound {
+pub(super) const BOUND: Bound = Bound {
     base: 64 << 10,
     factor: 64,
     why: "numbers are short on the wire and have their full width in memory; only members of the cluster send these",
 };
 
 /// Decodes, and expects that what a message says survives another trip.
-fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
+pub(super) fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
     match measured(bytes.len(), || cairn_wire::decode::<T>("message", bytes)) {
         Ok(message) => {
             let again = cairn_wire::encode(&message);

@@ -5,6 +5,7 @@ use crate::Target;
 mod arguments;
 mod auth;
 mod backup;
+mod bridge;
 mod client_core;
 mod cluster_files;
 mod control;
@@ -12,6 +13,7 @@ mod cs_core;
 mod cs_tag;
 mod cutter;
 mod data;
+mod forward;
 mod frames;
 mod image_redb;
 mod iscsi;
@@ -52,6 +54,8 @@ pub static TARGETS: &[Target] = &[
     iscsi::TARGET,
     nfs::TARGET,
     vhost_ring::TARGET,
+    forward::TARGET,
+    bridge::TARGET,
     s3_form::TARGET,
     s3_policy::TARGET,
     s3_call::TARGET,
