@@ -17,7 +17,6 @@ mod events;
 #[cfg(test)]
 mod fixtures;
 pub mod ha;
-mod holder;
 pub mod hosts;
 pub mod inspect;
 pub mod iscsi;

@@ -5,7 +5,7 @@ mod libvirt;
 pub(crate) mod settings;
 pub(crate) mod show;
 
-use super::{holder, job, placement};
+use super::{job, placement};
 use crate::confirm;
 use crate::context::{Context, volume_of};
 use crate::exit::usage;
@@ -276,7 +276,8 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
         let Local { client, cluster } = local;
         if size < info.size {
             dependents::check(local, &info, Operation::Shrink).await?;
-            let opened = holder::open_or_wait(client, cluster, &info, false).await;
+            cairn_admin::clients::describe_wait(client, &info).await.iter().for_each(|text| eprintln!("{text}"));
+            let opened = volumes::open(local, info.volume, false).await;
             let open = opened.with_context(|| format!("open volume {}", info.name))?;
             if let Some(note) = volumes::shrink(cluster, &info, open, size).await? {
                 eprintln!("note: {note}");
