@@ -1,6 +1,7 @@
 //! The samples in `docs/formats/bridge.md` are read as this release's records.
 
 use crate::{exports, moves, peers, replication, tracked};
+use cairn_access::Baseline;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,6 +20,8 @@ fn the_documented_records_are_read_and_written_unchanged() {
     check::<peers::Peer>("bridge/peer/PEER");
     check::<peers::PeerState>("bridge/state/PEER");
     check::<tracked::Tracked>("bridge/volume/ID");
+    check::<(Baseline, Baseline)>("arrived");
+    check::<Baseline>("baseline");
     check::<replication::Outgoing>("bridge/out/ID/PEER");
     check::<replication::Rule>("bridge/rule/PEER/TAG");
     check::<exports::Export>("bridge/export/PEER/GLOBAL");
