@@ -22,6 +22,7 @@ from .generated.api.iscsi import (
     update_iscsi_target,
 )
 from .generated.models import IscsiTarget, IscsiTargetChange, NewIscsiLun, NewIscsiTarget
+from .generated.types import UNSET
 
 LUN = 1
 RELEASE_SECONDS_MAX = 30
@@ -61,7 +62,8 @@ def grant(client: Client, volume: str, initiator: str, chap_user: str | None, *,
             change = IscsiTargetChange(add_allowed=[initiator], remove_allowed=others, add_users=users)
             update_iscsi_target.sync(volume, client=client, body=change)
         if not target.luns:
-            create_iscsi_lun.sync(volume, client=client, body=NewIscsiLun(lun=LUN, volume=str(volume_id)))
+            lun = NewIscsiLun(lun=LUN, volume=str(volume_id), sector_size=UNSET)
+            create_iscsi_lun.sync(volume, client=client, body=lun)
         export = _export(unwrap(start_iscsi_target.sync(volume, client=client)))
         if not export.portals:
             raise CairnError("refused", "no iSCSI gateway has an address; run `cairn iscsi serve --listen IP`")

@@ -70,7 +70,8 @@ fn the_sector_size_belongs_to_the_volume() {
     ] {
         says(&cluster, line, &[]);
     }
-    run(&cluster, "nvme ns-add sectors sec").must_fail("two protocols", 1, "LUN 1 of the stopped target sectors");
+    says(&cluster, "nvme ns-add sectors sec --id 1", &["LUN 1 of the stopped target sectors", "two disks"]);
+    says(&cluster, "nvme ns-remove sectors 1", &[]);
     says(&cluster, "iscsi lun-delete -t sectors -l 1", &[]);
     let port = cairn_testkit::reserve_port();
     cluster.run_by_hand("nbd-sectors", &["nbd", "serve", "sec", "--listen", &format!("127.0.0.1:{port}")]);
@@ -88,7 +89,8 @@ fn the_sector_size_belongs_to_the_volume() {
         run(&cluster, line).must_fail(line, 1, "its partitions would be unreadable");
     }
     assert_eq!(json_of(&cluster, "nvme ns-add sectors sec")["namespaces"][0]["block_size"], 4096);
-    run(&cluster, "iscsi lun-add -t sectors --volume sec").must_fail("two protocols", 1, "is an NVMe namespace");
+    says(&cluster, "iscsi lun-add -t sectors -l 1 --volume sec", &["is an NVMe namespace", "two disks"]);
+    says(&cluster, "iscsi lun-delete -t sectors -l 1", &[]);
     assert!(run(&cluster, "volume libvirt-xml sec-clone").must_succeed("XML").contains("logical_block_size='4096'"));
     let send = format!("snapshot send sec@a --file {}", cluster.beside("sectors").display());
     says(&cluster, &send, &["tag.cairn.sector-size=4096"]);

@@ -89,6 +89,17 @@ fn serve(cluster: &mut Cluster, volume: &str) -> PathBuf {
 }
 
 #[test]
+fn a_disk_has_the_sector_size_of_its_volume() {
+    let mut cluster = Cluster::shared();
+    done(&cluster, &["volume", "create", "vhost-4k", "8M", "--tag", "cairn.sector-size=4096"]);
+    let mut driver = Driver::connect(&serve(&mut cluster, "vhost-4k"), false);
+    assert_eq!((driver.connection.get_i32("request-alignment").ok(), driver.capacity()), (Some(4096), 8 * MIB));
+    assert_eq!(driver.write(4096, &[7; 4096]), 0);
+    assert!(driver.read(0, 8192) == Ok([[0; 4096], [7; 4096]].concat()));
+    assert!(cluster.stop_by_hand("vhost-4k").success());
+}
+
+#[test]
 fn two_queues_write_discard_and_zero_a_volume_that_grows_and_outlasts_its_server() {
     let mut cluster = Cluster::shared();
     done(&cluster, &["volume", "create", "vhost-data", "8M"]);

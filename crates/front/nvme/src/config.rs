@@ -8,7 +8,6 @@ mod record;
 pub(crate) use record::SubsystemRecord;
 
 use crate::Access;
-use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::sectors;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
@@ -370,11 +369,9 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
     subsystem.namespace(id).cloned()
 }
 
-/// Chooses the block size of a new namespace, and records it with the volume. A volume that is a LUN is refused.
+/// Chooses the block size of a new namespace, and records it with the volume.
 async fn settle_block_size(handle: &Handle, info: VolumeInfo, wanted: Option<u32>) -> Result<u32, Error> {
     let settle = async move |Local { cluster, .. }: Local| {
-        let all = dependents::of(&cluster, &info).await?;
-        dependents::check_one_protocol(&info.name, &all, |it| matches!(it, Dependent::Lun { .. }))?;
         let size = sectors::choose(&cluster, &info, wanted.map(|size| size.to_string()).as_deref()).await?;
         sectors::record(&cluster, &info, size).await.map(|()| sectors::logical_size(size))
     };

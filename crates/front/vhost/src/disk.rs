@@ -31,6 +31,8 @@ pub struct Disk {
     pub name: String,
     /// The serial number. The guest sees its first 20 bytes.
     pub serial: String,
+    /// Bytes of a logical block: 512 or 4096. Requests count in units of 512 bytes with either.
+    pub sector_size: u32,
     /// The data.
     pub device: Rc<dyn BlockDevice>,
 }
@@ -56,16 +58,17 @@ impl Disk {
         always.iter().chain(access).fold(0, |bits, bit| bits | (1u64 << bit))
     }
 
-    /// `struct virtio_blk_config`: logical blocks of 512 bytes in physical blocks of 4 KiB.
+    /// `struct virtio_blk_config`: physical blocks are 4 KiB.
     pub(crate) fn config(&self) -> [u8; CONFIG_SIZE] {
+        let per_physical = SECTORS_PER_BLOCK / (u64::from(self.sector_size) / SECTOR_SIZE) as u16;
         let mut config = [0; CONFIG_SIZE];
         let mut set = |offset: usize, bytes: &[u8]| config[offset..offset + bytes.len()].copy_from_slice(bytes);
         set(0, &(self.device.size() / SECTOR_SIZE).to_le_bytes()); // capacity
         set(8, &SEGMENT_SIZE_MAX.to_le_bytes()); // size_max
         set(12, &SEGMENTS_MAX.to_le_bytes()); // seg_max
-        set(20, &(SECTOR_SIZE as u32).to_le_bytes()); // blk_size
-        set(24, &[SECTORS_PER_BLOCK.ilog2() as u8]); // physical_block_exp
-        set(26, &SECTORS_PER_BLOCK.to_le_bytes()); // min_io_size
+        set(20, &self.sector_size.to_le_bytes()); // blk_size
+        set(24, &[per_physical.ilog2() as u8]); // physical_block_exp
+        set(26, &per_physical.to_le_bytes()); // min_io_size
         set(32, &[1]); // writeback
         set(34, &QUEUES_MAX.to_le_bytes()); // num_queues
         set(36, &ZERO_SECTORS_MAX.to_le_bytes()); // max_discard_sectors

@@ -214,7 +214,7 @@ fn completions_share_an_interrupt_and_an_abandoned_queue_leaves_guest_memory_alo
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let (guest, device) = (Guest::new(), Rc::new(Held::default()));
-        let disk = Disk { name: "test".into(), serial: "test".into(), device: device.clone() };
+        let disk = Disk { name: "test".into(), serial: "test".into(), sector_size: 512, device: device.clone() };
         let shared = Shared::new(disk, Rc::clone(&guest.0));
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         theirs.set_nonblocking(true).unwrap();

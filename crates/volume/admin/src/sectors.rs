@@ -5,6 +5,7 @@
 use crate::dependents::{self, Dependent};
 use crate::{Error, Result, volumes};
 use cairn_export::Cluster;
+use cairn_types::VolumeId;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeChange;
@@ -25,16 +26,16 @@ fn known(text: &str) -> Option<&'static str> {
     SIZES.into_iter().find(|size| *size == text)
 }
 
-async fn recorded(cluster: &Cluster, info: &VolumeInfo) -> Result<Option<&'static str>> {
-    Ok(cluster.details(&[info.volume]).await?.remove(0).tags.get(TAG).and_then(|size| known(size)))
+async fn recorded(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static str>> {
+    Ok(cluster.details(&[volume]).await?.remove(0).tags.get(TAG).and_then(|size| known(size)))
 }
 
 /// The sector size of a volume, if it has one. Exports of release 0.2.0 have it only in their own record.
-pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Option<&'static str>> {
-    if let Some(size) = recorded(cluster, info).await? {
+pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static str>> {
+    if let Some(size) = recorded(cluster, volume).await? {
         return Ok(Some(size));
     }
-    Ok(dependents::of(cluster, info).await?.iter().find_map(|dependent| match dependent {
+    Ok(dependents::targets(cluster, volume).await?.iter().find_map(|dependent| match dependent {
         Dependent::Lun { sector_size, .. } => known(sector_size),
         Dependent::Namespace { block_size, .. } => known(&block_size.to_string()),
         _ => None,
@@ -44,7 +45,7 @@ pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Option<&'static 
 /// The sector size for a new export: the one that is wanted, or else the volume's own. One that would make the
 /// volume's data unreadable is refused.
 pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) -> Result<&'static str> {
-    let (own, wanted) = (recorded(cluster, info).await?, wanted.and_then(known));
+    let (own, wanted) = (of(cluster, info.volume).await?, wanted.and_then(known));
     if let Some((own, wanted)) = own.zip(wanted).filter(|(own, wanted)| logical_size(own) != logical_size(wanted))
         && (info.chunks > 0 || cluster.details(&[info.volume]).await?.remove(0).parent.is_some())
     {
@@ -60,7 +61,7 @@ pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) 
 
 /// Records the sector size with which a volume is exported.
 pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<()> {
-    if recorded(cluster, info).await? == Some(size) {
+    if recorded(cluster, info.volume).await? == Some(size) {
         return Ok(());
     }
     let change = VolumeChange { tags: vec![(TAG.to_owned(), Some(size.to_owned()))], ..VolumeChange::default() };
@@ -70,7 +71,7 @@ pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<
 /// Records the sector size of an export that is about to be removed, unless the volume has one, or is gone.
 pub async fn keep(cluster: &Cluster, volume: u64, size: &str) -> Result<()> {
     match cluster.volume(&volume.to_string()).await {
-        Ok(info) if size != DEFAULT && recorded(cluster, &info).await?.is_none() => record(cluster, &info, size).await,
+        Ok(info) if size != DEFAULT && recorded(cluster, info.volume).await?.is_none() => record(cluster, &info, size).await,
         Err(error) if !error.is_not_found() => Err(error.into()),
         _ => Ok(()),
     }
@@ -78,7 +79,7 @@ pub async fn keep(cluster: &Cluster, volume: u64, size: &str) -> Result<()> {
 
 /// Gives a new clone or copy of `origin` its sector size, unless `change` has another.
 pub async fn inherit(cluster: &Cluster, origin: &VolumeInfo, change: &mut VolumeChange) -> Result<()> {
-    if let Some(size) = of(cluster, origin).await? {
+    if let Some(size) = of(cluster, origin.volume).await? {
         change.tags.insert(0, (TAG.to_owned(), Some(size.to_owned())));
     }
     Ok(())

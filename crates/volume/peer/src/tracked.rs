@@ -4,7 +4,7 @@ use crate::continuity::Baseline;
 use crate::net::message::{Description, Label, Promotion, parse_id};
 use crate::recovery::Schedule;
 use crate::site::{Site, optional};
-use cairn_admin::Result;
+use cairn_admin::{Result, sectors};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_service::{Batch, Record, Store};
 use cairn_stdx::planted;
@@ -198,6 +198,12 @@ impl Site {
         let info = self.info(tracked.id()).await?;
         let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
         details.tags.remove(GLOBAL_ID_TAG);
+        // An export of release 0.2.0 has left no tag.
+        if !details.tags.contains_key(sectors::TAG)
+            && let Some(size) = sectors::of(&self.cluster, info.volume).await?.filter(|it| *it != sectors::DEFAULT)
+        {
+            details.tags.insert(sectors::TAG.to_owned(), size.to_owned());
+        }
         let encryption = match details.tags.remove(cairn_wire::mds::encryption::KEY_TAG) {
             Some(_) => self.cluster.encryption(cairn_wire::mds::layers::ChainOf::Volume(info.volume)).await?,
             None => None,

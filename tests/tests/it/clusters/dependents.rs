@@ -72,7 +72,7 @@ const KINDS: [Kind; 11] = [
     Kind {
         name: "export",
         set_up: "export create @ --to quickstart2",
-        stops: "delete shrink",
+        stops: "delete rollback shrink receive",
         says: ["exported to cluster quickstart2", "`cairn export delete export`"],
     },
     Kind { name: "free", set_up: "", stops: "", says: ["", ""] },
@@ -236,6 +236,21 @@ fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
     let key = format!("volume-identity/{}", moved["id"]);
     let identity = b.with_handle(async |it| it.store().get::<Raw>(&key).await).expect("read").expect("an identity");
     assert_eq!(identity.value.0["global_id"], moved["global_id"]);
+}
+
+#[test]
+fn replicas_and_stand_ins_get_the_sector_size_of_a_lun_that_has_left_no_tag() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    for (name, link) in [("replica", "replication create"), ("stand-in", "export create")] {
+        a.all("iscsi create -n @; iscsi lun-add -t @ --volume @ -s 1M --sector-size 4096", name);
+        a.all(&format!("volume set @ tag.cairn.sector-size=; {link} @ --to {PEER}"), name);
+        poll("the peer has it", HANGS, || b.column("volume list", "name").contains(&name.to_owned()).then_some(()));
+        b.all("nvme create @", name);
+        assert_eq!(b.json(&format!("nvme ns-add {name} {name}"))["namespaces"][0]["block_size"], 4096, "{name}");
+    }
+    assert!(a.run("iscsi lun-delete -t stand-in -l 1").code == 0);
+    assert!(a.run("iscsi lun-add -t stand-in --volume stand-in").stderr.contains("sector size 4096 there too"));
 }
 
 #[test]

@@ -273,7 +273,11 @@ async fn manage(context: &Context, handle: &Handle, command: &Iscsi) -> Result<(
             let size = size.map(|size| bytes(size, 0)).transpose()?;
             let new =
                 NewLun { lun: *lun, volume: volume.clone(), size, sector_size: *sector_size, read_only: *read_only };
-            config::add_lun(handle, target, &new).await.map(|_| target)?
+            config::add_lun(handle, target, &new).await?;
+            if let Some(volume) = new.volume {
+                super::volume::warn_of_export(handle, volume).await;
+            }
+            target
         }
         Iscsi::LunGrow { name: TargetName { target }, lun, size } => {
             let current = config::lun(handle, target, *lun).await?.size.unwrap_or(0);

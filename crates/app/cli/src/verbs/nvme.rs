@@ -176,6 +176,7 @@ async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, comman
         Action::NsAdd { name, volume, id, block_size, read_only } => {
             let new = NewNamespace { volume: volume.clone(), id: *id, block_size: *block_size, read_only: *read_only };
             config::add_namespace(handle, name, &new).await?;
+            super::volume::warn_of_export(handle, new.volume).await;
             config::get(handle, name).await?
         }
         Action::NsGrow { name, id, size } => {

@@ -153,6 +153,7 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
         return Err(usage(format!("volume {name} is named twice")));
     }
     served.chains.push(target.chain_of());
+    let sector_size = super::volume::logical_sector_size(&site.cluster, &target).await.with_context(opening)?;
     let options = Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, guard: None };
     let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
@@ -164,7 +165,7 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
         Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
     };
     let (client, name) = (site.local.client.clone(), name.to_string());
-    let disk = cairn_vhost::Disk { name: name.clone(), serial, device: Rc::new(device.clone()) };
+    let disk = cairn_vhost::Disk { name: name.clone(), serial, sector_size, device: Rc::new(device.clone()) };
     served.tasks.spawn_local(async move {
         let keep = async {
             let error = anyhow::Error::from(device.failed().await);

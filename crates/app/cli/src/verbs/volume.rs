@@ -16,6 +16,7 @@ use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_client::LocalClient;
 use cairn_command::lists;
 use cairn_export::Cluster;
+use cairn_layers::admin::Target;
 use cairn_types::{BLOCK_SIZE_U64, InodeId, format_size};
 use cairn_wire::mds::stripes::SealEffort;
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
@@ -218,12 +219,27 @@ pub(crate) fn warn(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
+/// The bytes of a sector as the guest of a volume or of a snapshot knows it.
+pub(crate) async fn logical_sector_size(cluster: &Cluster, target: &Target) -> Result<u32> {
+    let volume = match target {
+        Target::Volume(info) => info.volume,
+        Target::Snapshot(snapshot) => snapshot.volume,
+    };
+    Ok(sectors::logical_size(sectors::of(cluster, volume).await?.unwrap_or(sectors::DEFAULT)))
+}
+
+/// Prints the warnings about a new LUN or namespace. It exists already, so this never fails.
+pub(crate) async fn warn_of_export(handle: &cairn_service::Handle, volume: String) {
+    let read = async move |local: Local| dependents::export_warnings(&local.cluster, &volume).await;
+    warn(handle.run(read).await.unwrap_or_default());
+}
+
 /// A local device has sectors of 512 bytes. It exists already, so this never fails.
 fn warn_of_sectors(context: &Context, command: &attach::AttachCommand) {
     let attach::AttachCommand::Attach(args) = command else { return };
     let size =
-        context.with_cluster(async |_, cluster| Ok(sectors::of(cluster, &cluster.volume(&args.name).await?).await?));
-    if let Ok(Some(size @ "4096")) = size {
+        context.with_cluster(async |_, cluster| logical_sector_size(cluster, &cluster.resolve(&args.name).await?).await);
+    if let Ok(size @ 4096) = size {
         let name = &args.name;
         eprintln!(
             "warning: {name} has sectors of {size} bytes and the device does not; `losetup -P -b {size}` finds its partitions"

@@ -3,7 +3,6 @@
 use super::records::{Lun, Target};
 use super::{Configuration, SectorFormat, await_gateways, change, exists, invalid, not_found, refused};
 use crate::server::{Allowed, is_iscsi_name};
-use cairn_admin::dependents::{self, Dependent};
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
 use cairn_service::{Error, Handle, Local};
@@ -307,12 +306,10 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
     change(handle, |config| config.insert_lun(name, &volume, &new)).await
 }
 
-/// The sector size for a new LUN. A volume that is an NVMe namespace is refused.
+/// The sector size for a new LUN.
 async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFormat>) -> Result<SectorFormat, Error> {
     let (info, wanted) = (info.clone(), wanted.map(|size| size.to_string()));
     let choose = async move |Local { cluster, .. }: Local| {
-        let all = dependents::of(&cluster, &info).await?;
-        dependents::check_one_protocol(&info.name, &all, |it| matches!(it, Dependent::Namespace { .. }))?;
         sectors::choose(&cluster, &info, wanted.as_deref()).await
     };
     handle.run(choose).await.map_err(cairn_admin::Error::into_service)?.parse().map_err(invalid)

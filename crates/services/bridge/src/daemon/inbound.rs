@@ -12,7 +12,7 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::transfer::{Intake, Piece, progress_key};
-use cairn_admin::{Error, Result, config, keys, license, volumes};
+use cairn_admin::{Error, Result, config, keys, license, sectors, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
@@ -213,6 +213,8 @@ impl Bridge {
             _ => {
                 let mut change = placement(volume, purpose);
                 change.tags.push((GLOBAL_ID_TAG.to_owned(), Some(volume.global_id.clone())));
+                let sector_size = volume.tags.get(sectors::TAG).cloned();
+                change.tags.extend(sector_size.map(|size| (sectors::TAG.to_owned(), Some(size))));
                 volumes::create_copy(&site.cluster, Some(temporary), (volume.size, volume.encryption), change).await?
             }
         };

@@ -7,8 +7,10 @@
 mod records;
 
 pub use records::of;
+pub(crate) use records::targets;
 
-use crate::{Error, Local, Result, clients};
+use crate::{Error, Local, Result, clients, sectors};
+use cairn_export::Cluster;
 use cairn_types::ClientId;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::VolumeInfo;
@@ -85,11 +87,12 @@ impl Dependent {
 
     /// `is_held` says that a client has the lease. That client follows a move, and what it serves goes on.
     fn forbids(&self, operation: Operation, is_held: bool) -> bool {
-        use Operation::{Delete, Failover, Move, Overwrite, Shrink, Switchover};
+        use Operation::{Delete, Failover, Move, Overwrite, Rollback, Shrink, Switchover};
         match *self {
             Self::S3 => true,
             Self::Mirror { .. } => !matches!(operation, Failover | Switchover),
-            Self::Export { .. } => matches!(operation, Delete | Shrink),
+            // This cluster cannot see the targets and guests of the peer.
+            Self::Export { .. } => matches!(operation, Delete | Rollback | Shrink | Overwrite),
             Self::Original => matches!(operation, Shrink | Overwrite),
             Self::Forwarder(_) => operation == Delete,
             Self::Attachment { is_snapshot: true, .. } => matches!(operation, Delete | Move),
@@ -192,11 +195,19 @@ pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Re
     }
 }
 
-/// Refuses to export a volume through one protocol while the other has it. A host would take the two for different
-/// disks, and the access rules of one would not protect the other. `is_other` picks the exports of the other protocol.
-pub fn check_one_protocol(volume: &str, all: &[Dependent], is_other: fn(&Dependent) -> bool) -> Result<()> {
-    all.iter().find(|it| is_other(it)).map_or(Ok(()), |other| {
-        let (what, way_out) = (other.describe(), other.way_out(volume, Operation::Delete));
-        Err(Error::Refused(format!("volume {volume} {what}, so it cannot be exported in a second way; {way_out}")))
-    })
+/// What a user should know who has just made a volume a LUN or a namespace.
+pub async fn export_warnings(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
+    let info = cluster.volume(volume).await?;
+    let (all, name, mut warnings) = (of(cluster, &info).await?, &info.name, Vec::new());
+    let lun = all.iter().find(|it| matches!(it, Dependent::Lun { .. }));
+    if let Some((lun, namespace)) = lun.zip(all.iter().find(|it| matches!(it, Dependent::Namespace { .. }))) {
+        let effect = "a host takes them for two disks, and the access rules of one do not protect the other";
+        warnings.push(format!("volume {name} {} and {}; {effect}", lun.describe(), namespace.describe()));
+    }
+    if let Some(peer) = all.iter().find(|it| matches!(it, Dependent::Mirror { .. } | Dependent::Export { .. }))
+        && let Some(size) = sectors::of(cluster, info.volume).await?.filter(|size| *size != sectors::DEFAULT)
+    {
+        warnings.push(format!("volume {name} {}; give the sector size {size} there too", peer.describe()));
+    }
+    Ok(warnings)
 }

@@ -8,7 +8,7 @@ use crate::locks::{self, GLOBAL_ID_TAG};
 use crate::table::{get, list};
 use crate::{Result, volumes};
 use cairn_export::Cluster;
-use cairn_types::GlobalId;
+use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -90,7 +90,7 @@ struct Peer {
 pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
     let tags = cluster.details(&[info.volume]).await?.remove(0).tags;
     let (targets, devices, resources, peers) = futures::try_join!(
-        targets(cluster, info),
+        targets(cluster, info.volume),
         devices(cluster, info, &tags),
         ha_resources(cluster, &tags),
         peers(cluster, info)
@@ -99,15 +99,16 @@ pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> 
     Ok([store, targets, devices, resources, peers].concat())
 }
 
-async fn targets(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
+/// The LUNs and namespaces of a volume.
+pub(crate) async fn targets(cluster: &Cluster, volume: VolumeId) -> Result<Vec<Dependent>> {
     let mut found = Vec::new();
     for (_, Target { name, started, luns }) in list(cluster, "iscsi/targets/").await? {
-        for Lun { lun, sector_size, .. } in luns.into_iter().filter(|it| it.volume == info.volume.0) {
+        for Lun { lun, sector_size, .. } in luns.into_iter().filter(|it| it.volume == volume.0) {
             found.push(Dependent::Lun { target: name.clone(), lun, is_started: started, sector_size });
         }
     }
     for (_, Subsystem { name, running, namespaces }) in list(cluster, "nvme/subsystems/").await? {
-        for Namespace { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == info.volume.0) {
+        for Namespace { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == volume.0) {
             found.push(Dependent::Namespace { subsystem: name.clone(), id, is_started: running, block_size });
         }
     }

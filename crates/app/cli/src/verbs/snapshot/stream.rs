@@ -33,7 +33,7 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
     context.with_cluster(async |_, cluster| {
         let snapshot = super::finished(cluster, snapshot).await?;
         if from.is_none()
-            && let Some(size) = sectors::of(cluster, &cluster.volume(&snapshot.volume.0.to_string()).await?).await?
+            && let Some(size) = sectors::of(cluster, snapshot.volume).await?
             && size != sectors::DEFAULT
         {
             eprintln!(

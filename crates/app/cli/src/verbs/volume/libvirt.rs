@@ -103,7 +103,7 @@ fn network_disk(context: &Context, args: &DiskArgs) -> Result<String> {
 }
 
 async fn sector_format(cluster: &cairn_export::Cluster, volume: cairn_types::VolumeId) -> Result<SectorFormat> {
-    let size = cairn_admin::sectors::of(cluster, &cluster.volume(&volume.0.to_string()).await?).await?;
+    let size = cairn_admin::sectors::of(cluster, volume).await?;
     Ok(size.and_then(|size| size.parse().ok()).unwrap_or_default())
 }
 
