@@ -150,6 +150,7 @@ fn input_with_two_readings_is_refused_or_warned_of() {
         ("volume set amb-1 iops-limit=5 iops-limit=7", "`7` is used"),
         ("volume set amb-1 tag.env=prod,team=db", "is one tag"),
         ("volume create amb-4 1M --tag env=a --tag env=b", "`b` is used"),
+        ("policy create amb --keep daily=2 --tag web,db --dry-run", "is one tag"),
         ("volume create amb-5 1.500M", "write 1500M"),
         ("token create amb --role viewer --expires-in 3M", "M is taken as minutes"),
         ("policy create amb --every 15 --keep last=2 --tag amb --dry-run", "is taken as seconds"),

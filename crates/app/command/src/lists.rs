@@ -12,8 +12,8 @@ pub fn tag(text: &str) -> Result<String, Infallible> {
 }
 
 fn several_tags(text: &str) -> Option<String> {
-    let (key, value) = text.split_once('=')?;
-    value.split_once(',')?.1.contains('=').then(|| {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    (key.contains(',') || value.split_once(',')?.1.contains('=')).then(|| {
         format!("`{text}` is one tag, {key}, with the value `{value}`; give each tag separately if you mean several")
     })
 }

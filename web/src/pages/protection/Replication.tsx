@@ -5,7 +5,7 @@ import { Link } from "wouter";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { capitalize, dateTime, duration, parseRate } from "../../lib/format";
+import { capitalize, dateTime, duration, parseRate, withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status, type Tone } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
@@ -107,8 +107,8 @@ function Create() {
       run={async () => {
         const subject = volume.value ? { volume: volume.value } : { tag: tag.value };
         const body = { ...subject, to: peer.value, every_seconds: seconds ?? 0, bandwidth_limit: bandwidth };
-        await call(api.POST("/replications", { body }));
-        return `Started the replication to ${peer.value}.`;
+        const warnings = (await call(api.POST("/replications", { body }))).flatMap((it) => it.warnings ?? []);
+        return withWarnings(`Started the replication to ${peer.value}.`, { warnings });
       }}
     >
       <Fields>

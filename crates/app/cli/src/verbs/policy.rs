@@ -3,7 +3,6 @@
 use super::clusters::{or_dash, print_json, print_notes};
 use super::diagnose::print_table;
 use super::manage::access::with_store;
-use crate::confirm;
 use crate::context::Context;
 use crate::units::{format_seconds, format_time, period};
 use anyhow::{Result, bail};
@@ -75,9 +74,6 @@ pub struct PolicyArgs {
     /// Changes nothing, and only says how many snapshots would be deleted.
     #[arg(long)]
     dry_run: bool,
-    /// Does not ask on a terminal before snapshots are deleted.
-    #[arg(short = 'y', long)]
-    yes: bool,
 }
 
 impl PolicyArgs {
@@ -153,9 +149,6 @@ fn change(context: &Context, args: &PolicyArgs, old: Option<Policy>) -> Result<P
         }
         _ if count > 0 || args.dry_run || args.copy_keep.is_some() => eprintln!("note: these settings delete {plan}"),
         _ => {}
-    }
-    if count > 0 && !args.yes && !args.dry_run && confirm::ask(&format!("Delete {plan}?"))? == Some(false) {
-        bail!("the policy was not changed");
     }
     let info = match old {
         _ if args.dry_run => PolicyInfo::new(new, None),

@@ -41,7 +41,7 @@ pub struct NewReplication {
     pub to: String,
     /// Seconds between recovery points, at least 10.
     pub every_seconds: u64,
-    /// Recovery points to keep there. The default is 4.
+    /// Recovery points to keep there. The default is the present number, or 4 for a new replication.
     pub keep: Option<u16>,
     /// Most bytes per second for each volume; 0 for no limit.
     #[serde(default)]
@@ -116,12 +116,11 @@ impl Site {
 
 /// Starts a replication, or changes the settings of one. Returns those that it covers now.
 pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>> {
-    let (every_seconds, keep) = (new.every_seconds, new.keep.unwrap_or(KEEP_DEFAULT));
-    if !EVERY_SECONDS.contains(&every_seconds) || !KEEP.contains(&keep) {
+    let every_seconds = new.every_seconds;
+    if !EVERY_SECONDS.contains(&every_seconds) || new.keep.is_some_and(|keep| !KEEP.contains(&keep)) {
         return Err(Error::Invalid("the interval is 10 s to 31 days, and 1 to 500 recovery points are kept".into()));
     }
     check_bandwidth(new.bandwidth_limit)?;
-    let schedule = Schedule { every_seconds, keep, bandwidth_limit: new.bandwidth_limit };
     let peer = site.peer_named(&new.to).await?;
     let (chosen, origin) = match (&new.volume, &new.tag) {
         (Some(volume), None) => (vec![site.primary(volume).await?], Origin::Volume),
@@ -132,6 +131,16 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         crate::moves::refuse_if_moving(site, tracked).await?;
     }
     let (mut fresh, known) = (chosen.clone(), outgoing(&site.store, None).await?);
+    let kept = |volume: u64| {
+        let old = known.iter().find(|out| out.volume == volume && out.peer == peer.fingerprint);
+        old.filter(|old| old.schedule.every_seconds > 0).map(|old| old.schedule.keep)
+    };
+    let present = match &new.tag {
+        Some(tag) => rules(site).await?.iter().find(|it| it.tag == *tag && it.peer == peer.name).map(|it| it.schedule.keep),
+        None => kept(chosen[0].volume),
+    };
+    let keep = new.keep.or(present).unwrap_or(KEEP_DEFAULT);
+    let schedule = Schedule { every_seconds, keep, bandwidth_limit: new.bandwidth_limit };
     fresh.retain(|it| !known.iter().any(|out| out.volume == it.volume && out.peer == peer.fingerprint));
     site.check_destination(&peer, &fresh, Purpose::Replica(schedule)).await?;
     if let Some(tag) = new.tag {
@@ -154,6 +163,11 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
     }
     let mut all = list(&site.store).await?;
     all.retain(|it| it.peer == peer.name && chosen.iter().any(|tracked| tracked.volume == it.volume_id));
+    for it in &mut all {
+        if let count @ 1.. = kept(it.volume_id).unwrap_or(0).saturating_sub(it.schedule.keep) {
+            it.warnings.push(format!("cluster {} deletes up to {count} recovery point(s) of {}", it.peer, it.volume));
+        }
+    }
     Ok(all)
 }
 

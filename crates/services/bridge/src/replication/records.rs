@@ -171,6 +171,10 @@ pub struct Replication {
     pub total_bytes: u64,
     /// Why the last attempt failed.
     pub error: Option<String>,
+    /// In the response to a change: how many recovery points it deletes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 impl Replication {

@@ -246,16 +246,13 @@ fn create(
         tag: subject.tag.clone(),
         to: to.to_owned(),
         every_seconds: every.or(old.map(|it| it.every_seconds)).unwrap_or(EVERY_SECONDS_DEFAULT),
-        keep: keep.or(old.map(|it| it.keep)),
+        keep,
         bandwidth_limit: bandwidth_limit.or(old.map(|it| it.bandwidth_limit)).unwrap_or(0),
     };
     let all = with_site(context, async |site| replication::create(site, new).await)?;
-    match (old, keep) {
-        (Some(old), Some(keep)) if keep < old.keep => {
-            eprintln!("warning: cluster {to} deletes up to {} recovery point(s) of each volume", old.keep - keep);
-        }
-        (None, _) => note_placement(context, &all.iter().map(|it| it.volume_id).collect::<Vec<_>>(), to)?,
-        _ => {}
+    crate::verbs::volume::warn(all.iter().flat_map(|it| it.warnings.clone()));
+    if old.is_none() {
+        note_placement(context, &all.iter().map(|it| it.volume_id).collect::<Vec<_>>(), to)?;
     }
     print(context, &all)
 }
