@@ -272,3 +272,28 @@ fn a_changed_replication_keeps_the_settings_that_are_not_given() {
     assert_eq!(post(Value::Null)["schedule"]["keep"], 7);
     assert!(post(json!(2))["warnings"].to_string().contains("deletes up to 5 recovery point(s) of demo"));
 }
+
+#[test]
+fn a_token_of_release_0_2_0_keeps_the_keys_and_templates_of_its_volumes() {
+    let sites = Sites::start(2);
+    let site = sites.site(1);
+    for name in ["acme", "globex"] {
+        site.all("key create @ --command printf${IFS}%032d${IFS}7; template create @ iops-limit=500", name);
+        site.all("volume create @ 1M --encrypt @ --template @ --tag customer=@", name);
+    }
+    let token = site.json("token create acme --role operator --tag customer=acme");
+    let tenant = site.api().with_token(token["token"].as_str().expect("a token"));
+    let create = |field: &str, value: &str| tenant.post("/volumes", json!({"name": field, "size": 4096, field: value}));
+    create("template", "acme").expect(404);
+
+    let key = format!("tokens/{}", token["id"].as_str().expect("an id"));
+    let mut record = site.with_handle(async |it| it.store().get::<Raw>(&key).await).expect("read").expect("it").value.0;
+    record.as_object_mut().expect("an object").retain(|field, _| field != "keys" && field != "templates");
+    site.put_record(&key, record);
+    for field in ["template", "encryption_key"] {
+        create(field, "globex").expect(404);
+        create(field, "acme").expect(201);
+    }
+    site.done("token set acme --template=");
+    assert_eq!((tenant.list("/templates").len(), tenant.list("/keys").len()), (0, 1));
+}

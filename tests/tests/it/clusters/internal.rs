@@ -23,7 +23,8 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
     });
     let index =
         a.column("volume list --all", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
-    assert_eq!((a.column("volume list", "name"), a.api().list("/volumes")), (Vec::new(), Vec::new()));
+    assert_eq!((a.column("volume list", "name"), a.api().list("/volumes?all=false")), (Vec::new(), Vec::new()));
+    assert!(a.api().list("/volumes").iter().any(|volume| volume["name"] == index));
     for line in ["delete @ -y", "resize @ 1M --shrink -y"] {
         a.refused(&format!("volume {}", line.replace('@', &index)), "holds S3 objects");
     }

@@ -8,7 +8,7 @@ import { type Bound, TextField } from "../../ui/fields";
 const TYPING_PAUSE_MS = 150;
 
 export function VolumeField(field: Bound<string>) {
-  const query = { search: useSettled(field.value, TYPING_PAUSE_MS), limit: 20 };
+  const query = { search: useSettled(field.value, TYPING_PAUSE_MS), all: false, limit: 20 };
   const read = () => call(api.GET("/volumes", { params: { query } }));
   const { data } = useLive(["volumes", query], ["volumes"], read, { placeholderData: keepPreviousData });
   return <TextField label="Volume" suggestions={data?.items.map(({ name }) => name) ?? []} {...field} />;

@@ -43,7 +43,7 @@ interface Filter {
 }
 
 function pageQuery(filter: Filter, page: number) {
-  const query = { ...filter, offset: page * PAGE_SIZE, limit: PAGE_SIZE };
+  const query = { ...filter, all: false, offset: page * PAGE_SIZE, limit: PAGE_SIZE };
   const read = async () => ({ filter, ...(await call(api.GET("/volumes", { params: { query } }))) });
   return { ...live(["volumes", query], ["volumes"], read), gcTime: 30_000 };
 }

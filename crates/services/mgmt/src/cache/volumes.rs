@@ -42,6 +42,11 @@ impl CachedVolume {
         self.tags.iter().find(|(other, _)| **other == *key).map(|(_, value)| &**value)
     }
 
+    /// The name of its template.
+    pub fn template(&self) -> Option<&str> {
+        self.template.as_deref()
+    }
+
     /// True when a caller with this scope may see it.
     pub fn is_in(&self, scope: &Scope) -> bool {
         scope.allows(|key| self.tag(key))

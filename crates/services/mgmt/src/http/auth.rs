@@ -6,7 +6,9 @@ use super::problem::{ApiResult, Problem};
 use super::proxy;
 use crate::Core;
 use axum::http::{HeaderMap, Method};
-use cairn_admin::access::{Caller, Role, sessions, tokens};
+use cairn_admin::access::{Caller, Role, Scope, sessions, tokens};
+use cairn_wire::mds::encryption::KEY_TAG;
+use std::collections::BTreeSet;
 
 /// Name of the session cookie.
 pub const COOKIE: &str = "cairn_session";
@@ -67,6 +69,23 @@ async fn quorum_is_lost(core: &Core) {
             return;
         }
     }
+}
+
+/// A token of release 0.2.0 was given nothing, and its program must keep working. It gets the keys and the templates
+/// that its volumes have, for a request that can name one.
+pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, route: &str) -> ApiResult<Scope> {
+    if !scope.lacks_lists() || (method.is_safe() && route != "/keys" && !route.starts_with("/templates")) {
+        return Ok(scope);
+    }
+    core.cache.catch_up().await?;
+    let (mut ids, mut templates) = (BTreeSet::new(), BTreeSet::new());
+    for volume in core.cache.volumes().iter().filter(|it| it.is_in(&scope)) {
+        ids.extend(volume.tag(KEY_TAG).map(str::to_owned));
+        templates.extend(volume.template().map(str::to_owned));
+    }
+    let keys = cairn_admin::keys::list(&core.store, |_| 0).await?;
+    let keys = keys.into_iter().filter(|key| ids.contains(&key.id)).map(|key| key.name).collect();
+    Ok(scope.with(Some(keys), Some(templates.into_iter().collect())))
 }
 
 async fn read_credential(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {

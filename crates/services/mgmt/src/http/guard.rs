@@ -59,12 +59,13 @@ async fn admit(
     }
     // Subscribed first, so that no revocation falls between the check and the start of a stream.
     let revocations = app.streams.revocations();
-    let (caller, secret) = match member {
+    let (mut caller, secret) = match member {
         Some(caller) => (caller, String::new()),
         None => auth::authenticate(&app, &parts.method, &parts.headers).await?,
     };
     attempt.iter_mut().for_each(|it| it.caller = Some(audit::who(&caller, &parts)));
     auth::authorize(&caller, &parts.method, route)?;
+    caller.scope = auth::complete_scope(&app, caller.scope, &parts.method, route).await?;
     parts.extensions.insert(caller.clone());
     if parts.method.is_safe() || route == "/session" {
         return streams::supervise(&app, caller, revocations, handle(parts, body, next).await);

@@ -32,7 +32,7 @@ struct VolumeQuery {
     search: Option<String>,
     /// Only volumes that the client with this id has open for writing.
     holder: Option<u64>,
-    /// Also the volumes of the S3 store. Without this, only a filter that selects them lists them.
+    /// With false, the volumes of the S3 store are left out unless a filter selects them.
     all: Option<bool>,
     /// Default: `name`.
     #[param(inline)]
@@ -117,7 +117,7 @@ async fn list_volumes(
         pairs.iter().filter(|(key, tag)| key == "tag" && !tag.is_empty()).map(|(_, tag)| split_tag(tag)).collect();
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
     let found = scan(&app, &caller.scope, move |mut volumes| {
-        let with_s3 = query.all == Some(true) || !tags.is_empty() || query.holder.is_some() || search.starts_with('.');
+        let with_s3 = query.all != Some(false) || !tags.is_empty() || query.holder.is_some() || search.starts_with('.');
         volumes.retain(|it| with_s3 || !is_of_s3(&it.info.name));
         volumes.retain(|it| has_tags(&tags, |key| it.tag(key)));
         volumes.retain(|it| query.holder.is_none_or(|id| it.info.holder.is_some_and(|(client, _)| client.0 == id)));

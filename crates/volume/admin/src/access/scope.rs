@@ -14,19 +14,24 @@ const RESERVED_SNAPSHOTS: [&str; 7] = [".", "auto-", "rp-", "move-", "diverged-"
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
     tag: Option<(String, String)>,
-    /// The names of the keys and of the templates that a limited caller may use.
-    keys: Vec<String>,
-    templates: Vec<String>,
+    /// The names of the keys and of the templates that a limited caller may use. A token of release 0.2.0 has no lists.
+    keys: Option<Vec<String>>,
+    templates: Option<Vec<String>>,
 }
 
 impl Scope {
     /// Everything.
-    pub const ALL: Self = Self { tag: None, keys: Vec::new(), templates: Vec::new() };
+    pub const ALL: Self = Self { tag: None, keys: None, templates: None };
 
-    /// The same with the keys and the templates of these names.
+    /// The same with the keys and the templates of these names, where it has no list yet.
     #[must_use]
-    pub fn with(self, keys: Vec<String>, templates: Vec<String>) -> Self {
-        Self { keys, templates, ..self }
+    pub fn with(self, keys: Option<Vec<String>>, templates: Option<Vec<String>>) -> Self {
+        Self { keys: self.keys.or(keys), templates: self.templates.or(templates), tag: self.tag }
+    }
+
+    /// True for a limited caller whose keys or templates nobody has chosen. It may use none of them.
+    pub fn lacks_lists(&self) -> bool {
+        self.is_limited() && (self.keys.is_none() || self.templates.is_none())
     }
 
     /// Refuses a name with which a limited caller could pass its volume off as another one. A name wins over a global
@@ -53,12 +58,12 @@ impl Scope {
 
     /// True when the caller may use the key with this name.
     pub fn allows_key(&self, name: &str) -> bool {
-        !self.is_limited() || self.keys.iter().any(|given| given == name)
+        !self.is_limited() || self.keys.iter().flatten().any(|given| given == name)
     }
 
     /// True when the caller may use any key at all.
     pub fn has_keys(&self) -> bool {
-        !self.is_limited() || !self.keys.is_empty()
+        !self.is_limited() || self.keys.as_ref().is_some_and(|keys| !keys.is_empty())
     }
 
     /// Refuses a key, by name or id, that the caller was not given, in the same words whether it exists or not.
@@ -66,7 +71,7 @@ impl Scope {
         if self.allows_key(name) {
             return Ok(());
         }
-        for given in &self.keys {
+        for given in self.keys.iter().flatten() {
             // The name of another key would win over this id.
             if keys::find(local, given).await?.id == name && keys::find(local, name).await?.id == name {
                 return Ok(());
@@ -77,7 +82,7 @@ impl Scope {
 
     /// True when the caller may use the template with this name.
     pub fn allows_template(&self, name: &str) -> bool {
-        !self.is_limited() || self.templates.iter().any(|given| given == name)
+        !self.is_limited() || self.templates.iter().flatten().any(|given| given == name)
     }
 
     /// Refuses a template that the caller was not given, in the same words whether it exists or not.

@@ -85,10 +85,10 @@ pub(super) struct TokenRecord {
     owner: Option<Owner>,
     role: Role,
     tag: Option<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    keys: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    templates: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    templates: Option<Vec<String>>,
     sha256: String,
     created_ns: u64,
     expires_ns: Option<u64>,
@@ -105,6 +105,7 @@ impl Record for TokenRecord {}
 fn describe(key: &str, record: TokenRecord) -> Token {
     let TokenRecord { name, owner, role, tag, keys, templates, created_ns, expires_ns, .. } = record;
     let (id, user) = (key.trim_start_matches(PREFIX).to_owned(), owner.map(|owner| owner.name));
+    let (keys, templates) = (keys.unwrap_or_default(), templates.unwrap_or_default());
     Token { id, name, user, role, tag, keys, templates, created_ns, expires_ns }
 }
 
@@ -185,7 +186,7 @@ pub async fn update(store: &Store, batch: Batch, id: &str, change: TokenUpdate) 
     if old.tag.is_none() {
         return Err(needs_tag());
     }
-    let (keys, templates) = (change.keys.unwrap_or(old.keys), change.templates.unwrap_or(old.templates));
+    let (keys, templates) = (change.keys.or(old.keys), change.templates.or(old.templates));
     let record = TokenRecord { keys, templates, ..old };
     store.commit(batch.expect(&key, revision).put(&key, &record)).await?;
     Ok(describe(&key, record))
@@ -225,6 +226,7 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
     }
     let (id, secret) = (new_id(), new_secret());
     let NewToken { name, role, keys, templates, .. } = new;
+    let (keys, templates) = (tag.is_some().then_some(keys), tag.is_some().then_some(templates));
     let record =
         TokenRecord { name, owner, role, tag, keys, templates, sha256: digest(&secret), created_ns, expires_ns };
     let key = format!("{PREFIX}{id}");
