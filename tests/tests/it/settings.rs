@@ -32,7 +32,7 @@ fn is_quiet(cluster: &Cluster, line: &str) {
 
 #[test]
 fn new_volumes_take_the_key_and_the_encoding_of_the_root_and_all_others_say_that_they_do_not() {
-    let cluster = Cluster::start(4 * HANGS);
+    let mut cluster = Cluster::start(4 * HANGS);
     let (api, stream) = (Api::of(&cluster), cluster.beside("stream").display().to_string());
     let key = json_of(&cluster, &format!("key create main --command {SECRET}"))["id"].clone();
     says(&cluster, "snapshot create demo plain", &[]);
@@ -53,6 +53,9 @@ fn new_volumes_take_the_key_and_the_encoding_of_the_root_and_all_others_say_that
     for line in ["volume clone demo@plain clone".to_owned(), format!("snapshot receive copy --file {stream}")] {
         says(&cluster, &line, &["is not encrypted, although the root", "does not have the encoding"]);
     }
+    cluster.run_by_hand("plain", &["s3", "serve", "--listen", &format!("127.0.0.1:{}", cairn_testkit::reserve_port())]);
+    let log = || std::fs::read_to_string(cluster.dir().join("log/plain.log")).expect("the log");
+    poll("the gateway warns", HANGS, || log().contains("the S3 store is not encrypted").then_some(()));
 }
 
 #[test]

@@ -15,6 +15,7 @@ use cairn_mgmt::http::auth::check_origin;
 use cairn_mgmt::http::cookie::SessionCookie;
 use cairn_mgmt::http::problem::{ApiResult, Problem};
 use cairn_mgmt::http::proxy;
+use cairn_mgmt::http::server::Peer;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -66,6 +67,12 @@ async fn handle(State(web): State<Arc<Web>>, request: Request) -> Response {
 
 fn text<'a>(parts: &'a Parts, name: &str) -> Option<&'a str> {
     parts.headers.get(name)?.to_str().ok()
+}
+
+/// A manager belongs to no cluster, so its own log is its audit log.
+fn log_denial(parts: &Parts, what: &str) {
+    let origin = parts.extensions.get::<Peer>().map(|peer| format!(" from {}", peer.0)).unwrap_or_default();
+    tracing::warn!("audit: (unknown){origin}: {what} was refused");
 }
 
 /// As a cluster describes a session. `manager` tells the console where it is.
@@ -123,9 +130,13 @@ impl Web {
             check_origin(&parts.headers)?;
         }
         if route == "/session" && parts.method == Method::POST {
-            return self.log_in(&parts, &body);
+            return self.log_in(&parts, &body).inspect_err(|_| log_denial(&parts, "the login"));
         }
-        let (caller, token_digest) = self.authenticate(&parts)?;
+        let (caller, token_digest) = self.authenticate(&parts).inspect_err(|_| {
+            if proxy::bearer_token(&parts.headers).is_some() {
+                log_denial(&parts, "a token");
+            }
+        })?;
         match (cluster, parts.method.as_str(), route) {
             (_, "GET", "/session") => Ok(describe(&caller).into_response()),
             (_, "DELETE", "/session") => {

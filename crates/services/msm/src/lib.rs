@@ -70,6 +70,7 @@ pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
 impl Server {
     async fn connection(self, socket: TcpStream) -> Result<(), Box<dyn std::error::Error>> {
         socket.set_nodelay(true)?;
+        let peer = cairn_mgmt::http::server::Peer(socket.peer_addr()?.ip().to_canonical());
         let handshake = async {
             let start = tokio_rustls::LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket).await?;
             let is_link = start.client_hello().alpn().is_some_and(|mut offered| offered.any(|it| it == ALPN));
@@ -83,6 +84,7 @@ impl Server {
         }
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIME_MAX).max_buf_size(HEADER_SIZE_MAX);
-        Ok(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(self.router)).await?)
+        let router = self.router.layer(axum::Extension(peer));
+        Ok(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)).await?)
     }
 }

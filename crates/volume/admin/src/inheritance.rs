@@ -4,12 +4,14 @@ use crate::config::pairs;
 use crate::placement::value;
 use crate::{Local, Result, keys, templates, volumes};
 use cairn_export::Cluster;
+use cairn_export::keys::S3_KEY;
 use cairn_types::text::shell_quote;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
+use serde::de::IgnoredAny;
 
 /// In place of the name of a key: no encryption, whatever the root directory has.
 pub const NO_KEY: &str = "none";
@@ -57,18 +59,26 @@ pub async fn create(
     volumes::create_copy(&local.cluster, name, (size, key.map(keys::new_encryption)), change).await
 }
 
-/// Says which attributes of the root directory a volume lacks because it has the form of its source.
+/// Says which attributes of the root directory a volume lacks that [`create`] has not made.
 pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<String>> {
     let (root, details) = (Root::read(local).await?, local.cluster.details(&[volume.volume]).await?.remove(0));
     let (name, mut notes) = (&volume.name, Vec::new());
     if root.key.is_some() && !details.tags.contains_key(KEY_TAG) {
-        notes.push(format!("volume {name} is not encrypted, although the root directory is: its source is not"));
+        notes.push(format!("volume {name} is not encrypted, although the root directory is"));
     }
     if let Some(encoding) = root.encoding.filter(|_| details.encoding.is_none()) {
         let command = format!("cairn volume set {} encoding={encoding}", shell_quote(name));
         notes.push(format!("volume {name} does not have the encoding of the root directory; `{command}` sets it"));
     }
     Ok(notes)
+}
+
+/// Says so if the root directory is encrypted and the S3 store is not, or will not be.
+pub async fn s3_note(local: &Local) -> Result<Option<String>> {
+    let is_plain = crate::table::get::<IgnoredAny>(&local.cluster, S3_KEY.to_owned()).await?.is_none();
+    let note = "the S3 store is not encrypted, although the root directory is; that takes --encrypt before the first \
+                bucket is created";
+    Ok((is_plain && Root::read(local).await?.key.is_some()).then(|| note.to_owned()))
 }
 
 /// Says what a new clone has not taken from its origin, and which of its own settings the shared data lacks.

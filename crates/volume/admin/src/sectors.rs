@@ -71,7 +71,9 @@ pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<
 /// Records the sector size of an export that is about to be removed, unless the volume has one, or is gone.
 pub async fn keep(cluster: &Cluster, volume: u64, size: &str) -> Result<()> {
     match cluster.volume(&volume.to_string()).await {
-        Ok(info) if size != DEFAULT && recorded(cluster, info.volume).await?.is_none() => record(cluster, &info, size).await,
+        Ok(info) if size != DEFAULT && recorded(cluster, info.volume).await?.is_none() => {
+            record(cluster, &info, size).await
+        }
         Err(error) if !error.is_not_found() => Err(error.into()),
         _ => Ok(()),
     }

@@ -196,9 +196,12 @@ pub fn is_internal(name: &str) -> bool {
 
 /// Refuses an [internal](is_internal) volume. `action` says what was asked for, as in `exported`.
 pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
-    let content = if name.starts_with(S3_PREFIX) { "S3 objects" } else { "the metrics history" };
+    let (content, way_out) = match is_of_s3(name) {
+        true => ("S3 objects", "only the S3 gateways change it"),
+        false => ("the metrics history", "see `cairn metrics retention`"),
+    };
     if is_internal(name) {
-        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}")));
+        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}; {way_out}")));
     }
     Ok(())
 }

@@ -122,6 +122,18 @@ fn every_listener_takes_a_renewed_certificate_and_no_daemon_ends_at_sighup() {
 }
 
 #[test]
+fn a_manager_logs_a_failed_login_with_its_address() {
+    needs!("curl");
+    let (mut cluster, port) = (Cluster::shared(), reserve_port());
+    let command = format!("msm serve --dir {}", cluster.beside("msm-logins").display());
+    serve(&mut cluster, "msm-logins", &command, port);
+    let url = format!("https://127.0.0.1:{port}/api/v1/session");
+    cluster.tool("curl", &["-sk", "--noproxy", "*", "-d", r#"{"token":"wrong"}"#, &url], HANGS);
+    super::wait_for_log(&cluster, "msm-logins", "from 127.0.0.1: the login was refused");
+    cluster.stop_by_hand("msm-logins");
+}
+
+#[test]
 fn the_health_urls_fail_while_the_services_cannot_serve() {
     let mut cluster = Cluster::start(HANGS);
     let (api, s3) = (Api::of(&cluster), crate::s3::S3::first(&mut cluster));

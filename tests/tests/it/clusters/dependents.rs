@@ -5,11 +5,14 @@ use cairn_service::{Batch, Handle, Record};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::client_config;
 use cairn_tests::process::{self, HANGS, poll};
+use cairn_types::VolumeId;
+use cairn_wire::mds::MdsRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 
 const PEER: &str = "quickstart2";
+const OF_S3: &str = ".cairn-s3-table";
 const OPERATIONS: [&str; 6] = ["delete", "rollback", "shrink", "receive", "move", "failover"];
 const ALL: &str = "delete rollback shrink receive move failover";
 
@@ -24,7 +27,7 @@ struct Kind {
     says: [&'static str; 2],
 }
 
-const KINDS: [Kind; 11] = [
+const KINDS: [Kind; 12] = [
     Kind {
         name: "lun",
         set_up: "iscsi create -n @; iscsi lun-add -t @ --volume @; iscsi start -t @",
@@ -74,6 +77,13 @@ const KINDS: [Kind; 11] = [
         set_up: "export create @ --to quickstart2",
         stops: "delete rollback shrink receive",
         says: ["exported to cluster quickstart2", "`cairn export delete export`"],
+    },
+    // It cannot be replicated, so it has no failover.
+    Kind {
+        name: OF_S3,
+        set_up: "",
+        stops: "delete rollback shrink receive move",
+        says: ["holds S3 objects", "only the S3 gateways"],
     },
     Kind { name: "free", set_up: "", stops: "", says: ["", ""] },
 ];
@@ -139,6 +149,15 @@ fn refusal_of_api(api: &Api, operation: &str, name: &str) -> Option<String> {
 
 /// Devices need a kernel driver and publications a Kubernetes, so their records stand in for them.
 fn set_up(site: &Site<'_>, kind: &Kind) {
+    if kind.name == OF_S3 {
+        // No command gives a volume such a name, or takes a snapshot of one that has it.
+        site.volume_with_stream("objects");
+        std::fs::rename(site.stream_path("objects"), site.stream_path(OF_S3)).expect("rename the stream");
+        let volume = VolumeId(site.json("volume info objects")["id"].as_u64().expect("an id"));
+        let rename = MdsRequest::VolumeRename { volume, name: OF_S3.to_owned() };
+        site.with_handle(async |it| it.call(rename).await).expect("rename");
+        return;
+    }
     site.volume_with_stream(kind.name);
     site.all(kind.set_up, kind.name);
     let volume = site.json(&format!("volume set {} tier=0", kind.name));
@@ -249,7 +268,7 @@ fn replicas_and_stand_ins_get_the_sector_size_of_a_lun_that_has_left_no_tag() {
         b.all("nvme create @", name);
         assert_eq!(b.json(&format!("nvme ns-add {name} {name}"))["namespaces"][0]["block_size"], 4096, "{name}");
     }
-    assert!(a.run("iscsi lun-delete -t stand-in -l 1").code == 0);
+    a.done("iscsi lun-delete -t stand-in -l 1");
     assert!(a.run("iscsi lun-add -t stand-in --volume stand-in").stderr.contains("sector size 4096 there too"));
 }
 

@@ -123,7 +123,9 @@ async fn serve(
         let opening = || format!("open volume {name}");
         let target = site.cluster.resolve(name).await.with_context(opening)?;
         if let Ok(size @ 4096) = super::volume::logical_sector_size(&site.cluster, &target).await {
-            eprintln!("warning: {name} has sectors of {size} bytes, which NBD does not pass on; set that in the client");
+            eprintln!(
+                "warning: {name} has sectors of {size} bytes, which NBD does not pass on; set that in the client"
+            );
         }
         let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
         if let (Some(gateway), Target::Volume(info)) = (&gateway, &target) {

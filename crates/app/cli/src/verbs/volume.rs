@@ -237,8 +237,8 @@ pub(crate) async fn warn_of_export(handle: &cairn_service::Handle, volume: Strin
 /// A local device has sectors of 512 bytes. It exists already, so this never fails.
 fn warn_of_sectors(context: &Context, command: &attach::AttachCommand) {
     let attach::AttachCommand::Attach(args) = command else { return };
-    let size =
-        context.with_cluster(async |_, cluster| logical_sector_size(cluster, &cluster.resolve(&args.name).await?).await);
+    let size = context
+        .with_cluster(async |_, cluster| logical_sector_size(cluster, &cluster.resolve(&args.name).await?).await);
     if let Ok(size @ 4096) = size {
         let name = &args.name;
         eprintln!(

@@ -309,9 +309,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
 /// The sector size for a new LUN.
 async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFormat>) -> Result<SectorFormat, Error> {
     let (info, wanted) = (info.clone(), wanted.map(|size| size.to_string()));
-    let choose = async move |Local { cluster, .. }: Local| {
-        sectors::choose(&cluster, &info, wanted.as_deref()).await
-    };
+    let choose = async move |Local { cluster, .. }: Local| sectors::choose(&cluster, &info, wanted.as_deref()).await;
     handle.run(choose).await.map_err(cairn_admin::Error::into_service)?.parse().map_err(invalid)
 }
 

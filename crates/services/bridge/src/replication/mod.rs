@@ -136,7 +136,9 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         old.filter(|old| old.schedule.every_seconds > 0).map(|old| old.schedule.keep)
     };
     let present = match &new.tag {
-        Some(tag) => rules(site).await?.iter().find(|it| it.tag == *tag && it.peer == peer.name).map(|it| it.schedule.keep),
+        Some(tag) => {
+            rules(site).await?.iter().find(|it| it.tag == *tag && it.peer == peer.name).map(|it| it.schedule.keep)
+        }
         None => kept(chosen[0].volume),
     };
     let keep = new.keep.or(present).unwrap_or(KEEP_DEFAULT);

@@ -9,7 +9,7 @@ use crate::error::if_found;
 use crate::names::{self, required};
 use crate::proto::{CreateVolumeRequest, CreateVolumeResponse, Volume, VolumeContentSource};
 use crate::{Error, Result, capability};
-use cairn_admin::volumes;
+use cairn_admin::{inheritance, volumes};
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeChange;
 use tonic::Code;
@@ -119,6 +119,10 @@ impl Controller {
             }
         };
         tracing::info!("created volume {name}");
+        if let Ok(info) = cluster.volume(name).await {
+            let notes = inheritance::missed_defaults(&self.local, &info).await.unwrap_or_default();
+            notes.iter().for_each(|note| tracing::warn!("{note}"));
+        }
         Ok(id)
     }
 

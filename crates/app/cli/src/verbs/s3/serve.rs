@@ -102,6 +102,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
             return Err(MdsError::NotFound(format!("template `{name}`")).into());
         }
         cairn_admin::keys::prepare_s3(&local, args.encrypt.as_deref()).await?;
+        crate::verbs::volume::warn(cairn_admin::inheritance::s3_note(&local).await?);
         let link = match own_link {
             Some(link) => link,
             None => cairn_target::ForwardPorts::of(&client).await?.bind(link.ip())?,
