@@ -37,11 +37,13 @@ struct Open {
 struct State {
     armed: Option<Change>,
     open: Option<Open>,
+    /// The cluster and the text of a command whose event was added before it ran.
+    announced: Option<(ClientConfig, String)>,
     /// The command commits its event together with its change.
     has_own_event: bool,
 }
 
-static STATE: Mutex<State> = Mutex::new(State { armed: None, open: None, has_own_event: false });
+static STATE: Mutex<State> = Mutex::new(State { armed: None, open: None, announced: None, has_own_event: false });
 
 fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -91,6 +93,7 @@ pub(crate) async fn begin(config: ClientConfig) {
     let Some(change) = state().armed.take() else { return };
     let purpose = "command line (audit)".to_owned();
     let config = ClientConfig { purpose, kind: SessionKind::Client, keep_servers: None, ..config };
+    let for_failure = ClientConfig { patience: FINISH_TIME_MAX, ..config.clone() };
     let Ok(Ok(handle)) = tokio::task::spawn_blocking(move || Handle::spawn(config)).await else {
         return eprintln!("warning: this command is not recorded in the audit log: no session could be opened");
     };
@@ -103,7 +106,8 @@ pub(crate) async fn begin(config: ClientConfig) {
             state().open = Some(Open { handle, intent, revision, secrets: change.secrets });
             return;
         }
-        Ok(_) | Err(cairn_service::Error::Cluster(cairn_export::Error::NeedsUpgrade)) => {}
+        Ok(_) => state().announced = Some((for_failure, intent.text().to_owned())),
+        Err(cairn_service::Error::Cluster(cairn_export::Error::NeedsUpgrade)) => {}
         Err(error) => eprintln!("warning: this command is not recorded in the audit log: {error}"),
     }
     let _ = tokio::task::spawn_blocking(move || handle.shutdown()).await;
@@ -111,11 +115,22 @@ pub(crate) async fn begin(config: ClientConfig) {
 
 /// Adds the event of the command, which has ended with an exit code or an error.
 pub fn finish(result: &anyhow::Result<i32>) {
+    let announced = state().announced.take();
+    if let (Some((config, text)), Err(error)) = (announced, result)
+        && let Ok(handle) = Handle::spawn(config)
+    {
+        let outcome = Outcome::Uncertain(format!("failed and may have taken effect: {}", exit::in_words(error)));
+        return conclude(handle, outcome.add_to(Batch::new(), &text));
+    }
     let Some(Open { handle, intent, revision, secrets }) = state().open.take() else { return };
     let batch = match outcome(result, &secrets) {
         Outcome::Done if state().has_own_event => intent.withdraw(revision),
         outcome => intent.end(revision, &outcome),
     };
+    conclude(handle, batch);
+}
+
+fn conclude(handle: Handle, batch: Batch) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
     match runtime.block_on(async { tokio::time::timeout(FINISH_TIME_MAX, handle.store().commit(batch)).await }) {
         Ok(Ok(_)) => drop(handle.shutdown()),

@@ -53,6 +53,14 @@ fn commands_are_audited_once_with_their_user_their_origin_and_their_outcome() {
 }
 
 #[test]
+fn a_stop_of_the_cluster_that_fails_is_audited_as_failed() {
+    let cluster = Cluster::start(HANGS);
+    cluster.cairn(&["cluster", "stop", "--yes", "--timeout", "1"]).must_fail("a client stays", 1, "--force");
+    let events = cluster.cairn(&["get-event", "--code", "API-1002"]).must_succeed("the events");
+    assert!(events.contains("cairn cluster stop --yes --timeout 1 failed"), "{events}");
+}
+
+#[test]
 fn failed_logins_and_refusals_are_audited_without_secrets() {
     let mut cluster = Cluster::shared();
     // Each instance limits the denials that it records.
