@@ -26,8 +26,18 @@ pub struct NbdClient {
 impl NbdClient {
     /// Connects to an export of a server on this machine.
     pub fn connect(port: u16, export: &str) -> io::Result<Self> {
-        let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
+        Self::negotiate(stream, export)
+    }
+
+    /// Connects to an export on a Unix socket.
+    pub fn connect_unix(socket: &std::path::Path, export: &str) -> io::Result<Self> {
+        // The client makes only calls that all stream sockets have.
+        Self::negotiate(std::os::fd::OwnedFd::from(std::os::unix::net::UnixStream::connect(socket)?).into(), export)
+    }
+
+    fn negotiate(mut stream: TcpStream, export: &str) -> io::Result<Self> {
         stream.set_read_timeout(Some(HANGS))?;
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting)?;

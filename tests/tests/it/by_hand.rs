@@ -34,7 +34,7 @@ impl Node {
         Self { etc, root: root.to_path_buf(), running: Vec::new(), level: None, host: None, program, cluster: "hand" }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    pub fn command(&self, words: &[&str]) -> Command {
         let program = &self.program;
         let mut command = match &self.host {
             Some(host) => host.command(program),

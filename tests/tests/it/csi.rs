@@ -1,9 +1,10 @@
 //! The Kubernetes CSI driver, called over gRPC as the sidecars and the kubelet call it.
 
+pub mod blocks;
 mod controller;
 mod helm;
-mod lease;
-mod linux;
+pub mod lease;
+pub mod linux;
 mod node;
 
 use cairn_csi::proto::*;
@@ -19,20 +20,20 @@ use tonic::{Code, Status};
 const MIB: i64 = 1 << 20;
 
 /// A process of a test. Dropping it kills it.
-struct Daemon {
-    child: Child,
+pub struct Daemon {
+    pub child: Child,
     log: PathBuf,
 }
 
 impl Daemon {
-    fn start(command: &mut Command, log: PathBuf) -> Self {
+    pub fn start(command: &mut Command, log: PathBuf) -> Self {
         let file = File::options().create(true).append(true).open(&log).expect("open the log");
         command.stdin(Stdio::null()).stdout(file.try_clone().expect("duplicate")).stderr(file);
         process::die_with_test(command, libc::SIGKILL);
         Self { child: command.spawn().expect("start a process"), log }
     }
 
-    fn wait_until(&mut self, what: &str, mut holds: impl FnMut() -> bool) {
+    pub fn wait_until(&mut self, what: &str, mut holds: impl FnMut() -> bool) {
         poll(what, HANGS, || {
             assert_eq!(self.child.try_wait().expect("wait"), None, "{what}");
             holds().then_some(())
@@ -44,7 +45,7 @@ impl Daemon {
     }
 
     /// The exit code, once the process has ended.
-    fn wait(&mut self) -> Option<i32> {
+    pub fn wait(&mut self) -> Option<i32> {
         poll("the process ends", HANGS, || self.child.try_wait().expect("wait")).code()
     }
 

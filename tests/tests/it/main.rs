@@ -3,6 +3,7 @@
 //! Run them with `cargo xtask test -E 'package(cairn-tests)'`. `docs/testing.md` describes the sizes, the soak-only
 //! tests and the environment variables.
 
+mod access;
 mod alerts;
 mod api;
 mod attach;

@@ -63,7 +63,7 @@ fn refusal<T>(outcome: Result<T, Error>) -> Option<Status> {
 }
 
 /// Repeats a command while it fails with a path error, as hosts do.
-fn retried<T>(mut command: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub fn retried<T>(mut command: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     let is_final = |outcome: &Result<T, Error>| !matches!(outcome, Err(Error::Status(Status::INTERNAL_PATH_ERROR)));
     poll("a path works", HANGS, || Some(command()).filter(is_final))
 }

@@ -21,7 +21,7 @@ pub struct Driver {
 
 #[expect(unsafe_code, reason = "libblkio shares memory and returns completions as C does")]
 impl Driver {
-    fn try_connect(socket: &Path, read_only: bool) -> blkio::Result<Self> {
+    pub fn try_connect(socket: &Path, read_only: bool) -> blkio::Result<Self> {
         let mut connection = Blkio::new("virtio-blk-vhost-user")?;
         connection.set_str("path", socket.to_str().expect("UTF-8"))?;
         connection.set_bool("read-only", read_only)?;
@@ -52,8 +52,17 @@ impl Driver {
     }
 
     pub fn write(&mut self, offset: usize, data: &[u8]) -> i32 {
+        self.write_with(offset, data, ReqFlags::FUA)
+    }
+
+    pub fn write_with(&mut self, offset: usize, data: &[u8], flags: ReqFlags) -> i32 {
         self.bytes(data.len()).copy_from_slice(data);
-        self.queues[0].write(offset as u64, self.buffer.addr as *const u8, data.len(), 0, ReqFlags::FUA);
+        self.queues[0].write(offset as u64, self.buffer.addr as *const u8, data.len(), 0, flags);
+        self.finish(0, 1)
+    }
+
+    pub fn flush(&mut self) -> i32 {
+        self.queues[0].flush(0, NONE);
         self.finish(0, 1)
     }
 
@@ -66,7 +75,7 @@ impl Driver {
         }
     }
 
-    fn capacity(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.connection.get_u64("capacity").expect("a capacity") as usize
     }
 }

@@ -33,6 +33,13 @@ pub fn guest(program: &Path, share: &Path, commands: &str) -> Outcome {
     process::run(&mut command, HANGS)
 }
 
+/// Whether the kernel that runs this test is Linux 6.16 or later.
+pub fn can_resize_ublk() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release of the kernel");
+    let version: Vec<u32> = release.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect();
+    version[..] >= [6, 16][..]
+}
+
 #[test]
 #[ignore = "soak"]
 fn linux_puts_a_file_system_on_an_export_and_finds_it_after_kills() {

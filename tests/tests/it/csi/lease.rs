@@ -6,14 +6,30 @@ use cairn_csi::devices::{Attachment, Options};
 use cairn_csi::proto::access_mode::SINGLE_NODE_WRITER;
 use cairn_tests::cluster::Cluster;
 
-/// Set in the process that plays the node: the directory for its socket.
+/// Set in the process that plays the node: the directory for its sockets, and the volumes.
 const NODE_DIR: &str = "CAIRN_TEST_NODE_DIR";
+const VOLUMES: &str = "CAIRN_TEST_NODE_VOLUMES";
 const TEST: &str = "csi::lease::a_paused_node_resumes_unless_it_was_unpublished_meanwhile";
 
+/// Starts a node in the environment of `cairn`. It serves each of `volumes` on `VOLUME.sock`, until all are lost.
+pub fn start_node(cairn: &Command, dir: &Path, volumes: &str) -> Daemon {
+    let _ = std::fs::remove_file(dir.join("stop"));
+    let mut command = Command::new(std::env::current_exe().expect("this test"));
+    command.envs(cairn.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.args(["--ignored", "--nocapture", "--exact", TEST]).env(NODE_DIR, dir).env(VOLUMES, volumes);
+    Daemon::start(&mut command, dir.join("node.log"))
+}
+
+/// Asks the node to close its volumes and end.
+pub fn stop_node(dir: &Path) {
+    std::fs::write(dir.join("stop"), "").expect("write a file");
+}
+
 fn play_the_node(state_dir: PathBuf) {
-    let files = cairn_client::cluster::ClusterFiles::new("quickstart").expect("the files of the cluster");
+    let [cluster_name, volumes] = ["CAIRN_CLUSTER", VOLUMES].map(|name| std::env::var(name).expect(name));
+    let files = cairn_client::cluster::ClusterFiles::new(&cluster_name).expect("the files of the cluster");
     let config = cairn_client::ClientConfig {
-        cluster_name: "quickstart".to_owned(),
+        cluster_name,
         key: files.key().expect("the key"),
         cluster: None,
         mds: files.all_servers().expect("the addresses"),
@@ -26,11 +42,13 @@ fn play_the_node(state_dir: PathBuf) {
         keep_servers: Some(files),
     };
     cairn_env_real::log::init();
-    let socket = state_dir.join("nbd.sock");
     let options = Options { config, node: "worker1".into(), state_dir, tag_prefix: "k8s".into() };
-    let attachment = Attachment::open(&options, "pvc-paused", &socket).expect("open the volume");
-    poll("the volume is lost", 2 * HANGS, || (!attachment.is_alive()).then_some(()));
-    attachment.close();
+    let dir = &options.state_dir;
+    let open = |name: &str| Attachment::open(&options, name, &dir.join(format!("{name}.sock"))).expect(name);
+    let attachments: Vec<Attachment> = volumes.split(' ').map(open).collect();
+    let is_over = || dir.join("stop").exists() || !attachments.iter().any(Attachment::is_alive);
+    poll("the volumes are lost", 2 * HANGS, || is_over().then_some(()));
+    attachments.iter().for_each(Attachment::close);
 }
 
 #[test]
@@ -41,13 +59,11 @@ fn a_paused_node_resumes_unless_it_was_unpublished_meanwhile() {
     }
     needs!("qemu-io");
     let cluster = Cluster::start_sized(HANGS, "512M");
-    let (dir, socket) = (cluster.beside(""), cluster.beside("nbd.sock"));
+    let (dir, socket) = (cluster.beside(""), cluster.beside("pvc-paused.sock"));
     let controller = Plugin::start(cluster.command(process::binary()), "controller", &dir);
     controller.create(&create_request("pvc-paused", 8 * MIB));
     controller.publish("pvc-paused", "worker1", SINGLE_NODE_WRITER);
-    let mut command = cluster.command(std::env::current_exe().expect("this test"));
-    command.args(["--ignored", "--nocapture", "--exact", TEST]).env(NODE_DIR, &dir);
-    let mut node = Daemon::start(&mut command, cluster.beside("node.log"));
+    let mut node = start_node(&cluster.command(process::binary()), &dir, "pvc-paused");
     node.wait_until("the node serves", || UnixStream::connect(&socket).is_ok());
     let uri = format!("nbd+unix:///volume?socket={}", socket.display());
     let io = |line: &str| cluster.tool("qemu-io", &["-f", "raw", "-c", line, &uri], HANGS);

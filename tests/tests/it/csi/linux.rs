@@ -11,7 +11,7 @@ use std::fs;
 use std::io::Write;
 
 /// Set in the guest: the addresses of the cluster's servers, separated by commas.
-const SERVERS: &str = "CAIRN_TEST_SERVERS";
+pub const SERVERS: &str = "CAIRN_TEST_SERVERS";
 
 #[test]
 #[ignore = "soak"]
@@ -46,7 +46,7 @@ fn pods_use_nbd_devices_through_restarts_growth_and_fencing() {
 }
 
 /// The servers tell their loopback addresses, so the guest relays those to the host.
-fn relay(servers: &str) -> tokio::runtime::Runtime {
+pub fn relay(servers: &str) -> tokio::runtime::Runtime {
     use tokio::net::{TcpListener, TcpStream};
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
@@ -85,12 +85,10 @@ fn interrupt<T: Send>(pid: u32, io: impl FnOnce() -> T + Send, then: impl FnOnce
 
 /// The identifier of an NBD device is that of release 0.2.0, whose devices are therefore found.
 fn assert_has_the_right_driver(volume: &str) {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release of the kernel");
-    let version: Vec<u32> = release.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect();
     let backend = fs::read_to_string("/sys/block/nbd0/backend").ok();
-    let has_ublk = version[..] >= [6, 16][..];
-    assert_eq!(backend, (!has_ublk).then(|| format!("cairn-csi:{volume}\n")), "on Linux {release}");
-    assert_eq!(Path::new("/dev/ublkb0").exists(), has_ublk, "on Linux {release}");
+    let has_ublk = crate::virtual_machine::can_resize_ublk();
+    assert_eq!(backend, (!has_ublk).then(|| format!("cairn-csi:{volume}\n")));
+    assert_eq!(Path::new("/dev/ublkb0").exists(), has_ublk);
 }
 
 fn is_free(name: &str) -> bool {

@@ -85,7 +85,7 @@ impl Pod {
         NodeExpandVolumeRequest { volume_id, volume_path, capacity_range: at_least(size) }
     }
 
-    fn expand(&self, node: &Plugin, size: i64) {
+    pub(super) fn expand(&self, node: &Plugin, size: i64) {
         let reply: NodeExpandVolumeResponse = node.twice("Node/NodeExpandVolume", &self.expand_request(size));
         assert_eq!(reply.capacity_bytes, size);
     }

@@ -80,13 +80,21 @@ impl Initiator {
     }
 
     pub async fn reply(&mut self) -> Reply {
-        let (header, data) = self.receive().await.expect("a response");
+        self.try_reply().await.expect("a response")
+    }
+
+    /// Skips the target's pings. `None` when it has closed the connection.
+    pub async fn try_reply(&mut self) -> Option<Reply> {
+        let (mut header, mut data) = self.receive().await?;
+        while header.opcode() == opcode::NOP_IN {
+            (header, data) = self.receive().await?;
+        }
         assert!(matches!(header.opcode(), opcode::RESPONSE | opcode::DATA_IN), "{header:?}");
-        match header.0[3] {
+        Some(match header.0[3] {
             0 => Reply::Good(data),
             2 => Reply::Sense(u32::from_be_bytes([0, data[4], data[14], data[15]])),
             status => Reply::Status(status),
-        }
+        })
     }
 
     pub async fn command(&mut self, lun: u8, cdb: &[u8], data: &[u8]) -> Reply {

@@ -1,0 +1,52 @@
+//! Existing volumes as the raw block devices of pods, for the tests that all front ends share.
+
+use super::node::Pod;
+use super::*;
+use crate::by_hand::Node;
+use cairn_csi::proto::access_mode::SINGLE_NODE_WRITER;
+
+pub fn publish(host: &Node, dir: &Path, volumes: &[String]) {
+    let controller = Plugin::start(host.command(&[]), "controller", dir);
+    volumes.iter().for_each(|volume| controller.publish(volume, "worker1", SINGLE_NODE_WRITER));
+}
+
+/// The driver on a node, and a pod for each volume.
+pub struct Pods {
+    pods: Vec<Pod>,
+    node: Plugin,
+    devices: Plugin,
+}
+
+impl Pods {
+    pub fn start(host: &Node, dir: &Path, volumes: &[String]) -> Self {
+        let (devices, node) = (Plugin::start(host.command(&[]), "devices", dir), node::start_node(dir));
+        let pods: Vec<Pod> = volumes.iter().map(|volume| Pod::new(dir, volume, block(SINGLE_NODE_WRITER))).collect();
+        pods.iter().for_each(|pod| pod.start(&node));
+        Self { pods, node, devices }
+    }
+
+    pub fn device(&self, index: usize) -> &Path {
+        &self.pods[index].target
+    }
+
+    /// Its process id.
+    pub fn device_service(&self) -> u32 {
+        self.devices.daemon.child.id()
+    }
+
+    pub fn expand(&self, index: usize, size: u64) {
+        self.pods[index].expand(&self.node, size as i64);
+    }
+
+    /// Restarts a device service that was killed, and then the pods.
+    pub fn recover(&mut self, host: &Node, dir: &Path) {
+        self.devices.daemon.kill();
+        self.devices = Plugin::start(host.command(&[]), "devices", dir);
+        self.stop();
+        self.pods.iter().for_each(|pod| pod.start(&self.node));
+    }
+
+    pub fn stop(&self) {
+        self.pods.iter().for_each(|pod| pod.stop(&self.node));
+    }
+}
