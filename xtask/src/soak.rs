@@ -117,11 +117,12 @@ fn manual_tests(source: &str) -> Vec<&str> {
 }
 
 fn simulator(soak: &Soak<'_>, time: Duration) -> Outcome {
-    let minutes = (time.as_secs() + 30) / 60;
+    let minutes = ((time.as_secs() / 2 + 30) / 60).to_string();
     // It draws its own first seed and prints how to replay each seed that fails.
-    steps::run(
-        Command::new(steps::built("cairn")).args(["sim", "--minutes", &minutes.to_string()]).current_dir(soak.root),
-    )
+    steps::all([None, Some("--processes")].map(|kind| {
+        let mut cairn = Command::new(steps::built("cairn"));
+        steps::run(cairn.args(["sim", "--minutes", &minutes]).args(kind).current_dir(soak.root))
+    }))
 }
 
 /// Searches for planted bugs without their known seeds, starting at a different bug in each run.

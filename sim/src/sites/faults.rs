@@ -1,7 +1,11 @@
 //! What happens to the processes, the servers and the network of the sites.
 
-use super::{Kind, Role, Sites};
+use super::{Kind, Role, Sites, operator};
 use crate::world::{MS, NodeIndex, SECOND};
+use cairn_env_real::runtime::timeout;
+use cairn_env_real::simulated::Host;
+use cairn_types::Duration;
+use std::rc::Rc;
 
 /// What ends a fault.
 pub(super) enum Repair {
@@ -95,43 +99,52 @@ impl Sites {
         self.processes_of(Some(site)).into_iter().for_each(|index| self.kill_for(index, length));
     }
 
-    pub(super) fn inject_fault(&mut self) {
-        let (site, length) =
-            (self.rng.below(self.servers.len() as u64) as usize, self.rng.range(500 * MS, 25 * SECOND));
-        let is_between_sites =
-            self.servers.len() == 2 && self.rng.chance(if self.kind == Kind::Mirror { 3 } else { 1 }, 4);
-        if is_between_sites { self.break_between_sites(site, length) } else { self.break_within_site(site, length) }
+    fn freeze_for(&mut self, index: usize, length: u64) {
+        self.quietly(&format!("freeze {}", self.name(index)), |sites| {
+            sites.processes[index].machine.pause(&mut sites.world, true)
+        });
+        self.later(length, Repair::Thaw(index));
     }
 
-    fn break_within_site(&mut self, site: usize, length: u64) {
-        let mut candidates = self.processes_of(Some(site));
-        candidates.extend(
-            candidates
-                .clone()
-                .into_iter()
-                .filter(|index| self.processes[*index].role == Role::Holder)
-                .flat_map(|it| [it; 2]),
-        );
-        let index = *self.rng.choose(&candidates).expect("a site has processes");
+    /// The process that the next fault hits. Mostly it is one that has just begun or ended an operation.
+    fn choose_victim(&mut self) -> usize {
+        for _ in 0..self.rng.below(4) {
+            self.last_user = None;
+            self.run_until(2 * SECOND, |sites| sites.last_user.is_some());
+        }
+        let user = self.last_user.filter(|index| self.processes[*index].role == Role::Holder);
+        let site = self.rng.below(self.servers.len() as u64) as usize;
+        let any = *self.rng.choose(&self.processes_of(Some(site))).expect("a site has processes");
+        user.filter(|_| self.rng.chance(2, 3)).unwrap_or(any)
+    }
+
+    pub(super) fn inject_fault(&mut self) {
+        let (index, length) = (self.choose_victim(), self.rng.range(500 * MS, 25 * SECOND));
+        let site = self.processes[index].site.expect("a victim is in a site");
+        if self.servers.len() == 2 && self.rng.chance(if self.kind == Kind::Mirror { 3 } else { 1 }, 4) {
+            self.break_between_sites(site, length);
+        } else {
+            self.break_within_site(site, index, length);
+        }
+    }
+
+    fn break_within_site(&mut self, site: usize, index: usize, length: u64) {
         let own = self.processes[index].machine.nodes.to_vec();
         let others: Vec<NodeIndex> =
             (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();
-        match self.rng.below(12) {
+        match self.rng.below(14) {
             kind @ 0..5 => {
-                self.quietly(&format!("freeze {}", self.name(index)), |sites| {
-                    sites.processes[index].machine.pause(&mut sites.world, true)
-                });
-                self.later(length, Repair::Thaw(index));
+                self.freeze_for(index, length);
                 // Its unflushed writes are gone before it can send them again.
-                if kind == 0 {
+                if kind < 2 {
                     self.cut_power_of_servers(site, SECOND);
                 }
             }
             5 | 6 => self.cut_both_ways(own, others, length),
             7 => self.kill_for(index, length / 4),
-            8 | 9 => {
-                // What it sends from now on is held up in the network, and outlives it.
-                let late = self.rng.range(8 * SECOND, 20 * SECOND);
+            8..12 => {
+                // What it sends from now on is held up in the network, and arrives after its session has ended.
+                let late = self.rng.range(8 * SECOND, 25 * SECOND);
                 let paths: Vec<_> = own.iter().flat_map(|from| others.iter().map(move |to| (*from, *to))).collect();
                 self.quietly(&format!("delay {}", self.name(index)), |sites| {
                     paths.iter().for_each(|(from, to)| sites.world.delay_path(*from, *to, late))
@@ -140,16 +153,38 @@ impl Sites {
                 self.quietly("end the delay", |sites| {
                     paths.iter().for_each(|(from, to)| sites.world.delay_path(*from, *to, 0))
                 });
-                self.kill_for(index, late);
+                // A kill would reset its connections.
+                self.freeze_for(index, late + SECOND);
             }
-            10 => self.cut_power_of_servers(site, length / 2),
+            12 => self.cut_power_of_servers(site, length / 2),
             _ => self.cut_power_of_site(site, length),
         }
     }
 
+    /// An isolated primary reaches the witness again just as that promotes the secondary, which cannot report back.
+    fn return_during_promotion(&mut self, [here, there, witness]: [Vec<NodeIndex>; 3], length: u64) {
+        self.cut_both_ways(here.clone(), [there.clone(), witness.clone()].concat(), length + 15 * SECOND);
+        self.shared.has_promoted.set(false);
+        self.run_until(15 * SECOND, |sites| sites.shared.has_promoted.get());
+        self.block(&here, &witness, false);
+        self.block(&witness, &here, false);
+        self.cut(there, witness, length);
+    }
+
+    /// Runs until the mirror has just ended a resynchronization, if that happens soon.
+    fn await_round(&mut self, site: usize) {
+        let (waiting, client) = (Rc::new(()), self.clients.borrow()[site].clone());
+        let ended = Rc::downgrade(&waiting);
+        self.processes[0].machine.spawn(Box::pin(async move {
+            let _ = timeout(Duration::from_secs(10), operator::await_round(client)).await;
+            drop(waiting);
+        }));
+        self.run_until(10 * SECOND, |_| ended.strong_count() == 0);
+    }
+
     fn break_between_sites(&mut self, site: usize, length: u64) {
         let [here, there, witness] = [Some(site), Some(1 - site), None].map(|site| self.nodes_of(site));
-        match self.rng.below(if witness.is_empty() { 3 } else { 13 }) {
+        match self.rng.below(if witness.is_empty() { 3 } else { 17 }) {
             0 => self.cut(here, there, length),
             1 | 2 => self.cut_both_ways(here, there, length),
             3 => self.cut(here, witness, length),
@@ -157,6 +192,13 @@ impl Sites {
             5..8 => self.cut_both_ways(here, [there, witness].concat(), length),
             8 | 9 => self.cut_power_of_site(site, length),
             10 => self.kill_for(self.processes_of(None)[0], length / 8),
+            13 | 14 => self.return_during_promotion([here, there, witness], length),
+            15 | 16 => {
+                self.cut_both_ways(here, there, 20 * SECOND);
+                self.run_for(20 * SECOND);
+                self.await_round(site);
+                self.cut_power_of_site(1 - site, length / 4);
+            }
             // The primary goes on alone, and is then lost. The witness may have forgotten that meanwhile.
             kind => {
                 self.cut_both_ways(here.clone(), there, length + 10 * SECOND);

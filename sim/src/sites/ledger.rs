@@ -9,10 +9,10 @@ use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::BLOCK_SIZE;
 use std::cell::{Cell, RefCell};
 
-pub(super) const BLOCKS: usize = 12;
+pub(super) const BLOCKS: usize = 120;
 /// Bytes from one block in use to the next. Three of them share a region of a mirror.
 const STRIDE: u64 = 341 * BLOCK_SIZE as u64;
-pub(super) const VOLUME_SIZE: u64 = 16 << 20;
+pub(super) const VOLUME_SIZE: u64 = 160 << 20;
 
 /// A version for each block.
 pub(super) type Versions = [u64; BLOCKS];
@@ -45,7 +45,6 @@ struct Session {
     has_flushed: bool,
 }
 
-#[derive(Default)]
 struct State {
     acknowledged: Versions,
     flushed: Versions,
@@ -58,7 +57,7 @@ pub(super) struct Ledger {
     /// What a wrong answer breaks in this kind of seed.
     invariant: Invariant,
     state: RefCell<State>,
-    last_tick: Cell<u64>,
+    pub last_tick: Cell<u64>,
     pub broken: RefCell<Option<Broken>>,
     /// Writes acknowledged and blocks read.
     pub work: Cell<(u64, u64)>,
@@ -87,7 +86,12 @@ impl Ledger {
     pub fn new(invariant: Invariant) -> Self {
         Self {
             invariant,
-            state: RefCell::default(),
+            state: RefCell::new(State {
+                acknowledged: [0; BLOCKS],
+                flushed: [0; BLOCKS],
+                sessions: Vec::new(),
+                cuts: (0, 0),
+            }),
             last_tick: Cell::new(0),
             broken: RefCell::default(),
             work: Cell::default(),

@@ -68,6 +68,11 @@ impl Kind {
     }
 }
 
+/// Where a run of fresh seeds begins, by a random number.
+pub fn first_fresh_seed(random: u64) -> u64 {
+    SEEDS_FROM + random % (1 << 48)
+}
+
 /// What the simulator knows, and processes note.
 struct Shared {
     ledger: Ledger,
@@ -75,6 +80,10 @@ struct Shared {
     time: Cell<u64>,
     /// Most milliseconds between two operations of a user.
     think_ms: u64,
+    /// Users move on to new blocks, so that later writes do not cover up what a fault has left behind.
+    does_window_move: bool,
+    /// The witness has just let a secondary take over.
+    has_promoted: Cell<bool>,
     /// Only a foreign writer may end the attachment of a guest.
     must_resume: bool,
     /// Guests that have asked for the volume, and those that are done with it.
@@ -119,6 +128,8 @@ struct Sites {
     clients: Rc<RefCell<Vec<Site>>>,
     /// Changes of a mirror's primary.
     generation: u64,
+    /// The process that has last begun or ended an operation.
+    last_user: Option<usize>,
 }
 
 type Verdict<T = ()> = Result<T, Box<Broken>>;
@@ -158,13 +169,15 @@ impl Sites {
             ledger: Ledger::new(invariant),
             time: Cell::new(0),
             think_ms: [400, 1500, 5000][rng.below(3) as usize],
+            does_window_move: kind != Kind::Multipath && rng.chance(3, 4),
+            has_promoted: Cell::new(false),
             must_resume: kind == Kind::Reopen && level == Level::CURRENT,
             arrivals: Cell::new(0),
             departures: Cell::new(0),
             commands: Cell::new(0),
         });
         let (processes, repairs, log, clients) = (Vec::new(), Vec::new(), log::Log::default(), Rc::default());
-        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, generation: 0 }
+        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, generation: 0, last_user: None }
     }
 
     fn add<F: Future<Output = ()> + 'static>(
@@ -192,7 +205,7 @@ impl Sites {
         let (world, now) = (&mut self.world, self.shared.time.get());
         loop {
             let mut has_run = false;
-            for Process { machine, main, has_exited, is_held_down, .. } in &self.processes {
+            for (index, Process { machine, main, has_exited, is_held_down, .. }) in self.processes.iter().enumerate() {
                 if has_exited.take() {
                     machine.kill(world);
                 }
@@ -202,7 +215,11 @@ impl Sites {
                         main.then(async move |()| (sleep(Duration::from_secs(1)).await, has_exited.set(true)).1),
                     ));
                 }
+                let tick = self.shared.ledger.last_tick.get();
                 if machine.run(world) {
+                    if self.shared.ledger.last_tick.get() != tick {
+                        self.last_user = Some(index);
+                    }
                     self.log.take().iter().for_each(|line| world.note(format_args!("{}: {line}", machine.name)));
                     has_run = true;
                 }
@@ -226,9 +243,14 @@ impl Sites {
     }
 
     fn run_for(&mut self, length: u64) {
+        self.run_until(length, |_| false);
+    }
+
+    /// Runs for at most `length`.
+    fn run_until(&mut self, length: u64, is_due: impl Fn(&Self) -> bool) {
         let end = self.world.now() + length;
         self.world.wake_driver(length, 0);
-        while self.world.now() < end && self.shared.ledger.broken.borrow().is_none() {
+        while self.world.now() < end && !is_due(self) && self.shared.ledger.broken.borrow().is_none() {
             self.step();
         }
     }
@@ -274,7 +296,9 @@ impl Sites {
         );
         let (kind, fingerprint, mut address) = (self.kind, key.fingerprint(), String::new());
         if kind == Kind::Mirror {
-            let serve = move |machine, _| operator::serve_witness(machine, Rc::clone(&key), witness_delay);
+            let shared = Rc::clone(&self.shared);
+            let serve =
+                move |machine, _| operator::serve_witness(Rc::clone(&shared), machine, Rc::clone(&key), witness_delay);
             address = self.add(("witness", None, Role::Service), serve).addrs[0].to_string();
         }
         let witness = Registration { address, fingerprint, group: "sim".to_owned(), is_witness_enabled: true };

@@ -1,6 +1,6 @@
 //! Mounts that share a file, and write to it only under a lock on all of it. Each time under the lock is a session.
 
-use super::ledger::{BLOCKS, Kind};
+use super::ledger::Kind;
 use super::machine::Machine;
 use super::{Shared, below, connect, pause};
 use crate::world::SECOND;
@@ -21,6 +21,8 @@ use cairn_wire::mds::InodeKind;
 use std::rc::Rc;
 
 const NAME: &[u8] = b"shared";
+/// So few that mounts often overwrite each other.
+const BLOCKS: usize = 3;
 const CALLER: Caller = Caller::Thread(0);
 
 struct Mount {
@@ -82,7 +84,7 @@ impl Mount {
             }
             let session = self.shared.ledger.new_session();
             for _ in 0..2 + below(6) {
-                let block = below(BLOCKS as u64 / 4) as usize;
+                let block = below(BLOCKS as u64) as usize;
                 self.run(handle, session, Kind::Read(block)).await?;
                 self.run(handle, session, Kind::Write(block, true)).await?;
                 pause(self.shared.think_ms / 4).await;

@@ -13,7 +13,7 @@ use cairn_bridge::{Site, mirror, moves, peers};
 use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{sleep, spawn, timeout};
-use cairn_mirror::Witness;
+use cairn_mirror::{Stance, Witness};
 use cairn_peer::net::socket::Listener;
 use cairn_service::Batch;
 use cairn_types::{Duration, InodeId};
@@ -46,11 +46,11 @@ pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
 }
 
 /// The witness of a multi-system manager, without the manager's files and pages.
-pub(super) async fn serve_witness(machine: Rc<Machine>, key: Rc<ManagerKey>, delay: Duration) {
+pub(super) async fn serve_witness(shared: Rc<Shared>, machine: Rc<Machine>, key: Rc<ManagerKey>, delay: Duration) {
     let (mut listener, witness) =
         (Listener::Simulated(machine.streams.listen()), Rc::new(RefCell::new(Witness::new(below(u64::MAX)))));
     while let Ok((socket, _)) = listener.accept().await {
-        let (key, witness) = (Rc::clone(&key), Rc::clone(&witness));
+        let (shared, key, witness) = (Rc::clone(&shared), Rc::clone(&key), Rc::clone(&witness));
         spawn(async move {
             let Ok((mut connection, _)) = Connection::accept(&key, socket).await else { return };
             while let Ok((ManagerRequest::Witness { reports, .. }, _)) = connection.receiver.receive().await {
@@ -58,6 +58,9 @@ pub(super) async fn serve_witness(machine: Rc<Machine>, key: Rc<ManagerKey>, del
                 let judge = |it: &PairReport| {
                     let (verdict, news) = witness.borrow_mut().judge(monotonic(), &it.pair, &it.report);
                     news.inspect(|news| tracing::info!("{news}"));
+                    if verdict.is_granted && matches!(it.report.stance, Stance::Secondary { .. }) {
+                        shared.has_promoted.set(true);
+                    }
                     verdict
                 };
                 let verdicts = reports.iter().map(judge).collect();
@@ -116,6 +119,13 @@ pub(super) async fn await_sync(sites: &[Site]) -> Result<(usize, u64)> {
             return Ok((usize::from(sides[1].role == "primary"), sides[0].generation));
         }
         sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Ends a moment after this side of the mirror has come to be in sync.
+pub(super) async fn await_round(site: Site) {
+    while !mirror::list(site.store()).await.is_ok_and(|sides| sides[0].state == "in-sync") {
+        sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -25,12 +25,16 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: u64 = 7 * SECOND;
 /// It repeats the commands of a lost connection only after this long.
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
+/// Users work on a window of so many blocks, which moves on after so long in some seeds.
+const WINDOW: u64 = 6;
+const WINDOW_TIME: u64 = 8 * SECOND;
 
 /// The next operation of one of three lanes. The first only reads, and each of the others writes its own blocks.
-fn draw(lane: u64) -> Kind {
-    let own = (below(BLOCKS as u64 / 2) * 2 + lane % 2) as usize;
+fn draw(shared: &Shared, lane: u64) -> Kind {
+    let first = if shared.does_window_move { shared.time.get() / WINDOW_TIME * WINDOW % BLOCKS as u64 } else { 0 };
+    let own = (first + below(WINDOW / 2) * 2 + lane % 2) as usize;
     match below(16) {
-        _ if lane == 0 => Kind::Read(below(BLOCKS as u64) as usize),
+        _ if lane == 0 => Kind::Read((first + below(WINDOW)) as usize),
         0 => Kind::Flush,
         1..5 => Kind::Read(own),
         kind => Kind::Write(own, kind == 5),
@@ -50,7 +54,7 @@ async fn work<E>(
     };
     let lane = async |lane| {
         while since(begun) < length {
-            one(draw(lane)).await?;
+            one(draw(shared, lane)).await?;
             pause(shared.think_ms).await;
         }
         Ok(())
@@ -113,8 +117,7 @@ impl Guest {
 
 /// Reads and checks every block.
 pub(super) async fn verify(ledger: &Ledger, site: &Site) -> Result<Versions> {
-    let (volume, session, mut versions) =
-        (attach(site, OnLoss::Disconnect).await?, ledger.new_session(), Versions::default());
+    let (volume, session, mut versions) = (attach(site, OnLoss::Disconnect).await?, ledger.new_session(), [0; BLOCKS]);
     for kind in [Kind::Flush].into_iter().chain((0..BLOCKS).map(Kind::Read)) {
         let begun = ledger.begin(session, kind);
         let reply = volume.run(begun.op.clone()).await.map_err(|error| Error::Refused(error.to_string()))?;

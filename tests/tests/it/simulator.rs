@@ -1,5 +1,6 @@
 //! `cairn sim` on the regression seeds and on ranges of seeds, which are fixed in the gate and fresh in the soak.
 
+use cairn_sim::sites;
 use cairn_testkit::size;
 use cairn_tests::process::{self, HANGS};
 use std::process::Command;
@@ -52,6 +53,15 @@ fn seeds_with_journals_encryption_and_snapshots_on_bad_disks_hold() {
         let report = outcome.must_succeed(&format!("cairn sim --seed {seed}"));
         assert!(drawn.iter().all(|word| report.contains(word)), "{report}");
     }
+}
+
+/// Consecutive seeds go through all kinds. Two runs leave the same traces (I20).
+#[test]
+fn seeds_of_whole_processes_hold() {
+    let first = sites::first_fresh_seed(cairn_testkit::seed(0)).to_string();
+    let run = |rounds: usize| simulate(&["--first", &first, "--seeds", &(rounds * sites::KINDS.len()).to_string()]);
+    run(size(6, 50));
+    assert_eq!(run(size(1, 10)), run(size(1, 10)));
 }
 
 #[test]

@@ -51,6 +51,9 @@ pub struct SimArgs {
     /// Simulates a mirrored volume and its witness instead of one cluster. Give --seed or --seeds.
     #[arg(long, conflicts_with_all = ["trace", "frames", "minutes", "faultless", "fsx", "planted", "regressions"])]
     pair: bool,
+    /// Draws new seeds that run whole processes: guests, gateways, mounts, bridges and the witness.
+    #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair"])]
+    processes: bool,
 }
 
 /// Runs the verb.
@@ -72,8 +75,8 @@ pub fn run(args: &SimArgs) -> Result<i32> {
     if args.regressions {
         return Ok(run_all(cairn_sim::regressions(args.fsx), None, &options));
     }
-    let fresh = || cairn_sim::first_fresh_seed(u64::from_le_bytes(cairn_env_real::random_bytes()));
-    let first = args.first.unwrap_or_else(fresh);
+    let fresh = if args.processes { cairn_sim::sites::first_fresh_seed } else { cairn_sim::first_fresh_seed };
+    let first = args.first.unwrap_or_else(|| fresh(u64::from_le_bytes(cairn_env_real::random_bytes())));
     eprintln!("first seed {first}");
     match (args.seeds, args.minutes) {
         (Some(count), None) => Ok(run_all(first..first + count, None, &options)),
