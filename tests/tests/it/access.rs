@@ -24,7 +24,8 @@ const SELECTION: &str = "CAIRN_TEST_TABLE";
 
 fn selected<T: Copy + Debug>(all: &[T]) -> Vec<T> {
     let names = std::env::var(SELECTION).unwrap_or_default();
-    let named: Vec<T> = all.iter().copied().filter(|it| names.split(',').any(|name| name == format!("{it:?}"))).collect();
+    let named: Vec<T> =
+        all.iter().copied().filter(|it| names.split(',').any(|name| name == format!("{it:?}"))).collect();
     if named.is_empty() { all.to_vec() } else { named }
 }
 
@@ -87,6 +88,24 @@ fn a_sample_of_front_ends_and_kinds_of_volumes_is_resized_and_paused_or_killed()
         row.undergo(&cells.map(|(_, event)| event));
         row.finish();
     });
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_guest_keeps_an_exported_volume_when_the_bridge_of_its_owner_hangs() {
+    let scratch = scratch();
+    let (mut servers, sites) =
+        (Sites::start(scratch.path(), &process::binary(), "127.0.0.1"), Sites::at(scratch.path()));
+    servers.start_bridges();
+    servers.wait_for_bridges();
+    servers.peer.start("standby", &["bridge", "--listen", &crate::by_hand::free_addrs(1)[0]]);
+    let log = || std::fs::read_to_string(scratch.path().join("standby.log")).ok();
+    process::poll("the second bridge runs", process::HANGS, || log().filter(|it| it.contains("the bridge listens")));
+    sites.join();
+    let mut row = Row::start(&sites, "hung", Front::Vhost, &[Kind::Exported]);
+    process::signal(servers.peer.child("bridge-peer").id(), libc::SIGSTOP);
+    row.exercise();
+    row.finish();
 }
 
 #[test]

@@ -93,8 +93,8 @@ async fn retried(initiator: &mut Initiator, cdb: &[u8], data: &[u8]) -> Reply {
 
 /// The ALUA state of a path, from its device identification page and its list of port groups.
 pub fn own_state(names: &[u8], groups: &[u8]) -> u8 {
-        let own = &names[names.windows(2).rposition(|it| it == [0x51, 0x95]).expect("a port group") + 6..][..2];
-        groups[4..].chunks(12).find(|group| group[2..4] == *own).expect("its group is listed")[0]
+    let own = &names[names.windows(2).rposition(|it| it == [0x51, 0x95]).expect("a port group") + 6..][..2];
+    groups[4..].chunks(12).find(|group| group[2..4] == *own).expect("its group is listed")[0]
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn two_gateways_report_their_paths_and_reservations_outlive_both() {
     let state = async |initiator: &mut Initiator| {
         let Reply::Good(names) = retried(initiator, &[0x12, 1, 0x83, 1, 0], &[]).await else { panic!("INQUIRY") };
         let Reply::Good(groups) = retried(initiator, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1], &[]).await else { panic!() };
-own_state(&names, &groups)
+        own_state(&names, &groups)
     };
     let write = async |initiator: &mut Initiator, byte: u8| retried(initiator, &one_block(0x2a, 0), &[byte; 512]).await;
     block_on(async {

@@ -15,7 +15,7 @@ pub enum Ask {
     Run(ForwardAction, bool),
     /// Flushes and closes the volume.
     Detach,
-    /// Only on the link of a mirror.
+    /// On the link of a mirror. That of an export has only heartbeats.
     Mirror(Control),
 }
 

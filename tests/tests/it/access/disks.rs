@@ -159,7 +159,9 @@ impl Disk for Namespace {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        crate::nvme::retried(|| self.queue.call(Command::new(nvm::FLUSH, 1), &[], 0)).map(drop).map_err(io::Error::other)
+        crate::nvme::retried(|| self.queue.call(Command::new(nvm::FLUSH, 1), &[], 0))
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     fn size(&mut self) -> u64 {

@@ -137,7 +137,9 @@ impl Server {
         let (name, address) = (self.names[index].clone(), self.address);
         let socket = self.dir.join(format!("{name}.sock"));
         Some(match (self.front, &self.processes) {
-            (Front::Nbd | Front::SharedNbd, _) => Box::new(Nbd::new(move || NbdClient::connect(address.port(), &name))?),
+            (Front::Nbd | Front::SharedNbd, _) => {
+                Box::new(Nbd::new(move || NbdClient::connect(address.port(), &name))?)
+            }
             (Front::CsiSocket, _) => Box::new(Nbd::new(move || NbdClient::connect_unix(&socket, "volume"))?),
             (Front::Iscsi, _) => {
                 std::net::TcpStream::connect(address).ok()?;

@@ -56,7 +56,9 @@ impl Sites {
                 run(node, &format!("make-cs -r {cs} -a {address} --size 512M --host-id {number:032x}"));
                 node.run("cs", &cs);
             }
-            node.wait_for("the chunk servers are active", |stat| (0..count).all(|it| stat["cs"][it]["state"] == "active"));
+            node.wait_for("the chunk servers are active", |stat| {
+                (0..count).all(|it| stat["cs"][it]["state"] == "active")
+            });
             run(node, &format!("set-attr -p / chunk-size=1M replicas={count}"));
             node.start(&format!("agent-{}", node.cluster), &["agent"]);
         }

@@ -12,10 +12,11 @@ use cairn_admin::{Error, Result};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockReply};
 use cairn_env_real::clock::monotonic;
-use cairn_env_real::runtime::{timeout, until};
+use cairn_env_real::runtime::{spawn, timeout, until};
 use cairn_export::Volume;
 use cairn_forward::message::ForwardAction;
-use cairn_forward::peer::{Ask, Outcome, Tell};
+use cairn_forward::peer::{Ask, Control, Outcome, Tell};
+use cairn_peer::net::heartbeat;
 use cairn_service::{Change, Subscription};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
@@ -186,6 +187,14 @@ fn switching() -> Error {
 async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, outbox: &Outbox) -> Result<()> {
     loop {
         let ((id, ask), data): ((u64, Ask), Buf) = reader.read((1024, PAYLOAD_MAX)).await?;
+        if ask == Ask::Mirror(Control::Heartbeat) {
+            // They are not answered one by one, because operations may fill the window for any time.
+            if reader.expect_heartbeats() {
+                let (outbox, tell) = (outbox.clone(), Tell::Answer(id, Outcome::of(Ok(BlockReply::Done)).0));
+                spawn(heartbeat::beat(move || outbox.send((tell.clone(), Vec::new(), None)).is_ok()));
+            }
+            continue;
+        }
         let cost = match ask {
             Ask::Run(ForwardAction::Read { len, .. }, _) => len as usize,
             Ask::Detach => WINDOW,

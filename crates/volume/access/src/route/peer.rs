@@ -8,7 +8,8 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::Tasks;
 use cairn_forward::message::Action;
-use cairn_forward::peer::{Ask, Tell};
+use cairn_forward::peer::{Ask, Control, Tell};
+use cairn_peer::net::heartbeat;
 use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader};
 use cairn_peer::net::message::{Reply, Request, expect_reply};
 use std::cell::{Cell, RefCell};
@@ -35,7 +36,7 @@ pub(crate) struct State {
 pub(crate) struct Remote {
     pub state: Rc<State>,
     outbox: mpsc::UnboundedSender<Frame>,
-    _task: Tasks,
+    tasks: Tasks,
 }
 
 impl Remote {
@@ -50,7 +51,13 @@ impl Remote {
         let reply = link.call(&Request::Attach { global_id, read_only, resumes }).await?;
         let (size, baseline, is_continuous) =
             expect_reply!(reply, Reply::Attached { size, baseline, is_continuous } => (size, baseline, is_continuous))?;
-        Ok(Opened { route: Self::over(link, peer.name, size), baseline, is_continuous })
+        let mut route = Self::over(link, peer.name, size);
+        // A bridge of release 0.2 sends no baseline, and would take a heartbeat for an error.
+        if baseline.is_some() {
+            let (outbox, header) = (route.outbox.clone(), (heartbeat::ID, Ask::Mirror(Control::Heartbeat)));
+            route.tasks.spawn(heartbeat::beat(move || outbox.send((header, Vec::new(), ())).is_ok()));
+        }
+        Ok(Opened { route, baseline, is_continuous })
     }
 
     /// Calls `hook` when the link fails, before any operation fails for it.
@@ -77,7 +84,7 @@ impl Remote {
             }
             shared.pending.take().into_values().for_each(|(_, done)| done(Err(BlockError::Fenced)));
         });
-        Self { state, outbox, _task: task }
+        Self { state, outbox, tasks: task }
     }
 
     pub(crate) fn send(&self, ask: Ask, payload: Vec<Buf>, done: BlockDone) {
@@ -108,6 +115,10 @@ impl Remote {
 async fn read(mut reader: Reader, state: &State) -> Result<()> {
     loop {
         match reader.read(LIMITS).await? {
+            (Tell::Answer(heartbeat::ID, _), _) => {
+                reader.expect_heartbeats();
+                continue;
+            }
             (Tell::Answer(id, outcome), data) => {
                 let asked = state.pending.borrow_mut().remove(&id);
                 if let Some((ask, done)) = asked {

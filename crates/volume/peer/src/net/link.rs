@@ -1,5 +1,6 @@
 //! A connection between two clusters: frames of a JSON header and a payload, over TLS.
 
+use super::heartbeat::SILENCE_MAX;
 use super::message::{Reply, Request};
 use super::socket::{self, Socket, Stream};
 use super::tls::{Key, RELEASE, sha256};
@@ -8,6 +9,7 @@ use cairn_admin::{Error, Result};
 use cairn_env::{Buf, BufMut};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
+use futures::FutureExt;
 use rustls::pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,24 +47,49 @@ fn broken(error: io::Error) -> Error {
     }
 }
 
-pub struct Reader(BufReader<ReadHalf<Socket>>);
+pub struct Reader {
+    stream: BufReader<ReadHalf<Socket>>,
+    expects_heartbeats: bool,
+}
 
 impl Reader {
     /// Reads frames from any bytes, for tests.
     pub fn over(socket: Socket) -> Self {
-        Self(BufReader::new(tokio::io::split(socket).0))
+        Self { stream: BufReader::new(tokio::io::split(socket).0), expects_heartbeats: false }
+    }
+
+    /// From now on, a read fails when no byte arrives for [`SILENCE_MAX`]. Returns true the first time.
+    pub fn expect_heartbeats(&mut self) -> bool {
+        !std::mem::replace(&mut self.expects_heartbeats, true)
+    }
+
+    async fn fill(&mut self, mut buffer: &mut [u8]) -> Result<()> {
+        let silent = |_| unavailable(format!("the other side has sent nothing for {} s", SILENCE_MAX.as_secs()));
+        while self.expects_heartbeats && !buffer.is_empty() {
+            // Bytes that have arrived cost no timer.
+            let count = match self.stream.read(buffer).now_or_never() {
+                Some(count) => count,
+                None => timeout(SILENCE_MAX, self.stream.read(buffer)).await.map_err(silent)?,
+            };
+            match count.map_err(broken)? {
+                0 => return Err(broken(io::ErrorKind::UnexpectedEof.into())),
+                count => buffer = &mut buffer[count..],
+            }
+        }
+        self.stream.read_exact(buffer).await.map(drop).map_err(broken)
     }
 
     /// The next frame. After a cancellation the link is unusable.
     pub async fn read<T: DeserializeOwned>(&mut self, limits: (usize, usize)) -> Result<(T, Buf)> {
-        let header_size = self.0.read_u32_le().await.map_err(broken)? as usize;
-        let payload_size = self.0.read_u32_le().await.map_err(broken)? as usize;
+        let mut sizes = [[0u8; 4]; 2];
+        self.fill(sizes.as_flattened_mut()).await?;
+        let [header_size, payload_size] = sizes.map(|size| u32::from_le_bytes(size) as usize);
         if header_size > limits.0 || payload_size > limits.1 {
             return Err(Error::Invalid("a message of the other cluster is too large".to_owned()));
         }
         let (mut header, mut payload) = (vec![0; header_size], BufMut::recycled(payload_size));
-        self.0.read_exact(&mut header).await.map_err(broken)?;
-        self.0.read_exact(&mut payload).await.map_err(broken)?;
+        self.fill(&mut header).await?;
+        self.fill(&mut payload).await?;
         let header = serde_json::from_slice(&header);
         let malformed = |error| Error::Invalid(format!("a message of the other cluster is malformed: {error}"));
         Ok((header.map_err(malformed)?, payload.freeze()))
@@ -127,7 +154,7 @@ fn explain(error: &io::Error) -> String {
 impl Link {
     fn new(stream: Socket, origin: String) -> Self {
         let (reader, writer) = tokio::io::split(stream);
-        let reader = Reader(BufReader::with_capacity(BUFFER_SIZE, reader));
+        let reader = Reader { stream: BufReader::with_capacity(BUFFER_SIZE, reader), expects_heartbeats: false };
         Self { reader, writer: Writer(BufWriter::with_capacity(BUFFER_SIZE, writer)), origin }
     }
 
