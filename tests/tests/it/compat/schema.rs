@@ -20,6 +20,7 @@ const NOT_POSTCARD: &[&str] = &[
     "HolderRecord",
     "Instant",
     "Io",
+    "MetricInfo",
     "PortRecord",
     "Problem",
     "RecoveredVolume",
