@@ -193,6 +193,12 @@ class Host:
             raise RuntimeError(f"on {self.name}, `{line}` ended with {code}:\n{said}")
         return said
 
+    def interrupt(self, command: str, text: str) -> None:
+        """Runs a command, and kills it when it prints this text."""
+        found = f"grep -qF {shlex.quote(text)} $log"
+        watch = f"until {found}; do kill -0 $! || exit; sleep 0.02; done"
+        self.run(f"log=$(mktemp); {command} &>$log & {watch}; kill -9 $!")
+
     def boot(self) -> None:
         """Starts it, with a new system disk if it has none."""
         if self.is_running():
@@ -281,6 +287,11 @@ class Host:
         self.lab.cut_power([self])
         (self.dir / "system.img").unlink()
         self.boot()
+
+    def copy_from(self, original: "Host") -> None:
+        """Becomes a clone of a stopped host, with copies of all its disks."""
+        self.dir.mkdir()
+        call("cp", "--sparse=always", original.dir / "system.img", *original.dir.glob("*.disk"), self.dir)
 
     def set_address(self, address: str) -> None:
         (self.dir / "address").write_text(address)

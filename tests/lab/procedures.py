@@ -44,7 +44,7 @@ class Site:
 
     def __init__(self, lab: Lab, package: Path) -> None:
         self.lab, self.package, self.flushed = lab, package, 0
-        self.node = {number: lab.host(number) for number in range(1, 5)}
+        self.node = {number: lab.host(number) for number in range(1, 6)}
         self.members = [self.node[number] for number in (1, 2, 3)]
 
     def follow(self, page: str, heading: str, index: int = 0) -> str:
@@ -185,7 +185,8 @@ def restarts(site: Site) -> None:
     with site.task(disks=4):
         site.follow("hosts.md", "Rebooting a host", 0)
         node[3].shut_down()
-        site.explains("as planned")
+        site.explains("on node3 is down, as planned")
+        assert "start the agent" not in node[1].run("cairn explain")
         node[3].swap_names("sdb", "sdd")
         node[3].boot()
         site.follow("hosts.md", "Rebooting a host", 1)
@@ -232,6 +233,28 @@ def hosts(site: Site) -> None:
         site.members.append(node[2])
 
 
+def clone(site: Site) -> None:
+    """The clone boots first, so its copy of the store is as new as the original's."""
+    node = site.node
+    with site.task(disks=4):
+        node[2].shut_down()
+        node[5].copy_from(node[2])
+        node[5].boot()
+        node[5].run("hostnamectl set-hostname node5")
+        wait("the copy refuses to start", lambda: "node new-id" in node[5].run("journalctl --boot -u 'cairn-csd@*'"))
+        site.explains("On node5")
+        assert "node5" not in node[1].run("cairn node list && cairn disk list")
+        assert node[5].attempt("cairn node new-id")[0] == 2
+        site.follow("hosts.md", "Cloned hosts")
+        assert not node[5].run("systemctl list-units --no-legend 'cairn-csd@*' 'cairn-mdsd@*'")
+        node[2].boot()
+    node[1].run("cairn service add nfs --hosts node5")
+    node[1].interrupt("cairn node remove node5 --yes", "] wait until the agent")
+    node[1].run("cairn node remove node5 --yes")
+    assert "node5" not in node[1].run("cairn explain")
+    site.lab.cut_power([node[5]])
+
+
 def addresses(site: Site) -> None:
     node = site.node
     with site.task(disks=4):
@@ -248,10 +271,14 @@ def addresses(site: Site) -> None:
         host.boot()
     with site.task(disks=4):
         wait("the services move", lambda: all("10.1.0." in str(it["endpoint"]) for it in site.ask("service list")))
+        node[1].run("cairn service add nvme --hosts node3")
         site.follow("hosts.md", "Renaming a host")
-        shown = "cairn node list && cairn disk list && cairn service list && cairn stat"
+        shown = "cairn node list && cairn disk list && cairn service list && cairn nvme gateways && cairn stat"
         wait("the old name is gone", lambda: "node3" not in node[1].run(shown))
         site.explains("Nothing needs attention")
+        node[3].run("systemctl stop cairn-agent@stor1 cairn-s3@stor1")
+        site.explains(":9000 on storage3 has stopped")
+        node[3].run("systemctl start cairn-agent@stor1")
 
 
 def upgrade(site: Site, package: Path) -> None:
@@ -265,6 +292,13 @@ def upgrade(site: Site, package: Path) -> None:
         site.follow("upgrades.md", "Rolling upgrade", 1)
         levels = site.ask("upgrade")
         assert levels["level"] == levels["leader_level"], levels
+    with site.task(disks=4):
+        for host in site.members:
+            host.install(package)
+        site.node[1].interrupt("cairn upgrade --rolling", "[2/3]")
+        site.explains("A rolling upgrade has stopped")
+        assert "[2/2]" in site.node[1].run("cairn upgrade --rolling")
+        assert "no unit is left" in site.node[1].run("cairn upgrade --rolling")
 
 
 def main() -> None:
@@ -284,7 +318,7 @@ def main() -> None:
                 upgrade(site, package)
                 return
             services(site, re.findall(r"https://\S+#token=\S+", said)[0])
-            for part in (disks, restarts, hosts, addresses):
+            for part in (disks, restarts, hosts, clone, addresses):
                 part(site)
         finally:
             if not args.keep:

@@ -3,6 +3,7 @@
 //! iSCSI and NVMe/TCP gateways are known by their ports. Every other service calls [`announce`].
 
 use crate::records::{Presence, by_name};
+use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
 use cairn_service::{Batch, Changes, Error, Record, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -54,15 +55,20 @@ impl Service {
     /// Its name in alerts. An address of the network identifies it on whichever host it is.
     pub(crate) fn name(&self) -> String {
         let (ip, port) = (self.address.ip().to_canonical(), self.address.port());
-        let place = match ip.is_unspecified() || ip.is_loopback() {
+        let place = match self.is_named_by_host() {
             true => format!("{}.{ip}", self.host),
             false => ip.to_string(),
         };
         crate::alert::typable(&format!("{}.{place}-{port}", self.kind))
     }
 
+    fn is_named_by_host(&self) -> bool {
+        let ip = self.address.ip().to_canonical();
+        ip.is_unspecified() || ip.is_loopback()
+    }
+
     pub(crate) fn is_touched(changes: &Changes) -> bool {
-        changes.touches("alerts/services/") || changes.touches("ports/")
+        changes.touches("alerts/services/") || changes.touches("ports/") || changes.touches(hosts::RENAMES)
     }
 
     /// All services that were not forgotten, by name.
@@ -75,7 +81,7 @@ impl Service {
                 all.insert(service.name(), service);
             }
         }
-        Ok(all.into_values().collect())
+        with_present_names(store, all.into_values().collect()).await
     }
 
     /// Forgets a service until it starts again. A port keeps its record, which initiators' path states depend on.
@@ -85,6 +91,21 @@ impl Service {
         let batch = own.fold(batch, |batch, (key, revision, _)| batch.put(key, &Forgotten { revision }));
         store.commit(batch.expect(format!("{UP}{name}"), 0).delete(format!("{KNOWN}{name}"))).await.map(drop)
     }
+}
+
+/// A process keeps the name that its host had when it started.
+async fn with_present_names(store: &Store, mut services: Vec<Service>) -> Result<Vec<Service>, Error> {
+    let Some(renames) = store.get::<Renames>(hosts::RENAMES).await? else { return Ok(services) };
+    let known = by_name::<KnownHost>(store, hosts::KNOWN).await?;
+    for service in services.iter_mut().filter(|service| !service.is_named_by_host()) {
+        // Another host may have taken the name.
+        let owner = known.iter().find(|(_, host)| !host.removed && host.address == Some(service.address.ip()));
+        let mut candidates = renames.value.0.iter().filter(|(id, _)| owner.is_none_or(|(owner, _)| owner == *id));
+        if let Some((_, rename)) = candidates.find(|(_, rename)| rename.former.contains(&service.host)) {
+            service.host.clone_from(&rename.name);
+        }
+    }
+    Ok(services)
 }
 
 /// Each port that is not forgotten, with the key and the revision that would mark it so.

@@ -8,6 +8,8 @@ pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
 /// The state changes of a flapping server are not logged for this long.
 const FLAPPING_NS: u64 = 600 * SECOND_NS;
+/// A server is reported as flapping after this many state changes.
+const FLAPPING_CHANGES: usize = 6;
 const CS_STATE_CODES: &[&str] = &["MDS-4010", "MON-4013"];
 
 /// The newest events of a cluster.
@@ -59,20 +61,16 @@ impl Timeline {
     /// True when an operator stopped the chunk server.
     pub(crate) fn was_stopped(&self, cs: &CsInfo) -> bool {
         let states = self.events_about(cs.cs, CS_STATE_CODES).filter(|event| !event.text.contains(" is offline;"));
-        states
-            .last()
-            .is_some_and(|event| event.code == "MON-4013" && (!reports_flapping(event) || !self.is_flapping(cs)))
+        states.last().is_some_and(|event| event.code == "MON-4013")
     }
 
     pub(crate) fn is_flapping(&self, cs: &CsInfo) -> bool {
-        let recent = self.events.iter().rev().take_while(|it| self.now_ns.saturating_sub(it.wall_ns) < FLAPPING_NS);
-        let subject = format!("{} ", cs.cs);
-        let states = recent.filter(|event| CS_STATE_CODES.contains(&event.code.as_str()));
-        let states: Vec<&ClusterEvent> = states.filter(|event| event.text.starts_with(&subject)).collect();
-        // A server that was restarted on purpose several times is not unreliable.
-        let is_planned = states.iter().any(|event| event.code == "MON-4013")
-            && states.iter().all(|event| event.code == "MON-4013" || event.severity == Severity::Info);
-        !is_planned && states.into_iter().any(reports_flapping)
+        let states: Vec<&ClusterEvent> = self.events_about(cs.cs, CS_STATE_CODES).collect();
+        let Some(report) = states.iter().rposition(|event| reports_flapping(event)) else { return false };
+        // The metadata servers also count orderly stops, which do not make a server unreliable.
+        let mut counted = states[..=report].iter().rev().take(FLAPPING_CHANGES);
+        self.now_ns.saturating_sub(states[report].wall_ns) < FLAPPING_NS
+            && counted.all(|event| event.code != "MON-4013")
     }
 
     fn events_about(

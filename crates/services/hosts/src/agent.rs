@@ -179,6 +179,12 @@ impl Agent {
             blocking(move || units.run(&["disable", "--now", "--no-block"], &agents)).await?;
             return std::future::pending().await;
         }
+        if let Some(units) = self.units.clone().filter(|_| self.settled != Some((name.clone(), address)))
+            && blocking(move || lost_address(&units)).await?.is_some()
+        {
+            // It may be a clone, which must not give its name and address to the original.
+            return Ok(());
+        }
         // An agent that starts on a retired host was started on purpose: the host is back.
         let current =
             KnownHost { address: address.or(known.address), has_units: self.units.is_some(), ..KnownHost::default() };
@@ -251,6 +257,11 @@ pub fn configured_address(units: &Units) -> Option<IpAddr> {
 pub fn misplaced(units: &Units) -> Result<Vec<(String, IpAddr)>> {
     let servers = units.list()?.into_iter().filter(|unit| unit.is_server()).filter_map(|unit| unit.server());
     Ok(servers.map(|(name, addr)| (name, addr.ip())).filter(|(_, ip)| !network::is_own(*ip)).collect())
+}
+
+/// The address of this host's servers, if it has that of none: it has a new address, or it is a clone.
+pub fn lost_address(units: &Units) -> Result<Option<IpAddr>> {
+    Ok(misplaced(units)?.first().map(|(_, ip)| *ip).filter(|_| configured_address(units).is_none()))
 }
 
 /// The agent's unit: the one for HA if the host has that.

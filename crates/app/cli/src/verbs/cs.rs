@@ -562,15 +562,18 @@ fn serve(repository: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The configured address, or if this host has lost that, the one from which it reaches a metadata server.
+/// The configured address. If this host has lost that, the server follows a metadata server that an operator has moved
+/// here. Without one this may be a clone, whose start would lock the original's store out for good.
 fn listen_address(context: &Context, config: &CsRunConfig, listen: SocketAddr) -> Result<SocketAddr> {
     if network::can_bind(listen.ip()) {
         return Ok(listen);
     }
     let lacking = network::lacking(listen.ip());
-    let source = |mds: &SocketAddr| std::net::TcpStream::connect_timeout(mds, CONNECT_PATIENCE).ok()?.local_addr().ok();
-    let Some(ip) = config.mds.iter().find_map(source).map(|addr| addr.ip()) else {
-        bail!("{lacking}, and reaches no metadata server; if it has a new address, see `cairn node address --help`");
+    let is_here = |mds: &&SocketAddr| {
+        network::is_own(mds.ip()) && std::net::TcpStream::connect_timeout(mds, CONNECT_PATIENCE).is_ok()
+    };
+    let Some(ip) = config.mds.iter().find(is_here).map(SocketAddr::ip) else {
+        bail!("{lacking}; run `cairn node address NEW_ADDRESS`, or on a clone `cairn node new-id`");
     };
     let (id, (_, servers)) =
         (cairn_cs::read_identity(&config.dir)?.cs, context.block_on(async |it| topology(&it).await)?);

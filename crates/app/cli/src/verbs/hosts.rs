@@ -38,7 +38,7 @@ pub enum ChangeCommand {
     /// Moves this host's servers and services to its new address, or to a renumbered network.
     Address(address::AddressArgs),
     /// Gives a cloned host an id and a key of its own, and disables its copies of servers.
-    NewId(plan::DryRun),
+    NewId(identity::NewIdArgs),
 }
 
 /// Runs one of them.

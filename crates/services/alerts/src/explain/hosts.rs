@@ -60,11 +60,18 @@ impl Hosts {
                 alert.host = Some(host.name.clone());
             }
             let planned = self.planned(view, host);
-            for alert in
-                alerts.iter_mut().filter(|it| it.host.as_ref() == Some(&host.name) && it.rule.ends_with("server-down"))
-            {
-                self.amend_down(view, host, planned.as_ref(), alert);
+            let excuse = planned.as_ref().filter(|finding| finding.severity != Warning);
+            for alert in alerts.iter_mut().filter(|alert| alert.host.as_ref() == Some(&host.name)) {
+                if alert.rule.ends_with("server-down") {
+                    self.amend_down(view, host, excuse, alert);
+                } else if let Some(excuse) = excuse.filter(|_| alert.rule == "gateway-down") {
+                    let finding = as_planned(&alert.summary, alert.explanation.effect.clone(), excuse);
+                    (alert.severity, alert.explanation) = (finding.severity, finding.for_cluster(&view.stat.name));
+                }
             }
+            let placed = self.services.iter().filter(|placed| placed.host_id == host.id);
+            let unexpected = placed.filter(|placed| excuse.is_none() || placed.state != State::Unknown);
+            added.extend(unexpected.filter_map(|placed| Some((Some(host.name.clone()), service(placed, view)?))));
             let clones = clones(host);
             added.extend(planned.into_iter().chain(clones).map(|finding| (Some(host.name.clone()), finding)));
         }
@@ -72,7 +79,6 @@ impl Hosts {
             added.push((Some(reply.name.clone()), misplaced(&reply.name, &reply.misplaced, reply.address)));
         }
         added.extend(clocks(&self.reports).into_iter().map(|(host, finding)| (Some(host), finding)));
-        added.extend(self.services.iter().filter_map(|it| Some((Some(it.host.clone()), service(it, view)?))));
         added.extend(view.ha.stage.map(|_| (None, stopped("Its HA resources, clients and servers stay stopped."))));
         for alert in alerts.iter_mut() {
             if let Some(kind) = alert.rule.strip_suffix("-gateway-missing").and_then(|it| it.parse::<Kind>().ok()) {
@@ -154,13 +160,10 @@ impl Hosts {
         let is_moved = |reply: &Reply| reply.misplaced.iter().any(|(server, _)| server == subject);
         let finding = if let Some(reply) = self.reports.iter().find(|it| is_moved(it) && !self.is_clone(&it.host_id)) {
             let finding = misplaced(&reply.name, &reply.misplaced, reply.address);
-            Finding { cause: format!("{subject} is down, because its host has a new address."), effect, ..finding }
-        } else if let Some(planned) = planned.filter(|it| it.severity != Warning && is_recent) {
-            let finding = Finding {
-                cause: format!("{subject} is down, as planned. {}", planned.cause),
-                effect,
-                ..planned.clone()
-            };
+            let cause = format!("{subject} is down. Either {name} has a new address, or only a clone of it runs.");
+            Finding { cause, effect, ..finding }
+        } else if let Some(planned) = planned.filter(|_| is_recent) {
+            let finding = as_planned(&format!("{subject} is down"), effect, planned);
             if is_down { finding } else { finding.run(start, format!("If it does not return, start it on {name}")) }
         } else if was_stopped && is_recent {
             let cause = format!(
@@ -182,6 +185,10 @@ impl Hosts {
     }
 }
 
+fn as_planned(what: &str, effect: String, planned: &Finding) -> Finding {
+    Finding { cause: format!("{what}, as planned. {}", planned.cause), effect, ..planned.clone() }
+}
+
 fn lost_host(finding: Finding, host: &Host) -> Finding {
     finding
         .run(format!("cairn node remove {}", shell_quote(&host.name)), "If the host is lost for good, remove it")
@@ -195,10 +202,11 @@ fn stopped(effect: &str) -> Finding {
 
 fn misplaced(host: &str, servers: &[(String, IpAddr)], address: Option<IpAddr>) -> Finding {
     let servers: Vec<String> = servers.iter().map(|(name, ip)| format!("{name} is set to {ip}")).collect();
-    let cause = format!("On {host}, {}, which is no longer an address of that host.", servers.join(" and "));
+    let cause = format!("On {host}, {}, which is not an address of that host.", servers.join(" and "));
     let new = address.map_or("NEW_ADDRESS".to_owned(), |ip| ip.to_string());
-    Finding::new(Warning, cause, "A metadata server cannot start there. A chunk server uses another address meanwhile.")
+    Finding::new(Warning, cause, "Servers cannot listen on an address that their host lacks.")
         .run(format!("cairn node address {new}"), format!("On {host}, move its servers to the new address"))
+        .run("cairn node new-id", "If that machine is a clone, run this there instead")
 }
 
 fn clones(host: &Host) -> Option<Finding> {

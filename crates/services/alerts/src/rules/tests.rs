@@ -84,6 +84,14 @@ const CASES: &[Case] = &[
     (|v| v.stat.cs[0].stats.flags = CsFlags::TIMEOUT, "disk-errors:1025 CRITICAL"),
     (|v| event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping"), "chunk-server-flapping:1026 WARNING"),
     (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
+    (
+        |v| {
+            event(v, 350, "MON-4013", "CS#1026 on b was stopped");
+            event(v, 890, "MDS-4010", "CS#1026 on b is unreachable and inactive");
+            event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping");
+        },
+        "",
+    ),
     (|v| drive(v, "warning"), "drive-failing:node1.bus-0 WARNING"),
     (|v| drive(v, "unknown"), ""),
     (|v| worn(v, 79), ""),

@@ -1,6 +1,6 @@
 //! `cairn node new-id`: a clone becomes a host of its own.
 
-use super::plan::{DryRun, Plan};
+use super::plan::{Consent, DryRun, Plan};
 use super::{answers, inventory};
 use crate::context::Context;
 use anyhow::{Context as _, Result};
@@ -11,39 +11,70 @@ use cairn_hosts::inventory::Inventory;
 use cairn_hosts::network;
 use cairn_hosts::units::{self, Role, Unit, Units};
 use cairn_types::HostId;
+use clap::Args;
+use std::net::IpAddr;
 
 /// Exists in the cluster's directory until the units have restarted with the new id.
 const PENDING: &str = "new-id.pending";
 
-pub fn run(context: &Context, args: &DryRun) -> Result<()> {
-    let mut plan = Plan::default();
-    if !plan_new_id(context, &mut plan, &inventory(context)?)? {
-        plan.note("this host is not a clone of a running machine; run the command on the clone");
-    }
-    plan.run(context, args.dry_run, true)
+/// Options of `node new-id`.
+#[derive(Args, Debug)]
+pub struct NewIdArgs {
+    /// Does not ask for confirmation when the original is down.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    plan: DryRun,
 }
 
-/// Returns false if this host is no clone.
+pub fn run(context: &Context, args: &NewIdArgs) -> Result<()> {
+    let (inventory, mut plan) = (inventory(context)?, Plan::default());
+    let lost = Units::find(context.name()?).as_ref().map(cairn_hosts::agent::lost_address).transpose()?.flatten();
+    let own = context.host()?.to_string();
+    let mut twin = original(&inventory, &own);
+    let has_had = |ip: &IpAddr| inventory.get(&own).is_some_and(|host| host.addresses.contains(ip));
+    if let Some(ip) = lost.filter(|ip| twin.is_none() && has_had(ip)) {
+        plan.note(format!("nothing answers at {ip}; if this is that host itself, use `cairn node address` instead"));
+        plan.ask(Consent::Needed);
+        twin = Some(("the host".to_owned(), ip));
+    }
+    if !plan_steps(context, &mut plan, &inventory, twin)? {
+        plan.note("this host is not a clone of a running machine; run the command on the clone");
+    }
+    plan.run(context, args.plan.dry_run, args.yes)
+}
+
+/// Returns false if this host is no clone of a running machine.
 pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &Inventory) -> Result<bool> {
-    let (twin, pending) = (original(inventory, &context.host()?.to_string()), context.files()?.dir().join(PENDING));
+    plan_steps(context, plan, inventory, original(inventory, &context.host()?.to_string()))
+}
+
+fn plan_steps<'a>(
+    context: &'a Context,
+    plan: &mut Plan<'a>,
+    inventory: &Inventory,
+    twin: Option<(String, IpAddr)>,
+) -> Result<bool> {
+    let pending = context.files()?.dir().join(PENDING);
     if twin.is_none() && !pending.exists() {
         return Ok(false);
     }
     let units = Units::find(context.name()?);
     let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();
     let (copies, others): (Vec<Unit>, Vec<Unit>) = listed.into_iter().partition(|unit| is_copy(unit, inventory));
-    if let Some(units) = units.clone().filter(|_| !copies.is_empty()) {
-        let names = units::names(&copies);
-        plan.note("the copies keep their files; `cairn disk add --force` erases a disk and uses it");
-        let text = format!("stop and disable the copies of servers that run elsewhere: {}", names.join(" "));
-        plan.step(text, move || Ok(units.disable(&names)?));
-    }
     let marker = pending.clone();
     if let Some((name, ip)) = twin {
         plan.step(format!("give this host an id and a key that differ from those of {name} at {ip}"), move || {
             cairn_env_real::replace_file(&marker, b"", 0o644).context("write to the cluster's directory")?;
             replace_identity(context)
         });
+    }
+    // After the new id: these units show a repeated command that this host is a clone.
+    if let Some(units) = units.clone().filter(|_| !copies.is_empty()) {
+        let names = units::names(&copies);
+        plan.note("the copies keep their files; while the original runs, `cairn disk add --force` reuses a disk");
+        let text = format!("stop and disable the copies of the original's servers: {}", names.join(" "));
+        plan.step(text, move || Ok(units.disable(&names)?));
     }
     let is_affected =
         |unit: &&Unit| unit.is_started() && matches!(unit.role, Role::ChunkServer | Role::Service | Role::Agent);
@@ -58,7 +89,7 @@ pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &In
 
 /// The machine that this one is a clone of. If servers run under the host id, one must answer on another machine:
 /// otherwise this is the original, or it has just changed its address.
-fn original(inventory: &Inventory, host_id: &str) -> Option<(String, std::net::IpAddr)> {
+fn original(inventory: &Inventory, host_id: &str) -> Option<(String, IpAddr)> {
     let (twin, host) = (inventory.twin_of(host_id)?, inventory.get(host_id)?);
     let mds = host.metadata_servers.iter().filter(|mds| inventory.is_running(mds)).map(|mds| mds.addr);
     let running: Vec<_> =
@@ -66,13 +97,14 @@ fn original(inventory: &Inventory, host_id: &str) -> Option<(String, std::net::I
     (running.is_empty() || running.iter().any(|addr| !network::is_own(addr.ip()) && answers(*addr))).then_some(twin)
 }
 
-/// True for the unit of a server that the cluster has at an address of another machine, where it runs.
+/// True for the unit of a server that is set to an address of another machine, or that runs there.
 fn is_copy(unit: &Unit, inventory: &Inventory) -> bool {
     let mds = inventory.stat.mds.iter().filter(|it| inventory.is_running(it)).map(|it| (it.mds.to_string(), it.addr));
     let cs = inventory.stat.cs.iter().filter(|it| it.state.serves()).map(|it| (it.cs.to_string(), it.addr));
     let own = unit.is_server().then(|| unit.server()).flatten();
-    own.is_some_and(|(own, _)| {
-        mds.chain(cs).any(|(name, addr)| name == own && !network::is_own(addr.ip()) && answers(addr))
+    own.is_some_and(|(own, listen)| {
+        !network::is_own(listen.ip())
+            || mds.chain(cs).any(|(name, addr)| name == own && !network::is_own(addr.ip()) && answers(addr))
     })
 }
 

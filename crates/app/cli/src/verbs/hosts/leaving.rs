@@ -198,8 +198,9 @@ pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> 
         plan.step(format!("remove {} at {}", server.mds, server.addr), move || mds::remove_id(context, server.mds));
     }
     plan_retirement(context, &mut plan, host)?;
-    if !host.is_removed {
-        plan.step(format!("end the alerts about the gateways of {name}"), || {
+    // A reinstalled host may have the name of a removed one.
+    if !host.is_removed || inventory.members().all(|member| member.name != *name) {
+        plan.step(format!("end any alerts about the gateways of {name}"), || {
             context.with_local(async |local| {
                 let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&local.client, &local.cluster));
                 Ok(alerts.forget_stopped(name, None).await?)
@@ -219,7 +220,9 @@ pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> 
         true => format!("{name} is removed already"),
         false => format!("the key of {name} stays valid; `cairn node expel` locks it out"),
     });
-    plan.ask(Consent::Needed);
+    if !host.is_removed {
+        plan.ask(Consent::Needed);
+    }
     plan.run(context, how.plan.dry_run, how.yes)
 }
 

@@ -218,7 +218,8 @@ impl<'a> Host<'a> {
                 return Ok(());
             }
             Some(mds) if !found.is_running(mds) => bail!(
-                "{} of this host is set to another address: {}; run `cairn node address {}` first",
+                "{} of this host is set to another address: {}; run `cairn node address {}` first, or if this is a \
+                 clone, start the original",
                 mds.mds,
                 network::lacking(mds.addr.ip()),
                 addr.ip()
