@@ -137,6 +137,7 @@ fn input_with_two_readings_is_refused_or_warned_of() {
     for (line, choices) in [
         ("policy create amb --every 1M --keep last=12", "write 1m or 1months"),
         ("policy create amb --keep daily=30,daily=7", "either daily=30 or daily=7"),
+        ("policy create amb --keep daily=2 --tag web,db", "give each tag separately"),
         ("metrics retention --per-minute 24M", "write 24m or 24months"),
         ("volume set amb-1 bandwidth-limit=1Gb/s", "119M for so many bits, or 1G for so many bytes"),
         ("volume create amb-3 1M --bandwidth-limit 100Mbit", "for so many bits"),
@@ -153,7 +154,6 @@ fn input_with_two_readings_is_refused_or_warned_of() {
         ("volume set amb-1 iops-limit=5 iops-limit=7", "`7` is used"),
         ("volume set amb-1 tag.env=prod,team=db", "is one tag"),
         ("volume create amb-4 1M --tag env=a --tag env=b", "`b` is used"),
-        ("policy create amb --keep daily=2 --tag web,db --dry-run", "is one tag"),
         ("volume create amb-5 1.500M", "write 1500M"),
         ("token create amb --role viewer --expires-in 3M", "M is taken as minutes"),
         ("policy create amb --every 15 --keep last=2 --tag amb --dry-run", "is taken as seconds"),

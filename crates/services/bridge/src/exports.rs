@@ -5,7 +5,7 @@ use crate::net::message::{Description, Purpose, Request};
 use crate::peers;
 use crate::site::{Site, optional};
 use crate::tracked::{self, Role};
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, sectors};
 use cairn_layers::admin::Target;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{GlobalId, LayerId, VolumeId};
@@ -115,7 +115,8 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
     let (global_id, name, settings) = (export.global_id.clone(), export.name.clone(), Settings::default());
     // A move may later fill the volume that stands for this one.
     let encryption = site.cluster.encryption(export.chain_of()).await?.filter(|_| export.layer.is_none());
-    let tags = Default::default();
+    let sector_size = sectors::of(&site.cluster, VolumeId(export.volume)).await?;
+    let tags = sector_size.into_iter().map(|size| (sectors::TAG.to_owned(), size.to_owned())).collect();
     let volume = Description { global_id, name, size, template: None, settings, tags, is_home: true, encryption };
     let purpose = Purpose::Export { read_only: export.read_only };
     site.connect_with(&peer, IfBusy::Wait).await?.call(&Request::Prepare { volume, purpose }).await?;
