@@ -70,9 +70,16 @@ fn who() -> String {
     format!("cli:{login} on {}{origin}", cairn_client::cluster::host_name())
 }
 
-/// A batch with the event of a command that commits it together with its change.
-pub(crate) fn own_event(command: &str) -> Batch {
-    state().has_own_event = true;
+/// A batch with the event of this command, which commits it together with its change. It is empty unless the command
+/// is armed and has reached its cluster.
+pub fn own_event() -> Batch {
+    let mut state = state();
+    state.has_own_event = state.open.is_some();
+    state.open.as_ref().map_or_else(Batch::new, |open| Outcome::Done.add_to(Batch::new(), open.intent.text()))
+}
+
+/// A batch with the event of one step of a command that is not armed.
+pub fn step_event(command: &str) -> Batch {
     Outcome::Done.add_to(Batch::new(), &format!("{}: cairn {command}", who()))
 }
 

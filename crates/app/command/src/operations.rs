@@ -16,19 +16,22 @@ pub fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> cairn_
     context.with_cluster(async |client, cluster| Ok(work(&Handle::attach(client, cluster).store()).await?))
 }
 
-/// Runs `work` on the catalog. What it changes is recorded in the event log as `command`.
+/// Runs `work` on the catalog. What it changes is committed together with the audit event of this command.
 pub fn with_catalog<T>(
     context: &Context,
-    command: &str,
+    work: impl AsyncFnOnce(&Catalog) -> Result<T, cairn_service::Error>,
+) -> Result<T> {
+    with_catalog_as(context, crate::audit::own_event, work)
+}
+
+/// As [`with_catalog`], with another audit event.
+pub fn with_catalog_as<T>(
+    context: &Context,
+    event: fn() -> Batch,
     work: impl AsyncFnOnce(&Catalog) -> Result<T, cairn_service::Error>,
 ) -> Result<T> {
     context.with_cluster(async |client, cluster| {
-        let catalog = Catalog::new(Handle::attach(client, cluster)).audited(audited(command));
+        let catalog = Catalog::new(Handle::attach(client, cluster)).audited(event());
         work(&catalog).await.map_err(|error| error.mds().cloned().map_or_else(|| error.into(), anyhow::Error::from))
     })
-}
-
-/// A batch with the audit event of a command, for one that commits it together with its change.
-pub fn audited(command: &str) -> Batch {
-    crate::audit::own_event(command)
 }

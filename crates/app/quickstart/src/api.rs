@@ -5,8 +5,9 @@ use super::layout::{Layout, write_private};
 use anyhow::{Context as _, Result};
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
+use cairn_command::audit::step_event;
 use cairn_command::context::Context;
-use cairn_command::operations::{audited, with_store};
+use cairn_command::operations::with_store;
 
 /// Where the API is, and an admin token for it.
 pub struct Api {
@@ -48,7 +49,7 @@ fn token(layout: &Layout, context: &Context) -> Result<Option<String>> {
             templates: Vec::new(),
             expires_in_seconds: None,
         };
-        Ok(tokens::create(store, audited("quickstart: token create quickstart --role admin"), new).await?.token)
+        Ok(tokens::create(store, step_event("quickstart: token create quickstart --role admin"), new).await?.token)
     });
     let needs_upgrade = |error: &anyhow::Error| {
         error.chain().any(|cause| matches!(cause.downcast_ref(), Some(cairn_export::Error::NeedsUpgrade)))

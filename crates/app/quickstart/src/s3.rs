@@ -3,8 +3,9 @@
 use super::children::Children;
 use super::layout::{Layout, write_private};
 use anyhow::{Context as _, Result};
+use cairn_command::audit::step_event;
 use cairn_command::context::Context;
-use cairn_command::operations::with_catalog;
+use cairn_command::operations::with_catalog_as;
 use cairn_command::quote;
 use cairn_objects::admin::QuotaChange;
 use cairn_objects::catalog::Key;
@@ -43,7 +44,8 @@ pub fn start(layout: &Layout, context: &Context, children: &mut Children<'_>) ->
 
 /// The key pair of the last start if it is still valid, or else a new one. None if the user can have no more.
 fn keys(context: &Context, kept: Option<(String, String)>) -> Result<Option<(String, String)>> {
-    with_catalog(context, "quickstart: s3 user create quickstart", async |catalog| {
+    let event = || step_event("quickstart: s3 user create quickstart");
+    with_catalog_as(context, event, async |catalog| {
         let users = catalog.list_users().await?;
         let created = match users.iter().find(|user| user.name == USER) {
             Some(user) if kept.as_ref().is_some_and(|kept| user.keys.iter().any(|key| key.access_key == kept.0)) => {

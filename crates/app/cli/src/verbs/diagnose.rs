@@ -35,17 +35,10 @@ pub fn run(context: &Context, command: &DiagnoseCommand) -> Result<()> {
 }
 
 fn with_alerts<T>(context: &Context, work: impl AsyncFnOnce(Alerts) -> Result<T, cairn_alerts::Error>) -> Result<T> {
-    context.with_cluster(async |client, cluster| Ok(work(Alerts::new(&Handle::attach(client, cluster))).await?))
-}
-
-/// As [`with_alerts`], for a change. `command` goes into the audit event, so it must hold no secret.
-fn change<T>(
-    context: &Context,
-    command: &str,
-    work: impl AsyncFnOnce(Alerts) -> Result<T, cairn_alerts::Error>,
-) -> Result<T> {
-    let audit = super::manage::access::audited(&format!("alert {command}"));
-    with_alerts(context, async |alerts| work(alerts.audited(audit)).await)
+    context.with_cluster(async |client, cluster| {
+        let alerts = Alerts::new(&Handle::attach(client, cluster)).audited(cairn_command::audit::own_event());
+        Ok(work(alerts).await?)
+    })
 }
 
 fn is_outage(error: &anyhow::Error) -> bool {

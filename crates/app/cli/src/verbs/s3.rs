@@ -169,7 +169,7 @@ fn show<T: Serialize>(context: &Context, value: T, as_text: impl FnOnce(T)) -> R
 pub fn run(context: &Context, command: &S3Command) -> Result<()> {
     match command {
         S3Command::Serve(args) => serve::run(context, args),
-        S3Command::Status => show(context, with_catalog(context, "", async |it| it.status().await)?, print_status),
+        S3Command::Status => show(context, with_catalog(context, async |it| it.status().await)?, print_status),
         S3Command::Set { encoding, replicas } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
             let root = context.block_on(async |client| Ok(Protection::of_inode(&client, InodeId::ROOT).await?))?;
@@ -180,15 +180,15 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
                 super::volume::warn(root.with(&scheme_of(&status)).warnings(before, "the S3 store"));
                 Ok(status)
             };
-            show(context, with_catalog(context, &format!("s3 set --{scheme}"), set)?, print_status)
+            show(context, with_catalog(context, set)?, print_status)
         }
         S3Command::User(command) => user(context, command),
         S3Command::Key(KeyCommand::Create(UserName { user })) => {
-            let key = with_catalog(context, &format!("s3 key create {user}"), async |it| it.create_key(user).await)?;
+            let key = with_catalog(context, async |it| it.create_key(user).await)?;
             show(context, key, print_credentials)
         }
         S3Command::Key(KeyCommand::Revoke { access_key }) => {
-            with_catalog(context, &format!("s3 key revoke {access_key}"), async |it| it.revoke_key(access_key).await)
+            with_catalog(context, async |it| it.revoke_key(access_key).await)
         }
         S3Command::Bucket(command) => bucket(context, command),
     }
@@ -204,51 +204,42 @@ fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
     quota.max_size.or(quota.max_objects).map(|_| quota.into()).ok_or_else(|| usage("give --max-size or --max-objects"))
 }
 
-/// The options that make this change, for the event log.
-fn quota_options(quota: QuotaChange) -> String {
-    let size = quota.bytes.map(|bytes| format!(" --max-size {bytes}")).unwrap_or_default();
-    size + &quota.objects.map(|count| format!(" --max-objects {count}")).unwrap_or_default()
-}
-
 fn user(context: &Context, command: &UserCommand) -> Result<()> {
-    let update = |verb: &str, user: &str, disabled, quota: QuotaChange| {
-        let command = format!("s3 user {verb} {user}{}", quota_options(quota));
-        with_catalog(context, &command, async |it| it.update_user(user, disabled, quota).await)
+    let update = |user: &str, disabled, quota: QuotaChange| {
+        with_catalog(context, async |it| it.update_user(user, disabled, quota).await)
     };
     match command {
         UserCommand::Create { user, email, quota } => {
             let create =
                 async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), Key::random()).await;
-            show(context, with_catalog(context, &format!("s3 user create {user}"), create)?, print_credentials)
+            show(context, with_catalog(context, create)?, print_credentials)
         }
-        UserCommand::List => show(context, with_catalog(context, "", async |it| it.list_users().await)?, print_users),
+        UserCommand::List => show(context, with_catalog(context, async |it| it.list_users().await)?, print_users),
         UserCommand::Info(UserName { user }) => {
-            show(context, with_catalog(context, "", async |it| it.user_info(user).await)?, print_user)
+            show(context, with_catalog(context, async |it| it.user_info(user).await)?, print_user)
         }
-        UserCommand::SetQuota { user, quota } => update("set-quota", user, None, checked(*quota)?),
-        UserCommand::Disable(UserName { user }) => update("disable", user, Some(true), QuotaChange::default()),
-        UserCommand::Enable(UserName { user }) => update("enable", user, Some(false), QuotaChange::default()),
-        UserCommand::Delete(UserName { user }) => {
-            with_catalog(context, &format!("s3 user delete {user}"), async |it| it.delete_user(user).await)
-        }
+        UserCommand::SetQuota { user, quota } => update(user, None, checked(*quota)?),
+        UserCommand::Disable(UserName { user }) => update(user, Some(true), QuotaChange::default()),
+        UserCommand::Enable(UserName { user }) => update(user, Some(false), QuotaChange::default()),
+        UserCommand::Delete(UserName { user }) => with_catalog(context, async |it| it.delete_user(user).await),
     }
 }
 
 fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
-    let info = |bucket: &str| with_catalog(context, "", async |it| it.bucket_info(bucket).await);
+    let info = |bucket: &str| with_catalog(context, async |it| it.bucket_info(bucket).await);
     match command {
         BucketCommand::List { owner } => {
-            show(context, with_catalog(context, "", async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets)
+            show(context, with_catalog(context, async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets)
         }
         BucketCommand::Info { bucket } => show(context, info(bucket)?, print_bucket),
         BucketCommand::SetOwner { bucket, user } => {
             let give = async |it: &Catalog| it.configure_bucket(bucket, Some(user), QuotaChange::default()).await;
-            with_catalog(context, &format!("s3 bucket set-owner {bucket} {user}"), give)
+            with_catalog(context, give)
         }
         BucketCommand::SetQuota { bucket, quota } => {
             let quota = checked(*quota)?;
             let limit = async |it: &Catalog| it.configure_bucket(bucket, None, quota).await;
-            with_catalog(context, &format!("s3 bucket set-quota {bucket}{}", quota_options(quota)), limit)
+            with_catalog(context, limit)
         }
         BucketCommand::Delete { bucket, yes } => {
             let BucketInfo { usage: used, owner, .. } = info(bucket)?;
@@ -262,7 +253,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
                 Some(false) => bail!("nothing was deleted"),
                 None => return Err(usage(format!("this deletes all objects of {bucket}; confirm with --yes"))),
             }
-            with_catalog(context, &format!("s3 bucket delete {bucket}"), async |it| it.delete_bucket(bucket).await)
+            with_catalog(context, async |it| it.delete_bucket(bucket).await)
         }
     }
 }

@@ -1,8 +1,7 @@
 //! `cairn alert …`: active alerts, rules and silences.
 
-use super::{change, channel, is_outage, outage_error, print_json, print_table, with_alerts};
+use super::{channel, is_outage, outage_error, print_json, print_table, with_alerts};
 use crate::context::Context;
-use crate::quote::shell;
 use crate::units::{format_seconds, seconds};
 use anyhow::Result;
 use cairn_alerts::{ActiveAlert, AlertList, NewSilence, RULES, RuleInfo, Silence, utc};
@@ -74,9 +73,7 @@ pub(super) fn run(context: &Context, command: &AlertCommand) -> Result<()> {
         AlertCommand::Hold { rule, duration, reset } => {
             let rules = match rule {
                 Some(rule) if duration.is_some() || *reset => {
-                    let command =
-                        format!("hold {rule} {}", duration.map_or("--reset".to_owned(), |it| format!("{it}s")));
-                    vec![change(context, &command, async |alerts| alerts.set_hold(rule, *duration).await)?]
+                    vec![with_alerts(context, async |alerts| alerts.set_hold(rule, *duration).await)?]
                 }
                 _ => with_alerts(context, async |alerts| alerts.catalogue().await)?,
             };
@@ -86,12 +83,8 @@ pub(super) fn run(context: &Context, command: &AlertCommand) -> Result<()> {
             print_rules(context, shown)
         }
         AlertCommand::Silence(args) => silence(context, args),
-        AlertCommand::Unsilence { id } => {
-            change(context, &format!("unsilence {id}"), async |alerts| alerts.unsilence(id).await)
-        }
-        AlertCommand::Forget { id } => {
-            change(context, &format!("forget {}", shell(id)), async |alerts| alerts.forget(id).await)
-        }
+        AlertCommand::Unsilence { id } => with_alerts(context, async |alerts| alerts.unsilence(id).await),
+        AlertCommand::Forget { id } => with_alerts(context, async |alerts| alerts.forget(id).await),
         AlertCommand::Silences => {
             let silences = with_alerts(context, async |alerts| alerts.silences().await)?;
             if context.json() { print_json(&silences) } else { print_silences(&silences) }
@@ -159,11 +152,7 @@ fn silence(context: &Context, args: &SilenceArgs) -> Result<()> {
     let uid = nix::unistd::getuid();
     let user = nix::unistd::User::from_uid(uid).ok().flatten().map_or_else(|| uid.to_string(), |user| user.name);
     let author = format!("{user}@{}", cairn_client::cluster::host_name());
-    let matchers = [("", &args.alert), ("--subject ", &args.subject), ("--host ", &args.host)];
-    let given = matchers.iter().filter_map(|(option, value)| Some(format!("{option}{}", shell(value.as_ref()?))));
-    let selection = if args.all { "--all".to_owned() } else { given.collect::<Vec<_>>().join(" ") };
-    let command = format!("silence {selection} --for {}s", args.duration);
-    let silence = change(context, &command, async |alerts| alerts.silence(request, &author).await)?;
+    let silence = with_alerts(context, async |alerts| alerts.silence(request, &author).await)?;
     if context.json() { print_json(&silence) } else { print_silences(&[silence]) }
 }
 

@@ -1,6 +1,6 @@
 //! `cairn alert channel …`: where alerts are delivered.
 
-use super::{change, print_json, print_table, with_alerts};
+use super::{print_json, print_table, with_alerts};
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_alerts::{ChannelChange, ChannelInfo, ChannelKind, MailSecurity, Secret, Severity, utc};
@@ -147,16 +147,13 @@ pub(super) fn run(context: &Context, command: &ChannelCommand) -> Result<()> {
         }
         ChannelCommand::Add { name, kind, settings } => {
             let settings = settings.to_change()?;
-            let command = format!("channel add {name} {}", kind.name());
-            print_one(change(context, &command, async |alerts| alerts.add_channel(name, *kind, settings).await)?)
+            print_one(with_alerts(context, async |alerts| alerts.add_channel(name, *kind, settings).await)?)
         }
         ChannelCommand::Set { name, settings } => {
-            let (settings, command) = (settings.to_change()?, format!("channel set {name}"));
-            print_one(change(context, &command, async |alerts| alerts.change_channel(name, settings).await)?)
+            let settings = settings.to_change()?;
+            print_one(with_alerts(context, async |alerts| alerts.change_channel(name, settings).await)?)
         }
-        ChannelCommand::Delete { name } => {
-            change(context, &format!("channel delete {name}"), async |alerts| alerts.remove_channel(name).await)
-        }
+        ChannelCommand::Delete { name } => with_alerts(context, async |alerts| alerts.remove_channel(name).await),
         ChannelCommand::Test { name } => {
             let cluster = context.name()?;
             let outcome = with_alerts(context, async |alerts| alerts.test_channel(cluster, name).await)?;

@@ -9,7 +9,7 @@ use anyhow::Result;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
-pub(crate) use cairn_command::operations::{audited, with_store};
+pub(crate) use cairn_command::operations::with_store;
 use cairn_service::{Batch, Store};
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
