@@ -156,6 +156,8 @@ fn input_with_two_readings_is_refused_or_warned_of() {
         ("volume create amb-4 1M --tag env=a --tag env=b", "`b` is used"),
         ("volume create amb-5 1.500M", "write 1500M"),
         ("token create amb --role viewer --expires-in 3M", "M is taken as minutes"),
+        ("token create amb-days --role viewer --expires-in 90", "write 90s for that, or 90d"),
+        ("s3 user create amb --max-size 100", "`100` is taken as bytes"),
         ("policy create amb --every 15 --keep last=2 --tag amb --dry-run", "is taken as seconds"),
     ] {
         says(&cluster, line, &[doubt]);

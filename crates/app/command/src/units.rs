@@ -10,6 +10,8 @@ use cairn_types::{BLOCK_SIZE_U64, parse_size};
 const MONTH_SECONDS: u64 = 28 * 86_400;
 /// A bare number below this is more likely a count of minutes, hours or days than of seconds.
 const BARE_PERIOD_MIN: u64 = 60;
+/// A bare number up to this may be a count of days.
+const BARE_DAYS_MAX: u64 = 366;
 
 /// Parses a size in bytes: `4096`, `10G`, `10Gi`, `10 GiB`, `1.5T`. All units are binary.
 pub fn size(text: &str) -> Result<u64, String> {
@@ -31,6 +33,14 @@ pub fn size(text: &str) -> Result<u64, String> {
         eprintln!("warning: `{text}` is taken as {taken}; if the dot groups digits, write {whole}{fraction}{unit}");
     }
     Ok(bytes)
+}
+
+/// As [`size`], for a quota. A bare number of less than one block gets a warning, because it stops all writes.
+pub fn quota(text: &str) -> Result<u64, String> {
+    if let Ok(count @ 1..BLOCK_SIZE_U64) = text.trim().parse::<u64>() {
+        eprintln!("warning: `{text}` is taken as bytes; write {count}B for that, or {count}M, {count}G or {count}T");
+    }
+    size(text)
 }
 
 /// Parses bytes per second: `200M`, `200MB/s`, or `0`, `none`, `off` or `unlimited` for no limit. Bits are refused.
@@ -137,6 +147,14 @@ pub fn period(text: &str, longest: u64) -> Result<u64, String> {
     }
     if let Ok(count @ 1..BARE_PERIOD_MIN) = text.trim().parse::<u64>() {
         eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}m, {count}h or {count}d");
+    }
+    seconds(text)
+}
+
+/// As [`seconds`], for the lifetime of a token. A bare number that may be a count of days gets a warning.
+pub fn lifetime(text: &str) -> Result<u64, String> {
+    if let Ok(count @ 1..=BARE_DAYS_MAX) = text.trim().parse::<u64>() {
+        eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}d");
     }
     seconds(text)
 }

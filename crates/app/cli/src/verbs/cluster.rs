@@ -135,7 +135,9 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
 fn parameter_value(key: &str, value: &str) -> String {
     match key {
         "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
-        cairn_admin::license::QUOTA => crate::size(value).map_or_else(|_| value.to_owned(), |size| size.to_string()),
+        cairn_admin::license::QUOTA => {
+            crate::units::quota(value).map_or_else(|_| value.to_owned(), |size| size.to_string())
+        }
         "mds.alloc.fill_margin" | "mds.rebalance.gap" => value.trim_end_matches('%').trim_end().to_owned(),
         _ => value.to_owned(),
     }

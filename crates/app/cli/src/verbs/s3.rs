@@ -51,7 +51,7 @@ pub enum S3Command {
 #[derive(Args, Clone, Copy, Debug)]
 pub struct QuotaArgs {
     /// Most bytes, such as 100G; 0 removes the limit.
-    #[arg(long, value_name = "SIZE", value_parser = crate::size)]
+    #[arg(long, value_name = "SIZE", value_parser = crate::units::quota)]
     max_size: Option<u64>,
     /// Most objects; 0 removes the limit.
     #[arg(long, value_name = "COUNT")]

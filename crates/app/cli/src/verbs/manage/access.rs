@@ -71,7 +71,7 @@ pub enum TokenCommand {
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
         /// Makes it expire after this time, such as 90d.
-        #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds)]
+        #[arg(long, value_name = "DURATION", value_parser = crate::units::lifetime)]
         expires_in: Option<u64>,
     },
     /// Replaces the keys or the templates that a token with a tag may use.
