@@ -48,7 +48,8 @@ fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten
     );
     assert!(page.contains("cairn_alerts{severity=\"warning\"} 4"), "{page}");
 
-    done(&cluster, &format!("alert forget {}", id(gateways[0])));
+    let forgotten = cluster.cairn(&["alert", "forget", &id(gateways[0])]);
+    assert!(forgotten.code == 0 && forgotten.stderr.contains("may stay listed"), "{}", forgotten.text());
     api.post(&format!("/alerts/{}/forget", id(gateways[3])), json!({})).expect(204);
     gateways[1..3].iter().for_each(|(kind, port)| serve(&mut cluster, kind, &format!("{kind} serve"), *port));
     gateways.into_iter().for_each(|gateway| wait_for_end(&api, &id(gateway)));

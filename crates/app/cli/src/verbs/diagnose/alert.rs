@@ -84,7 +84,11 @@ pub(super) fn run(context: &Context, command: &AlertCommand) -> Result<()> {
         }
         AlertCommand::Silence(args) => silence(context, args),
         AlertCommand::Unsilence { id } => with_alerts(context, async |alerts| alerts.unsilence(id).await),
-        AlertCommand::Forget { id } => with_alerts(context, async |alerts| alerts.forget(id).await),
+        AlertCommand::Forget { id } => {
+            with_alerts(context, async |alerts| alerts.forget(id).await)?;
+            eprintln!("note: the alert may stay listed for up to a minute");
+            Ok(())
+        }
         AlertCommand::Silences => {
             let silences = with_alerts(context, async |alerts| alerts.silences().await)?;
             if context.json() { print_json(&silences) } else { print_silences(&silences) }
