@@ -230,9 +230,8 @@ impl Attachment {
     /// When they do not answer.
     pub async fn refresh(&self) -> Result<()> {
         let volume = self.inner().route.borrow().as_ref().and_then(Route::volume).cloned();
-        Ok(if let Some(volume) = volume {
-            volume.refresh().await?
-        })
+        let Some(volume) = volume else { return Ok(()) };
+        Ok(volume.refresh().await?)
     }
 
     /// Calls `hook` when the volume is lost for good, before operations fail for it.

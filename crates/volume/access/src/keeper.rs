@@ -173,7 +173,8 @@ impl Inner {
         let (store, key) = (&self.site.store, paused_key(volume, &cairn_admin::access::new_id()));
         // Before the lease goes back, so that the bridge sees it.
         if is_local && store.commit(Batch::new().put_ephemeral(&key, &Mark {})).await.is_err() {
-            return Ok(sleep(PAUSE_MAX).await);
+            sleep(PAUSE_MAX).await;
+            return Ok(());
         }
         if self.is(Phase::Serving) {
             let begun = monotonic();
@@ -207,7 +208,8 @@ impl Inner {
         tracing::warn!("{name}: the lease is lost; requests wait until the volume is open again");
         let _ = self.close_route().await;
         self.reopen(Cause::Loss, &|_| ()).await?;
-        Ok(tracing::info!("{name}: the volume is open again"))
+        tracing::info!("{name}: the volume is open again");
+        Ok(())
     }
 
     /// Waits for the operations in flight, and then closes the route. The error is that of its flush.
@@ -221,7 +223,8 @@ impl Inner {
         self.closed_count.set(self.closed_count.get() + 1);
         route.close().await.map_err(cairn_layers::Error::Block)?;
         let end = self.unflushed.borrow().end();
-        Ok(self.unflushed.borrow_mut().forget_before(end))
+        self.unflushed.borrow_mut().forget_before(end);
+        Ok(())
     }
 
     pub(crate) async fn open(self: &Rc<Self>) -> Result<()> {
