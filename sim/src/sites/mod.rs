@@ -126,8 +126,6 @@ struct Sites {
     log: log::Log,
     /// The clients of the checks, one for each site, on the first machine.
     clients: Rc<RefCell<Vec<Site>>>,
-    /// Changes of a mirror's primary.
-    generation: u64,
     /// The process that has last begun or ended an operation.
     last_user: Option<usize>,
 }
@@ -177,7 +175,7 @@ impl Sites {
             commands: Cell::new(0),
         });
         let (processes, repairs, log, clients) = (Vec::new(), Vec::new(), log::Log::default(), Rc::default());
-        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, generation: 0, last_user: None }
+        Self { world, kind, rng, shared, servers, processes, repairs, log, clients, last_user: None }
     }
 
     fn add<F: Future<Output = ()> + 'static>(
@@ -392,7 +390,7 @@ impl Sites {
                 verified.await.map_err(|it| cairn_admin::Error::Refused(it.to_string()))
             });
         }
-        self.generation = self.check("the final read", async move |sites| {
+        self.check("the final read", async move |sites| {
             let verify = async |candidates: &[Site]| loop {
                 for site in candidates {
                     match timeout(Duration::from_secs(70), users::verify(&shared.ledger, site)).await {
@@ -404,15 +402,15 @@ impl Sites {
             };
             let versions = verify(&sites).await;
             if !is_mirror {
-                return Ok(0);
+                return Ok(());
             }
-            let (primary, generation) = operator::await_sync(&sites).await?;
+            let primary = operator::await_sync(&sites).await?;
             cairn_bridge::mirror::switchover(&sites[primary], VOLUME).await?;
             let theirs = verify(&sites[1 - primary..][..1]).await;
             if theirs != versions {
                 shared.ledger.fail(format!("the sides differ where no log says so: {versions:?} and {theirs:?}"));
             }
-            Ok(generation - 1)
+            Ok(())
         })?;
         self.verdict()
     }
@@ -453,17 +451,12 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
-    run_counting(seed, options).0
-}
-
-/// The same, with the number of times that a mirror has changed its primary.
-pub(crate) fn run_counting(seed: u64, options: &Options) -> (Outcome, Option<u64>) {
     let kind = KINDS[(seed % KINDS.len() as u64) as usize];
-    Sites::play(seed, kind, options, |sites| sites.run(!options.faultless).map(|()| sites.generation))
+    Sites::play(seed, kind, options, |sites| sites.run(!options.faultless)).0
 }
 
 /// The milliseconds from the death of a primary site until the other serves, with a round trip of 1 s to the witness.
-pub(crate) fn failover_time_ms(seed: u64) -> (Outcome, Option<u64>) {
+pub fn failover_time_ms(seed: u64) -> (Outcome, Option<u64>) {
     Sites::play(seed, Kind::Mirror, &Options::default(), |sites| {
         sites.set_up(Duration::from_millis(500))?;
         sites.add_guest("guest", 0, Guest { on_loss: OnLoss::Disconnect, busy_ms: u64::MAX, idle_ms: 1 });
@@ -471,7 +464,7 @@ pub(crate) fn failover_time_ms(seed: u64) -> (Outcome, Option<u64>) {
         sites.run_for(calm);
         sites.cut_power_of_site(0, 3600 * SECOND);
         let begun = sites.world.now();
-        sites.check("the failover", async |sites| Ok(users::first_read(&sites[1]).await))?;
+        sites.check("the failover", async |sites| users::first_read(&sites[1]).map(Ok).await)?;
         Ok((sites.world.now() - begun) / MS)
     })
 }

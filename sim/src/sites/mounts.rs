@@ -115,6 +115,7 @@ impl Mount {
             }
             other => unreachable!("no mount begins {other:?}"),
         };
-        Ok(self.shared.ledger.succeeded(&begun, &reply))
+        self.shared.ledger.succeeded(&begun, &reply);
+        Ok(())
     }
 }

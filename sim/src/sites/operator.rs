@@ -110,13 +110,13 @@ pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) ->
     }
 }
 
-/// Waits until the witness could fail the mirror over, and returns its primary site and its generation.
-pub(super) async fn await_sync(sites: &[Site]) -> Result<(usize, u64)> {
+/// Waits until the witness could fail the mirror over, and returns its primary site.
+pub(super) async fn await_sync(sites: &[Site]) -> Result<usize> {
     loop {
         let sides = [mirror::list(sites[0].store()).await?.remove(0), mirror::list(sites[1].store()).await?.remove(0)];
         if sides.iter().all(|it| it.state == "in-sync" && it.automatic_failover && it.generation == sides[0].generation)
         {
-            return Ok((usize::from(sides[1].role == "primary"), sides[0].generation));
+            return Ok(usize::from(sides[1].role == "primary"));
         }
         sleep(Duration::from_millis(500)).await;
     }

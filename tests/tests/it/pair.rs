@@ -1,6 +1,7 @@
 //! The pair simulator: mirrors and their witness.
 
 use cairn_sim::pair::{self, PLANTED};
+use cairn_stdx::planted;
 
 fn run_seeds(seeds: std::ops::Range<u64>) {
     let (mut answered, mut failovers) = (0, 0);
@@ -15,14 +16,14 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_pair_never_has_two_primaries_and_loses_no_acknowledged_write() {
-    run_seeds(0..12);
+    run_seeds(0..100);
     assert_eq!(pair::run(7), pair::run(7));
 }
 
 #[test]
 #[ignore = "soak"]
 fn many_pairs_hold_the_invariant() {
-    run_seeds(12..300);
+    run_seeds(100..10_000);
 }
 
 #[test]
@@ -32,10 +33,13 @@ fn the_secondary_serves_within_15_seconds_with_a_round_trip_of_a_second_to_the_w
     assert!(slowest < Some(15_000), "{slowest:?} ms");
 }
 
-/// `planted_bugs_are_found` then finds each by its known seed.
 #[test]
-fn every_planted_bug_of_the_mirror_and_the_witness_is_searched_for() {
+fn every_planted_bug_of_the_mirror_and_the_witness_is_found() {
     for name in PLANTED {
-        assert!(cairn_sim::planted::PLANTED.iter().any(|bug| bug.name == name && bug.exact), "{name}");
+        planted::activate(Some(name));
+        let found = (0..2000).find_map(|seed| Some((seed, pair::run(seed).broken?)));
+        planted::activate(None);
+        println!("{name}: {found:?}");
+        assert!(found.is_some(), "{name} is not found");
     }
 }

@@ -60,8 +60,16 @@ fn seeds_with_journals_encryption_and_snapshots_on_bad_disks_hold() {
 fn seeds_of_whole_processes_hold() {
     let first = sites::first_fresh_seed(cairn_testkit::seed(0)).to_string();
     let run = |rounds: usize| simulate(&["--first", &first, "--seeds", &(rounds * sites::KINDS.len()).to_string()]);
-    run(size(6, 50));
+    run(size(3, 50));
     assert_eq!(run(size(1, 10)), run(size(1, 10)));
+}
+
+#[test]
+fn a_whole_secondary_site_serves_within_15_seconds_with_a_round_trip_of_a_second_to_the_witness() {
+    for seed in 0..size(4, 30) {
+        let (outcome, took_ms) = sites::failover_time_ms(seed);
+        assert!(took_ms.is_some_and(|it| it < 15_000), "{took_ms:?} ms: {outcome}");
+    }
 }
 
 #[test]

@@ -1,0 +1,261 @@
+//! A site: a volume with a write cache, the stored records, and shells like the bridge's around the production cores.
+
+use super::checker::{Expectation, Versions};
+use super::{BLOCKS, Event, MS, WITNESS, World};
+use cairn_env::BufMut;
+use cairn_env::block::{BlockOp, BlockReply, BlockResult, Extent};
+use cairn_mirror::{DirtyMap, Effect, IoId, Log, Mirror, Report, Side, Stance, Step, Token, Verdict, Watch};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Instant};
+use std::collections::BTreeMap;
+
+const REGION_SIZE: u64 = 2 * BLOCK_SIZE_U64;
+const WITNESS_NAME: &str = "witness";
+const ANSWER_TIME_MAX: u64 = 5000 * MS;
+
+/// What the sites send each other. Except for the first, it belongs to a link.
+#[derive(Debug)]
+pub(super) enum Message {
+    Generation(u64),
+    Hello { generation: u64, term: u64 },
+    Linked(DirtyMap),
+    Op(IoId, BlockOp),
+    Answer(IoId, BlockResult),
+    Heartbeat(Instant),
+    Alive(Instant),
+    Round(u64),
+    HasRound(u64),
+}
+
+/// The client that holds a primary.
+pub(super) struct Holder {
+    pub term: u64,
+    pub mirror: Mirror,
+    /// The link that is up or is being set up, and when that began.
+    link: Option<(u64, u64)>,
+    /// With the block and the version of a write.
+    pub ops: BTreeMap<IoId, (Expectation, BlockOp)>,
+    pub is_switching: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Site {
+    pub durable: Versions,
+    pub cache: Versions,
+    pub side: Option<Side>,
+    log: Log,
+    /// Percent of the true rate at which its clock runs.
+    pub clock_rate: u64,
+    pub down_until: u64,
+    pub holder: Option<Holder>,
+    pub watch: Option<Watch>,
+    /// Of a secondary.
+    link: Option<u64>,
+    token: Option<Token>,
+    /// The report that awaits its verdict: its number, its time, and the side as it was read.
+    asked: Option<(u64, u64, Side)>,
+    next_report: u64,
+}
+
+fn blocks(offset: u64, len: u64) -> std::ops::Range<usize> {
+    (offset / BLOCK_SIZE_U64) as usize..((offset + len) / BLOCK_SIZE_U64) as usize
+}
+
+pub(super) fn version_in(data: &[u8]) -> u64 {
+    u64::from_le_bytes(data[..8].try_into().expect("eight bytes"))
+}
+
+pub(super) fn data_of(versions: &[u64]) -> cairn_env::Buf {
+    let mut data = BufMut::zeroed(versions.len() * BLOCK_SIZE);
+    data.chunks_mut(BLOCK_SIZE).zip(versions).for_each(|(block, it)| block[..8].copy_from_slice(&it.to_le_bytes()));
+    data.freeze()
+}
+
+impl Site {
+    pub(super) fn new(is_home: bool, clock_rate: u64) -> Self {
+        let log = Log { dirty: if is_home { DirtyMap::everything() } else { DirtyMap::default() }, ..Log::default() };
+        Self { side: Some(Side::new(1, is_home)), log, clock_rate, ..Self::default() }
+    }
+
+    pub(super) fn side(&self) -> &Side {
+        self.side.as_ref().expect("a site has a side")
+    }
+
+    /// Ends the bridge's process.
+    pub(super) fn lose_bridge(&mut self) {
+        (self.watch, self.link, self.token, self.asked) = (None, None, None, None);
+    }
+
+    pub(super) fn adopt(&mut self, generation: u64) {
+        if generation > self.side().generation {
+            self.side = Some(Side::new(generation, self.side().is_home));
+            (self.log, self.holder) = (Log { dirty: self.log.dirty.clone(), ..Log::default() }, None);
+            self.lose_bridge();
+        }
+    }
+
+    fn apply(&mut self, op: &BlockOp) -> BlockResult {
+        match op {
+            BlockOp::Read { offset, len } => {
+                return Ok(BlockReply::Data(vec![data_of(&self.cache[blocks(*offset, u64::from(*len))])]));
+            }
+            BlockOp::Extents { offset, len } => {
+                let data = self.cache[blocks(*offset, *len)].iter().any(|version| *version != 0);
+                return Ok(BlockReply::Extents(vec![Extent { offset: *offset, len: *len, data }]));
+            }
+            BlockOp::Write { offset, data, fua } => {
+                for (block, data) in blocks(*offset, data.len() as u64).zip(data.chunks(BLOCK_SIZE)) {
+                    self.cache[block] = version_in(data);
+                    self.durable[block] = if *fua { self.cache[block] } else { self.durable[block] };
+                }
+            }
+            BlockOp::Discard { offset, len } => self.cache[blocks(*offset, *len)].fill(0),
+            BlockOp::Flush => self.durable = self.cache,
+            other => unreachable!("nobody submits {other:?}"),
+        }
+        Ok(BlockReply::Done)
+    }
+}
+
+impl World {
+    fn clock(&self, site: usize) -> Instant {
+        Instant(self.now / 100 * self.sites[site].clock_rate)
+    }
+
+    /// Gives the holder of a site an event, and carries out the effects.
+    pub(super) fn with_holder(&mut self, site: usize, event: impl FnOnce(&mut Holder, Instant)) {
+        let now = self.clock(site);
+        let Some(mut holder) = self.sites[site].holder.take() else { return };
+        event(&mut holder, now);
+        while let Some(effect) = holder.mirror.next_effect() {
+            let (term, link) = (holder.term, holder.link.map_or(0, |it| it.0));
+            match effect {
+                Effect::Local(id, op) => self.after(1, 30, Event::Disk { site, term, id, op }),
+                Effect::Save(log) => self.after(1, 60, Event::Saved { site, term, log }),
+                Effect::Remote(id, op) => self.send(site, link, Message::Op(id, op)),
+                Effect::Heartbeat(sent) => self.send(site, link, Message::Heartbeat(sent)),
+                Effect::Announce(round, _) => self.send(site, link, Message::Round(round)),
+                Effect::Disconnect(_) => holder.link = None,
+                Effect::Done(id, result) => self.answered(holder.ops.remove(&id).expect("it was submitted"), result),
+            }
+        }
+        self.sites[site].holder = Some(holder);
+    }
+
+    fn is_held_in(&self, site: usize, term: u64) -> bool {
+        self.sites[site].holder.as_ref().is_some_and(|holder| holder.term == term)
+    }
+
+    pub(super) fn disk_done(&mut self, site: usize, term: u64, id: IoId, op: &BlockOp) {
+        if self.is_held_in(site, term) {
+            let result = self.sites[site].apply(op);
+            self.with_holder(site, |holder, now| holder.mirror.local_done(now, id, result));
+        }
+    }
+
+    pub(super) fn log_saved(&mut self, site: usize, term: u64, log: Log) {
+        if self.is_held_in(site, term) {
+            self.sites[site].log = log;
+            self.with_holder(site, |holder, now| holder.mirror.saved(now));
+        }
+    }
+
+    pub(super) fn tick(&mut self, site: usize) {
+        let (now, time, number) = (self.clock(site), self.now, self.number());
+        let it = &mut self.sites[site];
+        let side = it.side().clone();
+        if !side.is_primary() {
+            it.watch.get_or_insert_with(|| Watch::new(now));
+        } else if it.holder.is_none() {
+            let mirror = Mirror::new(now, BLOCKS as u64 * BLOCK_SIZE_U64, REGION_SIZE, it.log.clone());
+            it.holder = Some(Holder { term: number, mirror, link: None, ops: BTreeMap::new(), is_switching: false });
+        }
+        self.with_holder(site, |holder, now| holder.mirror.tick(now));
+        if let Some(holder) = self.sites[site].holder.as_mut().filter(|holder| !holder.mirror.is_linked())
+            && holder.link.is_none_or(|(_, begun)| time > begun + 2000 * MS)
+        {
+            holder.link = Some((number, time));
+            let hello = Message::Hello { generation: side.generation, term: holder.term };
+            self.send(site, number, hello);
+        }
+        let it = &mut self.sites[site];
+        if time < it.next_report || it.asked.as_ref().is_some_and(|asked| time < asked.1 + ANSWER_TIME_MAX) {
+            return;
+        }
+        let report = match &mut it.watch {
+            Some(watch) => watch.report(now, &side, Some(WITNESS_NAME)),
+            None => Report {
+                generation: side.generation,
+                token: it.token,
+                stance: Stance::Primary { revoked: it.log.revoked() },
+            },
+        };
+        let generation = side.generation;
+        (it.asked, it.next_report) = (Some((number, time, side)), time + 500 * MS);
+        self.carry(site, WITNESS, Event::Report { site, number, report });
+        self.send(site, number, Message::Generation(generation));
+    }
+
+    pub(super) fn judged(&mut self, site: usize, number: u64, report: Report, verdict: Verdict) {
+        let it = &mut self.sites[site];
+        let Some((_, _, side)) = it.asked.take_if(|asked| asked.0 == number) else { return };
+        match (it.watch.as_mut().map(|watch| watch.judged(&side, &verdict)), report.stance) {
+            (Some(Step::Promote), _) if *it.side() == side => {
+                it.durable = it.cache;
+                it.adopt(side.generation + 1);
+                self.failovers += 1;
+            }
+            (Some(Step::Promote), _) => it.lose_bridge(),
+            (Some(Step::Adopt(generation)), _) => it.adopt(generation),
+            (None, Stance::Primary { revoked }) => {
+                it.token = Some(verdict.token);
+                it.adopt(verdict.generation);
+                self.with_holder(site, |holder, now| {
+                    if verdict.is_granted && holder.mirror.wanted_revocation().is_some_and(|it| it.0 == revoked) {
+                        holder.mirror.revoked(now, revoked);
+                    }
+                });
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn receive(&mut self, site: usize, link: u64, message: Message) {
+        let (now, it) = (self.clock(site), &mut self.sites[site]);
+        let mut is_heard = || it.watch.as_mut().is_some_and(|watch| watch.heard(now));
+        let reply = match message {
+            Message::Generation(generation) => return it.adopt(generation),
+            Message::Hello { generation, term } => {
+                let Some(side) = it.side.as_ref().and_then(|side| side.linked(generation, term)) else { return };
+                if !is_heard() {
+                    return;
+                }
+                (it.side, it.link) = (Some(side), Some(link));
+                Message::Linked(it.log.dirty.clone())
+            }
+            Message::Op(..) | Message::Heartbeat(_) | Message::Round(_) if it.link != Some(link) => return,
+            Message::Heartbeat(sent) if is_heard() => Message::Alive(sent),
+            Message::Heartbeat(_) => return,
+            Message::Op(id, op) => Message::Answer(id, it.apply(&op)),
+            Message::Round(round) => {
+                it.side =
+                    Some(Side { round: Some(round), witness: Some(WITNESS_NAME.to_owned()), ..it.side().clone() });
+                it.log = Log::default();
+                self.checker.follows(site);
+                Message::HasRound(round)
+            }
+            answer => return self.receive_answer(site, link, answer),
+        };
+        self.send(site, link, reply);
+    }
+
+    fn receive_answer(&mut self, site: usize, link: u64, answer: Message) {
+        self.with_holder(site, |Holder { mirror, link: own, .. }, now| match answer {
+            _ if own.is_none_or(|own| own.0 != link) => {}
+            Message::Linked(dirty) => mirror.linked(now, &dirty, Some(WITNESS_NAME.to_owned())),
+            Message::Answer(id, result) => mirror.remote_done(now, id, result),
+            Message::Alive(sent) => mirror.heartbeat_answered(now, sent),
+            Message::HasRound(round) => mirror.announced(round),
+            other => unreachable!("{other:?} is no answer"),
+        });
+    }
+}
