@@ -21,9 +21,9 @@ fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
         let request = agent.put(format!("http://{host}/anns"));
         headers.into_iter().fold(request, |request, (name, value)| request.header(name, value)).send("").ok()
     });
-    let index =
-        a.column("volume list --all", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
-    assert_eq!((a.column("volume list", "name"), a.api().list("/volumes?all=false")), (Vec::new(), Vec::new()));
+    let index = a.column("volume list", "name").into_iter().find(|it| it.starts_with(".cairn-s3-")).expect("an index");
+    assert!(!a.done("volume list").contains(&index) && a.done("volume list --all").contains(&index));
+    assert!(a.api().list("/volumes?all=false").is_empty());
     assert!(a.api().list("/volumes").iter().any(|volume| volume["name"] == index));
     for line in ["delete @ -y", "resize @ 1M --shrink -y"] {
         a.refused(&format!("volume {}", line.replace('@', &index)), "holds S3 objects");

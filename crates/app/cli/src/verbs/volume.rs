@@ -47,7 +47,7 @@ pub enum VolumeVerb {
         /// Lists only the volumes with this tag; may be repeated.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
         tag: Vec<String>,
-        /// Also lists the volumes of the S3 store.
+        /// Also lists the volumes of the S3 store, as JSON output always does.
         #[arg(long)]
         all: bool,
     },

@@ -136,7 +136,7 @@ pub(super) async fn list(
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
     let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));
     let listed = volumes.iter().zip(&details).filter(|(_, details)| matches(details));
-    let listed = listed.filter(|(info, _)| all || !tags.is_empty() || !is_of_s3(&info.name));
+    let listed = listed.filter(|(info, _)| all || context.json() || !tags.is_empty() || !is_of_s3(&info.name));
     if context.json() {
         let all: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details.clone())).collect();
         println!("{}", serde_json::to_string_pretty(&all)?);
