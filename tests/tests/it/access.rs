@@ -7,6 +7,7 @@ mod disks;
 mod fronts;
 mod linux;
 mod mixed;
+mod remote;
 mod row;
 mod sites;
 mod volume;

@@ -1,6 +1,7 @@
 //! The front ends: how each is set up, started, reached and stopped.
 
 use super::disks::{Device, Disk, Lun, Namespace, Nbd};
+use super::remote::{Call, Remote};
 use super::sites::{Sites, run};
 use super::volume::Volume;
 use crate::by_hand::Node;
@@ -12,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Front {
     Nbd,
     SharedNbd,
@@ -58,6 +59,7 @@ enum Processes {
     Pods(Box<blocks::Pods>),
     /// The global ids of the attached volumes, each of which has a server.
     Devices(Vec<String>),
+    Remote(Remote),
 }
 
 /// A running front end, and a client of each of its volumes.
@@ -80,10 +82,15 @@ impl Server {
         let mut node = Node::new(&sites.root, "etc");
         (node.cluster, node.program) = (like.cluster, like.program.clone());
         let (address, dir) = ((Ipv4Addr::LOCALHOST, port).into(), sites.root.join(port.to_string()));
-        if matches!(front, Front::Csi | Front::CsiSocket) {
-            blocks::publish(&node, &dir, &names);
-        }
         let mut server = Self { front, disks: Vec::new(), names, node, address, dir, processes: Processes::Stopped };
+        if let Some(guest) = sites.guest.as_ref().filter(|_| Front::WITH_KERNEL.contains(&front)) {
+            server.processes = Processes::Remote(Remote::start(guest, front, &server.names));
+            server.connect();
+            return server;
+        }
+        if matches!(front, Front::Csi | Front::CsiSocket) {
+            blocks::publish(&server.node, &server.dir, &server.names);
+        }
         server.run();
         server
     }
@@ -94,6 +101,9 @@ impl Server {
     }
 
     pub fn run(&mut self) {
+        if let Processes::Remote(remote) = &self.processes {
+            return remote.call(Call::Run);
+        }
         let (names, address) = (self.names.join(" "), self.address);
         let serve = |line: String| {
             let mut command = self.node.command(&line.split(' ').collect::<Vec<_>>());
@@ -147,6 +157,7 @@ impl Server {
             }
             (Front::Nvme, _) => Box::new(Namespace::connect(address, &nqn(&name))?),
             (Front::Vhost, _) => Box::new(Driver::try_connect(&socket, false).ok()?),
+            (_, Processes::Remote(remote)) => Box::new((remote.clone(), index)),
             (_, Processes::Pods(pods)) => Box::new(Device::open(pods.device(index))),
             _ => Box::new(Device::open(&Path::new("/dev/cairn").join(name))),
         })
@@ -164,6 +175,7 @@ impl Server {
 
     pub fn signal(&self, signal: libc::c_int) {
         match &self.processes {
+            Processes::Remote(remote) => remote.call(Call::Signal(signal)),
             Processes::Stopped => unreachable!("the front end runs"),
             Processes::One(daemon) => process::signal(daemon.child.id(), signal),
             Processes::Pods(pods) => process::signal(pods.device_service(), signal),
@@ -177,6 +189,9 @@ impl Server {
     }
 
     pub fn kill_and_restart(&mut self) {
+        if let Processes::Remote(remote) = &self.processes {
+            return remote.call(Call::KillAndRestart);
+        }
         self.signal(libc::SIGKILL);
         match &mut self.processes {
             // Their supervisors restart them, and the devices stay open.
@@ -195,6 +210,9 @@ impl Server {
 
     /// Does what the guide asks for after a volume has grown.
     pub fn expand(&mut self, index: usize, size: u64) {
+        if let Processes::Remote(remote) = &self.processes {
+            return remote.call(Call::Expand(index, size));
+        }
         if let Processes::Pods(pods) = &self.processes {
             pods.expand(index, size);
         } else if self.front == Front::UblkDevice && !crate::virtual_machine::can_resize_ublk() {
@@ -206,9 +224,12 @@ impl Server {
     }
 
     pub fn stop(&mut self) {
+        if let Processes::Remote(remote) = &self.processes {
+            return remote.call(Call::Stop);
+        }
         self.disks.clear();
         match std::mem::replace(&mut self.processes, Processes::Stopped) {
-            Processes::Stopped => {}
+            Processes::Stopped | Processes::Remote(_) => {}
             Processes::One(mut daemon) => {
                 if self.front == Front::CsiSocket {
                     lease::stop_node(&self.dir);

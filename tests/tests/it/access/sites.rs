@@ -29,6 +29,8 @@ pub struct Sites {
     pub root: PathBuf,
     /// Those of the two bridges, and then those of the servers.
     pub addresses: Vec<String>,
+    /// Where a virtual machine asks for the front ends that need its kernel.
+    pub guest: Option<std::net::TcpListener>,
 }
 
 impl Sites {
@@ -39,7 +41,7 @@ impl Sites {
             node.cluster = cluster;
             node
         });
-        Self { home, peer, root: root.to_owned(), addresses: Vec::new() }
+        Self { home, peer, root: root.to_owned(), addresses: Vec::new(), guest: None }
     }
 
     pub fn start(root: &Path, program: &Path, ip: &str) -> Self {
