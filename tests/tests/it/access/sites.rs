@@ -46,7 +46,7 @@ impl Sites {
 
     pub fn start(root: &Path, program: &Path, ip: &str) -> Self {
         let mut sites = Self::at(root);
-        sites.addresses = (0..8).map(|_| format!("{ip}:{}", cairn_testkit::reserve_port())).collect();
+        sites.addresses = (0..10).map(|_| format!("{ip}:{}", cairn_testkit::reserve_port())).collect();
         for (node, addresses) in [(&mut sites.home, &sites.addresses[2..6]), (&mut sites.peer, &sites.addresses[6..])] {
             node.program = program.to_owned();
             let (mds, count) = (format!("mds-{}", node.cluster), addresses.len() - 1);
