@@ -236,7 +236,9 @@ impl Server {
                 } else {
                     process::signal(daemon.child.id(), libc::SIGTERM);
                 }
-                assert_eq!(daemon.wait(), Some(0), "the exit code of the server of {:?}", self.names);
+                // Writes that were unflushed at the loss of a lease are reported at the exit, unless a flush has done so.
+                let (code, has_doubts) = (daemon.wait(), daemon.log().contains("no flush has reported that yet"));
+                assert!(code == Some(0) || (code == Some(1) && has_doubts), "{:?} ends with {code:?}", self.front);
             }
             Processes::Pods(pods) => pods.stop(),
             Processes::Devices(_) => {

@@ -85,10 +85,13 @@ impl<'a> Row<'a> {
 
     fn pause(&mut self, events: &[Event]) {
         let (sites, mut holders) = (self.sites, Vec::new());
+        for volume in &self.volumes {
+            holders.push(run(volume.owner(sites), &format!("volume info {}", volume.name))["holder"]["client"].take());
+        }
         for (volume, disk) in self.volumes.iter_mut().zip(&mut self.server.disks) {
+            // The pause follows at once, because an idle client flushes by itself.
             // They are not flushed, so the front end may repeat them, but never over a foreign write.
             volume.write(&mut **disk, &[2, 3]);
-            holders.push(run(volume.owner(sites), &format!("volume info {}", volume.name))["holder"]["client"].take());
         }
         self.server.signal(libc::SIGSTOP);
         for ((volume, event), holder) in self.volumes.iter_mut().zip(events).zip(holders) {
@@ -120,7 +123,9 @@ impl<'a> Row<'a> {
             } else {
                 volume.check(&mut **disk);
                 volume.write(&mut **disk, &[2]);
-                disk.flush().expect(&volume.name);
+                if *event != Event::ForeignWrite {
+                    disk.flush().expect(&volume.name);
+                }
             }
         }
         if front == Front::Nbd {
@@ -128,6 +133,14 @@ impl<'a> Row<'a> {
         } else if events.iter().any(must_fail) {
             self.server.stop();
             self.server.run();
+        }
+        // Writes that are not repeated are in doubt once another client has had the lease, so one flush may fail.
+        for ((volume, disk), event) in self.volumes.iter().zip(&mut self.server.disks).zip(events) {
+            let was_held = *event != Event::Pause || volume.kind == Kind::Mirrored;
+            if was_held && !front.has_guest() && (front == Front::Nbd || *event == Event::ForeignWrite) {
+                volume.check(&mut **disk);
+                disk.flush().or_else(|_| disk.flush()).expect(&volume.name);
+            }
         }
     }
 
