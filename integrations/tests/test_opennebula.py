@@ -104,7 +104,8 @@ class DriversTest(unittest.TestCase):
         for _ in range(2):
             self.tm("clone", "front:one-1", self.place("a", 7), 7)
         volume, target = api("GET", "/volumes/one-1-7-0"), self.target("a", 7)
-        self.assertEqual((volume["parent"], volume["size"], volume["tags"]), ("one-1@base", 16 * MIB, {"vm": "one-7"}))
+        self.assertEqual((volume["parent"], volume["size"]), ("one-1@base", 16 * MIB))
+        self.assertEqual(volume["tags"], {"cairn.sector-size": "512", "vm": "one-7"})
         self.assertTrue(self.can("a", target, "read -P 1 0 1M", "write -P 2 0 4k"))
         self.assertFalse(self.can("b", target, "read 0 4k"))
 
@@ -156,7 +157,7 @@ class DriversTest(unittest.TestCase):
             self.assertTrue(self.can("a", self.target("a", 9), f"write -P {snapshot + 1} 4M 4k"))
             self.tm("snap_create", self.place("a", 9), snapshot, 9)
         self.tm("mvds", self.place("a", 9), "one-3", 9)
-        self.assertEqual(api("GET", "/volumes/one-3")["tags"], {})
+        self.assertEqual(api("GET", "/volumes/one-3")["tags"], {"cairn.sector-size": "512"})
         self.ds("snap_delete", 3, SOURCE="one-3", TARGET_SNAPSHOT=2)
         self.ds("snap_revert", 3, SOURCE="one-3", TARGET_SNAPSHOT=2, error="not_found")
         self.ds("snap_revert", 3, SOURCE="one-3", TARGET_SNAPSHOT=0)
