@@ -23,6 +23,9 @@ const NODES: usize = 4;
 /// The tasks that were woken. They run in the order of their ids, because tokio's channels wake in a random one.
 type Woken = Arc<Mutex<BTreeSet<u64>>>;
 
+/// A reactor that is about to start, with its slot and its identity.
+type Starting = (usize, NodeId, Box<dyn Driven>);
+
 struct TaskWaker(u64, Woken);
 
 impl Wake for TaskWaker {
@@ -50,7 +53,7 @@ pub(super) struct Machine {
     timers: RefCell<BTreeMap<(u64, u64), oneshot::Sender<()>>>,
     wake_at: Cell<u64>,
     is_busy: [Cell<bool>; NODES],
-    starting: RefCell<Vec<(usize, NodeId, Box<dyn Driven>)>>,
+    starting: RefCell<Vec<Starting>>,
     /// One of its nodes was stepped, so tasks may be ready.
     is_stirred: Cell<bool>,
 }

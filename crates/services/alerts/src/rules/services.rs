@@ -60,8 +60,8 @@ pub(super) fn certificates(view: &View) -> Vec<Condition> {
         let certificate = service.certificate.as_ref()?;
         let (severity, verb) = match certificate.expires.saturating_sub(view.timeline.now_ns / SECOND_NS) {
             0 => (Critical, "expired"),
-            ..=EXPIRY_CRITICAL_SECONDS => (Critical, "expires"),
-            ..=EXPIRY_WARNING_SECONDS => (Warning, "expires"),
+            left if left <= EXPIRY_CRITICAL_SECONDS => (Critical, "expires"),
+            left if left <= EXPIRY_WARNING_SECONDS => (Warning, "expires"),
             _ => return None,
         };
         let (title, path, when) = (title(service), &certificate.path, utc(certificate.expires));

@@ -138,7 +138,7 @@ fn own_move(context: &Context, word: &str, servers: &[Server], is_pending: bool)
 
 pub fn run(context: &Context, args: &AddressArgs) -> Result<()> {
     context.key()?;
-    // Declared before the plan, whose steps borrow it.
+    #[expect(clippy::needless_late_init, reason = "it must outlive the plan, whose steps borrow it")]
     let change: Change;
     let (units, files, mut plan) = (Units::find(context.name()?), context.files()?, Plan::default());
     let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();

@@ -246,7 +246,7 @@ impl<'a> Host<'a> {
         plan.step(format!("create a metadata server at {addr}"), move || self.make_mds(addr, None));
         self.plan_mds_start(plan);
         let count = all.len() - lost.len() + 1;
-        if count % 2 == 0 {
+        if count.is_multiple_of(2) {
             plan.note(format!("{count} metadata servers tolerate no more failures than {}; add another", count - 1));
         }
         Ok(())
