@@ -236,7 +236,7 @@ impl Server {
                 } else {
                     process::signal(daemon.child.id(), libc::SIGTERM);
                 }
-                // Writes that were unflushed at the loss of a lease are reported at the exit, unless a flush has done so.
+                // Writes that were unflushed when a lease was lost are reported at the exit, unless a flush has.
                 let (code, has_doubts) = (daemon.wait(), daemon.log().contains("no flush has reported that yet"));
                 assert!(code == Some(0) || (code == Some(1) && has_doubts), "{:?} ends with {code:?}", self.front);
             }
