@@ -118,9 +118,9 @@ impl<'a> Row<'a> {
         let must_fail = |event: &Event| front == Front::Nbd || (front.has_guest() && *event == Event::ForeignWrite);
         for ((volume, disk), event) in self.volumes.iter_mut().zip(&mut self.server.disks).zip(events) {
             if must_fail(event) {
-                // Without a successor nothing is fenced, so a write can land until the server has learned of the loss.
+                // Without a successor nothing is fenced, so I/O can go on until the server has learned of the loss.
                 if *event == Event::Pause {
-                    assert!(disk.read(0).is_err(), "{} serves a stale client", volume.name);
+                    poll(&format!("{} ends its connection", volume.name), HANGS, || disk.read(0).err().map(drop));
                 }
                 assert!(disk.write(0, &[0xbd; BLOCK]).is_err(), "{} takes a stale write", volume.name);
                 assert!(disk.read(0).is_err(), "{} serves a stale client", volume.name);
