@@ -13,6 +13,7 @@ use cairn_objects::catalog::{Bucket, User, View};
 use cairn_objects::model::{Grant, Grantee, Object, Permission, Which};
 use cairn_objects::{Error, Found, Objects};
 use hyper::header::{HeaderName, HeaderValue};
+use hyper::http::Extensions;
 use hyper::{HeaderMap, Uri};
 use s3s::{S3Request, TrailingHeaders};
 use std::borrow::Cow;
@@ -92,6 +93,8 @@ pub struct Call {
     pub tags: Vec<(String, String)>,
     /// Headers for the response, also for an error.
     pub reply: HeaderMap,
+    /// What the service needs to finish a successful response.
+    pub reply_extensions: Extensions,
     peer: Option<Peer>,
 }
 
@@ -133,6 +136,7 @@ impl Call {
             continues_upload: false,
             uri: request.uri,
             reply: HeaderMap::new(),
+            reply_extensions: Extensions::new(),
             peer: request.extensions.get().copied(),
         })
     }

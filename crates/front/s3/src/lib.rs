@@ -17,6 +17,7 @@ mod documents;
 #[doc(hidden)] // Public for its fuzz target.
 pub mod form;
 mod health;
+mod history;
 mod lifecycle;
 mod metrics;
 mod ops;

@@ -9,7 +9,7 @@ use crate::health::Health;
 use crate::metrics::Requests;
 use crate::relay::Relay;
 use crate::signatures::{self, CLOCK_SKEW_MAX};
-use crate::{REGION, cors, documents, ops};
+use crate::{REGION, cors, documents, history, ops};
 use cairn_objects::Objects;
 use hyper::body::Incoming;
 use hyper::header::{self as names, HeaderValue};
@@ -85,7 +85,7 @@ async fn call(s3: &S3Service, request: Request<Body>) -> Result<Response<Body>> 
 }
 
 /// The document in a response; empty for object data.
-fn text_of(response: &Response<Body>) -> String {
+pub fn text_of(response: &Response<Body>) -> String {
     String::from_utf8_lossy(&response.body().bytes().unwrap_or_default()).into_owned()
 }
 
@@ -255,6 +255,7 @@ impl Service {
             };
             *response.body_mut() = format!("{start}{message}<RequestId>{id}</RequestId></Error>").into();
         }
+        history::interleave(&mut response);
         escape_control_characters(&mut response);
         extra.insert("x-amz-request-id", HeaderValue::try_from(id).expect("digits are a header value"));
         response.headers_mut().extend(extra);

@@ -105,6 +105,18 @@ fn versions(a: &S3, b: &S3) {
     set_versioning(b, "versions", "Suspended").ok();
     a.put("/versions/k", "suspended").ok();
     assert_eq!(b.get("/versions?versions").ok().all("Size"), ["9", "5"]);
+
+    // Versions and delete markers come by key and newest first. One key looks like the document around it.
+    set_versioning(a, "versions", "Enabled").ok();
+    let mut history = Vec::new();
+    for target in ["/versions/mz", "/versions/m%3CVersion%3E"] {
+        for method in ["PUT", "DELETE", "PUT", "DELETE"] {
+            history.insert(0, a.send(method, target, &[], "").ok().header("x-amz-version-id").to_owned());
+        }
+    }
+    assert_eq!(b.get("/versions?versions&prefix=m").ok().all("VersionId"), history);
+    assert_eq!(b.get("/versions?versions&prefix=m&max-keys=3").ok().all("VersionId"), history[..3]);
+    assert_eq!(b.get("/versions?versions&prefix=none").ok().all("VersionId"), [""; 0]);
 }
 
 fn multipart(a: &S3, b: &S3) {

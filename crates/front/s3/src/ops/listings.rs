@@ -5,6 +5,7 @@ use crate::acl;
 use crate::attributes::{modified, timestamp};
 use crate::call::Call;
 use crate::error::Result;
+use crate::history::{Entry, History};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Object, Permission, Which};
 use cairn_objects::{After, Error, Kind, Listing};
@@ -163,6 +164,8 @@ pub async fn list_object_versions(call: &mut Call, input: ListObjectVersionsInpu
         },
     };
     let listed = query.run(call, &bucket, Kind::Versions, after(Some(&key_marker), sequence)).await?;
+    let entry = |object: &Object| if object.is_delete_marker { Entry::DeleteMarker } else { Entry::Version };
+    call.reply_extensions.insert(History(listed.objects.iter().map(|(_, object, _)| entry(object)).collect()));
     let (mut versions, mut markers) = (Vec::new(), Vec::new());
     for (key, object, is_latest) in listed.objects {
         let owner = Some(acl::owner(call, &bucket, &object.attributes.owner).await?);

@@ -48,7 +48,11 @@ async fn begin<T>(objects: &Objects, request: S3Request<T>) -> S3Result<(Call, T
 
 fn end<T>(mut call: Call, outcome: Result<T>) -> S3Result<S3Response<T>> {
     match outcome {
-        Ok(output) => Ok(S3Response::with_headers(output, call.reply)),
+        Ok(output) => {
+            let mut response = S3Response::with_headers(output, call.reply);
+            response.extensions = call.reply_extensions;
+            Ok(response)
+        }
         Err(Failure(mut error)) => {
             set(&mut call.reply, "content-type", "application/xml");
             error.set_headers(call.reply);
