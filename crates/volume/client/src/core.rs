@@ -262,6 +262,11 @@ impl ClientCore {
         self.unflushed_writes.has(volume)
     }
 
+    /// As [`ClientCore::is_doubtful`], but the caller takes it upon itself to report the loss.
+    pub fn take_doubt(&mut self, volume: VolumeId) -> bool {
+        self.unflushed_writes.take(volume)
+    }
+
     /// Volume, epoch and size of an open volume.
     pub fn volume(&self, handle: VolumeHandle) -> Option<(VolumeId, Epoch, u64)> {
         self.volumes.get(handle.0).map(|volume| (volume.id, volume.epoch, volume.size))

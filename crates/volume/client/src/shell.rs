@@ -459,6 +459,11 @@ impl LocalClient {
         self.0.reactor.peek(|core| core.is_doubtful(volume))
     }
 
+    /// As [`LocalClient::is_doubtful`], but the caller takes it upon itself to report the loss.
+    pub fn take_doubt(&self, volume: VolumeId) -> bool {
+        self.0.reactor.with(|core, _, _| core.take_doubt(volume))
+    }
+
     /// Calls the metadata servers.
     ///
     /// # Errors

@@ -61,6 +61,10 @@ impl Backend for Real {
         self.0.is_served()
     }
 
+    fn take_doubt(&self, volume: VolumeId) -> bool {
+        self.0.take_doubt(volume)
+    }
+
     fn now(&self) -> Instant {
         cairn_env_real::clock::monotonic()
     }

@@ -31,6 +31,10 @@ pub trait Backend {
     fn read_frozen(&self, read: FrozenRead, done: FrozenDone);
     /// See [`cairn_client::ClientCore::is_served`].
     fn is_served(&self) -> bool;
+    /// See [`cairn_client::ClientCore::take_doubt`].
+    fn take_doubt(&self, _volume: VolumeId) -> bool {
+        false
+    }
     /// The monotonic clock.
     fn now(&self) -> Instant;
     /// Ends after `duration`.

@@ -236,9 +236,7 @@ impl Server {
                 } else {
                     process::signal(daemon.child.id(), libc::SIGTERM);
                 }
-                // Writes that were unflushed when a lease was lost are reported at the exit, unless a flush has.
-                let (code, has_doubts) = (daemon.wait(), daemon.log().contains("no flush has reported that yet"));
-                assert!(code == Some(0) || (code == Some(1) && has_doubts), "{:?} ends with {code:?}", self.front);
+                assert_eq!(daemon.wait(), Some(0), "{:?}: {}", self.front, daemon.log());
             }
             Processes::Pods(pods) => pods.stop(),
             Processes::Devices(_) => {

@@ -57,7 +57,7 @@ pub(crate) struct Shared {
     /// Why every operation fails from now on.
     end: RefCell<Option<BlockError>>,
     lost_hooks: RefCell<Vec<LostHook>>,
-    /// The flush of a closing layer was told that writes may be lost; the next flush of a user fails for it.
+    /// Writes to an earlier head may be lost; the next flush of a user fails for it.
     lost_writes: Cell<bool>,
     /// Calls of `open` that were not closed or dropped.
     opens: Cell<usize>,
@@ -81,6 +81,9 @@ impl Shared {
         }
         let hooks = self.lost_hooks.take();
         let is_lost = why != BlockError::Closed;
+        if let (true, ChainOf::Volume(volume), None) = (is_lost, self.of, self.file.get()) {
+            self.cluster.open_volumes().note_loss(volume, &self.view());
+        }
         *self.end.borrow_mut() = Some(why);
         hooks.into_iter().filter(|_| is_lost).for_each(|hook| hook());
         self.wake_upkeep();

@@ -15,7 +15,7 @@ use futures::channel::mpsc;
 use futures::future::LocalBoxFuture;
 use futures::lock::Mutex;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 /// How often an open starts over because the head was switched under it.
@@ -23,11 +23,30 @@ const ATTEMPTS_MAX: usize = 16;
 
 /// The volumes that a client has open. Two views of one head would each miss the other's writes, so opens share one.
 #[derive(Default)]
-pub(crate) struct OpenVolumes(RefCell<BTreeMap<VolumeId, Rc<Mutex<Weak<Shared>>>>>);
+pub(crate) struct OpenVolumes {
+    slots: RefCell<BTreeMap<VolumeId, Rc<Mutex<Weak<Shared>>>>>,
+    /// The heads that a block volume had when it was lost, until it is open for writing again.
+    lost_heads: RefCell<BTreeMap<VolumeId, BTreeSet<VolumeId>>>,
+}
 
 impl OpenVolumes {
+    pub(super) fn note_loss(&self, volume: VolumeId, view: &View) {
+        self.lost_heads.borrow_mut().entry(volume).or_default().extend(view.open.iter().map(|head| head.data));
+    }
+
+    /// The client judges unflushed writes when it opens their head again. It never opens one that a snapshot has frozen
+    /// meanwhile, so those writes count as lost.
+    fn inherit_doubts(&self, volume: VolumeId, shared: &Shared) {
+        let heads = self.lost_heads.borrow_mut().remove(&volume).unwrap_or_default();
+        for head in heads {
+            if shared.view().open.iter().all(|open| open.data != head) && shared.cluster.backend().take_doubt(head) {
+                shared.lost_writes.set(true);
+            }
+        }
+    }
+
     fn slot(&self, volume: VolumeId) -> Rc<Mutex<Weak<Shared>>> {
-        let mut slots = self.0.borrow_mut();
+        let mut slots = self.slots.borrow_mut();
         slots
             .retain(|_, slot| Rc::strong_count(slot) > 1 || slot.try_lock().is_none_or(|open| open.strong_count() > 0));
         Rc::clone(slots.entry(volume).or_default())
@@ -47,6 +66,9 @@ impl Cluster {
             Some(shared) => shared,
             None => self.start(of, Some(if read_only { LeaseMode::Shared } else { LeaseMode::Exclusive })).await?,
         };
+        if !read_only {
+            self.open_volumes().inherit_doubts(volume, &shared);
+        }
         *open = Rc::downgrade(&shared);
         Ok(Volume::new(shared, read_only))
     }
