@@ -6,6 +6,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 /// Bytes of a wrapped key: the nonce, the encrypted key and the tag.
 pub const WRAPPED_SIZE: usize = NONCE_LEN + 32 + 16;
+const WRAPPING: &str = "cairn wrapping key v1";
+const SEALING: &str = "cairn sealing key v1";
 
 /// The key from which the keys of volumes derive. It is stored only in wrapped form.
 #[derive(Clone)]
@@ -18,9 +20,23 @@ fn derive(secret: &[u8], salt: &[u8], info: &str) -> [u8; 32] {
     key
 }
 
-fn wrapping_key(secret: &[u8], id: &[u8]) -> LessSafeKey {
-    let key = derive(secret, id, "cairn wrapping key v1");
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).expect("the key has 32 bytes"))
+fn aead(key: &[u8; 32]) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).expect("the key has 32 bytes"))
+}
+
+/// The nonce, the ciphertext and the tag.
+fn seal(key: &[u8; 32], plain: &[u8], nonce: [u8; NONCE_LEN]) -> Vec<u8> {
+    let mut sealed = plain.to_vec();
+    aead(key)
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
+        .expect("it is shorter than 64 GiB");
+    [&nonce[..], &sealed].concat()
+}
+
+fn unseal(key: &[u8; 32], sealed: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
+    let mut sealed = sealed.to_vec();
+    Some(aead(key).open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut sealed).ok()?.to_vec())
 }
 
 impl MasterKey {
@@ -31,20 +47,27 @@ impl MasterKey {
 
     /// Encrypts this key under `secret` and binds it to its `id`. `nonce` must be fresh random bytes.
     pub fn wrapped(&self, secret: &[u8], id: &[u8], nonce: [u8; NONCE_LEN]) -> Vec<u8> {
-        let mut sealed = self.0.to_vec();
-        wrapping_key(secret, id)
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
-            .expect("the key is short");
-        [&nonce[..], &sealed].concat()
+        seal(&derive(secret, id, WRAPPING), &self.0, nonce)
     }
 
     /// The inverse of [`MasterKey::wrapped`]. Returns `None` for another secret or id, and for damaged bytes.
     pub fn from_wrapped(wrapped: &[u8], secret: &[u8], id: &[u8]) -> Option<Self> {
-        let (nonce, sealed) = wrapped.split_first_chunk::<NONCE_LEN>()?;
-        let mut sealed = sealed.to_vec();
-        let key = wrapping_key(secret, id);
-        let plain = key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut sealed).ok()?;
-        Some(Self((&*plain).try_into().ok()?))
+        Some(Self(unseal(&derive(secret, id, WRAPPING), wrapped)?.try_into().ok()?))
+    }
+
+    /// A key for the purpose that `info` names.
+    pub fn derive(&self, salt: &[u8], info: &str) -> [u8; 32] {
+        derive(&self.0, salt, info)
+    }
+
+    /// Encrypts a small secret and binds it to `context`. `nonce` must be fresh random bytes.
+    pub fn seal(&self, context: &[u8], plain: &[u8], nonce: [u8; NONCE_LEN]) -> Vec<u8> {
+        seal(&self.derive(context, SEALING), plain, nonce)
+    }
+
+    /// The inverse of [`MasterKey::seal`]. Returns `None` for another key or context, and for damaged bytes.
+    pub fn unseal(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        unseal(&self.derive(context, SEALING), sealed)
     }
 
     /// The cipher of the family of volumes that has this salt.

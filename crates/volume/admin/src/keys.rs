@@ -6,6 +6,7 @@ use cairn_cipher::MasterKey;
 use cairn_env_real::{clock, random_bytes};
 use cairn_export::keys::{KEYS, KeyReference, S3_KEY};
 pub use cairn_export::keys::{SecretSource, WrappedKey, new_encryption};
+use cairn_service::secrets::{WRAPPING, Wrapping};
 use cairn_service::{Batch, Handle, Record, Store, Stored};
 use cairn_wire::hex;
 use cairn_wire::mds::Severity;
@@ -43,18 +44,23 @@ pub struct EncryptionKey {
     pub volumes: u64,
     /// Whether the S3 store is encrypted with it.
     pub s3: bool,
+    /// Whether the stored secrets of services are wrapped with it.
+    #[schema(required = false)]
+    pub secrets: bool,
 }
 
-fn store(local: &Local) -> Store {
+pub(crate) fn store(local: &Local) -> Store {
     Handle::attach(&local.client, &local.cluster).store()
 }
 
 /// All keys by name. `count` gives the number of volumes that have a key id.
 pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<EncryptionKey>> {
     let s3 = store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id);
+    let wrapping = store.get::<Wrapping>(WRAPPING).await?.map(|it| it.value.id);
     let describe = |stored: Stored<KeyRecord>| {
         let WrappedKey { id, name, created_ns, rotated_ns, .. } = stored.value.0;
-        EncryptionKey { volumes: count(&id) as u64, s3: s3.as_ref() == Some(&id), id, name, created_ns, rotated_ns }
+        let (s3, secrets) = (s3.as_ref() == Some(&id), wrapping.as_ref() == Some(&id));
+        EncryptionKey { volumes: count(&id) as u64, s3, secrets, id, name, created_ns, rotated_ns }
     };
     let mut keys: Vec<_> = store.list(KEYS).await?.into_iter().map(describe).collect();
     keys.sort_by(|a, b| a.name.cmp(&b.name));
@@ -113,7 +119,7 @@ pub async fn create(local: &Local, name: &str, source: &SecretSource) -> Result<
     };
     check_repeatable(&key, source).await?;
     insert(&store(local), &key, "created").await?;
-    source.save(&local.client, name).map_err(|error| Error::Partial(Box::new(error.into())))?;
+    save(local, &key, source).await.map_err(|error| Error::Partial(Box::new(error)))?;
     Ok(key)
 }
 
@@ -127,7 +133,12 @@ async fn check_repeatable(key: &WrappedKey, source: &SecretSource) -> Result<()>
 pub async fn load(local: &Local, name: &str, source: &SecretSource) -> Result<()> {
     let key = find(local, name).await?;
     key.open_with(source).await?;
-    Ok(source.save(&local.client, &key.name)?)
+    save(local, &key, source).await
+}
+
+async fn save(local: &Local, key: &WrappedKey, source: &SecretSource) -> Result<()> {
+    source.save(&local.client, &key.name)?;
+    crate::secrets::note_loaded(local, key).await
 }
 
 /// Wraps a key, which must be loaded on this host, with the secret of `source`. No data is rewritten.
@@ -147,7 +158,7 @@ pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<
     let event = format!("the secret of key {} was changed", key.name);
     let batch = Batch::new().expect(&record, revision).put(record, &KeyRecord(key.clone()));
     store.commit(batch.event(Severity::Info, "SEC-2002", event)).await?;
-    source.save(&local.client, &key.name).map_err(|error| Error::Partial(Box::new(error.into())))
+    save(local, &key, source).await.map_err(|error| Error::Partial(Box::new(error)))
 }
 
 /// Adds a key that was exported from this cluster or another one.

@@ -22,6 +22,7 @@ pub mod locks;
 pub mod nodes;
 pub mod placement;
 pub mod protection;
+pub mod secrets;
 pub mod sectors;
 pub mod servers;
 pub mod settings;

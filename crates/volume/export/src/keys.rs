@@ -4,7 +4,8 @@
 //! Each host says in a file of its own where its secret comes from. The cluster never names a command to run.
 
 use crate::Error;
-use cairn_cipher::{MasterKey, WRAPPED_SIZE};
+pub use cairn_cipher::MasterKey;
+use cairn_cipher::WRAPPED_SIZE;
 use cairn_client::LocalClient;
 use cairn_wire::hex;
 use cairn_wire::mds::catalog::VolumeSource;
@@ -217,7 +218,10 @@ fn get(key: &str) -> MdsRequest {
 }
 
 /// The master key with this id, unwrapped with this host's secret.
-pub(crate) async fn master_key(client: &LocalClient, id: KeyId) -> Result<MasterKey, Error> {
+///
+/// # Errors
+/// When the cluster lacks it, or as [`WrappedKey::open`].
+pub async fn master_key(client: &LocalClient, id: KeyId) -> Result<MasterKey, Error> {
     let key = format!("{KEYS}{id}");
     let record: Option<WrappedKey> = parse_record(&key, client.call(get(&key)).await?)?;
     let missing = || {

@@ -115,7 +115,10 @@ impl Cluster {
     }
 
     /// Whether the metadata keep the continuity of volumes. It may deny that for some minutes after an upgrade.
-    pub(crate) async fn has_continuity(&self) -> Result<bool, Error> {
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn has_continuity(&self) -> Result<bool, Error> {
         Ok(self.has_layers().await? && self.reaches(Level::CONTINUITY, LEVEL_AGE_MAX).await?)
     }
 

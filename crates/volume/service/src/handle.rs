@@ -5,12 +5,14 @@ use crate::{Error, Store};
 use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_env_real::runtime;
 use cairn_export::Cluster;
+use cairn_export::keys::{self, MasterKey};
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use std::any::Any;
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 
 /// Pieces of work in progress at a time; further callers wait.
 const WORK_MAX: usize = 4096;
@@ -33,6 +35,8 @@ struct Shared {
     jobs: mpsc::UnboundedSender<Job>,
     permits: Arc<Semaphore>,
     hub: Hub,
+    /// Held while a secret is fetched, so that its command runs once.
+    master_keys: Mutex<Vec<(KeyId, MasterKey)>>,
     /// The thread, if [`Handle::spawn`] started it.
     thread: Option<Client>,
 }
@@ -75,7 +79,13 @@ impl Handle {
     }
 
     fn new(jobs: mpsc::UnboundedSender<Job>, thread: Option<Client>) -> Self {
-        Self(Arc::new(Shared { jobs, permits: Arc::new(Semaphore::new(WORK_MAX)), hub: Hub::default(), thread }))
+        Self(Arc::new(Shared {
+            jobs,
+            permits: Arc::new(Semaphore::new(WORK_MAX)),
+            hub: Hub::default(),
+            master_keys: Mutex::default(),
+            thread,
+        }))
     }
 
     /// Runs `work` on the client's thread. Once it has begun it runs to its end, even if the caller stops waiting.
@@ -131,6 +141,21 @@ impl Handle {
             MdsReply::Service(reply) => Ok(reply),
             other => Err(Error::unexpected(&other)),
         }
+    }
+
+    /// A master key, unwrapped with this host's secret. It is kept for later calls.
+    ///
+    /// # Errors
+    /// As [`keys::master_key`].
+    pub async fn master_key(&self, id: KeyId) -> Result<MasterKey, Error> {
+        let mut known = self.0.master_keys.lock().await;
+        if let Some((_, key)) = known.iter().find(|(other, _)| *other == id) {
+            return Ok(key.clone());
+        }
+        let key =
+            self.run(async move |local: Local| Ok::<_, Error>(keys::master_key(&local.client, id).await?)).await?;
+        known.push((id, key.clone()));
+        Ok(key)
     }
 
     /// The services' key-value table.

@@ -9,6 +9,7 @@ mod error;
 mod feed;
 mod handle;
 mod leadership;
+pub mod secrets;
 mod store;
 mod volume;
 

@@ -1,14 +1,18 @@
 //! The records of services: versioned JSON in the services' key-value table. Format: `docs/formats/services.md`.
 
-use crate::{Error, Handle};
+use crate::{Error, Handle, secrets};
 use cairn_types::ClientId;
 use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
 use cairn_wire::mds::{LIST_MAX, MdsReply, Severity};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::pin::Pin;
 
 /// How often [`Store::update`] starts over after a conflict.
 const ATTEMPTS_MAX: usize = 64;
+
+/// Boxed, so that it is compiled once and not in each caller.
+type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
 /// A type that is stored in the table. A new field with a default needs no new version.
 pub trait Record: Serialize + DeserializeOwned {
@@ -107,11 +111,16 @@ impl Store {
         Self(handle)
     }
 
-    async fn entries(&self, request: ServiceRequest) -> Result<(Vec<Entry>, bool), Error> {
-        match self.0.service_call(request).await? {
-            ServiceReply::Entries { entries, end } => Ok((entries, end)),
-            other => Err(Error::unexpected(&MdsReply::Service(other))),
-        }
+    fn entries(&self, request: ServiceRequest) -> Pending<'_, (Vec<Entry>, bool)> {
+        Box::pin(async move {
+            match self.0.service_call(request).await? {
+                ServiceReply::Entries { mut entries, end } => {
+                    secrets::unwrap(&self.0, &mut entries).await?;
+                    Ok((entries, end))
+                }
+                other => Err(Error::unexpected(&MdsReply::Service(other))),
+            }
+        })
     }
 
     /// One record.
@@ -148,7 +157,36 @@ impl Store {
     /// Commits a batch and returns the revision of the records that it wrote. Fails with [`Error::Conflict`] when a
     /// condition does not hold.
     pub async fn commit(&self, batch: Batch) -> Result<u64, Error> {
-        match self.0.service_call(ServiceRequest::Commit(batch.0)).await? {
+        if secrets::has_secrets(&batch.0) { self.commit_secrets(batch.0).await } else { self.send(batch.0).await }
+    }
+
+    fn commit_secrets(&self, transaction: Transaction) -> Pending<'_, u64> {
+        Box::pin(async move {
+            loop {
+                match self.send(secrets::wrap(self, &self.0, transaction.clone()).await?).await {
+                    Err(Error::Conflict { key, .. }) if key == secrets::WRAPPING => {}
+                    outcome => return outcome,
+                }
+            }
+        })
+    }
+
+    /// Writes a record again unchanged, so that it gets the current [`secrets::Wrapping`].
+    pub async fn rewrite(&self, key: String) -> Result<(), Error> {
+        let Some(Entry { key, value, revision, .. }) = self.entries(ServiceRequest::Get { key }).await?.0.pop() else {
+            return Ok(());
+        };
+        let mut batch = Batch::new().expect(&key, revision);
+        batch.0.writes.push(Write::Put { key, value, ephemeral: false });
+        match self.commit(batch).await {
+            // Whoever has written it meanwhile has done the same.
+            Ok(_) | Err(Error::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send(&self, transaction: Transaction) -> Result<u64, Error> {
+        match self.0.service_call(ServiceRequest::Commit(transaction)).await? {
             ServiceReply::Committed { revision } => Ok(revision),
             ServiceReply::Conflict { key, revision } => Err(Error::Conflict { key, revision }),
             other => Err(Error::unexpected(&MdsReply::Service(other))),

@@ -4,8 +4,8 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::units::format_time;
 use anyhow::{Context as _, Result};
-use cairn_admin::Local;
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
+use cairn_admin::{Local, secrets};
 use clap::{Args, Subcommand};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -78,6 +78,16 @@ pub enum KeyCommand {
         #[arg(long)]
         name: Option<String>,
     },
+    /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
+    WrapSecrets {
+        /// Name of the key.
+        name: String,
+        /// Goes on although some hosts have not loaded the key.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Stores the secrets of services in plain again.
+    UnwrapSecrets,
 }
 
 /// Runs the command.
@@ -110,9 +120,21 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
                 keys::import(local, &key).await?;
                 eprintln!("imported key {0}; run `cairn key load {0}` on the hosts that will use it", key.name);
             }
+            KeyCommand::WrapSecrets { name, force } => {
+                report(context, secrets::wrap(local, name, *force).await?, &format!("wrapped with key {name}"));
+                eprintln!("earlier backups of the metadata have them as they were; replace those that may have leaked");
+            }
+            KeyCommand::UnwrapSecrets => report(context, secrets::unwrap(local).await?, "stored in plain"),
         }
         Ok(())
     })
+}
+
+fn report(context: &Context, records: usize, state: &str) {
+    if context.json() {
+        println!("{}", serde_json::json!({ "records": records }));
+    }
+    eprintln!("the secrets of services are {state} (records: {records})");
 }
 
 fn read_export(path: &Path) -> Result<WrappedKey> {
@@ -145,6 +167,9 @@ async fn list(context: &Context, local: &Local) -> Result<()> {
         };
         let (s3, set) = (word(key.s3), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
         println!("{:<20} {:<16} {:>7}  {s3:<3} {loaded:<6} {set}", key.name, key.id, key.volumes);
+        if key.secrets {
+            eprintln!("key {} wraps the stored secrets of services", key.name);
+        }
     }
     Ok(())
 }

@@ -207,6 +207,8 @@ static EVENTS: &[Entry] = &[
         "Volumes can be encrypted with it. Back up the key and its secret.", &[("cairn key list", "List the keys")]),
     ("SEC-2002", Ok, "A key of encryption at rest was wrapped with a new secret.",
         "A host opens its volumes only once the new secret is loaded there.", &[("cairn key list", "List the keys")]),
+    ("SEC-2003", Ok, "The key that wraps stored secrets was set or removed.",
+        "While one is set, the hosts of services need it loaded.", &[("cairn key list", "List the keys")]),
     ("BRG-4001", Ok, "The synchronous replication of a volume was set up or ended.",
         "While it lasts, only block front ends and the bridge can open the volume.", &[REPLICATIONS]),
     ("BRG-4002", Ok, "A mirrored volume became the primary here. The event says why.",

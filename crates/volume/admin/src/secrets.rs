@@ -1,0 +1,85 @@
+//! Chooses the key that wraps the stored secrets of services. Format: `docs/formats/security.md`.
+
+use crate::keys::{self, WrappedKey, store};
+use crate::{Error, Local, Result, cluster, table};
+use cairn_client::cluster::host_name;
+use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
+use cairn_service::{Batch, Record};
+use cairn_wire::mds::Severity;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A host has loaded the secret that a key had after this rotation.
+#[derive(Serialize, Deserialize)]
+struct Loaded {
+    rotated_ns: Option<u64>,
+}
+
+impl Record for Loaded {}
+
+fn loaded_key(key: &WrappedKey, host: &str) -> String {
+    format!("encryption/loaded/{}/{host}", key.id)
+}
+
+pub(crate) async fn note_loaded(local: &Local, key: &WrappedKey) -> Result<()> {
+    let batch = Batch::new().put(loaded_key(key, &host_name()), &Loaded { rotated_ns: key.rotated_ns });
+    Ok(store(local).commit(batch).await.map(drop)?)
+}
+
+/// Services on a host without the key would stop working.
+async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
+    let clients = cluster::stat(&local.client).await?.clients;
+    let (store, mut lacking) = (store(local), Vec::new());
+    for host in clients.into_iter().map(|it| it.host_name).collect::<BTreeSet<_>>() {
+        let loaded = store.get::<Loaded>(&loaded_key(key, &host)).await?;
+        if loaded.is_none_or(|it| it.value.rotated_ns != key.rotated_ns) {
+            lacking.push(host);
+        }
+    }
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "key {0} is not known to be loaded on {1}; run `cairn key load {0}` there, or give --force if they run no \
+         console, bridge, iSCSI or S3 gateway, and open no mirrored or exported volume",
+        key.name,
+        lacking.join(", ")
+    )))
+}
+
+/// Wraps all present and future secrets with a key. Returns the number of their records.
+pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
+    if !local.cluster.has_continuity().await? {
+        let why = "services of release 0.2 cannot read wrapped secrets; run `cairn upgrade --finalize` first";
+        return Err(Error::Refused(why.to_owned()));
+    }
+    let key = keys::find(local, name).await?;
+    key.open(&local.client).await?;
+    note_loaded(local, &key).await?;
+    if !force {
+        check_hosts(local, &key).await?;
+    }
+    let event = format!("stored secrets are wrapped with key {}", key.name);
+    change(local, Batch::new().put(WRAPPING, &Wrapping { id: key.id }), &event).await
+}
+
+/// Stores all secrets in plain again. Returns the number of their records.
+pub async fn unwrap(local: &Local) -> Result<usize> {
+    change(local, Batch::new().delete(WRAPPING), "stored secrets are no longer wrapped").await
+}
+
+async fn change(local: &Local, choice: Batch, event: &str) -> Result<usize> {
+    let store = store(local);
+    if let Some(old) = store.get::<Wrapping>(WRAPPING).await? {
+        keys::find(local, &old.value.id).await?.open(&local.client).await?;
+    }
+    store.commit(choice.event(Severity::Info, "SEC-2003", event)).await?;
+    let mut count = 0;
+    for prefix in PREFIXES {
+        for entry in table::all(&local.cluster, prefix).await? {
+            store.rewrite(entry.key).await.map_err(|error| Error::Partial(Box::new(error.into())))?;
+            count += 1;
+        }
+    }
+    Ok(count)
+}

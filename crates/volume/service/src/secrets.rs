@@ -1,0 +1,95 @@
+//! Wraps the records that hold secrets with a master key, once an operator has chosen one. Format:
+//! `docs/formats/security.md`.
+//!
+//! Each write of such a record is conditional on that choice, so none is stored in plain after it was made.
+
+use crate::{Error, Handle, Record, Store};
+use cairn_wire::hex;
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::services::{Entry, Transaction, Write};
+use serde::{Deserialize, Serialize};
+
+/// The prefixes of the records that hold secrets.
+pub const PREFIXES: [&str; 6] =
+    ["alerts/channels/", "bridge/identity", "iscsi/accounts/", "s3/keys/", "s3/secrets/", "s3/users/"];
+/// The key of the [`Wrapping`].
+pub const WRAPPING: &str = "encryption/secrets";
+const VERSION: u32 = 1;
+
+/// Names the master key that wraps secrets.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Wrapping {
+    /// See [`KeyId`].
+    pub id: String,
+}
+
+impl Record for Wrapping {}
+
+#[derive(Serialize, Deserialize)]
+struct Wrapped {
+    version: u32,
+    key: String,
+    wrapped: String,
+}
+
+fn is_secret(key: &str) -> bool {
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn damaged(key: &str) -> Error {
+    Error::Record { key: key.to_owned(), reason: "its wrapping is damaged, or that of a later release".to_owned() }
+}
+
+pub(crate) fn has_secrets(transaction: &Transaction) -> bool {
+    transaction.writes.iter().any(|write| matches!(write, Write::Put { key, .. } if is_secret(key)))
+}
+
+pub(crate) async fn wrap(store: &Store, handle: &Handle, mut transaction: Transaction) -> Result<Transaction, Error> {
+    let wrapping = store.get::<Wrapping>(WRAPPING).await?;
+    transaction.conditions.push((WRAPPING.to_owned(), wrapping.as_ref().map_or(0, |it| it.revision)));
+    let Some(Wrapping { id }) = wrapping.map(|it| it.value) else { return Ok(transaction) };
+    let master = handle.master_key(KeyId::parse(&id).ok_or_else(|| damaged(WRAPPING))?).await?;
+    for write in &mut transaction.writes {
+        if let Write::Put { key, value, .. } = write
+            && is_secret(key)
+        {
+            let wrapped = hex::encode(&master.seal(key.as_bytes(), value, cairn_env_real::random_bytes()));
+            *value = serde_json::to_vec(&Wrapped { version: VERSION, key: id.clone(), wrapped }).expect("it is JSON");
+        }
+    }
+    Ok(transaction)
+}
+
+pub(crate) async fn unwrap(handle: &Handle, entries: &mut [Entry]) -> Result<(), Error> {
+    for Entry { key, value, .. } in entries.iter_mut().filter(|entry| is_secret(&entry.key)) {
+        let Ok(stored) = serde_json::from_slice::<Wrapped>(value) else { continue };
+        let (id, sealed) = stored.parts().ok_or_else(|| damaged(key))?;
+        *value = handle.master_key(id).await?.unseal(key.as_bytes(), &sealed).ok_or_else(|| damaged(key))?;
+    }
+    Ok(())
+}
+
+impl Wrapped {
+    fn parts(&self) -> Option<(KeyId, Vec<u8>)> {
+        let byte = |at: usize| hex::decode_array(self.wrapped.get(at..at + 2)?).map(|[byte]| byte);
+        let sealed = (0..self.wrapped.len()).step_by(2).map(byte).collect();
+        KeyId::parse(&self.key).zip(sealed).filter(|_| self.version == VERSION)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_export::keys::MasterKey;
+
+    /// The record was computed independently, from the format page.
+    #[test]
+    fn a_stored_record_opens_only_under_its_own_name() {
+        let stored = r#"{"version":1,"key":"0102030405060708",
+            "wrapped":"030303030303030303030303dc64acc137a530ac5c5bac0014862dde2454054bcb329dca38da427a72"}"#;
+        let (_, sealed) = serde_json::from_str::<Wrapped>(stored).unwrap().parts().unwrap();
+        let master = MasterKey::new([7; 32]);
+        assert_eq!(master.unseal(b"s3/users/a", &sealed).unwrap(), br#"{"version":1}"#);
+        assert_eq!(master.unseal(b"s3/users/b", &sealed), None);
+    }
+}
