@@ -1,8 +1,13 @@
 //! Two sides of a mirror and their witness, with any loss of links, messages, processes and the witness's memory.
 //!
-//! Data is one bit for each side: it has every acknowledged write. Time is one rule: a secondary asks to take over only
-//! when its primary's lease has expired. The invariant (I14): at most one side serves, and it has every acknowledged
-//! write.
+//! Data is one bit for each side: it has every acknowledged write. Time is one rule: a secondary takes over only when
+//! its primary's lease has expired. It may ask at any time, as it does when a live primary cannot write. The invariant
+//! (I14): at most one side serves, and it has every acknowledged write.
+//!
+//! The other disks of a machine appear here as a claim that the witness refuses, or a grant that is not taken.
+//! [`group`] models what holds between the disks.
+
+pub mod group;
 
 use crate::Model;
 
@@ -178,9 +183,7 @@ impl Mirror {
         state.step(out, "announce", is_linked && side.standing == Standing::Mirrored, |next| {
             next.sides[peer].round = side.round
         });
-        state.step(out, "heartbeat", is_linked, |next| {
-            (next.sides[own].has_lease, next.sides[peer].is_claiming) = (true, false)
-        });
+        state.step(out, "heartbeat", is_linked, |next| next.sides[own].has_lease = true);
         state.step(out, "the lease expires", side.has_lease, |next| next.sides[own].has_lease = false);
         state.step(out, "store the log", side.stored != side.standing, |next| next.sides[own].stored = side.standing);
         state.step(out, "write alone", side.standing == Standing::Alone, |next| next.sides[peer].has_all = false);
@@ -225,7 +228,7 @@ impl Mirror {
     fn secondary(&self, state: &State, own: usize, out: &mut Out) {
         let side = state.sides[own];
         let is_silent = !state.sides[1 - own].has_lease || self.mistake == Mistake::IgnoreLease;
-        let may_claim = side.round > 0 && is_silent && side.generation < self.generations_max;
+        let may_claim = side.round > 0 && side.generation < self.generations_max;
         for is_claim in [false, true] {
             let is_enabled = state.messages[own] == Message::None && !side.is_promoting && (may_claim || !is_claim);
             state.step(out, "the secondary reports", is_enabled, |next| {
@@ -241,7 +244,14 @@ impl Mirror {
                     Side { token, is_promoting: is_granted && side.is_claiming, is_claiming: false, ..side };
             });
         }
-        state.step(out, "take over", side.is_promoting, |next| next.adopt(own, side.generation + 1));
+        state.step(out, "withdraw the claim", side.is_claiming, |next| next.sides[own].is_claiming = false);
+        if let Message::Report { generation, round, is_claim: true, token, is_awaited } = state.messages[own] {
+            state.step(out, "the witness refuses the group", true, |next| {
+                next.messages[own] = Message::Report { generation, round, is_claim: false, token, is_awaited };
+                self.judge(next, own);
+            });
+        }
+        state.step(out, "take over", side.is_promoting && is_silent, |next| next.adopt(own, side.generation + 1));
     }
 
     fn judge(&self, next: &mut State, own: usize) {
