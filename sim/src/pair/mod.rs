@@ -3,15 +3,22 @@
 //! Each cluster is reduced to a volume with a write cache and its stored records. Links are cut in either direction,
 //! holders, bridges and the witness crash, sites lose power, and clocks differ in rate. Then all is healed, and the
 //! sides must converge. It shares no random stream with the cluster simulator.
+//!
+//! Every third seed has a machine of several disks, whose sites also lose their bridges and their chunk servers for a
+//! while. A `Site` is then one disk in one cluster: its index is twice that of the disk, plus that of the cluster.
 
 mod checker;
+mod group;
 mod site;
+
+pub use group::{GROUP_PLANTED, stall_failover_time_ms};
 
 use cairn_env::block::{BlockOp, BlockReply, BlockResult};
 use cairn_mirror::{IoId, Log, Report, Verdict, Witness};
 use cairn_stdx::Rng;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Instant};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
 use checker::{Checker, Expectation};
+use group::Cluster;
 use site::{Message, Site, data_of, version_in};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +46,8 @@ enum Event {
     Disk { site: usize, term: u64, id: IoId, op: BlockOp },
     Saved { site: usize, term: u64, log: Log },
     Message { site: usize, link: u64, message: Message },
-    Report { site: usize, number: u64, report: Report },
-    Verdict { site: usize, number: u64, report: Report, verdict: Verdict },
+    Report { site: usize, number: u64, reports: Vec<(usize, Report)> },
+    Verdict { number: u64, reports: Vec<(usize, Report)>, verdicts: Vec<Verdict> },
 }
 
 /// What a seed has done.
@@ -59,8 +66,11 @@ struct World {
     rng: Rng,
     events: BTreeMap<(u64, u64), Event>,
     last_number: u64,
-    sites: [Site; 2],
+    sites: Vec<Site>,
+    clusters: [Cluster; 2],
     witness: Witness,
+    /// It judges each disk on its own and knows no stalls, as that of release 0.2.
+    is_witness_old: bool,
     /// Until when nothing passes from one site to another.
     cut_until: [[u64; 3]; 3],
     /// Links that have lost a message, and when the last message from each site arrives.
@@ -69,17 +79,21 @@ struct World {
     witness_delay_ms: (u64, u64),
     /// Most milliseconds between two operations; zero for none.
     pause_ms: u64,
-    checker: Checker,
+    /// One for each disk.
+    checkers: Vec<Checker>,
     answered: u64,
     failovers: u64,
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, disks: usize) -> Self {
         let mut rng = Rng::new(seed);
+        let rates = [(); 2].map(|()| rng.range(95, 105));
         let mut world = Self {
             now: SECOND,
-            sites: [true, false].map(|is_home| Site::new(is_home, rng.range(95, 105))),
+            sites: (0..2 * disks).map(|site| Site::new(site & 1 == 0, rates[site % 2])).collect(),
+            clusters: Default::default(),
+            is_witness_old: false,
             witness: Witness::new(rng.next_u64()),
             witness_delay_ms: (1, [5, 100, 500][rng.below(3) as usize]),
             pause_ms: [40, 400, 2000][rng.below(3) as usize],
@@ -89,15 +103,19 @@ impl World {
             cut_until: [[0; 3]; 3],
             broken_links: BTreeSet::new(),
             last_arrival: [0; 2],
-            checker: Checker::default(),
+            checkers: (0..disks).map(|_| Checker::default()).collect(),
             answered: 0,
             failovers: 0,
         };
-        for site in 0..2 {
+        for site in 0..2 * disks {
             world.after(1, 100, Event::Tick(site));
             world.after(1, 100, Event::Use(site));
         }
         world
+    }
+
+    fn broken(&self) -> Option<String> {
+        self.checkers.iter().find_map(|it| it.broken.clone())
     }
 
     fn number(&mut self) -> u64 {
@@ -123,13 +141,14 @@ impl World {
     }
 
     /// To the other site, in order. A link that has lost a message carries no more.
-    fn send(&mut self, from: usize, link: u64, message: Message) {
+    fn send(&mut self, site: usize, link: u64, message: Message) {
+        let from = site % 2;
         if self.now < self.cut_until[from][1 - from] || self.broken_links.contains(&link) {
             self.broken_links.insert(link);
             return;
         }
         self.last_arrival[from] = self.last_arrival[from].max(self.now + self.rng.range(MS, 30 * MS));
-        self.at(self.last_arrival[from], Event::Message { site: 1 - from, link, message });
+        self.at(self.last_arrival[from], Event::Message { site: site ^ 1, link, message });
     }
 
     fn is_up(&self, site: usize) -> bool {
@@ -138,8 +157,8 @@ impl World {
 
     fn run_for(&mut self, time: u64) {
         let end = self.now + time;
-        while let Some(next) =
-            self.events.first_entry().filter(|next| next.key().0 <= end && self.checker.broken.is_none())
+        while self.broken().is_none()
+            && let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end)
         {
             self.now = next.key().0;
             match next.remove() {
@@ -154,15 +173,16 @@ impl World {
                     self.submit(site);
                     self.after(1, self.pause_ms.max(40), Event::Use(site));
                 }
+                event @ Event::Disk { site, .. } if !self.has_storage(site) => self.after(200, 400, event),
                 Event::Disk { site, term, id, op } => self.disk_done(site, term, id, &op),
                 Event::Saved { site, term, log } => self.log_saved(site, term, log),
                 Event::Message { site, link, message } if self.is_up(site) => self.receive(site, link, message),
                 Event::Message { .. } => {}
-                Event::Report { site, number, report } => {
-                    let (verdict, _) = self.witness.judge(Instant(self.now), "pair", &report);
-                    self.carry(WITNESS, site, Event::Verdict { site, number, report, verdict });
+                Event::Report { site, number, reports } => {
+                    let verdicts = self.judge(&reports);
+                    self.carry(WITNESS, site % 2, Event::Verdict { number, reports, verdicts });
                 }
-                Event::Verdict { site, number, report, verdict } => self.judged(site, number, report, verdict),
+                Event::Verdict { number, reports, verdicts } => self.judged(number, &reports, &verdicts),
             }
         }
         self.now = end;
@@ -176,8 +196,9 @@ impl World {
             1..10 => BlockOp::Read { offset, len: BLOCK_SIZE as u32 },
             kind => BlockOp::Write { offset, data: data_of(&[version]), fua: kind == 10 },
         };
-        let other = self.sites[1 - site].side();
-        let expectation = self.checker.expect(site, other.generation > self.sites[site].side().generation);
+        let other = self.sites[site ^ 1].side();
+        let expectation =
+            self.checkers[site / 2].expect(site % 2, other.generation > self.sites[site].side().generation);
         let is_used = self.pause_ms > 0;
         self.with_holder(site, |holder, now| {
             if is_used && !holder.is_switching && holder.ops.len() < 64 {
@@ -186,18 +207,18 @@ impl World {
         });
     }
 
-    fn answered(&mut self, (expected, op): (Expectation, BlockOp), result: BlockResult) {
+    fn answered(&mut self, site: usize, (expected, op): (Expectation, BlockOp), result: BlockResult) {
         let block = |offset: u64| (offset / BLOCK_SIZE_U64) as usize;
         self.answered += 1;
         match (op, result) {
             (BlockOp::Read { offset, .. }, Ok(BlockReply::Data(parts))) => {
-                self.checker.read(&expected, block(offset), version_in(&parts[0]))
+                self.checkers[site / 2].read(&expected, block(offset), version_in(&parts[0]))
             }
             (BlockOp::Write { offset, data, fua }, Ok(_)) => {
-                self.checker.written(&expected, block(offset), version_in(&data), fua)
+                self.checkers[site / 2].written(&expected, block(offset), version_in(&data), fua)
             }
-            (BlockOp::Flush, Ok(_)) => self.checker.flushed(&expected),
-            (_, result) => self.checker.fail(format!("an operation ended with {result:?}")),
+            (BlockOp::Flush, Ok(_)) => self.checkers[site / 2].flushed(&expected),
+            (_, result) => self.checkers[site / 2].fail(format!("an operation ended with {result:?}")),
         }
     }
 
@@ -207,13 +228,12 @@ impl World {
         else {
             return false;
         };
-        let (is_switching, generation) = (holder.is_switching, self.sites[site].side().generation);
-        let [a, b] = &self.sites;
+        let (is_switching, a, b) = (holder.is_switching, &self.sites[site], &self.sites[site ^ 1]);
         if (a.cache != b.cache || a.durable != b.durable) && a.side().generation == b.side().generation {
-            self.checker.fail("the sides differ where no log says so".to_owned());
+            self.checkers[site / 2].fail("the sides differ where no log says so".to_owned());
         }
         if is_switching {
-            self.sites[site].adopt(generation + 1);
+            self.switch_over(site);
         }
         true
     }
@@ -226,39 +246,50 @@ impl World {
         }
         (it.holder, it.down_until) = (None, self.now + time);
         it.lose_bridge();
-        self.checker.lost_power(site);
+        self.checkers[site / 2].lost_power(site % 2);
+        self.excuse(site, self.now + time);
     }
 
     fn inject_fault(&mut self) {
         let (site, time) = (self.rng.below(2) as usize, self.rng.range(SECOND / 2, 25 * SECOND));
         let (until, other) = (self.now + time, 1 - site);
+        if self.sites.len() > 2 && self.rng.chance(1, 3) {
+            return self.inject_group_fault(site, until);
+        }
         let cuts: &[(usize, usize)] = match self.rng.below(12) {
             0 => &[(site, other)],
             1 | 2 => &[(site, other), (other, site)],
             3 => &[(site, WITNESS)],
             4 => &[(WITNESS, site)],
             5 | 6 => &[(site, other), (site, WITNESS)],
+            10 => {
+                self.witness = Witness::new(self.rng.next_u64());
+                return;
+            }
             kind => {
-                match kind {
-                    7 => self.lose_power(site, time),
-                    8 => self.sites[site].holder = None,
-                    9 => self.sites[site].lose_bridge(),
-                    10 => self.witness = Witness::new(self.rng.next_u64()),
-                    _ => self.with_holder(site, |holder, now| {
-                        holder.is_switching = true;
-                        holder.mirror.settle(now);
-                    }),
+                for site in self.disks_at(site) {
+                    match kind {
+                        7 => self.lose_power(site, time),
+                        8 => self.sites[site].holder = None,
+                        9 => self.sites[site].lose_bridge(),
+                        _ => self.with_holder(site, |holder, now| {
+                            holder.is_switching = true;
+                            holder.mirror.settle(now);
+                        }),
+                    }
                 }
                 return;
             }
         };
         cuts.iter().for_each(|(from, to)| self.cut_until[*from][*to] = until);
+        self.excuse(site, self.cut_until[site][WITNESS]);
     }
 }
 
 /// Runs one seed: three minutes of faults, and then a minute in which the pair must recover.
 pub fn run(seed: u64) -> Outcome {
-    let mut world = World::new(seed);
+    let mut world = World::new(seed, [1, 1, 2, 1, 1, 3][(seed % 6) as usize]);
+    world.is_witness_old = world.sites.len() > 2 && world.rng.chance(1, 3);
     while world.now < 180 * SECOND {
         let pause = world.rng.range(0, 10 * SECOND);
         world.run_for(pause);
@@ -267,24 +298,29 @@ pub fn run(seed: u64) -> Outcome {
     world.run_for(45 * SECOND);
     world.pause_ms = 0;
     world.run_for(20 * SECOND);
-    if !(world.check_settled(0) || world.check_settled(1)) {
-        world.checker.fail("the pair does not recover after the faults have ended".to_owned());
+    if !(0..2).any(|cluster| world.disks_at(cluster).all(|site| world.check_settled(site))) {
+        world.checkers[0].fail("the disks do not recover in one site after the faults have ended".to_owned());
     }
-    Outcome { broken: world.checker.broken, answered: world.answered, failovers: world.failovers }
+    Outcome { broken: world.broken(), answered: world.answered, failovers: world.failovers }
 }
 
 /// The milliseconds from the death of a primary site until the other serves, with a round trip of 1 s to the witness.
 pub fn failover_time_ms(seed: u64) -> Result<u64, String> {
-    let mut world = World::new(seed);
+    let mut world = World::new(seed, 1);
     (world.witness_delay_ms, world.pause_ms) = ((500, 500), 40);
     let pause = world.rng.range(10 * SECOND, 12 * SECOND);
     world.run_for(pause);
     world.lose_power(0, 3600 * SECOND);
+    outage_ms(world)
+}
+
+/// The milliseconds until the next operation is answered.
+fn outage_ms(mut world: World) -> Result<u64, String> {
     let (begun, answered) = (world.now, world.answered);
     while world.answered == answered && world.now < begun + 60 * SECOND {
         world.run_for(10 * MS);
     }
     let took = (world.now - begun) / MS;
     world.run_for(10 * SECOND);
-    world.checker.broken.map_or(Ok(took), Err)
+    world.broken().map_or(Ok(took), Err)
 }

@@ -4,12 +4,12 @@ use super::checker::{Expectation, Versions};
 use super::{BLOCKS, Event, MS, WITNESS, World};
 use cairn_env::BufMut;
 use cairn_env::block::{BlockOp, BlockReply, BlockResult, Extent};
-use cairn_mirror::{DirtyMap, Effect, IoId, Log, Mirror, Report, Side, Stance, Step, Token, Verdict, Watch};
+use cairn_mirror::{DirtyMap, Effect, IoId, Log, Mirror, Report, Side, Stance, Token, Verdict, Watch};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Instant};
 use std::collections::BTreeMap;
 
 const REGION_SIZE: u64 = 2 * BLOCK_SIZE_U64;
-const WITNESS_NAME: &str = "witness";
+pub(super) const WITNESS_NAME: &str = "witness";
 const ANSWER_TIME_MAX: u64 = 5000 * MS;
 
 /// What the sites send each other. Except for the first, it belongs to a link.
@@ -42,17 +42,19 @@ pub(super) struct Site {
     pub durable: Versions,
     pub cache: Versions,
     pub side: Option<Side>,
-    log: Log,
+    pub log: Log,
     /// Percent of the true rate at which its clock runs.
     pub clock_rate: u64,
     pub down_until: u64,
     pub holder: Option<Holder>,
     pub watch: Option<Watch>,
     /// Of a secondary.
-    link: Option<u64>,
+    pub link: Option<u64>,
+    /// The side as it was reported, while the secondary outwaits the lease to take over.
+    pub promoted: Option<Side>,
     token: Option<Token>,
     /// The report that awaits its verdict: its number, its time, and the side as it was read.
-    asked: Option<(u64, u64, Side)>,
+    pub asked: Option<(u64, u64, Side)>,
     next_report: u64,
 }
 
@@ -80,9 +82,14 @@ impl Site {
         self.side.as_ref().expect("a site has a side")
     }
 
+    /// True while its last report has had no outcome.
+    pub(super) fn is_waiting(&self, time: u64) -> bool {
+        self.promoted.is_some() || self.asked.as_ref().is_some_and(|asked| time < asked.1 + ANSWER_TIME_MAX)
+    }
+
     /// Ends the bridge's process.
     pub(super) fn lose_bridge(&mut self) {
-        (self.watch, self.link, self.token, self.asked) = (None, None, None, None);
+        (self.watch, self.link, self.token, self.asked, self.promoted) = (None, None, None, None, None);
     }
 
     pub(super) fn adopt(&mut self, generation: u64) {
@@ -117,7 +124,7 @@ impl Site {
 }
 
 impl World {
-    fn clock(&self, site: usize) -> Instant {
+    pub(super) fn clock(&self, site: usize) -> Instant {
         Instant(self.now / 100 * self.sites[site].clock_rate)
     }
 
@@ -135,7 +142,9 @@ impl World {
                 Effect::Heartbeat(sent) => self.send(site, link, Message::Heartbeat(sent)),
                 Effect::Announce(round, _) => self.send(site, link, Message::Round(round)),
                 Effect::Disconnect(_) => holder.link = None,
-                Effect::Done(id, result) => self.answered(holder.ops.remove(&id).expect("it was submitted"), result),
+                Effect::Done(id, result) => {
+                    self.answered(site, holder.ops.remove(&id).expect("it was submitted"), result)
+                }
             }
         }
         self.sites[site].holder = Some(holder);
@@ -161,11 +170,14 @@ impl World {
 
     pub(super) fn tick(&mut self, site: usize) {
         let (now, time, number) = (self.clock(site), self.now, self.number());
+        let (has_bridge, may_hold) = (self.has_bridge(site), self.may_hold(site));
+        self.attest(site);
+        self.take_over(site);
         let it = &mut self.sites[site];
         let side = it.side().clone();
-        if !side.is_primary() {
+        if !side.is_primary() && has_bridge {
             it.watch.get_or_insert_with(|| Watch::new(now));
-        } else if it.holder.is_none() {
+        } else if side.is_primary() && it.holder.is_none() && may_hold {
             let mirror = Mirror::new(now, BLOCKS as u64 * BLOCK_SIZE_U64, REGION_SIZE, it.log.clone());
             it.holder = Some(Holder { term: number, mirror, link: None, ops: BTreeMap::new(), is_switching: false });
         }
@@ -178,48 +190,47 @@ impl World {
             self.send(site, number, hello);
         }
         let it = &mut self.sites[site];
-        if time < it.next_report || it.asked.as_ref().is_some_and(|asked| time < asked.1 + ANSWER_TIME_MAX) {
+        if !has_bridge || time < it.next_report || it.is_waiting(time) {
             return;
         }
-        let report = match &mut it.watch {
-            Some(watch) => watch.report(now, &side, Some(WITNESS_NAME)),
-            None => Report {
-                generation: side.generation,
-                token: it.token,
-                stance: Stance::Primary { revoked: it.log.revoked() },
-            },
+        it.next_report = time + 500 * MS;
+        let reports = match side.is_primary() {
+            true => vec![(site, Report::new(side.generation, it.token, Stance::Primary { revoked: it.log.revoked() }))],
+            false => self.report_group(site),
         };
-        let generation = side.generation;
-        (it.asked, it.next_report) = (Some((number, time, side)), time + 500 * MS);
-        self.carry(site, WITNESS, Event::Report { site, number, report });
-        self.send(site, number, Message::Generation(generation));
+        for (site, _) in &reports {
+            let it = &mut self.sites[*site];
+            (it.asked, it.next_report) = (Some((number, time, it.side().clone())), time + 500 * MS);
+        }
+        if !reports.is_empty() {
+            self.carry(site % 2, WITNESS, Event::Report { site, number, reports: reports.clone() });
+        }
+        for (site, report) in reports {
+            self.send(site, number, Message::Generation(report.generation));
+        }
     }
 
-    pub(super) fn judged(&mut self, site: usize, number: u64, report: Report, verdict: Verdict) {
-        let it = &mut self.sites[site];
-        let Some((_, _, side)) = it.asked.take_if(|asked| asked.0 == number) else { return };
-        match (it.watch.as_mut().map(|watch| watch.judged(&side, &verdict)), report.stance) {
-            (Some(Step::Promote), _) if *it.side() == side => {
-                it.durable = it.cache;
-                it.adopt(side.generation + 1);
-                self.failovers += 1;
-            }
-            (Some(Step::Promote), _) => it.lose_bridge(),
-            (Some(Step::Adopt(generation)), _) => it.adopt(generation),
-            (None, Stance::Primary { revoked }) => {
-                it.token = Some(verdict.token);
-                it.adopt(verdict.generation);
-                self.with_holder(site, |holder, now| {
-                    if verdict.is_granted && holder.mirror.wanted_revocation().is_some_and(|it| it.0 == revoked) {
-                        holder.mirror.revoked(now, revoked);
-                    }
-                });
-            }
-            _ => {}
+    pub(super) fn judged(&mut self, number: u64, reports: &[(usize, Report)], verdicts: &[Verdict]) {
+        let asked = |it: &(usize, Report)| Some((it.0, self.sites[it.0].asked.take_if(|asked| asked.0 == number)?.2));
+        let sides: Vec<(usize, Side)> = reports.iter().filter_map(asked).collect();
+        if sides.len() < reports.len() {
+            return;
         }
+        let ((site, report), verdict) = (reports[0], verdicts[0]);
+        let Stance::Primary { revoked } = report.stance else { return self.group_judged(&sides, verdicts) };
+        self.sites[site].token = Some(verdict.token);
+        self.sites[site].adopt(verdict.generation);
+        self.with_holder(site, |holder, now| {
+            if verdict.is_granted && holder.mirror.wanted_revocation().is_some_and(|it| it.0 == revoked) {
+                holder.mirror.revoked(now, revoked);
+            }
+        });
     }
 
     pub(super) fn receive(&mut self, site: usize, link: u64, message: Message) {
+        if matches!(message, Message::Hello { .. } | Message::Op(..)) && !self.has_storage(site) {
+            return;
+        }
         let (now, it) = (self.clock(site), &mut self.sites[site]);
         let mut is_heard = || it.watch.as_mut().is_some_and(|watch| watch.heard(now));
         let reply = match message {
@@ -240,7 +251,7 @@ impl World {
                 it.side =
                     Some(Side { round: Some(round), witness: Some(WITNESS_NAME.to_owned()), ..it.side().clone() });
                 it.log = Log::default();
-                self.checker.follows(site);
+                self.checkers[site / 2].follows(site % 2);
                 Message::HasRound(round)
             }
             answer => return self.receive_answer(site, link, answer),

@@ -56,7 +56,7 @@ pub(super) async fn serve_witness(shared: Rc<Shared>, machine: Rc<Machine>, key:
             while let Ok((ManagerRequest::Witness { reports, .. }, _)) = connection.receiver.receive().await {
                 sleep(delay).await;
                 let judge = |it: &PairReport| {
-                    let (verdict, news) = witness.borrow_mut().judge(monotonic(), &it.pair, &it.report);
+                    let (verdict, news) = witness.borrow_mut().judge(monotonic(), &[(it.pair.as_str(), it.report)])[0];
                     news.inspect(|news| tracing::info!("{news}"));
                     if verdict.is_granted && matches!(it.report.stance, Stance::Secondary { .. }) {
                         shared.has_promoted.set(true);

@@ -1,6 +1,6 @@
 //! The pair simulator: mirrors and their witness.
 
-use cairn_sim::pair::{self, PLANTED};
+use cairn_sim::pair::{self, GROUP_PLANTED, PLANTED};
 use cairn_stdx::planted;
 
 fn run_seeds(seeds: std::ops::Range<u64>) {
@@ -42,4 +42,23 @@ fn every_planted_bug_of_the_mirror_and_the_witness_is_found() {
         println!("{name}: {found:?}");
         assert!(found.is_some(), "{name} is not found");
     }
+}
+
+#[test]
+fn a_machine_leaves_a_cluster_without_chunk_servers_within_30_seconds() {
+    let slowest = (0..10).map(|seed| pair::stall_failover_time_ms(seed).expect("I14")).max();
+    println!("{slowest:?} ms");
+    assert!(slowest < Some(30_000), "{slowest:?} ms");
+}
+
+#[test]
+fn every_planted_bug_of_groups_is_found_by_its_known_seed() {
+    let found = GROUP_PLANTED.map(|(name, known, what)| {
+        planted::activate(Some(name));
+        let mut seeds = [known].into_iter().chain((2..3000).step_by(3));
+        let found = seeds.find(|seed| pair::run(*seed).broken.is_some_and(|it| it.contains(what)));
+        planted::activate(None);
+        (name, found)
+    });
+    assert_eq!(found, GROUP_PLANTED.map(|(name, known, _)| (name, Some(known))));
 }

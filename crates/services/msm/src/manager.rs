@@ -221,21 +221,27 @@ impl Manager {
         {
             state.directory.note(format!("cluster {name} is connected to the witness"));
         }
-        let judge = |it: &PairReport| {
-            // The key that the connection has proven is a part of the name, so only the two sides can speak for a pair.
+        // The key that the connection has proven is a part of the name, so only the two sides can speak for a pair.
+        let pair_of = |it: &PairReport| {
             let (home, away) = if it.report.is_home() { (own, it.peer.as_str()) } else { (it.peer.as_str(), own) };
-            let pair = ManagerToken::digest(&format!("{home:?}{away:?}{:?}", it.pair));
-            if state.witness.count(&pair) >= PAIRS_MAX {
+            ManagerToken::digest(&format!("{home:?}{away:?}{:?}", it.pair))
+        };
+        let mut verdicts = Vec::new();
+        for group in reports.chunk_by(|a, b| a.group.is_some() && a.group == b.group) {
+            let pairs: Vec<String> = group.iter().map(pair_of).collect();
+            if state.witness.count_with(&pairs) > PAIRS_MAX {
                 return Err(Error::Refused(format!("a witness has at most {PAIRS_MAX} mirrors")));
             }
-            let (verdict, news) = state.witness.judge(now, &pair, &it.report);
-            if let Some(news) = news {
-                let (volume, generation) = (it.volume.chars().take(255).collect::<String>(), verdict.generation);
-                state.directory.note(format!("volume {volume} of cluster {name}, generation {generation}: {news}"));
+            let named: Vec<_> = pairs.iter().zip(group).map(|(pair, it)| (pair.as_str(), it.report)).collect();
+            for (it, (verdict, news)) in group.iter().zip(state.witness.judge(now, &named)) {
+                if let Some(news) = news {
+                    let (volume, generation) = (it.volume.chars().take(255).collect::<String>(), verdict.generation);
+                    state.directory.note(format!("volume {volume} of cluster {name}, generation {generation}: {news}"));
+                }
+                verdicts.push(verdict);
             }
-            Ok(verdict)
-        };
-        reports.iter().map(judge).collect()
+        }
+        Ok(verdicts)
     }
 
     pub(crate) fn upkeep(&self) {

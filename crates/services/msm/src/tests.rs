@@ -4,7 +4,7 @@ use crate::{JOIN_TOKEN_FILE, Manager};
 use cairn_bridge::manager::{
     ClusterSummary, Connection, ManagerReply, ManagerRequest, ManagerToken, PairReport, PairSide, Question, Up,
 };
-use cairn_mirror::{Report, Stance};
+use cairn_mirror::Report;
 use std::time::Duration;
 
 const CLUSTERS: usize = 64;
@@ -16,8 +16,14 @@ async fn join(address: &str, token: &ManagerToken, number: usize) -> Connection 
     let mut connection = Connection::as_user(address, token).await.unwrap();
     let (secret, name) = (token.secret.clone(), format!("c{number}"));
     connection.call(&ManagerRequest::Register { secret, name, cluster_id: number.to_string() }, HANGS).await.unwrap();
-    let report = Report { generation: 1, token: None, stance: Stance::Primary { revoked: 0 } };
-    let report = |index: usize| PairReport { pair: index.to_string(), volume: "vm".into(), peer: "0".into(), report };
+    let report = Report::attestation(1, false);
+    let report = |index: usize| PairReport {
+        pair: index.to_string(),
+        volume: "vm".into(),
+        peer: "0".into(),
+        report,
+        group: None,
+    };
     let reports = (0..MIRRORS).map(report).collect();
     connection.call(&ManagerRequest::Witness { reports, is_bridge: true, round_trip_us: None }, HANGS).await.unwrap();
     connection.call(&ManagerRequest::Tunnel, HANGS).await.unwrap();

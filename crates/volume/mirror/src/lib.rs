@@ -10,17 +10,20 @@
 //! - The witness never both revokes a round and promotes its secondary.
 //! - During a round the primary reads only under a lease from the secondary, which outwaits it before it takes over.
 //! - Wherever the two sides may differ, the [`Log`] of one of them says so.
+//! - The secondaries of a *group*, the disks of one machine, are promoted all or none.
 //!
 //! Start at [`Mirror`], the primary's data path. [`Watch`] is the secondary's part and [`Witness`] the third site's.
 
 mod log;
 mod primary;
 mod side;
+mod watch;
 mod witness;
 
 pub use log::{DirtyMap, Log, Standing};
 pub use primary::{Effect, IoId, Mirror};
-pub use side::{Side, Step, Watch};
+pub use side::Side;
+pub use watch::{Readiness, Step, Watch};
 pub use witness::{Report, Stance, Token, Verdict, Witness};
 
 use cairn_types::Duration;
@@ -29,6 +32,8 @@ use cairn_types::Duration;
 pub const LEASE: Duration = Duration::from_secs(4);
 /// How long the secondary and the witness must have heard nothing of the primary before a failover.
 pub const SILENCE: Duration = Duration::from_secs(6);
+/// How long a primary must have been unable to write before it tells the witness.
+pub const STALL_GRACE: Duration = Duration::from_secs(8);
 
 // The difference allows for clocks that run at different rates.
 const _: () = assert!(SILENCE.as_millis() >= LEASE.as_millis() * 5 / 4);

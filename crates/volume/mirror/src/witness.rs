@@ -1,4 +1,5 @@
-//! The witness: for each round it either lets the primary go on alone or promotes the secondary, never both.
+//! The witness: for each round it either lets the primary go on alone or promotes the secondary, never both. It
+//! promotes the secondaries of a group all or none.
 //!
 //! It stores nothing. A side makes its intention durable before it asks, or the outcome before it reports again, so the
 //! reports of both sides rebuild all that an earlier witness may have granted. Until then it grants nothing.
@@ -11,6 +12,8 @@ use std::collections::BTreeMap;
 
 /// A pair of which nothing is heard for this long is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
+/// How long a report that the primary cannot write counts.
+const STALL_REPORT_TERM: Duration = Duration::from_secs(3);
 
 /// Names the state of a pair at the witness. A report that repeats it was made after the witness had that state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +50,22 @@ pub struct Report {
     pub token: Option<Token>,
     /// Its role.
     pub stance: Stance,
+    /// Of a primary: its cluster has been unable to write to it for [`crate::STALL_GRACE`].
+    #[serde(default)]
+    pub is_stalled: bool,
 }
 
 impl Report {
+    /// The report of a side that is not stalled.
+    pub fn new(generation: u64, token: Option<Token>, stance: Stance) -> Self {
+        Self { generation, token, stance, is_stalled: false }
+    }
+
+    /// Says only that the primary's cluster is alive, and whether it can write. Any of its processes may send it.
+    pub fn attestation(generation: u64, is_stalled: bool) -> Self {
+        Self { generation, token: None, stance: Stance::Primary { revoked: 0 }, is_stalled }
+    }
+
     /// True for a report of the home side.
     pub fn is_home(&self) -> bool {
         (self.generation % 2 == 1) == matches!(self.stance, Stance::Primary { .. })
@@ -71,6 +87,9 @@ pub struct Verdict {
     pub is_primary_alive: bool,
     /// The secondary would be promoted if the primary fell silent now.
     pub is_armed: bool,
+    /// The primary has recently reported that it cannot write.
+    #[serde(default)]
+    pub is_primary_stalled: bool,
 }
 
 #[derive(Debug)]
@@ -82,7 +101,10 @@ struct Entry {
     revoked: u64,
     is_promoted: bool,
     primary_heard: Option<Instant>,
+    stall_heard: Option<Instant>,
     secondary: Option<(Instant, u64)>,
+    /// At its last report, all of the secondary's group could have been promoted.
+    is_group_whole: bool,
     since: Instant,
     touched: Instant,
 }
@@ -100,9 +122,9 @@ impl Witness {
         Self { incarnation: random, pairs: BTreeMap::new() }
     }
 
-    /// The number of pairs, not counting `except`.
-    pub fn count(&self, except: &str) -> usize {
-        self.pairs.len() - usize::from(self.pairs.contains_key(except))
+    /// The number of pairs that it would have after reports about these.
+    pub fn count_with(&self, pairs: &[String]) -> usize {
+        self.pairs.len() + pairs.iter().filter(|pair| !self.pairs.contains_key(*pair)).count()
     }
 
     /// Forgets the pairs that no longer report.
@@ -110,22 +132,48 @@ impl Witness {
         self.pairs.retain(|_, entry| now.saturating_since(entry.touched) < FORGET_AFTER);
     }
 
-    /// Judges a report. It also returns a sentence for the log if the state of the pair has changed.
-    pub fn judge(&mut self, now: Instant, pair: &str, report: &Report) -> (Verdict, Option<&'static str>) {
+    /// Judges the reports of one group, each with the name of its pair. With each verdict it returns a sentence for the
+    /// log if the state of the pair has changed.
+    pub fn judge(&mut self, now: Instant, group: &[(&str, Report)]) -> Vec<(Verdict, Option<&'static str>)> {
+        let news: Vec<_> = group.iter().map(|(pair, report)| self.entry(now, pair).note(now, report)).collect();
+        let entries = || group.iter().map(|(pair, report)| (&self.pairs[*pair], report));
+        let is_whole = entries().all(|(entry, report)| entry.is_whole(report));
+        let is_claimed = group.iter().all(|it| matches!(it.1.stance, Stance::Secondary { is_claiming: true, .. }));
+        let promotion = match () {
+            () if !is_whole || !is_claimed => None,
+            () if entries().all(|(entry, _)| entry.is_promoted || entry.is_silent(now)) => {
+                Some("the primary is silent, so the secondary may take over")
+            }
+            () if entries().any(|(entry, _)| entry.is_stalled(now)) => {
+                Some("the primary's cluster cannot write, so the secondary may take over")
+            }
+            () => None,
+        };
+        let mut verdicts = Vec::new();
+        for ((pair, report), mut news) in group.iter().zip(news) {
+            let entry = self.entry(now, pair);
+            let is_granted =
+                report.generation == entry.generation && entry.decide(now, report, (is_whole, promotion), &mut news);
+            verdicts.push((entry.verdict(now, is_granted), news));
+        }
+        verdicts
+    }
+
+    fn entry(&mut self, now: Instant, pair: &str) -> &mut Entry {
         self.incarnation = self.incarnation.wrapping_add(1);
-        let token = Token { incarnation: self.incarnation, revision: 0 };
-        let entry = self.pairs.entry(pair.to_owned()).or_insert(Entry {
-            token,
+        self.pairs.entry(pair.to_owned()).or_insert(Entry {
+            token: Token { incarnation: self.incarnation, revision: 0 },
             confirmed: [planted!("witness_trusts_its_start"); 2],
-            generation: report.generation,
+            generation: 0,
             revoked: 0,
             is_promoted: false,
             primary_heard: None,
+            stall_heard: None,
             secondary: None,
+            is_group_whole: false,
             since: now,
             touched: now,
-        });
-        entry.judge(now, report)
+        })
     }
 }
 
@@ -134,38 +182,66 @@ impl Entry {
         self.confirmed == [true; 2]
     }
 
-    fn judge(&mut self, now: Instant, report: &Report) -> (Verdict, Option<&'static str>) {
+    fn is_silent(&self, now: Instant) -> bool {
+        now.saturating_since(self.primary_heard.unwrap_or(self.since)) >= SILENCE
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.stall_heard.is_some_and(|heard| now.saturating_since(heard) < STALL_REPORT_TERM)
+    }
+
+    /// True when the report is of a secondary that is known to have every acknowledged write.
+    fn is_whole(&self, report: &Report) -> bool {
+        let Stance::Secondary { round: Some(round), .. } = report.stance else { return false };
+        let is_current = round > self.revoked || self.is_promoted || planted!("witness_promotes_stale");
+        is_current && self.is_confirmed() && report.generation == self.generation
+    }
+
+    /// Takes the generation and the token of a report.
+    fn note(&mut self, now: Instant, report: &Report) -> Option<&'static str> {
         let (was_confirmed, mut news) = (self.is_confirmed(), None);
         self.touched = now;
         if report.generation > self.generation {
+            news = (self.generation > 0).then_some("the primary has changed sides");
             (self.generation, self.revoked, self.is_promoted) = (report.generation, 0, false);
-            (self.primary_heard, self.secondary, self.since) = (None, None, now);
-            news = Some("the primary has changed sides");
+            (self.primary_heard, self.stall_heard, self.secondary, self.since) = (None, None, None, now);
         }
         if report.token.is_some_and(|token| token.incarnation == self.token.incarnation) {
             self.confirmed[usize::from(report.is_home())] = true;
         }
-        if self.is_confirmed() && !was_confirmed {
-            news = Some("both sides have confirmed their state");
-        }
-        let is_granted = report.generation == self.generation && self.decide(now, report, &mut news);
+        if self.is_confirmed() && !was_confirmed { Some("both sides have confirmed their state") } else { news }
+    }
+
+    fn verdict(&self, now: Instant, is_granted: bool) -> Verdict {
         let is_recent = |heard: Instant| now.saturating_since(heard) < SILENCE;
         let is_ready = self.secondary.is_some_and(|(heard, round)| is_recent(heard) && round > self.revoked);
-        let verdict = Verdict {
+        Verdict {
             token: self.token,
             generation: self.generation,
             is_granted,
             is_confirmed: self.is_confirmed(),
             is_primary_alive: self.primary_heard.is_some_and(is_recent),
-            is_armed: self.is_confirmed() && is_ready,
-        };
-        (verdict, news)
+            is_armed: is_ready && self.is_group_whole,
+            is_primary_stalled: self.is_stalled(now),
+        }
     }
 
-    fn decide(&mut self, now: Instant, report: &Report, news: &mut Option<&'static str>) -> bool {
+    /// `promotion` is the reason for which the group may take over.
+    fn decide(
+        &mut self,
+        now: Instant,
+        report: &Report,
+        (is_group_whole, promotion): (bool, Option<&'static str>),
+        news: &mut Option<&'static str>,
+    ) -> bool {
         match report.stance {
             Stance::Primary { revoked } => {
-                self.primary_heard = Some(now);
+                if report.token.is_some() || !planted!("witness_hears_only_the_bridge") {
+                    self.primary_heard = Some(now);
+                }
+                if report.is_stalled {
+                    self.stall_heard = Some(now);
+                }
                 let is_granted = self.is_confirmed() && (!self.is_promoted || planted!("witness_grants_both"));
                 if is_granted && self.secondary.is_some_and(|(_, round)| self.revoked < round && round <= revoked) {
                     *news = Some("the primary goes on without its secondary");
@@ -173,19 +249,17 @@ impl Entry {
                 self.revoked = self.revoked.max(revoked);
                 is_granted
             }
-            Stance::Secondary { round, is_claiming } => {
-                self.secondary = round.map(|round| (now, round));
-                let is_silent = now.saturating_since(self.primary_heard.unwrap_or(self.since)) >= SILENCE;
-                let is_whole = round.is_some_and(|round| round > self.revoked || planted!("witness_promotes_stale"));
-                if is_claiming && self.is_confirmed() && (self.is_promoted || (is_whole && is_silent)) {
+            Stance::Secondary { round, .. } => {
+                (self.secondary, self.is_group_whole) = (round.map(|round| (now, round)), is_group_whole);
+                if promotion.is_some() {
                     if !std::mem::replace(&mut self.is_promoted, true) {
-                        *news = Some("the primary is silent, so the secondary may take over");
+                        *news = promotion;
                     }
                     self.token.revision += 1;
                     return true;
                 }
-                // The secondary has seen the promotion and has not taken it, because its primary came back.
-                if self.is_promoted && !is_claiming && report.token == Some(self.token) {
+                // The secondary has seen the promotion and has not taken it.
+                if self.is_promoted && report.token == Some(self.token) {
                     (self.is_promoted, *news) = (false, Some("the secondary has declined to take over"));
                 }
                 false

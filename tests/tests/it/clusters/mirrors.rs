@@ -1,5 +1,6 @@
 //! Synchronous replication, the witness and the multi-system manager.
 
+mod groups;
 mod paths;
 mod slow_witness;
 

@@ -110,6 +110,7 @@ function Create() {
 
 function Switch({ row }: { row: Row }) {
   const force = useField(false);
+  const partial = useField(false);
   return (
     <ActionDialog
       title={`Switch over ${row.volume}`}
@@ -118,14 +119,18 @@ function Switch({ row }: { row: Row }) {
       confirmWord={force.value ? row.volume : undefined}
       command={cairn(force.value ? "replication failover" : "replication switchover", [row.volume], {
         force: force.value,
+        yes: partial.value,
       })}
       run={async () => {
         const route = force.value ? "/mirrors/{volume}/force" : "/mirrors/{volume}/switchover";
-        const { role } = await call(api.POST(route, path(row)));
+        const params = { ...path(row).params, query: { partial: partial.value } };
+        const { role } = await call(api.POST(route, { params }));
         return `This cluster has the ${role} of ${row.volume}.`;
       }}
     >
       <p>The secondary becomes the primary. Clients of the old primary lose the volume.</p>
+      {row.group && <p>All mirrored disks of the machine {row.group} move together.</p>}
+      {row.group && <Checkbox label="Go on even if another disk of the machine stays behind" {...partial} />}
       {row.state !== "in-sync" && (
         <Checkbox label={`Force this side to serve, because ${row.peer} is lost`} {...force} />
       )}

@@ -236,6 +236,7 @@ pub fn agent(context: &Context) -> Result<()> {
             () = surveys => Ok(()),
             () = host.run(&local, || context.own_ip().ok(), forget) => Ok(()),
             never = super::volume::attach::agent::run(context, &local) => match never {},
+            never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
             () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
             () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),
         }

@@ -130,7 +130,7 @@ pub fn run(context: &Context, command: &MsmCommand) -> Result<()> {
                 new.token.clear();
                 std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
             }
-            print_status(context, &with_site(context, async |site| manager::register(site, new).await)?, true)
+            print_change(context, with_site(context, async |site| manager::register(site, new).await)?)
         }
         MsmCommand::Msm(M::Unregister) => {
             let note = with_site(context, async |site| manager::unregister(site).await)?;
@@ -149,7 +149,7 @@ pub fn run(context: &Context, command: &MsmCommand) -> Result<()> {
         }
         MsmCommand::Witness(which) => {
             let is_enabled = matches!(which, W::Enable);
-            print_status(context, &with_site(context, async |site| manager::set_witness(site, is_enabled).await)?, true)
+            print_change(context, with_site(context, async |site| manager::set_witness(site, is_enabled).await)?)
         }
     }
 }
@@ -245,6 +245,12 @@ fn print_log(context: &Context, log: &[WitnessEvent]) -> Result<()> {
     }
     print_table(["TIME", "EVENT"], log.iter().map(|it| [format_time(it.time_ns), it.text.clone()]));
     Ok(())
+}
+
+/// The text leaves the mirrors out, because they have yet to follow the change.
+fn print_change(context: &Context, mut status: ManagerStatus) -> Result<()> {
+    status.mirrors.retain(|_| context.json());
+    print_status(context, &status, true)
 }
 
 fn print_status(context: &Context, status: &ManagerStatus, is_about_witness: bool) -> Result<()> {

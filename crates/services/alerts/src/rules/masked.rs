@@ -28,7 +28,7 @@ pub(crate) fn is_masked(view: &View, alert: &Alert) -> bool {
         }
         ("replication-late", _) => view.protection.replications.iter().any(|it| it.state == "diverged"),
         ("mirror-degraded", _) => has_mirror(&["copying", "switching"]),
-        ("failover-unavailable", _) => has_mirror(&["disconnected", "blocked", "copying", "switching"]),
+        ("failover-unavailable", _) => has_mirror(&["disconnected", "blocked", "stalled", "copying", "switching"]),
         ("chunk-server-down", _) => false,
         (_, Some(Subject::ChunkServer(id))) => {
             let is_silent = view.figures.as_ref().is_some_and(|figures| !figures.disks.contains_key(&id));

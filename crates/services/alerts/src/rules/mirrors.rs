@@ -6,18 +6,45 @@ use crate::Severity::Warning;
 use crate::{Finding, View};
 use cairn_bridge::mirror::Mirror;
 
+/// Most groups for which a command is named.
+const REMEDIES_MAX: usize = 5;
+
+/// The command that makes a volume serve again, and what it does.
+fn remedy(it: &Mirror) -> Option<(String, String)> {
+    let (volume, peer) = (cairn_types::text::shell_quote(&it.volume), &it.peer);
+    let force = format!("cairn replication failover {volume} --force");
+    Some(match (it.state, it.role) {
+        ("stalled", _) if it.is_in_sync => (
+            format!("cairn replication switchover {volume}"),
+            "Move its machine to the cluster that can write; nothing is lost".to_owned(),
+        ),
+        ("stalled", "primary") => (force, format!("In cluster {peer}, take over with the data that is there")),
+        ("stalled", _) => (force, "Take over with the data that is here".to_owned()),
+        ("blocked", _) => (force, format!("If cluster {peer} does not serve it, go on without that cluster")),
+        ("disconnected", "secondary") => (force, format!("If cluster {peer} is lost, take over with the data here")),
+        _ => return None,
+    })
+}
+
 pub(super) fn degraded(view: &View) -> Vec<Condition> {
     let describe = |it: &Mirror| {
         let why = it.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{} with {} is {}{why}", it.volume, it.peer, it.state)
     };
-    let degraded = view.protection.mirrors.iter().filter(|it| matches!(it.state, "disconnected" | "blocked"));
+    let degraded =
+        view.protection.mirrors.iter().filter(|it| matches!(it.state, "disconnected" | "blocked" | "stalled"));
+    // One command serves a whole group, and its disk that is furthest behind decides which.
+    let mut groups: Vec<&Mirror> = degraded.clone().collect();
+    groups.sort_by_key(|it| (&it.group, &it.peer, remedy(it).is_none(), it.is_in_sync));
+    groups.dedup_by(|a, b| a.group.is_some() && (&a.group, &a.peer) == (&b.group, &b.peer));
     raise(degraded.map(describe).collect(), "volume", "Synchronous replication is interrupted for", |list| {
-        let effect = "New writes are in one cluster only, or wait if the mirror is blocked. The sides catch up by \
-                      themselves when the link is back.";
-        Finding::new(Warning, format!("{list}."), effect)
+        let effect = "New writes are in one cluster only. They wait if the mirror is blocked, or stalled because its \
+                      primary lacks chunk servers. The sides catch up by themselves when the cause has ended.";
+        let finding = Finding::new(Warning, format!("{list}."), effect)
             .run("cairn replication list", "Show the state and the last error of each")
-            .run("cairn peer list", "Check the link to the other cluster")
+            .run("cairn peer list", "Check the link to the other cluster");
+        let remedies = groups.iter().copied().filter_map(remedy).take(REMEDIES_MAX);
+        remedies.fold(finding, |finding, (command, purpose)| finding.run(command.as_str(), purpose.as_str()))
     })
 }
 

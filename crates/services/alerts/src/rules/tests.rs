@@ -64,6 +64,7 @@ const CASES: &[Case] = &[
     (|v| replication(v, "ok", Some(1)), "replication-late WARNING"),
     (|v| mirror(v, "in-sync", None), ""),
     (|v| mirror(v, "in-sync", Some("no witness")), "failover-unavailable WARNING"),
+    (|v| mirror(v, "stalled", None), "mirror-degraded WARNING"),
     (|v| mirror(v, "blocked", Some("no witness")), "mirror-degraded WARNING"),
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),

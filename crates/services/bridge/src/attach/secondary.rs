@@ -18,6 +18,7 @@ use cairn_mirror::{SILENCE, Side, Watch};
 use cairn_service::{Batch, Subscription};
 use cairn_types::VolumeId;
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Mutex, MutexGuard, Semaphore, mpsc, watch};
 
@@ -25,6 +26,8 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore, mpsc, watch};
 pub(crate) struct Secondary {
     pub watch: RefCell<Watch>,
     pub is_linked: Cell<bool>,
+    /// As the primary's bridge has last described it.
+    pub is_primary_stalled: Cell<bool>,
     seat: Mutex<()>,
     /// Counts those who have asked for the seat.
     tickets: watch::Sender<u64>,
@@ -39,7 +42,13 @@ pub(crate) struct Seat<'a> {
 impl Default for Secondary {
     fn default() -> Self {
         let (watch, seat) = (RefCell::new(Watch::new(monotonic())), Mutex::new(()));
-        Self { watch, is_linked: Cell::new(false), seat, tickets: watch::Sender::new(0) }
+        Self {
+            watch,
+            is_linked: Cell::new(false),
+            is_primary_stalled: Cell::new(false),
+            seat,
+            tickets: watch::Sender::new(0),
+        }
     }
 }
 
@@ -83,9 +92,30 @@ impl Secondary {
         Seat { ticket, _guard: self.seat.lock().await }
     }
 
+    /// The same for a group, which must be in the order of its volume ids.
+    pub(crate) async fn seats(group: &[Rc<Self>]) -> Vec<Seat<'_>> {
+        let mut seats = Vec::new();
+        for secondary in group {
+            seats.push(secondary.seat().await);
+        }
+        seats
+    }
+
     fn heard(&self) -> Result<()> {
         let may_answer = self.watch.borrow_mut().heard(monotonic());
         if may_answer { Ok(()) } else { Err(unavailable("the secondary is taking over")) }
+    }
+
+    /// Gives up a round, as a new link would.
+    pub(crate) async fn revoke(&self, site: &Site, pair: &Pair, round: u64) -> Result<()> {
+        // The link may be about to store the round. Once it has, its end is not awaited: a stalled volume never closes.
+        let _seat = if pair.side.round == Some(round) { None } else { Some(self.seat().await) };
+        self.heard()?;
+        let revoked = |now: Pair| {
+            let side = now.side.linked(now.side.generation, now.side.term)?;
+            (now.side.round <= Some(round)).then_some(Pair { side, ..now })
+        };
+        update(site, pair, revoked).await.map(drop)
     }
 
     /// Fails if the link is refused. Otherwise it returns when the link has ended.
@@ -93,6 +123,10 @@ impl Secondary {
         let (id, keys, generation) = (pair.volume(), pair.keys(), pair.side.generation);
         // A former holder must not end the link of the present one.
         pair.side.linked(generation, hello.term).ok_or_else(|| Error::Refused("it has a newer holder".to_owned()))?;
+        // Otherwise the primary's writes would wait for this side again with each new link.
+        if site.is_stalled(&pair).await? {
+            return Err(unavailable("it lacks the chunk servers to write to the secondary"));
+        }
         let changes = site.handle.subscribe().await?;
         let seat = self.seat().await;
         self.heard()?;

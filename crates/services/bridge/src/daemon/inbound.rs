@@ -183,7 +183,7 @@ impl Bridge {
     }
 
     /// Gives a volume the tags of its source, and with `place` its placement.
-    async fn follow(&self, tracked: &Tracked, source: &Description, place: bool) -> Result<()> {
+    pub(super) async fn follow(&self, tracked: &Tracked, source: &Description, place: bool) -> Result<()> {
         let (cluster, mut tags) = (&self.site.cluster, source.tags.clone());
         let mut old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
         old.remove(KEY_TAG);

@@ -1,12 +1,16 @@
 //! The bridge's part in mirrors: it holds idle primaries, serves secondaries, and reports both to the witness.
 
+mod describe;
+mod force;
+mod hand_over;
+mod watch;
+
 use super::inbound::not_shared;
 use super::{Bridge, RETRY_PAUSE};
 use crate::attach::Secondary;
 use crate::manager::{PairReport, Registration, WitnessQueue};
-use crate::mirror::SWITCH_TIME_MAX;
 use crate::mirror::message::{Action, MirrorReply, MirrorRequest};
-use crate::mirror::records::{BEFORE_RESYNC, Content, Cover, Holder, Keys, LunIdentity, PAIRS, Pair, StoredLog};
+use crate::mirror::records::{Content, Cover, Holder, Keys, LunIdentity, PAIRS, Pair};
 use crate::net::link::Link;
 use crate::net::message::{Description, Purpose, Reply, parse_id};
 use crate::peers::Peer;
@@ -16,9 +20,11 @@ use crate::tracked::Role;
 use cairn_access::route::{Claim, Primary};
 use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime::{Tasks, sleep, timeout};
-use cairn_mirror::{DirtyMap, Log, Report, Side, Stance, Standing, Step, Verdict, Watch};
+use cairn_mirror::{Report, Side, Stance, Standing, Verdict};
+use cairn_peer::mirror::storage::Stalls;
+use cairn_policy::GROUP_TAG;
 use cairn_service::{Batch, Change};
 use cairn_types::{ClusterId, GlobalId, VolumeId};
 use cairn_wire::mds::Severity;
@@ -34,22 +40,35 @@ const COMPARE_TIME_MAX: Duration = Duration::from_secs(5);
 pub(super) struct Mirrors {
     secondaries: RefCell<BTreeMap<VolumeId, Rc<Secondary>>>,
     witness: WitnessQueue,
+    /// All sides, as they were last read.
+    listed: RefCell<Vec<Pair>>,
+    stalls: RefCell<Stalls>,
+    descriptions: describe::Descriptions,
 }
 
-/// Runs one task for each mirror, while this bridge is the active one.
+/// Runs while this bridge is the active one.
 pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
-    let site = &bridge.site;
     // Another bridge may have granted a lease meanwhile.
     bridge.mirrors.secondaries.borrow_mut().clear();
-    let (mut changes, mut tasks, mut running) = (site.handle.subscribe().await?, Tasks::default(), BTreeSet::new());
-    let mut witness = std::pin::pin!(bridge.mirrors.witness.run(site));
+    tokio::select! {
+        biased;
+        () = bridge.mirrors.witness.run(&bridge.site) => Ok(()),
+        failed = run_tasks(bridge) => failed,
+        () = bridge.follow_stalls() => Ok(()),
+        failed = bridge.keep_describing() => failed,
+    }
+}
+
+/// Runs one task for each mirror, and one for each group of secondaries.
+async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
+    let (mut changes, mut tasks, mut running) =
+        (bridge.site.handle.subscribe().await?, Tasks::default(), BTreeSet::new());
+    let (mut watches, mut watched) = (Tasks::<Vec<VolumeId>>::default(), BTreeSet::new());
     loop {
-        let listed = tokio::select! {
-            biased;
-            () = &mut witness => return Ok(()),
-            listed = site.store.list::<Pair>(PAIRS) => listed?,
-        };
-        for volume in listed.iter().map(|it| it.value.volume()).filter(|volume| running.insert(*volume)) {
+        let listed = Pair::all(&bridge.site.store).await?;
+        bridge.mirrors.listed.replace(listed.clone());
+        bridge.mirrors.descriptions.are_due.notify_one();
+        for volume in listed.iter().map(Pair::volume).filter(|volume| running.insert(*volume)) {
             let bridge = Rc::clone(bridge);
             tasks.spawn(async move {
                 while let Err(error) = bridge.run_mirror(volume).await {
@@ -59,19 +78,42 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
                 volume
             });
         }
-        tokio::select! {
-                   biased;
-                   () = &mut witness => return Ok(()),
-                   changed = changes.key_changed(PAIRS) => changed?,
-                   ended = tasks.ended() => {
-        running.remove(&ended.expect("the task of a mirror has panicked"));
+        for pair in listed.iter().filter(|it| !it.side.is_primary()) {
+            let (group, bridge) = (bridge.mirrors.group_of(pair.volume()).1, Rc::clone(bridge));
+            // A group that has changed waits for the watches of its members to end.
+            if group.iter().all(|volume| !watched.contains(volume)) {
+                watched.extend(group.iter().copied());
+                watches.spawn(async move { bridge.watch_group(group).await });
+            }
         }
-               }
+        tokio::select! {
+            biased;
+            ended = tasks.ended() => {
+                running.remove(&ended.expect("the task of a mirror has panicked"));
+            }
+            ended = watches.ended() => {
+                let group = ended.expect("the watch of a group has panicked");
+                watched.retain(|volume| !group.contains(volume));
+            }
+            changed = changes.key_changed(PAIRS) => changed?,
+        }
+    }
+}
+
+impl Mirrors {
+    /// The primaries and the secondaries in the group of a volume.
+    fn group_of(&self, volume: VolumeId) -> (Vec<VolumeId>, Vec<VolumeId>) {
+        let listed = self.listed.borrow();
+        let own = listed.iter().find(|it| it.volume() == volume);
+        let group = listed.iter().filter(|it| own.is_some_and(|own| own.is_grouped_with(it)));
+        let sides =
+            |is_primary| group.clone().filter(|it| it.side.is_primary() == is_primary).map(Pair::volume).collect();
+        (sides(true), sides(false))
     }
 }
 
 /// Why the witness would not fail a volume over now.
-fn obstacle(answer: &Result<Option<Verdict>>) -> Option<String> {
+fn obstacle(answer: Result<Option<&Verdict>, &Error>) -> Option<String> {
     let text = match answer {
         Ok(None) => "no witness is enabled in this cluster",
         Ok(Some(verdict)) if !verdict.is_confirmed => "the witness has not heard from both sides since it started",
@@ -102,8 +144,12 @@ impl Bridge {
                 if (&now.id, now.side.generation) != (&pair.id, pair.side.generation) {
                     return Ok(());
                 }
-                if now.name != info.name && !info.name.starts_with(".incoming-") {
-                    site.store.commit(Pair { name: info.name, ..now }.write(Batch::new())).await?;
+                let group = site.cluster.details(&[volume]).await?.remove(0).tags.remove(GROUP_TAG);
+                if (&now.name, &now.group) != (&info.name, &group) && !info.name.starts_with(".incoming-") {
+                    match site.store.commit(Pair { name: info.name, group, ..now }.write(Batch::new())).await {
+                        Ok(_) | Err(cairn_service::Error::Conflict { .. }) => continue,
+                        Err(error) => return Err(error.into()),
+                    }
                 }
                 loop {
                     let changed = changes.next().await?;
@@ -119,34 +165,59 @@ impl Bridge {
             ended = ended => ended,
             failed = self.report_primary(&pair), if is_primary => failed,
             () = self.hold_while_idle(&pair), if is_primary => Ok(()),
-            failed = self.watch_primary(&pair), if !is_primary => failed,
             () = self.compare_generations(&pair), if !is_primary => Ok(()),
         }
     }
 
-    /// Asks the witness, if one is enabled, and stores what follows for a failover if that has changed.
+    async fn follow_stalls(&self) {
+        loop {
+            let listed = self.mirrors.listed.borrow().clone();
+            if !listed.is_empty()
+                && let Ok(stalled) = self.site.stalled(&listed).await
+                && self.mirrors.stalls.borrow_mut().note(&stalled)
+            {
+                self.mirrors.descriptions.are_due.notify_one();
+            }
+            sleep(2 * REPORT_EVERY).await;
+        }
+    }
+
+    fn is_primary_stalled(&self, pair: &Pair) -> bool {
+        if pair.side.is_primary() {
+            return self.mirrors.stalls.borrow().contains(pair);
+        }
+        let secondary = self.secondary(pair.volume());
+        secondary.is_primary_stalled.get() || secondary.watch.borrow().is_primary_stalled()
+    }
+
+    /// Asks the witness about a group, if one is enabled, and stores what follows for a failover if that has changed.
+    /// Without an answer there are no verdicts.
     async fn report(
         &self,
-        pair: &Pair,
-        report: Report,
+        (group, reports): (&[Pair], Vec<Report>),
         witness: Option<&str>,
-        last: &mut Option<Cover>,
-    ) -> Option<Verdict> {
+        covers: &mut BTreeMap<u64, Cover>,
+    ) -> Vec<Verdict> {
+        let reports = group.iter().zip(reports).map(|(pair, report)| PairReport::of(pair, report)).collect();
         let answer = match witness {
-            Some(witness) => self.mirrors.witness.ask(witness, PairReport::of(pair, report)).await.map(Some),
-            None => Ok(None),
+            Some(witness) => self.mirrors.witness.ask(witness, reports).await,
+            None => Ok(Vec::new()),
         };
-        let (cover, keys) = (Cover { obstacle: obstacle(&answer) }, pair.keys());
-        let batch = Batch::new().expect(keys.pair, pair.revision).put_ephemeral(keys.cover, &cover);
-        if last.as_ref() != Some(&cover) && self.site.store.commit(batch).await.is_ok() {
-            *last = Some(cover);
+        for (index, pair) in group.iter().enumerate() {
+            let (obstacle, keys) = (obstacle(answer.as_ref().map(|all| all.get(index))), pair.keys());
+            let cover = Cover { obstacle, is_stalled: self.is_primary_stalled(pair) };
+            let batch = Batch::new().expect(keys.pair, pair.revision).put_ephemeral(keys.cover, &cover);
+            if covers.get(&pair.volume) != Some(&cover) && self.site.store.commit(batch).await.is_ok() {
+                covers.insert(pair.volume, cover);
+            }
         }
-        answer.ok().flatten()
+        answer.unwrap_or_default()
     }
 
     /// A report also tells the witness that this cluster is alive, since its metadata servers have just answered.
     async fn report_primary(&self, pair: &Pair) -> Result<()> {
-        let (site, mut token, mut cover) = (&self.site, None, None);
+        let (site, mut token, mut covers) = (&self.site, None, BTreeMap::new());
+        self.secondary(pair.volume()).is_primary_stalled.set(false);
         loop {
             // The log before the record: a later generation resets the log.
             let ((log, _), now) = (pair.log(&site.store).await?, site.pair(pair.volume()).await?);
@@ -158,9 +229,10 @@ impl Bridge {
             let is_needed =
                 |it: &Registration| it.is_witness_enabled || (log.standing != Standing::Alone && log.witness.is_some());
             let witness = registration.filter(is_needed).map(|it| it.fingerprint);
-            let report =
-                Report { generation: now.side.generation, token, stance: Stance::Primary { revoked: log.revoked() } };
-            if let Some(verdict) = self.report(&now, report, witness.as_deref(), &mut cover).await {
+            let (stance, is_stalled) =
+                (Stance::Primary { revoked: log.revoked() }, self.mirrors.stalls.borrow().is_lasting(&now));
+            let reports = vec![Report { generation: now.side.generation, token, stance, is_stalled }];
+            for verdict in self.report((std::slice::from_ref(&now), reports), witness.as_deref(), &mut covers).await {
                 token = Some(verdict.token);
                 site.adopt(&now, verdict.generation, "the other side has taken over").await?;
             }
@@ -216,52 +288,6 @@ impl Bridge {
         }
     }
 
-    /// While the record says so, no front end opens the volume, and the one that has it closes it.
-    async fn hand_mirror_over(&self, pair: &Pair, mut held: Option<Primary>) -> Result<()> {
-        let (site, volume, deadline) = (&self.site, pair.volume(), monotonic() + SWITCH_TIME_MAX);
-        while held.is_none() && monotonic() < deadline {
-            held = Primary::open(site, volume, &Claim::HOLD).await.ok().map(|it| it.route);
-            sleep(Duration::from_millis(if held.is_none() { 50 } else { 0 })).await;
-        }
-        let mut is_settled = false;
-        if let Some(primary) = held {
-            is_settled = primary.settle(deadline.saturating_since(monotonic())).await;
-            primary.stop().await;
-        }
-        let now = site.pair(volume).await?;
-        if is_settled {
-            return site.adopt(&now, pair.side.generation + 1, "a switchover").await;
-        }
-        tracing::warn!("volume {}: its switchover is given up, because the sides did not get in sync", pair.name);
-        Ok(site.store.commit(Pair { is_switching: false, ..now }.write(Batch::new())).await.map(drop)?)
-    }
-
-    /// Asks the witness for the volume when the primary is silent.
-    async fn watch_primary(&self, pair: &Pair) -> Result<()> {
-        let (site, secondary, mut cover) = (&self.site, self.secondary(pair.volume()), None);
-        secondary.watch.replace(Watch::new(monotonic()));
-        loop {
-            let (now, registration) = (site.pair(pair.volume()).await?, Registration::read(&site.store).await?);
-            if now.side.generation != pair.side.generation {
-                return Ok(());
-            }
-            let witness = registration.filter(|it| it.is_witness_enabled).map(|it| it.fingerprint);
-            let report = secondary.watch.borrow_mut().report(monotonic(), &now.side, witness.as_deref());
-            let verdict = self.report(&now, report, witness.as_deref(), &mut cover).await;
-            let step = verdict.map_or(Step::Wait, |verdict| secondary.watch.borrow_mut().judged(&now.side, &verdict));
-            match step {
-                Step::Wait => sleep(REPORT_EVERY).await,
-                Step::Fence => drop(site.store.update(&now.keys().pair, Ok::<Option<Pair>, Error>).await?),
-                Step::Promote => {
-                    let _seat = secondary.seat().await;
-                    let why = "the primary fell silent, and the witness has agreed to a failover";
-                    return site.adopt(&now, now.side.generation + 1, why).await;
-                }
-                Step::Adopt(generation) => return self.adopt(now.volume(), generation).await,
-            }
-        }
-    }
-
     /// Tells the other side of a switchover, or learns of one.
     async fn compare_generations(&self, pair: &Pair) {
         loop {
@@ -307,7 +333,19 @@ impl Bridge {
             Action::Link(_) if generation > request.generation => link.writer.send(&reply(generation)).await?,
             Action::Link(hello) => self.secondary(volume).serve(site, pair, hello, link).await?,
             _ if generation > request.generation => {}
-            Action::Switch => site.begin_switchover(&pair).await?,
+            Action::Switch => {
+                let mut group = Pair::all(&site.store).await?;
+                group.retain(|it| it.peer == pair.peer && (it.id == pair.id || request.with.contains(&it.id)));
+                site.begin_switchover(&group).await?;
+            }
+            Action::Describe { volume, unmirrored, is_stalled } => {
+                self.follow_primary(peer, &pair, &volume, (unmirrored, is_stalled)).await?;
+            }
+            Action::Inspect => {
+                self.describe_now(&pair.peer).await;
+                return Ok(Reply::Mirror(MirrorReply::Inspected { is_stalled: site.is_stalled(&pair).await? }));
+            }
+            Action::Revoke(round) => self.secondary(volume).revoke(site, &pair, round).await?,
             Action::End => self.end_secondary(volume).await?,
             Action::Create { .. } | Action::Compare => {}
         }
@@ -327,19 +365,7 @@ impl Bridge {
         self.prepare(peer, volume, Purpose::Replica(Schedule::default())).await?;
         let tracked = site.find(&volume.global_id).await?.filter(|it| it.is_replica_of(&peer.fingerprint));
         let mut tracked = tracked.ok_or_else(not_shared)?;
-        let pair = Pair {
-            volume: tracked.volume,
-            id,
-            global_id: tracked.global_id.clone(),
-            name: tracked.name.clone(),
-            peer: peer.fingerprint.clone(),
-            side: Side::new(1, false),
-            content: Content::Partial,
-            is_switching: false,
-            released: None,
-            forced: None,
-            revision: 0,
-        };
+        let pair = Pair::new(&tracked, id, peer.fingerprint.clone(), false, volume.tags.get(GROUP_TAG).cloned());
         tracked.role = Role::Mirrored;
         let batch = pair.write(Batch::new()).put(pair.keys().identity, &LunIdentity { global_id: identity });
         let text = format!("volume {} is mirrored from cluster {}", pair.name, peer.name);
@@ -366,50 +392,5 @@ impl Bridge {
         let batch = batch.put(&keys.identity, &LunIdentity { global_id });
         let text = format!("the mirror of volume {} has ended", pair.name);
         site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await
-    }
-
-    /// Lets this side serve on an operator's word that the other side does not.
-    pub(super) async fn force_mirror(&self, volume: VolumeId) -> Result<()> {
-        let (site, pair) = (&self.site, self.site.pair(volume).await?);
-        let (log, name, keys) = (pair.log(&site.store).await?.0, &pair.name, pair.keys());
-        let refused = |why: &str| Err(Error::Refused(format!("volume {name} is not forced: {why}")));
-        let answer = timeout(COMPARE_TIME_MAX, site.ask_other_side(&pair, Action::Compare)).await;
-        let is_answered = answer.is_ok_and(|it| it.is_ok());
-        let event = |text| Batch::new().event(Severity::Warning, "BRG-4004", format!("volume {name} {text}"));
-        if pair.side.is_primary() {
-            if is_answered || log.standing != Standing::Leaving {
-                return refused("it is the primary, and does not wait for an operator");
-            }
-            let pair = Pair { released: Some(log.round), ..pair.clone() };
-            return Ok(site.store.commit(pair.write(event("goes on alone by force"))).await.map(drop)?);
-        }
-        let secondary = self.secondary(volume);
-        if is_answered || secondary.is_linked.get() {
-            return refused("its primary is alive; use `cairn replication switchover`");
-        }
-        if let Some(witness) = Registration::witness(&site.store).await? {
-            let stance = Stance::Secondary { round: pair.side.round, is_claiming: false };
-            let report = PairReport::of(&pair, Report { generation: pair.side.generation, token: None, stance });
-            if self.mirrors.witness.ask(&witness, report).await.is_ok_and(|verdict| verdict.is_primary_alive) {
-                return refused("its primary is alive, and still reports to the witness");
-            }
-        }
-        let (_seat, now) = (secondary.seat().await, site.pair(volume).await?);
-        match now.content {
-            _ if now.side != pair.side => return refused("its state has just changed; see `cairn replication list`"),
-            Content::Partial => return refused("its first copy is not complete"),
-            Content::Resyncing => {
-                // The primary has cleaned the regions that the rollback undoes.
-                let log = StoredLog(Log { dirty: DirtyMap::everything(), ..Log::default() });
-                site.store.commit(Batch::new().put(&keys.log, &log).delete(&keys.mirrored)).await?;
-                locks::enter(&site.store, volume).await?;
-                site.cluster.rollback(&site.cluster.snapshot_of(volume, BEFORE_RESYNC).await?).await?;
-            }
-            Content::Consistent | Content::Diverged => {}
-        }
-        let generation = now.side.generation + 1;
-        site.adopt(&Pair { forced: Some(generation), ..now }, generation, "an operator has forced it").await?;
-        site.store.commit(event("took over by force")).await?;
-        site.delete_resync_snapshot(volume).await
     }
 }

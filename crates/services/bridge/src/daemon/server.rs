@@ -139,9 +139,8 @@ impl Bridge {
             }
             Request::Route(request) => (self.router)(who.to_owned(), request).await.map(Reply::Routed),
             Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),
-            Request::Order(Order::ForceMirror { volume }) => {
-                self.force_mirror(VolumeId(volume)).await.map(|()| Reply::Done)
-            }
+            Request::Order(Order::ForceMirror { volume }) => self.force_mirrors(&[volume]).await.map(|()| Reply::Done),
+            Request::Order(Order::ForceMirrors { volumes }) => self.force_mirrors(&volumes).await.map(|()| Reply::Done),
             Request::Order(Order::EndMirror { volume }) => {
                 self.end_secondary(VolumeId(volume)).await.map(|()| Reply::Done)
             }

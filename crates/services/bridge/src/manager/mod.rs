@@ -1,5 +1,11 @@
 //! This cluster's registration with a multi-system manager, and the settings of the witness that the manager runs.
 
+mod attest;
+mod pause;
+
+pub use attest::{attest, attest_always};
+pub use pause::{pause_witness, resume_witness};
+
 pub use cairn_peer::manager::{
     ALPN, Call, ClusterSummary, Connection, Down, ManagedCluster, ManagedPair, ManagerKey, ManagerOverview,
     ManagerReply, ManagerRequest, ManagerToken, PIECE_SIZE_MAX, PairReport, PairSide, Question, REGISTRATION, Receiver,
@@ -89,7 +95,9 @@ pub async fn register(site: &Site, new: NewRegistration) -> Result<ManagerStatus
 pub async fn unregister(site: &Site) -> Result<Option<String>> {
     let registration = Registration::require(&site.store).await?;
     let text = format!("this cluster has left the manager at {}", registration.address);
-    site.store.commit(Batch::new().delete(REGISTRATION).event(Severity::Info, "MSM-1001", text)).await?;
+    site.store
+        .commit(Batch::new().delete(REGISTRATION).delete(pause::PAUSED).event(Severity::Info, "MSM-1001", text))
+        .await?;
     let told = registration.call(site, ManagerRequest::Unregister).await;
     Ok(told.err().map(|error| format!("the manager was not told; see `cairn msm forget`: {error}")))
 }
@@ -114,6 +122,7 @@ pub async fn set_witness(site: &Site, is_witness_enabled: bool) -> Result<Manage
     let old = site.store.get::<Registration>(REGISTRATION).await?.ok_or_else(not_registered)?;
     let text = format!("the witness is {}", if is_witness_enabled { "enabled" } else { "disabled" });
     let batch = Batch::new().expect(REGISTRATION, old.revision).event(Severity::Info, "MSM-1001", text);
+    let batch = batch.delete(pause::PAUSED);
     site.store.commit(batch.put(REGISTRATION, &Registration { is_witness_enabled, ..old.value })).await?;
     status(site).await
 }

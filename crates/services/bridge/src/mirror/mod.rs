@@ -2,24 +2,31 @@
 //!
 //! Both sides are locked. The front end that holds the primary writes to both, and the bridge does so while none does.
 
+mod plan;
+mod switch;
+
 pub(crate) use cairn_peer::mirror::{message, records};
 
+pub(crate) use plan::unmirrored;
+pub use plan::{Plan, Switch};
 pub use records::{Mirror, list};
+pub(crate) use switch::not_forced;
+pub use switch::{force, switchover};
 
+use crate::manager::Registration;
 use crate::net::message::{Order, Purpose, Reply, Request, expect_reply};
 use crate::replication::{Schedule, outgoing};
 use crate::site::{Site, unavailable};
 use crate::tracked::Role;
-use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
-use cairn_mirror::{DirtyMap, Log, Side, Standing};
+use cairn_mirror::{DirtyMap, Log, Standing};
 use cairn_service::Batch;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::Severity;
 use message::{Action, MirrorReply};
-use records::{Content, LunIdentity, Pair, StoredLog};
+use records::{LunIdentity, Pair, StoredLog};
 use serde::Deserialize;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -29,8 +36,8 @@ const MIRRORS_MAX: usize = 256;
 /// How long the bridge tries to hand a volume over.
 pub(crate) const SWITCH_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a command waits for the sides to connect before it shows their state.
-const CONNECT_WAIT: Duration = Duration::from_secs(3);
-const POLL: Duration = Duration::from_millis(50);
+const CONNECT_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const POLL: Duration = Duration::from_millis(50);
 
 /// A mirror to create.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
@@ -54,32 +61,34 @@ impl Site {
         pair.ok_or_else(|| Error::Refused(format!("volume {name} is not replicated synchronously")))
     }
 
-    async fn mirror(&self, volume: VolumeId) -> Result<Mirror> {
-        let found = list(&self.store).await?.into_iter().find(|it| it.volume_id == volume.0);
-        found.ok_or_else(|| Error::NotFound(format!("the mirror of {volume} was deleted")))
+    pub(crate) async fn pairs(&self, volumes: impl IntoIterator<Item = VolumeId>) -> Result<Vec<Pair>> {
+        futures::future::try_join_all(volumes.into_iter().map(|volume| self.pair(volume))).await
     }
 
-    /// The same after a change, which ends the link for a moment.
-    async fn connected_mirror(&self, volume: VolumeId) -> Result<Mirror> {
-        let deadline = monotonic() + CONNECT_WAIT;
+    /// The listing of these sides, in their order.
+    async fn mirrors(&self, group: &[Pair]) -> Result<Vec<Mirror>> {
+        let all = list(&self.store).await?;
+        let deleted = |pair: &Pair| Error::NotFound(format!("the mirror of volume {} was deleted", pair.name));
+        group
+            .iter()
+            .map(|pair| all.iter().find(|it| it.volume_id == pair.volume).cloned().ok_or_else(|| deleted(pair)))
+            .collect()
+    }
+
+    /// The same after a change, which ends the link and the witness's cover for a moment.
+    async fn steady_mirrors(&self, group: &[Pair]) -> Result<Vec<Mirror>> {
+        let (deadline, has_witness) = (monotonic() + CONNECT_WAIT, Registration::witness(&self.store).await?.is_some());
+        let is_steady = |it: &Mirror| match it.state {
+            "in-sync" => it.automatic_failover || !has_witness,
+            state => state == "copying" && it.generation == 1,
+        };
         loop {
-            let mirror = self.mirror(volume).await?;
-            if matches!(mirror.state, "in-sync" | "copying") || monotonic() > deadline {
-                return Ok(mirror);
+            let mirrors = self.mirrors(group).await?;
+            if mirrors.iter().all(is_steady) || monotonic() > deadline {
+                return Ok(mirrors);
             }
             sleep(POLL).await;
         }
-    }
-
-    /// Asks the holder of a primary to hand it over.
-    pub(crate) async fn begin_switchover(&self, pair: &Pair) -> Result<()> {
-        let Mirror { volume, state, .. } = self.mirror(pair.volume()).await?;
-        if !pair.side.is_primary() || !matches!(state, "in-sync" | "switching") {
-            return Err(Error::Refused(format!("volume {volume} is {state}; a switchover needs both sides in sync")));
-        }
-        dependents::check(&self.local, &self.info(pair.volume()).await?, Operation::Switchover).await?;
-        self.store.commit(Pair { is_switching: true, ..pair.clone() }.write(Batch::new())).await?;
-        Ok(())
     }
 }
 
@@ -105,65 +114,21 @@ pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
     }
     crate::peers::check_bridge(site).await?;
     site.check_destination(&peer, std::slice::from_ref(&tracked), Purpose::Replica(Schedule::default())).await?;
-    let pair = Pair {
-        volume: id.0,
-        id: cairn_admin::access::new_id(),
-        global_id: tracked.global_id.clone(),
-        name: name.clone(),
-        peer: peer.fingerprint.clone(),
-        side: Side::new(1, true),
-        content: Content::Consistent,
-        is_switching: false,
-        released: None,
-        forced: None,
-        revision: 0,
-    };
+    let volume = Box::new(site.describe(&tracked).await?);
+    let group = volume.tags.get(cairn_policy::GROUP_TAG).cloned();
+    let pair = Pair::new(&tracked, cairn_admin::access::new_id(), peer.fingerprint.clone(), true, group);
     let keys = pair.keys();
     let identity = match site.store.get::<LunIdentity>(&keys.identity).await? {
         Some(stored) => stored.value.global_id,
         None => GlobalId { cluster: site.id(), id: id.0 }.to_string(),
     };
-    site.ask_other_side(&pair, Action::Create { volume: Box::new(site.describe(&tracked).await?), identity }).await?;
+    site.ask_other_side(&pair, Action::Create { volume, identity }).await?;
     tracked.role = Role::Mirrored;
     let log = StoredLog(Log { dirty: DirtyMap::everything(), ..Log::default() });
     let text = format!("volume {name} is mirrored to cluster {}", peer.name);
     let batch = pair.write(Batch::new()).put(keys.log, &log).delete(keys.holder);
     site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await?;
-    site.connected_mirror(id).await
-}
-
-/// Makes the secondary the primary, with nothing lost. Clients of the old primary lose the volume.
-pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
-    let old = site.pair_of(name).await?;
-    if old.side.is_primary() {
-        site.begin_switchover(&old).await?;
-    } else {
-        let failed = |error| unavailable(format!("{error}. If that cluster is lost, use `failover --force`"));
-        site.ask_other_side(&old, Action::Switch).await.map_err(|error| match error {
-            Error::Service(_) => failed(error),
-            refused => refused,
-        })?;
-    }
-    let deadline = monotonic() + SWITCH_TIME_MAX + Duration::from_secs(5);
-    loop {
-        let now = site.pair(old.volume()).await?;
-        if now.side.generation > old.side.generation {
-            let told = site.ask_other_side(&now, Action::Compare).await;
-            told.map_err(|error| unavailable(format!("{error}. The switchover completes when the link is back")))?;
-            return site.connected_mirror(old.volume()).await;
-        }
-        if (old.side.is_primary() && !now.is_switching) || monotonic() > deadline {
-            return Err(unavailable(format!("volume {name} has not switched; see `cairn replication list`")));
-        }
-        sleep(POLL).await;
-    }
-}
-
-/// Makes this side serve without the other side and the witness. It is refused while the other side is alive.
-pub async fn force(site: &Site, name: &str) -> Result<Mirror> {
-    let volume = site.pair_of(name).await?.volume;
-    site.connect_home().await?.call(&Request::Order(Order::ForceMirror { volume })).await?;
-    site.mirror(VolumeId(volume)).await
+    Ok(site.steady_mirrors(&[pair]).await?.remove(0))
 }
 
 /// Ends a mirror. The primary becomes an ordinary volume, and the secondary a stopped replica. Returns notes.

@@ -4,7 +4,7 @@ use super::peers::PeerNotes;
 use crate::prelude::*;
 use cairn_bridge::Site;
 use cairn_bridge::manager::{self, ManagerStatus, NewRegistration, WitnessEvent};
-use cairn_bridge::mirror::{self, Mirror, NewMirror};
+use cairn_bridge::mirror::{self, Mirror, NewMirror, Switch};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -39,18 +39,45 @@ async fn delete_mirror(_: Operator, app: App, Path(volume): Path<String>) -> Api
     Ok(Json(PeerNotes { notes: app.run(async move |local| mirror::delete(&Site::new(&local), &volume).await).await? }))
 }
 
-/// Makes the secondary the primary, with nothing lost.
-#[utoipa::path(post, path = "/mirrors/{volume}/switchover", tag = "replication", params(("volume" = String, Path)),
-    responses((status = 200, body = Mirror)))]
-async fn switch_mirror_over(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<Mirror>> {
-    app.run(async move |local| mirror::switchover(&Site::new(&local), &volume).await).await.map(Json)
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SwitchQuery {
+    /// Leaves out the other volumes with the same tag `vm`.
+    alone: Option<bool>,
+    /// Goes on although a part of the machine stays behind.
+    partial: Option<bool>,
 }
 
-/// Makes this side serve without the other side and the witness. It is refused while the other side is alive.
-#[utoipa::path(post, path = "/mirrors/{volume}/force", tag = "replication", params(("volume" = String, Path)),
-    responses((status = 200, body = Mirror)))]
-async fn force_mirror(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<Mirror>> {
-    app.run(async move |local| mirror::force(&Site::new(&local), &volume).await).await.map(Json)
+impl SwitchQuery {
+    async fn run(self, app: App, volume: String, force: bool) -> ApiResult<Json<Mirror>> {
+        let switch = Switch { volumes: vec![volume], alone: self.alone == Some(true), force };
+        let partial = switch.alone || self.partial == Some(true);
+        app.run(async move |local| switch.run(&Site::new(&local), partial).await).await.map(Json)
+    }
+}
+
+/// Makes the secondaries of a volume's machine the primaries, with nothing lost.
+#[utoipa::path(post, path = "/mirrors/{volume}/switchover", tag = "replication",
+    params(("volume" = String, Path), SwitchQuery), responses((status = 200, body = Mirror)))]
+async fn switch_mirror_over(
+    _: Operator,
+    app: App,
+    Path(volume): Path<String>,
+    Query(query): Query<SwitchQuery>,
+) -> ApiResult<Json<Mirror>> {
+    query.run(app, volume, false).await
+}
+
+/// Makes this side of a volume's machine serve without the other side. It is refused while that can write.
+#[utoipa::path(post, path = "/mirrors/{volume}/force", tag = "replication",
+    params(("volume" = String, Path), SwitchQuery), responses((status = 200, body = Mirror)))]
+async fn force_mirror(
+    _: Operator,
+    app: App,
+    Path(volume): Path<String>,
+    Query(query): Query<SwitchQuery>,
+) -> ApiResult<Json<Mirror>> {
+    query.run(app, volume, true).await
 }
 
 /// Shows the multi-system manager of this cluster, and its other clusters.

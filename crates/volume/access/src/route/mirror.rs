@@ -13,7 +13,7 @@ use cairn_layers::{Intent, Volume};
 use cairn_mirror::{Effect, IoId, Log, Mirror, Report, Stance, Standing};
 use cairn_peer::manager::{self, Registration, WitnessLink};
 use cairn_peer::mirror::message::{Action, Hello, MirrorReply};
-use cairn_peer::mirror::records::{Holder, Keys, Pair, Progress, StoredLog};
+use cairn_peer::mirror::records::{Holder, Keys, Pair, Progress, StoredLog, Yielded};
 use cairn_peer::net::message::Reply;
 use cairn_peer::site::{Site, unavailable};
 use cairn_service::{Batch, Subscription};
@@ -39,6 +39,8 @@ const SETTLE_WAIT: Duration = Duration::from_secs(2);
 const YIELD_WAIT: Duration = Duration::from_secs(10);
 /// How long a front end waits for another one. The session of one that was killed ends well within it.
 const HOLDER_WAIT: Duration = SESSION_TERM.saturating_mul(3);
+/// How long a front end waits for the failover of a stalled primary.
+const STALL_WAIT: Duration = Duration::from_secs(25);
 
 /// An open primary. Dropping it closes the volume in the background.
 pub struct Primary(Rc<Session>);
@@ -63,6 +65,8 @@ struct Session {
     error: RefCell<Option<String>>,
     /// The mirror was deleted, and the volume is an ordinary one.
     is_deleted: Cell<bool>,
+    /// The revision of the record for whose urgent switchover this holder has stopped.
+    yielded: Cell<Option<u64>>,
     is_recalled: watch::Sender<bool>,
     end: watch::Sender<Option<BlockError>>,
     is_closed: watch::Sender<bool>,
@@ -109,6 +113,23 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
     }
 }
 
+/// A new holder would revoke the round, which a stalled primary cannot begin again. The secondary needs it to take
+/// over.
+async fn outwait_stall(site: &Site, volume: VolumeId, is_bridge: bool) -> Result<()> {
+    let deadline = monotonic() + STALL_WAIT;
+    while let Some(pair) = Pair::read(&site.store, volume).await?
+        && pair.log(&site.store).await?.0.standing == Standing::Mirrored
+        && site.is_stalled(&pair).await?
+        && monotonic() < deadline
+    {
+        if is_bridge {
+            return Err(unavailable("this cluster lacks the chunk servers to write to it"));
+        }
+        sleep(CHECK_EVERY).await;
+    }
+    Ok(())
+}
+
 async fn leave(site: &Site, keys: &Keys, term: u64) -> Result<u64, cairn_service::Error> {
     site.store.commit(Batch::new().expect(&keys.holder, term).delete(&keys.holder).delete(&keys.progress)).await
 }
@@ -117,6 +138,7 @@ impl Primary {
     /// Takes the volume from the bridge if that has it. The bridge itself comes with [`Claim::HOLD`].
     pub async fn open(site: &Site, id: VolumeId, claim: &Claim) -> Result<Opened<Self>> {
         let is_bridge = claim.intent == Intent::Hold;
+        outwait_stall(site, id, is_bridge).await?;
         let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
         let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
         let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
@@ -151,6 +173,7 @@ impl Primary {
             checked: Cell::new(monotonic()),
             error: RefCell::default(),
             is_deleted: Cell::new(false),
+            yielded: Cell::new(None),
             is_recalled: watch::Sender::new(false),
             end: watch::Sender::new(None),
             is_closed: watch::Sender::new(false),
@@ -348,6 +371,12 @@ impl Session {
             tracing::warn!("volume {} is no longer the primary in this client: {error}", self.pair.name);
         }
         self.finish(BlockError::Fenced);
+        // This comes first, because a stalled volume does not close.
+        if let Some(revision) = self.yielded.get() {
+            let batch =
+                Batch::new().expect(&self.keys.holder, self.term).put(&self.keys.yielded, &Yielded { revision });
+            let _ = self.site.store.commit(batch).await;
+        }
         let _ = self.volume.clone().close().await;
         while leave(&self.site, &self.keys, self.term).await.is_err_and(|error| error.is_unavailable()) {
             self.is_closed.send_replace(true);
@@ -404,6 +433,11 @@ impl Session {
         };
         if !is_held {
             return Err(unavailable("its role has changed, or its session has ended"));
+        }
+        if pair.is_switching && pair.is_urgent && self.core.borrow().is_in_sync() {
+            self.yielded.set(Some(pair.revision));
+            self.finish(BlockError::Fenced);
+            return Err(unavailable("its cluster cannot write, and it is switched over"));
         }
         self.is_recalled.send_replace(pair.is_switching);
         if self.witness.replace(witness.clone()) != witness {
@@ -486,7 +520,7 @@ impl Session {
                 continue;
             };
             let stance = Stance::Primary { revoked: round };
-            let report = Report { generation: self.pair.side.generation, token: None, stance };
+            let report = Report::new(self.pair.side.generation, None, stance);
             match link.ask(&self.site, vec![manager::PairReport::of(&self.pair, report)], false).await {
                 Ok((judge, verdicts)) if judge == witness && verdicts[0].is_granted => {
                     tracing::info!("volume {}: the witness lets it go on without its secondary", self.pair.name);
@@ -510,6 +544,7 @@ impl Session {
                     pending_bytes: core.pending_size(),
                     copied_bytes: core.copied_size(),
                     error: self.error.borrow().clone(),
+                    is_stuck: core.is_stuck(monotonic()),
                 }
             };
             let batch = Batch::new().expect(&self.keys.holder, self.term).put_ephemeral(&self.keys.progress, &progress);

@@ -5,9 +5,12 @@ use super::{Effect, IoId, Mirror};
 use crate::Standing;
 use cairn_env::block::{BlockError, BlockOp, BlockResult};
 use cairn_stdx::planted;
-use cairn_types::Instant;
+use cairn_types::{Duration, Instant};
 use std::collections::BTreeMap;
 use std::ops::Range;
+
+/// An operation that the local volume has not answered for this long is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Secondary {
@@ -26,6 +29,7 @@ struct Op {
     /// None for a flush.
     bytes: Option<Range<u64>>,
     is_read: bool,
+    started: Option<Instant>,
     local: Option<BlockResult>,
     secondary: Secondary,
 }
@@ -92,9 +96,15 @@ impl Mirror {
             other => other,
         };
         let secondary = if is_read { Secondary::Done } else { Secondary::Unsent };
-        self.ops.all.insert(id, Op { op: Some(op), bytes, is_read, local: None, secondary });
+        self.ops.all.insert(id, Op { op: Some(op), bytes, is_read, started: None, local: None, secondary });
         self.advance(now);
         id
+    }
+
+    /// True while an operation has waited unusually long for the primary's own cluster.
+    pub fn is_stuck(&self, now: Instant) -> bool {
+        let mut running = self.ops.all.values().filter(|op| op.local.is_none()).filter_map(|op| op.started);
+        running.any(|started| now.saturating_since(started) >= STUCK_AFTER)
     }
 
     fn written_regions(&self, id: IoId) -> Range<u64> {
@@ -137,6 +147,7 @@ impl Mirror {
             self.regions.get_mut(&index).expect("it was admitted").is_written = true;
         }
         let entry = self.ops.get(id);
+        entry.started = Some(now);
         let op = entry.op.take().expect("it starts once");
         match &op {
             _ if entry.is_read => {}

@@ -76,3 +76,13 @@ fn a_compare_and_write_reaches_the_secondary_only_after_it_has_matched() {
         assert_eq!(effects(&mut mirror), [expected]);
     }
 }
+
+#[test]
+fn only_a_wait_for_the_own_cluster_counts_as_stuck() {
+    let (mut mirror, later) = (in_sync(Some("w")), NOW + Duration::from_secs(5));
+    let id = mirror.submit(NOW, write(0));
+    mirror.saved(NOW);
+    assert!(!mirror.is_stuck(NOW) && mirror.is_stuck(later));
+    mirror.local_done(NOW, id, Ok(BlockReply::Done));
+    assert!(!mirror.is_stuck(later));
+}

@@ -101,6 +101,9 @@ pub struct PairReport {
     pub peer: String,
     /// The state of this side.
     pub report: Report,
+    /// Adjacent reports with the same value get one decision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 /// A request to a manager.

@@ -8,6 +8,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
 use cairn_mirror::{Report, Verdict};
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -18,7 +19,7 @@ const BATCH_MAX: usize = 256;
 
 impl PairReport {
     pub fn of(pair: &Pair, report: Report) -> Self {
-        Self { pair: pair.id.clone(), volume: pair.name.clone(), peer: pair.peer.clone(), report }
+        Self { pair: pair.id.clone(), volume: pair.name.clone(), peer: pair.peer.clone(), report, group: None }
     }
 }
 
@@ -54,23 +55,25 @@ impl WitnessLink {
     }
 }
 
-type Answer = oneshot::Sender<Result<(String, Verdict), String>>;
+type Answer = oneshot::Sender<Result<(String, Vec<Verdict>), String>>;
 
 /// Sends the reports of all mirrors of a bridge over one connection.
 #[derive(Default)]
 pub struct WitnessQueue {
-    queued: RefCell<Vec<(PairReport, Answer)>>,
+    queued: RefCell<VecDeque<(Vec<PairReport>, Answer)>>,
     wake: Notify,
 }
 
 impl WitnessQueue {
-    /// The verdict of the witness with this fingerprint.
-    pub async fn ask(&self, witness: &str, report: PairReport) -> Result<Verdict> {
+    /// The verdicts of the witness with this fingerprint on the reports of one group.
+    pub async fn ask(&self, witness: &str, mut reports: Vec<PairReport>) -> Result<Vec<Verdict>> {
+        let group = reports.get(1).map(|it| it.pair.clone());
+        reports.iter_mut().for_each(|it| it.group.clone_from(&group));
         let (sender, answer) = oneshot::channel();
-        self.queued.borrow_mut().push((report, sender));
+        self.queued.borrow_mut().push_back((reports, sender));
         self.wake.notify_one();
         match answer.await.map_err(|_| unavailable("the bridge has paused"))?.map_err(unavailable)? {
-            (judge, verdict) if judge == witness => Ok(verdict),
+            (judge, verdicts) if judge == witness => Ok(verdicts),
             _ => Err(Error::Refused("the witness has changed".to_owned())),
         }
     }
@@ -89,12 +92,16 @@ impl WitnessQueue {
                     continue;
                 }
             }
-            let count = self.queued.borrow().len().min(BATCH_MAX);
-            let (reports, answers): (Vec<_>, Vec<_>) = self.queued.borrow_mut().drain(..count).unzip();
+            let (mut reports, mut answers) = (Vec::new(), Vec::new());
+            while reports.len() < BATCH_MAX {
+                let Some((group, answer)) = self.queued.borrow_mut().pop_front() else { break };
+                answers.push((reports.len()..reports.len() + group.len(), answer));
+                reports.extend(group);
+            }
             let outcome = link.ask(site, reports, true).await.map_err(|error| error.to_string());
-            for (index, answer) in answers.into_iter().enumerate() {
-                let _ = answer
-                    .send(outcome.as_ref().map(|(judge, all)| (judge.clone(), all[index])).map_err(String::clone));
+            for (range, answer) in answers {
+                let own = outcome.as_ref().map(|(judge, all)| (judge.clone(), all[range].to_vec()));
+                let _ = answer.send(own.map_err(String::clone));
             }
         }
     }

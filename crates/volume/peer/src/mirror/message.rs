@@ -13,6 +13,9 @@ pub struct MirrorRequest {
     /// The sender's generation. The side that is behind adopts the other's.
     pub generation: u64,
     pub action: Action,
+    /// The ids of the other pairs that switch over together with this one. Release 0.2 ignores them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +31,12 @@ pub enum Action {
     Switch,
     /// Ends the mirror on the secondary.
     End,
+    /// Tells the secondary what the primary is like. Release 0.2 closes the link on this and the following actions.
+    Describe { volume: Box<Description>, unmirrored: Vec<String>, is_stalled: bool },
+    /// Has the other bridge describe the primaries that have changed, and say whether its cluster can write.
+    Inspect,
+    /// The secondary gives up this round, so that its primary can go on without the witness.
+    Revoke(u64),
 }
 
 /// What the holder of the primary says when it connects.
@@ -50,5 +59,8 @@ pub enum MirrorReply {
     Linked {
         dirty: DirtyMap,
         witness: Option<String>,
+    },
+    Inspected {
+        is_stalled: bool,
     },
 }

@@ -4,6 +4,7 @@ use super::message::{Action, MirrorRequest};
 use crate::net::message::Request;
 use crate::peers;
 use crate::site::{Site, optional};
+use crate::tracked::Tracked;
 use cairn_admin::{Error, Result};
 use cairn_mirror::{Log, Side, Standing};
 use cairn_service::{Batch, Record, Store};
@@ -14,10 +15,12 @@ use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 pub const PAIRS: &str = "bridge/mirror/";
-const PROGRESS: &str = "bridge/mirror-progress/";
+pub(super) const PROGRESS: &str = "bridge/mirror-progress/";
 const COVERS: &str = "bridge/mirror-cover/";
 /// The snapshot that a secondary keeps while it is brought up to date.
 pub const BEFORE_RESYNC: &str = "before-resync";
+/// Most sides that change their role in one commit. Each takes five writes.
+const ADOPTIONS_MAX: usize = cairn_wire::mds::services::TRANSACTION_ITEMS_MAX / 5;
 
 /// What a secondary's volume holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +53,29 @@ pub struct Pair {
     pub released: Option<u64>,
     /// The last generation in which an operator has promoted this side.
     pub forced: Option<u64>,
+    /// The tag `vm` of the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// Of a secondary: the volumes of its group in the primary's cluster that are not mirrored to this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmirrored: Vec<String>,
+    /// The switchover cannot wait for the primary's writes to end, because its cluster is stalled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_urgent: bool,
     #[serde(skip)]
     pub revision: u64,
 }
 
 impl Record for Pair {}
+
+/// The last holder has stopped while the secondary had every acknowledged write.
+#[derive(Serialize, Deserialize)]
+pub struct Yielded {
+    /// The revision of the [`Pair`] that asked for the switchover.
+    pub revision: u64,
+}
+
+impl Record for Yielded {}
 
 /// The dirty-region log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -97,6 +118,9 @@ pub struct Progress {
     pub pending_bytes: u64,
     pub copied_bytes: u64,
     pub error: Option<String>,
+    /// An operation waits unusually long for this cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stuck: bool,
 }
 
 impl Record for Progress {}
@@ -105,6 +129,9 @@ impl Record for Progress {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cover {
     pub obstacle: Option<String>,
+    /// The primary's cluster cannot write to the volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stalled: bool,
 }
 
 impl Record for Cover {}
@@ -120,6 +147,7 @@ pub struct Keys {
     pub identity: String,
     pub progress: String,
     pub cover: String,
+    pub yielded: String,
 }
 
 impl Keys {
@@ -133,17 +161,52 @@ impl Keys {
             identity: format!("volume-identity/{id}"),
             progress: format!("{PROGRESS}{id}"),
             cover: format!("{COVERS}{id}"),
+            yielded: format!("mirror-yielded/{id}"),
         }
     }
 
     /// Adds the deletion of the mirror's records to a batch.
     pub fn delete(&self, batch: Batch) -> Batch {
-        let keys = [&self.pair, &self.log, &self.holder, &self.mirrored, &self.progress, &self.cover];
+        let keys = [&self.pair, &self.log, &self.holder, &self.mirrored, &self.progress, &self.cover, &self.yielded];
         keys.into_iter().fold(batch, |batch, key| batch.delete(key))
     }
 }
 
 impl Pair {
+    /// A side of a new mirror.
+    pub fn new(tracked: &Tracked, id: String, peer: String, is_home: bool, group: Option<String>) -> Self {
+        Self {
+            volume: tracked.volume,
+            id,
+            global_id: tracked.global_id.clone(),
+            name: tracked.name.clone(),
+            peer,
+            side: Side::new(1, is_home),
+            content: if is_home { Content::Consistent } else { Content::Partial },
+            is_switching: false,
+            released: None,
+            forced: None,
+            group,
+            unmirrored: Vec::new(),
+            is_urgent: false,
+            revision: 0,
+        }
+    }
+
+    /// All sides in this cluster, by volume id.
+    pub async fn all(store: &Store) -> Result<Vec<Self>> {
+        let stored = store.list::<Self>(PAIRS).await?;
+        let mut all: Vec<Self> = stored.into_iter().map(|it| Self { revision: it.revision, ..it.value }).collect();
+        all.sort_by_key(|it| it.volume);
+        Ok(all)
+    }
+
+    /// True for itself, and for the disks of its machine that are mirrored with the same peer.
+    pub fn is_grouped_with(&self, other: &Self) -> bool {
+        self.volume == other.volume
+            || (self.group.is_some() && (&self.group, &self.peer) == (&other.group, &other.peer))
+    }
+
     pub async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
         let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
         Ok(stored.map(|it| Self { revision: it.revision, ..it.value }))
@@ -165,8 +228,14 @@ impl Pair {
 
     /// A request to the other side.
     pub fn request(&self, action: Action) -> Request {
+        self.request_with(action, &[])
+    }
+
+    /// The same for this pair together with others.
+    pub fn request_with(&self, action: Action, others: &[Self]) -> Request {
+        let with = others.iter().map(|it| it.id.clone()).collect();
         let (global_id, pair, generation) = (self.global_id.clone(), self.id.clone(), self.side.generation);
-        Request::Mirror(MirrorRequest { global_id, pair, generation, action })
+        Request::Mirror(MirrorRequest { global_id, pair, generation, action, with })
     }
 
     /// The log and its revision.
@@ -183,6 +252,23 @@ impl Site {
         if generation <= old.side.generation {
             return Ok(());
         }
+        self.store.commit(self.adoption(Batch::new(), old, generation, why).await?).await?;
+        Ok(())
+    }
+
+    /// Moves all sides of a group to their next generation at once.
+    pub async fn adopt_all(&self, group: &[Pair], why: &str) -> Result<()> {
+        for part in group.chunks(ADOPTIONS_MAX) {
+            let mut batch = Batch::new();
+            for old in part {
+                batch = self.adoption(batch, old, old.side.generation + 1, why).await?;
+            }
+            self.store.commit(batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn adoption(&self, batch: Batch, old: &Pair, generation: u64, why: &str) -> Result<Batch> {
         let ((log, revision), keys) = (old.log(&self.store).await?, old.keys());
         let side = Side::new(generation, old.side.is_home);
         let content = match (old.side.is_primary(), side.is_primary()) {
@@ -191,13 +277,13 @@ impl Site {
             _ => Content::Consistent,
         };
         let (code, role) = if side.is_primary() { ("BRG-4002", "primary") } else { ("BRG-4003", "secondary") };
-        let batch = Pair { side, content, is_switching: false, released: None, ..old.clone() }.write(Batch::new());
+        let new = Pair { side, content, is_switching: false, is_urgent: false, released: None, ..old.clone() };
+        let batch = Pair { unmirrored: Vec::new(), ..new }.write(batch);
         let batch =
             batch.expect(&keys.log, revision).put(keys.log, &StoredLog(Log { dirty: log.dirty, ..Log::default() }));
         let text = format!("volume {} is now the {role} of its mirror: {why}", old.name);
         tracing::info!("{text}");
-        self.store.commit(batch.delete(keys.holder).delete(keys.progress).event(Severity::Info, code, text)).await?;
-        Ok(())
+        Ok(batch.delete(keys.holder).delete(keys.progress).event(Severity::Info, code, text))
     }
 
     /// The mirror of a volume that must have one.
@@ -230,7 +316,8 @@ pub struct Mirror {
     pub role: &'static str,
     /// The other cluster.
     pub peer: String,
-    /// `in-sync`, `copying`, `disconnected`, `blocked` while I/O waits for the witness or an operator, or `switching`.
+    /// `in-sync`, `copying`, `disconnected`, `blocked` while I/O waits for the witness or an operator, `stalled` while
+    /// the primary's cluster cannot write, or `switching`.
     pub state: &'static str,
     /// Rises with each change of the primary.
     pub generation: u64,
@@ -244,9 +331,14 @@ pub struct Mirror {
     pub failover_obstacle: Option<String>,
     /// Why the sides are not connected.
     pub error: Option<String>,
+    /// The tag `vm`. The mirrors that share it and the peer fail over together.
+    pub group: Option<String>,
+    /// The sides are linked and have a round, whatever the state is.
+    #[serde(skip)]
+    pub is_in_sync: bool,
 }
 
-async fn by_volume<T: Record>(store: &Store, prefix: &str) -> Result<BTreeMap<u64, T>> {
+pub(super) async fn by_volume<T: Record>(store: &Store, prefix: &str) -> Result<BTreeMap<u64, T>> {
     let all = store.list::<T>(prefix).await?;
     Ok(all.into_iter().filter_map(|it| Some((it.key[prefix.len()..].parse().ok()?, it.value))).collect())
 }
@@ -262,16 +354,18 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
     let show = |pair: Pair| {
         let progress = progress.remove(&pair.volume).unwrap_or_default();
         let is_in_sync = progress.is_linked && (progress.is_in_sync || pair.side.round.is_some());
+        let cover = covers.remove(&pair.volume);
         let state = match () {
             () if pair.is_switching => "switching",
+            () if cover.as_ref().is_some_and(|it| it.is_stalled) => "stalled",
             () if is_in_sync => "in-sync",
             () if progress.is_linked => "copying",
             () if progress.is_blocked => "blocked",
             () => "disconnected",
         };
-        let failover_obstacle = match covers.remove(&pair.volume) {
+        let failover_obstacle = match cover {
             None => Some("the bridge of this cluster has not reported on it".to_owned()),
-            Some(Cover { obstacle: None }) if !is_in_sync => Some("the secondary is not in sync".to_owned()),
+            Some(Cover { obstacle: None, .. }) if !is_in_sync => Some("the secondary is not in sync".to_owned()),
             Some(cover) => cover.obstacle,
         };
         Mirror {
@@ -288,10 +382,20 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
             automatic_failover: failover_obstacle.is_none(),
             failover_obstacle,
             error: progress.error,
+            group: pair.group,
+            is_in_sync,
         }
     };
     let mut all: Vec<Mirror> = pairs.into_iter().map(|it| it.value).map(show).collect();
     all.sort_by(|a, b| a.volume.cmp(&b.volume));
+    let behind: Vec<Mirror> = all.iter().filter(|it| it.group.is_some() && !it.is_in_sync).cloned().collect();
+    for it in all.iter_mut().filter(|it| it.is_in_sync) {
+        let is_mate = |other: &&Mirror| (&other.group, &other.peer, other.role) == (&it.group, &it.peer, it.role);
+        if let Some(other) = behind.iter().find(is_mate) {
+            let obstacle = format!("volume {} of the same machine is not in sync", other.volume);
+            (it.automatic_failover, it.failover_obstacle) = (false, Some(obstacle));
+        }
+    }
     Ok(all)
 }
 
@@ -310,6 +414,8 @@ mod tests {
     #[test]
     fn the_documented_records_are_read_and_written_unchanged() {
         check::<Pair>("bridge/mirror/ID");
+        check::<Pair>("bridge/mirror/ID2");
+        check::<Yielded>("mirror-yielded/ID");
         check::<StoredLog>("mirror-log/ID");
         check::<Holder>("volume-unlock/ID");
         check::<Mirrored>("volume-mirror/ID");

@@ -224,6 +224,7 @@ pub enum Order {
     Failover(crate::recovery::Failover),
     Failback(crate::recovery::Failback),
     CancelMove { volume: u64 },
+    ForceMirrors { volumes: Vec<u64> },
 }
 
 /// A part of a snapshot.

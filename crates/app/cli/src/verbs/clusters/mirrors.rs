@@ -1,9 +1,11 @@
 //! The parts of `cairn replication` that concern synchronous replication.
 
-use super::{print_notes, show, with_site};
+use super::{or_dash, print_notes, show, with_site};
 use crate::context::Context;
-use anyhow::Result;
-use cairn_bridge::mirror::{self, Mirror};
+use crate::exit::usage;
+use crate::quote::escape;
+use anyhow::{Result, bail};
+use cairn_bridge::mirror::{self, Mirror, Switch};
 use cairn_types::format_size;
 
 /// True when the volumes are mirrored. A mixture is refused.
@@ -20,23 +22,50 @@ pub(super) fn are_mirrored(context: &Context, volumes: &[String]) -> Result<bool
     })
 }
 
-/// A switchover of each volume, or a forced failover. It stops at the first that fails.
-pub(super) fn switch(context: &Context, volumes: &[String], force: bool) -> Result<()> {
-    let switched = with_site(context, async |site| {
-        let mut switched = Vec::new();
-        for name in volumes {
-            switched.push(if force {
-                mirror::force(site, name).await?
-            } else {
-                mirror::switchover(site, name).await?
-            });
+/// The named volumes, and the mirrors of the named machines. None if a machine has no mirror.
+fn with_machines(context: &Context, volumes: &[String], machines: &[String]) -> Result<Option<Vec<String>>> {
+    let (all, mut names) = (with_site(context, async |site| mirror::list(site.store()).await)?, volumes.to_vec());
+    for machine in machines {
+        let count = names.len();
+        names.extend(all.iter().filter(|it| it.group.as_ref() == Some(machine)).map(|it| it.volume_id.to_string()));
+        if names.len() == count {
+            return Ok(None);
         }
-        Ok(switched)
-    })?;
-    print(context, &switched)
+    }
+    Ok(Some(names))
 }
 
-pub(crate) fn print(context: &Context, all: &[Mirror]) -> Result<()> {
+/// True when the volumes and the machines are mirrored. A machine with asynchronous replicas stands for those.
+pub(super) fn are_all_mirrored(context: &Context, volumes: &[String], machines: &[String]) -> Result<bool> {
+    let replicas = with_site(context, async |site| cairn_bridge::replication::list(site.store()).await)?;
+    if replicas
+        .iter()
+        .any(|it| it.state != "stopped" && it.group.as_ref().is_some_and(|group| machines.contains(group)))
+    {
+        return Ok(false);
+    }
+    are_mirrored(context, &with_machines(context, volumes, machines)?.unwrap_or_else(|| volumes.to_vec()))
+}
+
+/// A switchover or a forced failover. It asks before it leaves a part of a machine behind.
+pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<()> {
+    let unknown = || cairn_admin::Error::NotFound("no mirrored volume has that tag vm".to_owned());
+    let switch = Switch { volumes: with_machines(context, &switch.volumes, machines)?.ok_or_else(unknown)?, ..switch };
+    let plan = with_site(context, async |site| switch.plan(site).await)?;
+    if let Some(warning) = plan.warning() {
+        eprintln!("warning: {}", escape(&warning));
+        match if yes { Some(true) } else { crate::confirm::ask("Continue?")? } {
+            Some(false) => bail!("nothing was changed"),
+            // For a script, `--alone` is the confirmation.
+            None if !switch.alone => return Err(usage("nothing was changed; confirm it with --yes")),
+            _ => {}
+        }
+    }
+    print_table(context, &with_site(context, async |site| plan.run(site).await)?)
+}
+
+/// Prints mirrors without notes. Right after a change those would describe a state that passes by itself.
+pub(crate) fn print_table(context: &Context, all: &[Mirror]) -> Result<()> {
     let row = |it: &Mirror| {
         [
             it.volume.clone(),
@@ -45,9 +74,14 @@ pub(crate) fn print(context: &Context, all: &[Mirror]) -> Result<()> {
             it.state.to_owned(),
             if it.role == "primary" { format_size(it.pending_bytes).to_string() } else { "-".to_owned() },
             if it.automatic_failover { "automatic" } else { "manual" }.to_owned(),
+            or_dash(it.group.as_ref()),
         ]
     };
-    show(context, (&all, all), ["MIRROR", "ROLE", "PEER", "STATE", "TO COPY", "FAILOVER"], row)?;
+    show(context, (&all, all), ["MIRROR", "ROLE", "PEER", "STATE", "TO COPY", "FAILOVER", "VM"], row)
+}
+
+pub(crate) fn print(context: &Context, all: &[Mirror]) -> Result<()> {
+    print_table(context, all)?;
     let note =
         |it: &Mirror| Some(format!("volume {}: {}", it.volume, it.error.as_ref().or(it.failover_obstacle.as_ref())?));
     print_notes(all.iter().filter(|_| !context.json()).filter_map(note));

@@ -89,8 +89,8 @@ pub enum ReplicationCommand {
     /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost.
     Switchover {
         /// The volumes. Their clients in the old primary's cluster lose them.
-        #[arg(required = true)]
-        volumes: Vec<String>,
+        #[command(flatten)]
+        group: Group,
     },
     /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
     Failback {
@@ -135,9 +135,17 @@ pub struct Group {
     /// Leaves out the other volumes with the same tag `vm`.
     #[arg(long)]
     alone: bool,
+    /// Does not ask before it leaves a part of a machine behind.
+    #[arg(short, long)]
+    yes: bool,
 }
 
 impl Group {
+    fn switch_mirrors(&self, context: &Context, force: bool) -> Result<()> {
+        let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone, force };
+        mirrors::switch(context, switch, &self.vm, self.yes)
+    }
+
     async fn names(&self, site: &cairn_bridge::Site) -> cairn_admin::Result<Vec<String>> {
         let mut names = self.volumes.clone();
         for vm in &self.vm {
@@ -163,14 +171,14 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             let new = NewMirror { volume, to: to.clone() };
             let created = with_site(context, async |site| mirror::create(site, new).await)?;
             note_placement(context, &[created.volume_id], to)?;
-            mirrors::print(context, &[created])
+            mirrors::print_table(context, &[created])
         }
-        C::Switchover { volumes } => mirrors::switch(context, volumes, false),
-        C::Failover { group, force, point, .. } if mirrors::are_mirrored(context, &group.volumes)? => {
-            if point.is_some() || !group.vm.is_empty() {
-                return Err(usage("a synchronously replicated volume takes no --point or --vm"));
+        C::Switchover { group } => group.switch_mirrors(context, false),
+        C::Failover { group, force, point, .. } if mirrors::are_all_mirrored(context, &group.volumes, &group.vm)? => {
+            if point.is_some() {
+                return Err(usage("a synchronously replicated volume takes no --point"));
             }
-            mirrors::switch(context, &group.volumes, *force)
+            group.switch_mirrors(context, *force)
         }
         C::Delete { subject: Subject { volume: Some(name), .. }, .. }
             if mirrors::are_mirrored(context, std::slice::from_ref(name))? =>

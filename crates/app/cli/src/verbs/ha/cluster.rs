@@ -7,6 +7,7 @@ use crate::quote::escape;
 use crate::units;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
+use cairn_bridge::{Site, manager};
 use cairn_command::reachability::accepts;
 use cairn_ha::maintenance::{absent, enter, pending};
 use cairn_ha::model::Stage;
@@ -20,6 +21,8 @@ use tokio::time::Instant;
 
 /// How long an agent may take to connect once the metadata servers are back.
 const AGENT_SECONDS_MAX: u64 = 20;
+/// How long the mirrors may take to give up their witness.
+const WITNESS_SECONDS_MAX: u64 = 30;
 
 /// How long each step may take.
 #[derive(Args, Debug)]
@@ -102,6 +105,19 @@ impl Patience {
         Ok(replies.into_iter().filter(|it| it.units.is_some()).map(|it| it.host_id).collect())
     }
 
+    /// Keeps the witness from taking the stop for a failure.
+    async fn keep_mirrors(&self, local: &Local) -> Result<()> {
+        let limit = Duration::from_secs(self.timeout.min(WITNESS_SECONDS_MAX));
+        let guarded = manager::pause_witness(&Site::new(local), limit).await?;
+        let trouble = format!("these mirrors may fail over to the other cluster: {}", escape(&guarded.join(", ")));
+        match guarded.is_empty() {
+            true => {}
+            false if self.force => eprintln!("warning: {trouble}"),
+            false => bail!("{trouble}; see that the bridge runs, and run the command again, or with --force"),
+        }
+        Ok(())
+    }
+
     async fn pass(&self, local: &Local, stage: Stage, step: &str, task: Option<Task>) -> Result<()> {
         eprintln!("{step}");
         enter(local, Some(stage)).await?;
@@ -129,6 +145,7 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
     }
     let (inventory, obedient) = context.with_local(async |local| {
         patience.pass(local, Stage::StopResources, "stopping the HA resources", None).await?;
+        patience.keep_mirrors(local).await?;
         patience.pass(local, Stage::StopClients, "stopping the clients", Some(Task::StopClients)).await?;
         let inventory = Inventory::read(local).await?;
         let has_units = inventory.members().flat_map(|host| &host.agents).any(|agent| agent.has_units);
@@ -190,6 +207,9 @@ fn start(context: &Context, patience: &Patience) -> Result<()> {
         // Agents run a hook when its stage begins, so a second attempt must leave that stage first.
         patience.pass(local, Stage::StopResources, "checking the agents", None).await?;
         patience.pass(local, Stage::StartClients, "starting the clients", Some(Task::Start)).await?;
+        if manager::resume_witness(&Site::new(local)).await? {
+            eprintln!("the witness is enabled again");
+        }
         enter(local, None).await?;
         eprintln!("the HA resources are starting; `cairn ha status` shows them");
         Ok(())

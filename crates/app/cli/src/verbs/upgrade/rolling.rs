@@ -56,7 +56,12 @@ pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
         if dry_run {
             eprintln!("this was a dry run; nothing was changed");
         } else {
-            rollout.restart_all(&hosts, &work).await.inspect_err(|_| {
+            // Agents of release 0.2 do not tell the witness that the cluster is alive while its bridge restarts.
+            let restarted = tokio::select! {
+                restarted = rollout.restart_all(&hosts, &work) => restarted,
+                never = cairn_bridge::manager::attest_always(cairn_bridge::Site::new(local)) => match never {},
+            };
+            restarted.inspect_err(|_| {
                 eprintln!("the upgrade has stopped; when the cause is fixed, the same command continues from there");
             })?;
         }
@@ -188,12 +193,23 @@ impl Rollout<'_> {
     }
 
     async fn restart(&self, host: &Reply, unit: &str) -> Result<()> {
+        let in_sync: Vec<u64> =
+            self.mirrors().await?.iter().filter(|it| it.is_in_sync).map(|it| it.volume_id).collect();
         let (task, patience) = (Task::Restart { unit: unit.to_owned() }, Duration::from_secs(self.seconds));
         let replies = tasks::ask(&self.store, Some(&host.host_id), task, patience, |all| !all.is_empty()).await?;
         if let Some(why) = &replies.first().with_context(|| format!("{unit} was not restarted in time"))?.error {
             bail!("{why}");
         }
-        self.wait_for_health(self.seconds).await.with_context(|| format!("after the restart of {unit}"))
+        self.wait_for_health(self.seconds).await.with_context(|| format!("after the restart of {unit}"))?;
+        let have_caught_up = async || {
+            Ok(self.mirrors().await?.iter().all(|it| it.is_in_sync || !in_sync.contains(&it.volume_id)).then_some(()))
+        };
+        let caught_up = poll(self.seconds, have_caught_up).await?;
+        caught_up.with_context(|| format!("a mirror is not in sync after the restart of {unit}; see `cairn explain`"))
+    }
+
+    async fn mirrors(&self) -> Result<Vec<cairn_bridge::mirror::Mirror>> {
+        Ok(cairn_bridge::mirror::list(&self.store).await?)
     }
 
     async fn wait_for_health(&self, seconds: u64) -> Result<()> {

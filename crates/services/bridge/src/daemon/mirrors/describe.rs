@@ -1,0 +1,172 @@
+//! Has secondaries follow the names and tags of their primaries.
+
+use super::Bridge;
+use crate::mirror::message::Action;
+use crate::mirror::records::Pair;
+use crate::mirror::unmirrored;
+use crate::net::message::Description;
+use crate::peers::Peer;
+use crate::site::optional;
+use crate::tracked::Tracked;
+use cairn_admin::{Error, Result, volumes};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep, timeout};
+use cairn_service::Change;
+use cairn_types::{GlobalId, Instant};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Notify};
+
+/// The least time between two passes, and the time after one that has failed.
+const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// A description is repeated after this long, which undoes a change on the secondary.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+/// How long a command waits for the descriptions.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Most names of unmirrored volumes that a secondary keeps.
+const UNMIRRORED_MAX: usize = 16;
+
+/// What is described again when it changes.
+#[derive(PartialEq, Eq)]
+struct Facts {
+    generation: u64,
+    name: String,
+    tags: BTreeMap<String, String>,
+    unmirrored: Vec<String>,
+    is_stalled: bool,
+}
+
+/// What a peer has accepted and when, by the id of the pair.
+type Accepted = BTreeMap<String, (Facts, Instant)>;
+
+#[derive(Default)]
+pub(super) struct Descriptions {
+    peers: RefCell<BTreeMap<String, Rc<Mutex<Accepted>>>>,
+    pub are_due: Notify,
+}
+
+impl Bridge {
+    pub(super) async fn keep_describing(&self) -> Result<()> {
+        let mut changes = self.site.handle.subscribe().await?;
+        loop {
+            sleep(PAUSE).await;
+            let listed = self.mirrors.listed.borrow().clone();
+            let peers: BTreeSet<_> = listed.iter().filter(|it| it.side.is_primary()).map(|it| &it.peer).collect();
+            // This pass sees all that has changed so far.
+            while let Some(changed) = futures::FutureExt::now_or_never(changes.next()) {
+                changed?;
+            }
+            let mut wait = REPEAT_AFTER;
+            for outcome in futures::future::join_all(peers.iter().map(|peer| self.describe_to(peer))).await {
+                if let Err(error) = outcome {
+                    tracing::debug!("a secondary has not followed its primary: {error}");
+                    wait = RETRY_PAUSE;
+                }
+            }
+            let changed = async {
+                loop {
+                    let next = changes.next().await?;
+                    if next.missed || next.changes.iter().any(|it| matches!(it.1, Change::Volume(_))) {
+                        return Ok::<_, Error>(());
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.mirrors.descriptions.are_due.notified() => {}
+                changed = timeout(wait, changed) => changed.unwrap_or(Ok(()))?,
+            }
+        }
+    }
+
+    /// Brings a peer up to date before the roles change. A failure does not keep them from changing.
+    pub(super) async fn describe_now(&self, peer: &str) {
+        let _ = timeout(WAIT_MAX, self.describe_to(peer)).await;
+    }
+
+    async fn describe_to(&self, peer: &str) -> Result<()> {
+        let accepted = Rc::clone(self.mirrors.descriptions.peers.borrow_mut().entry(peer.to_owned()).or_default());
+        let (site, mut accepted) = (&self.site, accepted.lock().await);
+        let (pairs, catalog) = (Pair::all(&site.store).await?, volumes::list(&site.cluster).await?);
+        accepted.retain(|_, (_, time)| since(*time) < REPEAT_AFTER);
+        let (mut open, mut outcome) = (None, Ok(()));
+        for pair in pairs.iter().filter(|it| it.peer == peer && it.side.is_primary()) {
+            let found = catalog.0.iter().zip(&catalog.1).find(|it| it.0.volume == pair.volume());
+            let Some((info, details)) = found else { continue };
+            let facts = Facts {
+                generation: pair.side.generation,
+                name: info.name.clone(),
+                tags: details.tags.clone(),
+                unmirrored: unmirrored(pair, &pairs, &catalog),
+                is_stalled: self.is_primary_stalled(pair),
+            };
+            if accepted.get(&pair.id).is_some_and(|it| it.0 == facts) {
+                continue;
+            }
+            accepted.remove(&pair.id);
+            let link = match open.take() {
+                Some(link) => link,
+                None => site.connect(&site.peer(peer).await?).await?,
+            };
+            let mut volume = Box::new(site.describe(&site.tracked(info).await?).await?);
+            // A suffix that it got only because its name is taken here does not travel back.
+            let plain = info.name.strip_suffix(&format!(".{}", site.peer(peer).await?.name));
+            if let Some(plain) = plain.filter(|plain| catalog.0.iter().any(|it| it.name == *plain)) {
+                plain.clone_into(&mut volume.name);
+            }
+            let action =
+                Action::Describe { volume, unmirrored: facts.unmirrored.clone(), is_stalled: facts.is_stalled };
+            match open.insert(link).call(&pair.request(action)).await {
+                Ok(_) => drop(accepted.insert(pair.id.clone(), (facts, monotonic()))),
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome
+    }
+
+    pub(super) async fn follow_primary(
+        &self,
+        peer: &Peer,
+        pair: &Pair,
+        source: &Description,
+        (mut unmirrored, is_stalled): (Vec<String>, bool),
+    ) -> Result<()> {
+        if pair.side.is_primary() {
+            return Err(Error::Refused(format!("volume {} is the primary", pair.name)));
+        }
+        self.secondary(pair.volume()).is_primary_stalled.set(is_stalled);
+        unmirrored.retain(|name| cairn_peer::peers::check_text(name).is_ok());
+        unmirrored.truncate(UNMIRRORED_MAX);
+        if unmirrored != pair.unmirrored {
+            let change =
+                |now: Option<Pair>| Ok::<_, Error>(now.map(|now| Pair { unmirrored: unmirrored.clone(), ..now }));
+            self.site.store.update(&pair.keys().pair, change).await?;
+        }
+        let tracked = self.site.tracked_by_id(pair.volume()).await?;
+        self.follow(&tracked, source, false).await?;
+        self.rename_secondary(peer, &tracked, &source.name).await
+    }
+
+    /// While the name is not free, the secondary gives up its old one, and the error has the primary try again.
+    async fn rename_secondary(&self, peer: &Peer, tracked: &Tracked, name: &str) -> Result<()> {
+        let (cluster, qualified) = (&self.site.cluster, format!("{name}.{}", peer.name));
+        if tracked.name == name {
+            return Ok(());
+        }
+        // Such names would hide a volume or a snapshot of this cluster.
+        if name.starts_with('.') || name.contains('@') || GlobalId::parse(name).is_some() {
+            return Err(Error::Refused(format!("the name `{name}` is reserved")));
+        }
+        let renamed = match optional(cluster.volume(name).await)? {
+            Some(_) => Err(Error::Exists(format!("another volume is named {name}"))),
+            None => volumes::rename(cluster, tracked.id(), name.to_owned()).await,
+        };
+        if renamed.is_err() && tracked.name != qualified {
+            volumes::rename(cluster, tracked.id(), qualified).await?;
+        }
+        renamed
+    }
+}

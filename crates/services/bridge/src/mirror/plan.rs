@@ -1,0 +1,112 @@
+//! Which mirrors a switchover or a forced failover takes, and which disks of their machines it leaves behind.
+
+use super::records::{Content, Pair};
+use crate::site::Site;
+use cairn_admin::{Error, Result, volumes};
+use cairn_policy::GROUP_TAG;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::VolumeDetails;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A switchover or a forced failover.
+#[derive(Clone, Debug, Default)]
+pub struct Switch {
+    /// The volumes. Each brings the other mirrors of its machine along.
+    pub volumes: Vec<String>,
+    /// Leaves those out.
+    pub alone: bool,
+    /// This side serves without the other side and the witness.
+    pub force: bool,
+}
+
+/// What a [`Switch`] would do.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Each begins with a volume that was named.
+    pub(super) groups: Vec<Vec<Pair>>,
+    pub(super) is_forced: bool,
+    /// The disks of the same machines that would not move, each with the reason.
+    left_behind: BTreeSet<String>,
+}
+
+/// The volumes of a primary's machine that are not mirrored with its peer.
+pub(crate) fn unmirrored(own: &Pair, pairs: &[Pair], catalog: &(Vec<VolumeInfo>, Vec<VolumeDetails>)) -> Vec<String> {
+    let is_mate = |details: &VolumeDetails| own.group.is_some() && details.tags.get(GROUP_TAG) == own.group.as_ref();
+    let is_mirrored = |info: &VolumeInfo| pairs.iter().any(|it| it.volume() == info.volume && it.peer == own.peer);
+    let found = catalog.0.iter().zip(&catalog.1).filter(|(info, details)| is_mate(details) && !is_mirrored(info));
+    found.map(|(info, _)| info.name.clone()).collect()
+}
+
+impl Switch {
+    /// Finds the groups. It changes no role.
+    pub async fn plan(&self, site: &Site) -> Result<Plan> {
+        // A name must mean here what it means in the primary's cluster.
+        let mut secondaries = BTreeMap::new();
+        for name in &self.volumes {
+            let pair = site.pair_of(name).await?;
+            secondaries.extend((!pair.side.is_primary()).then(|| (pair.peer.clone(), pair)));
+        }
+        futures::future::join_all(secondaries.values().map(|pair| site.inspect_other_side(pair))).await;
+        let (mut all, catalog) = (Pair::all(&site.store).await?, volumes::list(&site.cluster).await?);
+        for pair in &mut all {
+            if let Some((info, details)) = catalog.0.iter().zip(&catalog.1).find(|it| it.0.volume == pair.volume()) {
+                (pair.name, pair.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());
+            }
+        }
+        let mut named: Vec<&Pair> = Vec::new();
+        for name in &self.volumes {
+            let volume = site.pair_of(name).await?.volume;
+            named.push(
+                all.iter()
+                    .find(|it| it.volume == volume)
+                    .ok_or_else(|| Error::NotFound(format!("volume {name} has no mirror")))?,
+            );
+        }
+        let mut plan = Plan { groups: Vec::new(), is_forced: self.force, left_behind: BTreeSet::new() };
+        for own in &named {
+            if !plan.groups.iter().any(|group| group[0].is_grouped_with(own)) {
+                let elsewhere = match own.side.is_primary() {
+                    true if self.force => Vec::new(),
+                    true => unmirrored(own, &all, &catalog),
+                    false => own.unmirrored.clone(),
+                };
+                plan.left_behind.extend(elsewhere.iter().map(|name| format!("{name} (not mirrored between the two)")));
+                self.add_group(&mut plan, own, &named, &all)?;
+            }
+        }
+        Ok(plan)
+    }
+
+    fn add_group(&self, plan: &mut Plan, own: &Pair, named: &[&Pair], all: &[Pair]) -> Result<()> {
+        let mut group = vec![own.clone()];
+        for it in all.iter().filter(|it| it.is_grouped_with(own) && it.volume != own.volume) {
+            let is_there = !self.force && it.side.is_primary() != own.side.is_primary();
+            let why = match named.contains(&it) {
+                true if is_there => {
+                    return Err(Error::Refused(format!(
+                        "the primaries of volumes {} and {} are in different clusters; name the one that is to move",
+                        own.name, it.name
+                    )));
+                }
+                false if is_there || (self.alone && self.force && it.side.is_primary()) => continue,
+                false if self.alone => "left out",
+                false if self.force && it.content == Content::Partial => "its first copy is not complete",
+                _ => {
+                    group.push(it.clone());
+                    continue;
+                }
+            };
+            plan.left_behind.insert(format!("{} ({why})", it.name));
+        }
+        plan.groups.push(group);
+        Ok(())
+    }
+}
+
+impl Plan {
+    /// Says which disks of the machines would stay behind, if any would.
+    pub fn warning(&self) -> Option<String> {
+        let names = self.left_behind.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        (!names.is_empty()).then(|| format!("a part of the machine would stay behind: {names}"))
+    }
+}

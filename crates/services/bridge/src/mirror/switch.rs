@@ -1,0 +1,192 @@
+//! Switchovers and forced failovers of groups of mirrors.
+
+use super::message::{Action, MirrorReply};
+use super::records::Pair;
+use super::{Mirror, POLL, Plan, SWITCH_TIME_MAX, Switch};
+use crate::net::message::{Order, Reply, Request};
+use crate::site::{Site, unavailable};
+use cairn_admin::dependents::{self, Operation};
+use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep, timeout};
+use cairn_mirror::Standing;
+use cairn_service::Batch;
+use cairn_wire::mds::Severity;
+use std::time::Duration;
+
+/// How long a switchover waits for a copy to end, and for sides that are not linked. The second outlasts the session
+/// of a holder that was killed.
+const COPY_WAIT: Duration = Duration::from_secs(40);
+const LINK_WAIT: Duration = Duration::from_secs(15);
+/// How long the other side may take to answer before it counts as lost.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Makes the secondaries of a volume's machine the primaries, with nothing lost. Clients of the old primaries lose
+/// the volumes.
+pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
+    Switch { volumes: vec![name.to_owned()], ..Switch::default() }.run(site, false).await
+}
+
+/// Makes this side of a volume's machine serve without the other side and the witness. It is refused while the other
+/// side can write.
+pub async fn force(site: &Site, name: &str) -> Result<Mirror> {
+    Switch { volumes: vec![name.to_owned()], alone: false, force: true }.run(site, false).await
+}
+
+pub(crate) fn not_forced(pair: &Pair, why: &str) -> Error {
+    Error::Refused(format!("volume {} is not forced: {why}", pair.name))
+}
+
+impl Switch {
+    /// Returns the first volume's mirror. Without `partial` it refuses to leave a part of a machine behind.
+    pub async fn run(&self, site: &Site, partial: bool) -> Result<Mirror> {
+        let plan = self.plan(site).await?;
+        if let Some(warning) = plan.warning().filter(|_| !partial) {
+            return Err(Error::Refused(format!("{warning}; confirm that with `partial`")));
+        }
+        plan.run(site).await?.into_iter().next().ok_or_else(|| Error::Invalid("name a volume".to_owned()))
+    }
+}
+
+impl Plan {
+    /// Switches one group after the other, and stops at the first that fails.
+    pub async fn run(&self, site: &Site) -> Result<Vec<Mirror>> {
+        for group in &self.groups {
+            match self.is_forced {
+                true => Box::pin(site.force_group(group)).await?,
+                false => Box::pin(site.switch_group(group)).await?,
+            }
+        }
+        let all = self.groups.concat();
+        if self.is_forced { site.mirrors(&all).await } else { site.steady_mirrors(&all).await }
+    }
+}
+
+impl Site {
+    /// Has the other side describe its primaries. True if it says that it cannot write to this volume.
+    pub(crate) async fn inspect_other_side(&self, pair: &Pair) -> bool {
+        let reply =
+            async { self.connect(&self.peer(&pair.peer).await?).await?.call(&pair.request(Action::Inspect)).await };
+        matches!(
+            timeout(ANSWER_TIME_MAX, reply).await,
+            Ok(Ok(Reply::Mirror(MirrorReply::Inspected { is_stalled: true })))
+        )
+    }
+
+    /// Waits for mirrors that are about to be in sync.
+    async fn await_sync(&self, group: &[Pair]) -> Result<()> {
+        let begun = monotonic();
+        loop {
+            let behind =
+                self.mirrors(group).await?.into_iter().zip(group).find(|(it, old)| {
+                    !it.is_in_sync && it.state != "switching" && it.generation == old.side.generation
+                });
+            let Some((Mirror { volume, state, .. }, _)) = behind else { return Ok(()) };
+            let (wait, how) = match state {
+                "copying" => (COPY_WAIT, "try again when `cairn replication list` shows that"),
+                "stalled" => (Duration::ZERO, "run `cairn replication failover --force` in the secondary's cluster"),
+                _ => (LINK_WAIT, "see `cairn explain`"),
+            };
+            if since(begun) >= wait {
+                return Err(Error::Refused(format!(
+                    "volume {volume} is {state}, and a switchover needs both sides in sync; {how}"
+                )));
+            }
+            sleep(2 * POLL).await;
+        }
+    }
+
+    pub(crate) async fn set_switching(&self, group: &[Pair], (is_switching, is_urgent): (bool, bool)) -> Result<()> {
+        let add = |batch, pair: &Pair| Pair { is_switching, is_urgent, ..pair.clone() }.write(batch);
+        Ok(self.store.commit(group.iter().fold(Batch::new(), add)).await.map(drop)?)
+    }
+
+    /// Asks the holders of primaries to hand them over.
+    pub(crate) async fn begin_switchover(&self, old: &[Pair]) -> Result<()> {
+        self.await_sync(old).await?;
+        for pair in old {
+            dependents::check(&self.local, &self.info(pair.volume()).await?, Operation::Switchover).await?;
+        }
+        if let Some(first) = old.first()
+            && self.inspect_other_side(first).await
+        {
+            return Err(Error::Refused(format!("the secondary of volume {} lacks its chunk servers", first.name)));
+        }
+        let is_urgent = !self.stalled(old).await?.is_empty();
+        let mut group = self.pairs(old.iter().map(Pair::volume)).await?;
+        let is_unchanged = |now: &Pair| old.iter().any(|it| (&it.id, &it.side) == (&now.id, &now.side));
+        group.retain(|it| it.side.is_primary() && !it.is_switching && is_unchanged(it));
+        if group.is_empty() { Ok(()) } else { self.set_switching(&group, (true, is_urgent)).await }
+    }
+
+    /// Asks the other side to hand its primaries over.
+    async fn request_switchover(&self, group: &[Pair]) -> Result<()> {
+        let lost = |error| unavailable(format!("{error}. If that cluster is lost, use `failover --force`"));
+        let mut link = self.connect(&self.peer(&group[0].peer).await?).await.map_err(lost)?;
+        // A bridge of release 0.2 does not wait, and takes one volume with each request.
+        self.await_sync(group).await?;
+        link.call(&group[0].request_with(Action::Switch, &group[1..])).await?;
+        for pair in &group[1..] {
+            link.call(&pair.request(Action::Switch)).await?;
+        }
+        Ok(())
+    }
+
+    async fn switch_group(&self, group: &[Pair]) -> Result<()> {
+        match group[0].side.is_primary() {
+            true => self.begin_switchover(group).await?,
+            false => self.request_switchover(group).await?,
+        }
+        let deadline = monotonic() + SWITCH_TIME_MAX + ANSWER_TIME_MAX;
+        for old in group {
+            let mut now = self.pair(old.volume()).await?;
+            while now.side.generation == old.side.generation {
+                if (old.side.is_primary() && !now.is_switching) || monotonic() > deadline {
+                    return Err(unavailable(format!("volume {} has not switched; see `cairn explain`", old.name)));
+                }
+                sleep(POLL).await;
+                now = self.pair(old.volume()).await?;
+            }
+            let told = self.ask_other_side(&now, Action::Compare).await;
+            told.map_err(|error| unavailable(format!("{error}. The switchover completes when the link is back")))?;
+        }
+        Ok(())
+    }
+
+    async fn force_group(&self, group: &[Pair]) -> Result<()> {
+        let (primaries, secondaries): (Vec<Pair>, Vec<Pair>) =
+            group.iter().cloned().partition(|it| it.side.is_primary());
+        let order = match &secondaries[..] {
+            [] => return self.release(&primaries).await,
+            // A bridge of release 0.2 knows only this order.
+            [only] => Order::ForceMirror { volume: only.volume },
+            all => Order::ForceMirrors { volumes: all.iter().map(|it| it.volume).collect() },
+        };
+        self.connect_home().await?.call(&Request::Order(order)).await?;
+        futures::future::try_join_all(primaries.iter().map(|it| self.release_if_blocked(it))).await.map(drop)
+    }
+
+    /// Lets blocked primaries go on alone. It needs no bridge in this cluster.
+    pub(crate) async fn release(&self, group: &[Pair]) -> Result<()> {
+        let released = futures::future::try_join_all(group.iter().map(|it| self.release_if_blocked(it))).await?;
+        let why = "it is the primary, and does not wait for an operator; to move it, run this in the other cluster";
+        group.first().filter(|_| !released.contains(&true)).map_or(Ok(()), |pair| Err(not_forced(pair, why)))
+    }
+
+    async fn release_if_blocked(&self, pair: &Pair) -> Result<bool> {
+        let (pair, (log, _)) = (self.pair(pair.volume()).await?, pair.log(&self.store).await?);
+        if log.standing != Standing::Leaving {
+            return Ok(false);
+        }
+        // A secondary that answers must give its round up first.
+        if let Ok(Ok(_)) = timeout(ANSWER_TIME_MAX, self.ask_other_side(&pair, Action::Compare)).await
+            && self.ask_other_side(&pair, Action::Revoke(log.round)).await? > pair.side.generation
+        {
+            return Err(not_forced(&pair, "the other cluster has taken it over"));
+        }
+        let event =
+            Batch::new().event(Severity::Warning, "BRG-4004", format!("volume {} goes on alone by force", pair.name));
+        self.store.commit(Pair { released: Some(log.round), ..pair }.write(event)).await?;
+        Ok(true)
+    }
+}

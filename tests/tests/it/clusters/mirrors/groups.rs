@@ -1,0 +1,164 @@
+//! The mirrored disks of one machine.
+
+use super::{Frozen, MIB, Site, Sites, read};
+use cairn_tests::process::{self, HANGS, poll};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+impl Site<'_> {
+    /// Mirrors the disks `root` and `data` of the machine `web`, and returns their content.
+    fn mirror_machine(&self) -> [Vec<u8>; 2] {
+        ["root", "data"].map(|name| {
+            let content = self.volume(name, 2 * MIB);
+            self.done(&format!("volume set {name} tag.vm=web"));
+            self.done(&format!("replication create {name} --to quickstart2 --mode sync"));
+            content
+        })
+    }
+
+    fn of_mirrors(&self, field: &str) -> Vec<Value> {
+        self.json("replication list").as_array().expect("a list").iter().map(|it| it[field].clone()).collect()
+    }
+
+    fn wait_for_all(&self, field: &str, value: impl Into<Value>) {
+        let value = value.into();
+        let what = format!("each mirror of {} has {field} {value}", self.name);
+        poll(&what, HANGS, || self.of_mirrors(field).iter().all(|it| *it == value).then_some(()));
+    }
+
+    /// Waits for a failover, and checks that the disks are never seen apart.
+    fn wait_for_machine(&self) {
+        poll("the machine fails over", HANGS, || {
+            let roles = self.of_mirrors("role");
+            assert_eq!(roles[0], roles[1]);
+            (roles[0] == "primary").then_some(())
+        });
+    }
+}
+
+/// The processes of a cluster whose names have a prefix. They go on when this is dropped.
+struct Paused(Vec<u32>);
+
+impl Paused {
+    fn new(site: &Site<'_>, prefix: &str) -> Self {
+        let pid = |line: &str| line.split_whitespace().nth(1)?.parse().ok();
+        let pids: Vec<u32> =
+            read(site.dir.join("pids")).lines().filter(|it| it.starts_with(prefix)).filter_map(pid).collect();
+        assert!(!pids.is_empty(), "no process is named {prefix}");
+        pids.iter().for_each(|pid| process::signal(*pid, libc::SIGSTOP));
+        Self(pids)
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|pid| process::signal(*pid, libc::SIGCONT));
+    }
+}
+
+/// Checks for twice the time of a failover that none happens.
+fn assert_stays_secondary(site: &Site<'_>) {
+    let begun = process::now();
+    poll("a failover would be over", HANGS, || {
+        assert_eq!(site.of_mirrors("role"), ["secondary"; 2]);
+        (begun.elapsed() > Duration::from_secs(15)).then_some(())
+    });
+}
+
+#[test]
+fn a_machine_switches_over_whole_under_its_present_names_and_asks_before_it_is_split() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let [root, data] = a.mirror_machine();
+    // The first copy may still be running.
+    let outcome = a.run("replication switchover root");
+    assert_eq!((outcome.code, outcome.stderr.as_str()), (0, ""));
+    assert_eq!(b.of_mirrors("role"), ["primary"; 2]);
+
+    b.done("volume rename data retired");
+    b.done("volume rename root data");
+    b.done("volume set retired tag.vm=old");
+    b.done("volume create swap 1M --tag vm=web");
+    poll("the names follow", HANGS, || (a.of_mirrors("volume") == ["data", "retired"]).then_some(()));
+    poll("the tags follow", HANGS, || (a.of_mirrors("group") == ["web", "old"]).then_some(()));
+    b.run("replication switchover data").must_fail("a part", 2, "stay behind: swap (not mirrored");
+    b.api().post("/mirrors/data/switchover", json!({})).expect(409);
+    a.run("replication switchover --vm web").must_fail("a part", 2, "stay behind: swap (not mirrored");
+    a.done("replication switchover --vm web --yes");
+    assert_eq!(a.of_mirrors("role"), ["primary", "secondary"]);
+    a.assert_content("data", &root);
+    b.assert_content("retired", &data);
+}
+
+#[test]
+#[ignore = "soak"]
+fn an_idle_machine_outlasts_its_bridge_and_fails_over_whole_with_its_site() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let [root, data] = a.mirror_machine();
+    b.wait_for_all("automatic_failover", true);
+    let _bridge = Paused::new(&a, "bridge");
+    assert_stays_secondary(&b);
+    b.refused("replication failover root --force", "still reports to the witness");
+    let _frozen = Frozen::new(&a, &[]);
+    b.wait_for_machine();
+    b.assert_content("root", &root);
+    b.assert_content("data", &data);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_that_explain_names() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let [mut root, data] = a.mirror_machine();
+    let mut disk = a.attach("root");
+    disk.write(&mut root, 0..MIB);
+    b.wait_for_all("automatic_failover", true);
+    let (begun, servers) = (process::now(), Paused::new(&a, "cs"));
+    b.wait_for_machine();
+    let mut there = b.attach("root");
+    there.write(&mut root, MIB..2 * MIB);
+    println!("the other cluster writes after {:?}", begun.elapsed());
+    there.assert_content(&root);
+    drop(servers);
+    assert!(disk.nbd.read_at(&mut [0; 4096], 0).is_err());
+    drop(disk);
+
+    b.done("witness disable");
+    a.wait_for_all("state", "in-sync");
+    b.wait_for_all("state", "in-sync");
+    there.write(&mut root, 0..MIB);
+    let servers = Paused::new(&b, "cs");
+    a.wait_for_all("state", "stalled");
+    let command = "replication switchover data";
+    poll("explain names a command", HANGS, || a.run("explain").text().contains(command).then_some(()));
+    a.done(command);
+    a.assert_content("root", &root);
+    a.assert_content("data", &data);
+    drop((servers, there));
+
+    a.wait_for_all("state", "in-sync");
+    let _servers = Paused::new(&a, "cs");
+    a.wait_for_all("state", "stalled");
+    b.done("replication failover --vm web --force");
+    b.assert_content("root", &root);
+    a.wait_for_all("role", "secondary");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_that_is_stopped_on_purpose_keeps_its_machine() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.mirror_machine();
+    b.wait_for_all("automatic_failover", true);
+    // No unit or hook stops the processes of this cluster.
+    a.done("cluster stop --yes --force --timeout 10");
+    let frozen = Frozen::new(&a, &[]);
+    assert_stays_secondary(&b);
+    drop(frozen);
+    a.done("cluster start");
+    a.wait_for_all("automatic_failover", true);
+    assert_eq!(a.of_mirrors("generation"), [1, 1]);
+}
