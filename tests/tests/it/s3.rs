@@ -5,6 +5,7 @@ mod encoding;
 mod encryption;
 mod failover;
 mod objects;
+mod secrets;
 mod tools;
 
 use cairn_s3::signer::Signer;
