@@ -9,13 +9,14 @@ mod file;
 pub mod tests;
 mod worker;
 
+pub use file::Device;
 pub use worker::Worker;
 
 use crate::{Error, keys};
 use bytes::Bytes;
 use cairn_env::block::{BlockError, BlockOp};
 use cairn_stdx::checksum::crc32c;
-use file::{Device, File, LOG_SIZE, LOG_START, PAGE};
+use file::{File, LOG_SIZE, LOG_START, PAGE};
 use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

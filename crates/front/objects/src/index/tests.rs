@@ -9,15 +9,19 @@ use std::sync::Mutex;
 type Pages = BTreeMap<u64, Vec<u8>>;
 
 #[derive(Default)]
-struct Memory {
+pub struct Memory {
     visible: Pages,
     durable: Pages,
     /// Operations until the power fails.
-    remaining: Option<u64>,
+    pub remaining: Option<u64>,
 }
 
 impl Memory {
-    fn apply(&mut self, op: BlockOp) -> Result<BlockReply, BlockError> {
+    pub fn lose_cache(&mut self) {
+        self.visible.clone_from(&self.durable);
+    }
+
+    pub fn apply(&mut self, op: BlockOp) -> Result<BlockReply, BlockError> {
         const SIZE: u64 = PAGE as u64;
         if self.remaining == Some(0) {
             return Err(BlockError::Fenced);

@@ -1,9 +1,8 @@
 //! The thread that owns an index. It runs the transactions that are waiting, commits them together, and only then
 //! answers, so no answer depends on a change that is not durable.
 
-use super::Index;
+use super::{Device, Index};
 use crate::Error;
-use cairn_service::SharedVolume;
 use std::sync::{Arc, mpsc};
 use tokio::sync::{oneshot, watch};
 
@@ -50,11 +49,11 @@ fn serve(index: &mut Index, jobs: &mpsc::Receiver<Option<Job>>) -> Result<(), Er
 
 impl Worker {
     /// Opens the index on a new thread.
-    pub async fn start(volume: SharedVolume) -> Result<Self, Error> {
+    pub async fn start(volume: Arc<dyn Device>) -> Result<Self, Error> {
         let (sender, jobs) = mpsc::channel();
         let (failed, failure) = watch::channel(None);
         let work = move || {
-            let outcome = Index::open(Arc::new(volume)).and_then(|mut index| serve(&mut index, &jobs));
+            let outcome = Index::open(volume).and_then(|mut index| serve(&mut index, &jobs));
             failed.send_replace(outcome.err());
         };
         let thread = std::thread::Builder::new().name("s3-index".into()).spawn(work);

@@ -41,11 +41,11 @@ impl Shard {
             convert_index(cluster, self.volume_id, scheme).await?;
         }
         let (mut now, mut failure) = (before.unwrap_or(Converted { revision, next: 0 }), None);
-        for segment in self.segments.closed(&self.index, now.next, scheme, revision).await? {
+        for segment in self.contents.segments.closed(&self.contents.index, now.next, scheme, revision).await? {
             if store.get::<Scheme>(SCHEME).await?.is_none_or(|it| it.revision != revision) {
                 return Ok(());
             }
-            match convert_segment(cluster, &self.segments.name(segment), scheme).await {
+            match convert_segment(cluster, &self.contents.segments.volumes.name(segment), scheme).await {
                 // A segment that cannot be read must not keep the others from being converted.
                 Ok(Some(job)) => failure = Some(Error::Unavailable(format!("job {job} failed or was cancelled"))),
                 Err(error) if !error.is_not_found() => return Err(error.into()),

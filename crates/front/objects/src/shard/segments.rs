@@ -1,37 +1,33 @@
-//! The segment volumes of a shard. An owner appends only to segments that it created itself.
+//! The segments of a shard. An owner appends only to segments that it created itself.
 
 use super::blobs::{Extent, SegmentUse};
 use super::versions::next_sequence;
-use crate::catalog::{Layout, VOLUME_PREFIX, create_volume};
 use crate::index::Worker;
-use crate::scheme::{SCHEME, Scheme};
+use crate::scheme::Scheme;
 use crate::{Error, keys};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env::{Buf, BufMut};
-use cairn_export::{Cluster, Volume};
-use cairn_service::Store;
-use cairn_wire::mds::MdsRequest;
-use cairn_wire::mds::layers::ChainOf;
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-const SEGMENT_SIZE: u64 = 1 << 30;
-/// A segment that is not used for this long is closed.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+pub const SEGMENT_SIZE: u64 = 1 << 30;
 /// In a store with an encoding, a segment takes no more pieces after this long without one, if it has this size.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 const PAUSED_SIZE_MIN: u64 = 64 << 20;
 
-pub struct Segments {
-    cluster: Cluster,
-    store: Store,
-    name_prefix: String,
-    template: Option<String>,
-    /// Open volumes, and when each was last used.
-    open: RefCell<BTreeMap<u64, (Volume, Instant)>>,
+/// Where segments are stored.
+pub trait Volumes {
+    /// Returns the revision of the scheme that the segment got.
+    async fn create(&self, segment: u64) -> Result<u64, Error>;
+    async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error>;
+    /// Deletes the volume of a segment, if it exists.
+    async fn delete(&self, segment: u64) -> Result<(), Error>;
+}
+
+pub struct Segments<V> {
+    pub volumes: V,
     /// The segment that takes new pieces, and its end.
     current: Cell<Option<(u64, u64)>>,
     /// The revision of the scheme with which that segment was created, and when it last took a piece.
@@ -40,35 +36,15 @@ pub struct Segments {
     creating: Mutex<()>,
 }
 
-impl Segments {
-    pub fn new(cluster: Cluster, store: Store, layout: &Layout, shard: u16) -> Self {
+impl<V: Volumes> Segments<V> {
+    pub fn new(volumes: V) -> Self {
         Self {
-            cluster,
-            store,
-            name_prefix: format!("{VOLUME_PREFIX}{}-{shard}-segment-", layout.id),
-            template: layout.template.clone(),
-            open: RefCell::default(),
+            volumes,
             current: Cell::new(None),
             current_revision: Cell::new(0),
             appended: Cell::new(Instant::now()),
             creating: Mutex::new(()),
         }
-    }
-
-    pub fn name(&self, segment: u64) -> String {
-        format!("{}{segment:016x}", self.name_prefix)
-    }
-
-    async fn volume(&self, segment: u64) -> Result<Volume, Error> {
-        if let Some((volume, used)) = self.open.borrow_mut().get_mut(&segment).filter(|(it, _)| !it.is_lost()) {
-            *used = Instant::now();
-            return Ok(volume.clone());
-        }
-        // The exclusive lease fences whatever an earlier owner still has in flight.
-        let id = self.cluster.volume(&self.name(segment)).await?.volume;
-        let volume = self.cluster.open(ChainOf::Volume(id), false).await?;
-        self.open.borrow_mut().insert(segment, (volume.clone(), Instant::now()));
-        Ok(volume)
     }
 
     pub fn current(&self) -> Option<u64> {
@@ -96,16 +72,6 @@ impl Segments {
         Ok(list.await?.into_iter().filter(|segment| current.is_none_or(|current| *segment < current)).collect())
     }
 
-    /// A segment is replicated while it fills, so that it becomes one sealed layer and not many.
-    async fn create(&self, segment: u64) -> Result<(), Error> {
-        let scheme = self.store.get::<Scheme>(SCHEME).await?;
-        let settings = scheme.as_ref().map(|it| it.value.replicated()).unwrap_or_default();
-        create_volume(&self.cluster, self.name(segment), SEGMENT_SIZE, self.template.clone(), settings).await?;
-        self.volume(segment).await?;
-        self.current_revision.set(scheme.map_or(0, |it| it.revision));
-        Ok(())
-    }
-
     async fn reserve(&self, index: &Worker, len: u32) -> Result<Extent, Error> {
         let _creating = self.creating.lock().await;
         let (segment, offset) = match self.current.get() {
@@ -118,7 +84,7 @@ impl Segments {
                     Ok(segment)
                 });
                 let segment = record.await?;
-                self.create(segment).await?;
+                self.current_revision.set(self.volumes.create(segment).await?);
                 (segment, 0)
             }
         };
@@ -138,13 +104,13 @@ impl Segments {
             data = padded.freeze();
         }
         let write = BlockOp::Write { offset: extent.offset, data, fua: true };
-        self.volume(extent.segment).await?.run(write).await?;
+        self.volumes.run(extent.segment, write).await?;
         Ok(extent)
     }
 
     pub async fn read(&self, extent: Extent) -> Result<Buf, Error> {
         let read = BlockOp::Read { offset: extent.offset, len: extent.len };
-        let BlockReply::Data(pieces) = self.volume(extent.segment).await?.run(read).await? else {
+        let BlockReply::Data(pieces) = self.volumes.run(extent.segment, read).await? else {
             return Err(Error::unexpected_reply());
         };
         if let [whole] = &pieces[..] {
@@ -163,31 +129,8 @@ impl Segments {
         extents.sort();
         for run in extents.chunk_by(|a, b| a.segment == b.segment && a.offset + a.padded_len() == b.offset) {
             let discard = BlockOp::Discard { offset: run[0].offset, len: run.iter().map(Extent::padded_len).sum() };
-            self.volume(run[0].segment).await?.run(discard).await?;
+            self.volumes.run(run[0].segment, discard).await?;
         }
         Ok(())
-    }
-
-    /// Deletes the volume of a segment, if it exists.
-    pub async fn delete(&self, segment: u64) -> Result<(), Error> {
-        let volume = match self.cluster.volume(&self.name(segment)).await {
-            Err(error) if error.is_not_found() => return Ok(()),
-            other => other?.volume,
-        };
-        // Closing gives back the lease, which this client keeps for a while after it dropped an idle volume.
-        let open = self.volume(segment).await?;
-        self.open.borrow_mut().remove(&segment);
-        open.close().await?;
-        self.cluster.call(MdsRequest::VolumeDelete { volume }).await?;
-        Ok(())
-    }
-
-    pub fn close_idle(&self) {
-        self.open.borrow_mut().retain(|_, (_, used)| used.elapsed() < IDLE_MAX);
-    }
-
-    pub async fn close(&self) {
-        // Every write was durable when it was answered, so a failed flush loses nothing.
-        futures::future::join_all(self.open.take().into_values().map(|(volume, _)| volume.close())).await;
     }
 }

@@ -1,10 +1,11 @@
 //! The transactions of a shard, on an index in memory.
 
-use super::blobs::SegmentUse;
+use super::blobs::{Extent, Place, SegmentUse, StoredPiece};
 use super::*;
-use crate::index::{decode, encode, tests::in_memory};
+use crate::index::{Index, decode, encode, tests::in_memory};
+use crate::keys;
 use crate::model::*;
-use crate::protocol::{KeyRequest, Target};
+use crate::protocol::{Blob, KeyRequest, Target};
 use std::collections::BTreeSet;
 
 const BLOB: Blob = Blob { body: 5, nonce: 0 };
