@@ -5,6 +5,7 @@ use crate::world::{NodeIndex, World};
 use cairn_client::{ClientConfig, OnNoSpace};
 use cairn_consensus::{Consensus, Initial, Member};
 use cairn_cs::{CsConfig, CsCore};
+use cairn_env_real::trust::Trust;
 use cairn_mds::{MdsConfig, MdsCore, MemBase};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreConfig, StoreOptions};
@@ -12,6 +13,11 @@ use cairn_types::{ClusterId, CsId, Duration, HostId, Level, MdsId, NodeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::{Location, MdsInfo, SessionKind};
 use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+
+/// All clients of a real process share one. If a simulated client created it, only the first seed would draw its key.
+static TRUST: LazyLock<Arc<Trust>> =
+    LazyLock::new(|| Trust::of(&ClusterKey::from_bytes([1; 32])).expect("it has no files"));
 
 const CS_DISK: u64 = 256 << 20;
 const MDS_LOG: u64 = 1 << 20;
@@ -102,7 +108,7 @@ impl Servers {
         host.iter_mut().zip(name.bytes().rev()).for_each(|(to, byte)| *to = byte);
         ClientConfig {
             cluster_name: self.mds.cluster_name.clone(),
-            key: ClusterKey::from_bytes([1; 32]),
+            key: TRUST.cluster_key().clone(),
             cluster: Some(self.mds.cluster),
             mds: vec![self.mds.addr],
             host: HostId(host),

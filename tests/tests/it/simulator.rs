@@ -55,17 +55,13 @@ fn seeds_with_journals_encryption_and_snapshots_on_bad_disks_hold() {
     }
 }
 
-/// Consecutive seeds go through all kinds. Each has its own process, and leaves the same trace twice (I20).
+/// Consecutive seeds go through all kinds. Two runs leave the same traces (I20).
 #[test]
 fn seeds_of_whole_processes_hold() {
-    let (first, kinds) = (sites::first_fresh_seed(cairn_testkit::seed(0)), sites::KINDS.len() as u64);
-    let run = |seed: u64| simulate(&["--first", &seed.to_string(), "--seeds", "1"]);
-    for index in 0..size(3, 50) * kinds {
-        let traces = run(first + index);
-        if index < size(1, 10) * kinds {
-            assert_eq!(traces, run(first + index));
-        }
-    }
+    let first = sites::first_fresh_seed(cairn_testkit::seed(0)).to_string();
+    let run = |rounds: usize| simulate(&["--first", &first, "--seeds", &(rounds * sites::KINDS.len()).to_string()]);
+    run(size(3, 50));
+    assert_eq!(run(size(1, 10)), run(size(1, 10)));
 }
 
 #[test]

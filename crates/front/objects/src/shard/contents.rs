@@ -94,7 +94,6 @@ impl<V: Volumes> Contents<V> {
         Ok((Reply::Data(sums), data))
     }
 
-
     /// Waits for the requests that are in progress now. New ones are not held up.
     async fn barrier(&self) {
         let earlier = self.since_barrier.take();

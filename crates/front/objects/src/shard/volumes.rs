@@ -34,8 +34,8 @@ impl ClusterVolumes {
             name_prefix: format!("{VOLUME_PREFIX}{}-{shard}-segment-", layout.id),
             template: layout.template.clone(),
             open: RefCell::default(),
-}
-}
+        }
+    }
 
     pub fn name(&self, segment: u64) -> String {
         format!("{}{segment:016x}", self.name_prefix)
@@ -52,7 +52,6 @@ impl ClusterVolumes {
         self.open.borrow_mut().insert(segment, (volume.clone(), Instant::now()));
         Ok(volume)
     }
-
 
     pub fn close_idle(&self) {
         self.open.borrow_mut().retain(|_, (_, used)| used.elapsed() < IDLE_MAX);
