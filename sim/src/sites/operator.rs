@@ -93,9 +93,9 @@ pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) ->
                 volume: Some(volume),
                 tag: None,
                 to,
-                every_seconds: 20,
+                every_seconds: Some(20),
                 keep: Some(2),
-                bandwidth_limit: 0,
+                bandwidth_limit: None,
             };
             replication::create(here, new).await.map(drop)
         }

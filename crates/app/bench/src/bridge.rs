@@ -92,7 +92,8 @@ impl Bench {
 
     async fn replicate(&self, name: &str) -> Result<()> {
         let (volume, to) = (Some(name.to_owned()), self.peer.clone());
-        let new = NewReplication { volume, tag: None, to, every_seconds: 86_400, keep: None, bandwidth_limit: 0 };
+        let new =
+            NewReplication { volume, tag: None, to, every_seconds: Some(86_400), keep: None, bandwidth_limit: None };
         Ok(replication::create(&self.site, new).await.map(drop)?)
     }
 

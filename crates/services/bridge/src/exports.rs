@@ -117,7 +117,17 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
     let encryption = site.cluster.encryption(export.chain_of()).await?.filter(|_| export.layer.is_none());
     let sector_size = sectors::of(&site.cluster, VolumeId(export.volume)).await?;
     let tags = sector_size.into_iter().map(|size| (sectors::TAG.to_owned(), size.to_owned())).collect();
-    let volume = Description { global_id, name, size, template: None, settings, tags, is_home: true, encryption };
+    let volume = Description {
+        global_id,
+        name,
+        size,
+        template: None,
+        settings,
+        tags,
+        is_home: true,
+        encryption,
+        succession: None,
+    };
     let purpose = Purpose::Export { read_only: export.read_only };
     site.connect_with(&peer, IfBusy::Wait).await?.call(&Request::Prepare { volume, purpose }).await?;
     site.store.commit(Batch::new().put(export.key(), &export)).await?;

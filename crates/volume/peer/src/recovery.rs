@@ -14,6 +14,66 @@ pub struct Schedule {
     pub bandwidth_limit: u64,
 }
 
+/// What a replica needs to take the place of its source. Release 0.2.0 neither sends nor reads it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Succession {
+    /// The generation of the source.
+    pub generation: u64,
+    /// The name of the source without `.PEER`, which it may have got only because that name was taken.
+    pub base_name: Option<String>,
+    /// The tag of the rule that selects the volume.
+    pub rule: Option<String>,
+    /// The other clusters to which the source sends the volume.
+    pub siblings: Vec<Sibling>,
+    /// Volumes of the same group that the source does not send to this cluster.
+    pub unsent: Vec<String>,
+}
+
+/// Another replica of the same source.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sibling {
+    pub peer: String,
+    pub schedule: Schedule,
+    pub rule: Option<String>,
+    /// It runs release 0.2.0, and so accepts no other source.
+    pub is_pinned: bool,
+}
+
+/// How much of a group a switch takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scope {
+    /// Only the volumes that are named.
+    #[default]
+    Named,
+    /// Those of the group that can switch.
+    Partial,
+    /// The whole group, or nothing.
+    Whole,
+}
+
+impl Scope {
+    pub fn of(alone: bool, partial: bool) -> Self {
+        match (alone, partial) {
+            (true, _) => Self::Named,
+            (_, true) => Self::Partial,
+            _ => Self::Whole,
+        }
+    }
+}
+
+/// The last test of a replica's recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LastTest {
+    /// When it was run, in nanoseconds since 1970.
+    pub tested_ns: u64,
+    /// The recovery point that was cloned.
+    pub point: String,
+}
+
+impl cairn_service::Record for LastTest {}
+
 /// A failover.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -28,6 +88,9 @@ pub struct Failover {
     pub force: bool,
     /// With `force`, the recovery point. The default is the newest that the whole group has.
     pub point: Option<String>,
+    /// Goes ahead although other volumes of the virtual machine cannot come along. Without it that is refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 /// A failback.
@@ -40,6 +103,9 @@ pub struct Failback {
     pub alone: bool,
     /// Only makes the original volumes replicas, so that they catch up while the other side stays in use.
     pub prepare: bool,
+    /// Goes ahead although other volumes of the virtual machine cannot come along. Without it that is refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 /// What a failover or failback did with one volume.

@@ -2,7 +2,7 @@
 
 use crate::continuity::Baseline;
 use crate::net::message::{Description, Label, Promotion, parse_id};
-use crate::recovery::Schedule;
+use crate::recovery::{Schedule, Succession};
 use crate::site::{Site, optional};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::{Result, sectors};
@@ -64,6 +64,12 @@ pub struct Tracked {
     /// After a move here, its continuity as it left the peer, and as it arrived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived: Option<(Baseline, Baseline)>,
+    /// Rises with each failover, so that a third cluster can tell the new source from the old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// Of a replica: what its source has last sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Box<Succession>>,
     /// The revision that was read; zero for a volume without a record.
     #[serde(skip)]
     pub revision: u64,
@@ -106,6 +112,8 @@ impl Tracked {
             forked_at: None,
             taken_at: None,
             arrived: None,
+            generation: None,
+            succession: None,
             revision: 0,
         }
     }
@@ -219,6 +227,16 @@ impl Site {
         };
         let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
         let is_home = tracked.home.is_none();
-        Ok(Description { global_id, name: info.name, size: info.size, template, settings, tags, is_home, encryption })
+        Ok(Description {
+            global_id,
+            name: info.name,
+            size: info.size,
+            template,
+            settings,
+            tags,
+            is_home,
+            encryption,
+            succession: None,
+        })
     }
 }

@@ -65,6 +65,11 @@ impl Claims {
 }
 
 impl Claim {
+    /// True while somebody waits who has seized one of the volumes.
+    pub(super) fn is_seized(&self) -> bool {
+        self.0.iter().any(|(slot, _)| *slot.urgent.borrow() > 0)
+    }
+
     /// Runs `work`, and drops it when somebody seizes one of the volumes.
     pub(super) async fn yielding<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let seized =

@@ -1,12 +1,14 @@
 //! What a peer may do here: create replicas and stand-ins of its own volumes, and fill and prune those.
 
 use super::Bridge;
+use super::naming::Name;
+use super::succession::forget_ended;
 use crate::mirror::records::{Keys, LunIdentity};
 use crate::moves::IDENTITY_TAG;
 use crate::net::link::Link;
 use crate::net::message::{Description, Label, Part, Purpose, Reply, VolumeState, parse_id};
 use crate::peers::Peer;
-use crate::replication::{Outgoing, Schedule, outgoing_key};
+use crate::replication::{LastTest, Outgoing, Schedule, is_point_of_any_pair, outgoing_key, test_key};
 use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
@@ -16,8 +18,8 @@ use cairn_admin::{Error, Result, config, keys, license, sectors, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
-use cairn_types::{GlobalId, InodeId, VolumeId, format_size};
-use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange, check_name};
+use cairn_types::{InodeId, VolumeId, format_size};
+use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotLabel};
 
@@ -32,7 +34,7 @@ pub(super) fn not_shared() -> Error {
 /// Where a described volume goes.
 enum Place {
     Existing(Box<Tracked>),
-    New(String),
+    New(Name),
 }
 
 impl Bridge {
@@ -72,7 +74,9 @@ impl Bridge {
         }
         if let Some(tracked) = found {
             let is_allowed = match (&tracked.role, purpose) {
-                (Role::Replica { peer: from }, Purpose::Replica(_)) => *from == peer.fingerprint,
+                (Role::Replica { peer: from }, Purpose::Replica(_)) => {
+                    *from == peer.fingerprint || self.is_successor(&tracked, peer, volume).await?
+                }
                 (Role::Remote { peer: from, .. }, Purpose::Export { .. } | Purpose::Move) => *from == peer.fingerprint,
                 // The sender learns that both sides are writable.
                 (Role::Primary | Role::Switching { .. }, Purpose::Replica(_)) => self.sends(tracked.id(), peer).await?,
@@ -84,29 +88,7 @@ impl Bridge {
             crate::moves::refuse_if_moving(site, &tracked).await?;
             return Ok(Place::Existing(Box::new(tracked)));
         }
-        check_name(name)?;
-        // A name wins over a global id, and the names with a dot are the cluster's own.
-        if name.starts_with('.') || (GlobalId::parse(name).is_some() && *name != volume.global_id) {
-            return Err(Error::Refused(format!("the name `{name}` is reserved; rename the volume")));
-        }
-        // The name of a volume also wins over `VOLUME@SNAPSHOT`.
-        if let Some((base, _)) = name.rsplit_once('@')
-            && let Some(owner) = optional(site.tracked_by_name(base).await)?
-            && owner.source() != Some(peer.fingerprint.as_str())
-        {
-            return Err(Error::Exists(format!("`{name}` would hide a snapshot of another volume there; rename one")));
-        }
-        let Some(other) = optional(site.tracked_by_name(name).await)? else { return Ok(Place::New(name.clone())) };
-        let qualified = format!("{name}.{}", peer.name);
-        if matches!(purpose, Purpose::Replica(_))
-            && check_name(&qualified).is_ok()
-            && optional(site.cluster.volume(&qualified).await)?.is_none()
-        {
-            return Ok(Place::New(qualified));
-        }
-        let other = if peer.is_member { other.global_id } else { "one of its own".to_owned() };
-        let own = &volume.global_id;
-        Err(Error::Exists(format!("`{name}` names different volumes: {other} there and {own} here; rename one")))
+        self.choose_name(peer, volume, purpose).await.map(Place::New)
     }
 
     pub(super) async fn check(&self, peer: &Peer, volume: &Description, purpose: Purpose, size: u64) -> Result<()> {
@@ -141,33 +123,44 @@ impl Bridge {
         let id = match self.place(peer, volume, purpose).await? {
             Place::Existing(tracked) if tracked.source().is_none() => {
                 drop(placing);
-                self.recheck(&tracked, peer).await?;
+                // A request from before this side took over is no news.
+                if volume.succession.as_ref().is_none_or(|it| it.generation >= tracked.generation.unwrap_or(0)) {
+                    self.recheck(&tracked, peer).await?;
+                }
                 return self.state(&tracked).await;
             }
-            Place::Existing(tracked) => tracked.id(),
-            Place::New(name) => self.create(peer, volume, purpose, name).await?,
+            Place::Existing(tracked) => {
+                drop(placing);
+                Box::pin(self.check_source_has_yielded(&tracked, peer)).await?;
+                tracked.id()
+            }
+            Place::New(name) => {
+                let id = self.create(peer, volume, purpose, self.vacate(name).await?).await?;
+                drop(placing);
+                id
+            }
         };
-        drop(placing);
         // A transfer that still has the volume belongs to a connection that its sender has given up.
         let _claim = self.claims.seize([id]).await;
         let Place::Existing(old) = self.place(peer, volume, purpose).await? else { return Err(not_shared()) };
         if old.source().is_none() {
             return self.state(&old).await;
         }
-        let mut new = Tracked { handover: None, ..(*old).clone() };
-        match purpose {
-            Purpose::Replica(schedule) => new.schedule = schedule,
-            _ => new.role = role_for(peer, purpose),
+        let mut new = Tracked { handover: None, role: role_for(peer, purpose), ..(*old).clone() };
+        if let Purpose::Replica(schedule) = purpose {
+            (new.schedule, new.succession) = (schedule, volume.succession.clone());
+            new.generation = new.generation.max(volume.succession.as_ref().map(|it| it.generation));
+            Box::pin(self.follow_name(&mut new, peer, volume)).await?;
         }
         if !matches!(purpose, Purpose::Export { .. }) {
             let Settings { iops_limit, bandwidth_limit, .. } = volume.settings;
             new.limits = Some(Limits { iops: iops_limit.unwrap_or(0), bandwidth: bandwidth_limit.unwrap_or(0) });
             new.group = volume.tags.get(GROUP_TAG).cloned();
-            self.follow(&new, volume, old.role != new.role).await?;
+            self.follow(&new, volume, purpose == Purpose::Move && old.role != new.role).await?;
         }
         let name = tracked::get(&self.site.store, id).await?.map(|stored| stored.name);
         if new != *old || name.as_ref() != Some(&new.name) {
-            self.site.save_one(Batch::new(), &mut new).await?;
+            self.site.save_one(forget_ended(&old, &new), &mut new).await?;
         }
         self.state(&new).await
     }
@@ -240,13 +233,24 @@ impl Bridge {
             is_primary,
             is_in_use: is_primary && self.site.is_held(tracked.id()).await?,
             forked_at: tracked.forked_at.clone(),
+            knows_succession: true,
+            unsent: Vec::new(),
+            last_test: None,
         })
     }
 
     pub(super) async fn inspect(&self, peer: &Peer, global_id: &str) -> Result<VolumeState> {
         let tracked = self.site.find(global_id).await?.ok_or_else(not_shared)?;
         let is_shared = tracked.is_replica_of(&peer.fingerprint) || self.sends(tracked.id(), peer).await?;
-        if is_shared { self.state(&tracked).await } else { Err(not_shared()) }
+        if !is_shared {
+            return Err(not_shared());
+        }
+        let mut state = self.state(&tracked).await?;
+        state.last_test = self.site.store.get::<LastTest>(&test_key(tracked.id())).await?.map(|it| it.value);
+        if state.is_primary && state.forked_at.is_some() {
+            state.unsent = self.complete_group(peer, &mut vec![tracked]).await?;
+        }
+        Ok(state)
     }
 
     /// A volume that the peer fills. Check again under a claim.
@@ -302,11 +306,11 @@ impl Bridge {
 
     pub(super) async fn prune(&self, peer: &Peer, global_id: &str, names: &[String]) -> Result<()> {
         let _claim = self.claims.wait([self.filled_by(peer, global_id).await?.id()]).await;
-        let (tracked, points) = (self.filled_by(peer, global_id).await?, self.site.point_names(peer).await?);
+        let tracked = self.filled_by(peer, global_id).await?;
         let is_all_theirs = tracked.home.is_some() || tracked.is_arriving_from(&peer.fingerprint);
         for snapshot in self.site.snapshots(tracked.id()).await?.iter().filter(|it| names.contains(&it.label.name)) {
             // A volume that has failed over keeps the snapshots that its own cluster took.
-            if is_all_theirs || points.is_point(&snapshot.label.name) {
+            if is_all_theirs || is_point_of_any_pair(&snapshot.label.name) {
                 optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;
             }
         }
@@ -318,7 +322,8 @@ impl Bridge {
             return Ok(());
         };
         let _claim = self.claims.seize([tracked.id()]).await;
-        let mut tracked = Tracked { schedule: Schedule::default(), ..self.filled_by(peer, global_id).await? };
+        let mut tracked =
+            Tracked { schedule: Schedule::default(), succession: None, ..self.filled_by(peer, global_id).await? };
         self.site.save_one(Batch::new(), &mut tracked).await
     }
 
@@ -345,7 +350,8 @@ impl Bridge {
 
     /// Deletes the records of a volume that no longer exists.
     pub(super) async fn forget(&self, tracked: &Tracked) -> Result<()> {
-        let batch = Batch::new().delete(tracked::key(tracked.id())).delete(tracked.alias_key());
+        let batch =
+            Batch::new().delete(tracked::key(tracked.id())).delete(tracked.alias_key()).delete(test_key(tracked.id()));
         self.site.store.commit(locks::set(batch.delete(progress_key(tracked.id())), tracked.id(), false)).await?;
         Ok(())
     }

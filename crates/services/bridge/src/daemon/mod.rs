@@ -4,11 +4,15 @@ mod claims;
 mod inbound;
 mod mirrors;
 mod mover;
+mod naming;
 mod promote;
+mod reconcile;
 mod rounds;
 mod scheduler;
 mod sender;
 mod server;
+mod split;
+mod succession;
 mod switch;
 
 use crate::net::message::{CommandOutput, RouteRequest, RouteResponse};
@@ -55,6 +59,8 @@ pub(crate) struct Bridge {
     claims: claims::Claims,
     /// Held while an incoming volume is looked up and created.
     placing: tokio::sync::Mutex<()>,
+    /// Held while rules and policies are applied.
+    reconciling: tokio::sync::Mutex<()>,
     mirrors: mirrors::Mirrors,
     runner: Runner,
     router: Router,
@@ -99,6 +105,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
         attachments: crate::attach::Server::new(Site::new(&options.attachments)),
         claims: claims::Claims::default(),
         placing: tokio::sync::Mutex::default(),
+        reconciling: tokio::sync::Mutex::default(),
         mirrors: mirrors::Mirrors::default(),
         runner: options.runner,
         router: options.router,

@@ -2,14 +2,16 @@
 
 use super::Bridge;
 use super::inbound::not_shared;
+use super::succession::Inheritance;
 use crate::exports::Export;
 use crate::net::message::{Label, Promotion};
 use crate::peers::Peer;
-use crate::replication::{Origin, Outgoing, Switched, common_point, outgoing_key};
+use crate::replication::{Switched, common_point, outgoing_key};
 use crate::site::optional;
 use crate::tracked::{Role, Tracked};
 use cairn_admin::transfer::{is_staging, progress_key};
 use cairn_admin::{Error, Result, locks, volumes};
+use cairn_env_real::clock::wall_ns;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
@@ -33,6 +35,7 @@ impl Bridge {
         }
         let _claim = self.claims.seize(waiting.iter().map(|(id, _)| *id)).await;
         let (mut batch, mut records, mut moved) = (Batch::new(), Vec::new(), Vec::new());
+        let mut inherited = Inheritance::default();
         for (id, volume) in waiting {
             let mut tracked = site.tracked_by_id(id).await?;
             let is_move = tracked.is_arriving_from(&peer.fingerprint);
@@ -49,7 +52,7 @@ impl Bridge {
                 let export = Export::of(&tracked, &peer.fingerprint, false);
                 batch = batch.put(export.key(), &export);
             }
-            batch = self.unlock(batch, &mut tracked, &newest, None).await?;
+            self.unlock(&mut inherited, &mut tracked, &newest, None).await?;
             tracked.taken_at = Some(volume.snapshot.clone());
             tracked.arrived = volume.baseline.zip(site.baseline(id).await?);
             moved.extend(is_move.then_some(id));
@@ -57,7 +60,7 @@ impl Bridge {
         }
         if !records.is_empty() {
             let text = format!("{} took over from cluster {}, with nothing lost", names(&records), peer.name);
-            site.save(batch.event(Severity::Info, "BRG-2001", text), &mut records).await?;
+            site.save(inherited.write(batch).event(Severity::Info, "BRG-2001", text), &mut records).await?;
         }
         for id in moved {
             // They are only clutter now, so the move does not fail for them.
@@ -73,6 +76,7 @@ impl Bridge {
         let (site, _claim) = (&self.site, self.claims.seize(group.iter().map(Tracked::id)).await);
         let (mut records, mut batch, mut report) = (self.reload(group).await?, Batch::new(), Vec::new());
         let (points, here) = (common_point(site, &records, point).await?, site.name().await?);
+        let mut inherited = Inheritance::default();
         for (tracked, point) in records.iter_mut().zip(&points) {
             self.reset(point).await?;
             // A replication that has ended does not start again in reverse, and the volume belongs here from now on.
@@ -81,7 +85,7 @@ impl Bridge {
                 tracked.role = Role::Primary;
             }
             // The error makes the bridge ask the other side at once, and until it answers.
-            batch = self.unlock(batch, tracked, point, Some("the failover was forced".to_owned())).await?;
+            self.unlock(&mut inherited, tracked, point, Some("the failover was forced".to_owned())).await?;
             tracked.forked_at = Some(point.label.id.to_string());
             report.push(Switched {
                 volume: tracked.name.clone(),
@@ -92,7 +96,7 @@ impl Bridge {
             });
         }
         let text = format!("{} took over by force at recovery point {}", names(&records), points[0].label.name);
-        site.save(batch.event(Severity::Warning, "BRG-2002", text), &mut records).await?;
+        site.save(inherited.write(batch).event(Severity::Warning, "BRG-2002", text), &mut records).await?;
         Ok(report)
     }
 
@@ -115,28 +119,27 @@ impl Bridge {
     /// Makes the record that of a primary. A replica is from then on sent to its former source.
     async fn unlock(
         &self,
-        mut batch: Batch,
+        inherited: &mut Inheritance,
         tracked: &mut Tracked,
         point: &SnapshotInfo,
         error: Option<String>,
-    ) -> Result<Batch> {
+    ) -> Result<()> {
         if let Some(limits) = tracked.limits.take() {
             let (iops_limit, bandwidth_limit) = (Some(limits.iops), Some(limits.bandwidth));
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
             volumes::set(&self.site.cluster, tracked.id(), VolumeChange { settings, ..Default::default() }).await?;
         }
-        match std::mem::replace(&mut tracked.role, Role::Primary) {
-            Role::Replica { peer } if self.site.store.get::<Peer>(&crate::peers::peer_key(&peer)).await?.is_some() => {
-                let old = self.site.store.get::<Outgoing>(&outgoing_key(tracked.id(), &peer)).await?;
-                let out =
-                    old.map_or_else(|| Outgoing::new(tracked, &peer, tracked.schedule, Origin::Volume), |it| it.value);
-                let out = Outgoing { newest: Some(Label::from(&point.label)), error, is_diverged: false, ..out };
-                batch = batch.put(out.key(), &out);
-            }
-            _ => tracked.home = None,
+        let mut has_source = false;
+        if let Role::Replica { peer } = &tracked.role {
+            has_source = self.site.store.get::<Peer>(&crate::peers::peer_key(peer)).await?.is_some();
+            Box::pin(self.inherit(inherited, tracked, Label::from(&point.label), error)).await?;
+            // The time orders two failovers that know nothing of each other.
+            tracked.generation = Some(tracked.generation.unwrap_or(0).saturating_add(1).max(wall_ns()));
         }
+        tracked.home = tracked.home.take().filter(|_| has_source);
+        (tracked.role, tracked.succession) = (Role::Primary, None);
         (tracked.handover, tracked.forked_at, tracked.taken_at, tracked.newest) = (None, None, None, None);
-        Ok(batch)
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use super::sender::Sender;
 use crate::net::link::Link;
 use crate::net::message::{Label, Purpose};
 use crate::peers::Peer;
-use crate::replication::{Outgoing, PointNames, outgoing, outgoing_key, with_groups};
+use crate::replication::{Outgoing, PointNames, is_point_of_any_pair, outgoing, outgoing_key, with_groups};
 use crate::site::{SECOND_NS, Site, optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::{Error, Result};
@@ -13,8 +13,8 @@ use cairn_env_real::clock::wall_ns;
 use cairn_policy::{Hold, hold_key};
 use cairn_service::Batch;
 use cairn_types::VolumeId;
-use futures::{StreamExt, TryStreamExt};
-use std::collections::BTreeMap;
+use futures::StreamExt;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Groups that one order of an operator works on at a time.
 pub(super) const GROUPS_AT_ONCE_MAX: usize = 16;
@@ -56,10 +56,13 @@ impl<'a> Round<'a> {
         for tracked in group {
             let key = outgoing_key(tracked.id(), &peer.fingerprint);
             let Some(out) = site.store.get::<Outgoing>(&key).await?.map(|stored| stored.value) else { continue };
-            let mut sender = Sender::prepare(site, &mut round.link, tracked, Purpose::Replica(out.effective())).await?;
+            let (mut volume, purpose) = (site.describe(&tracked).await?, Purpose::Replica(out.effective()));
+            volume.succession = Some(Box::new(bridge.succession(&tracked, &out).await?));
+            let mut sender = Sender::prepare_as(site, &mut round.link, tracked, volume, purpose).await?;
             sender.bandwidth_limit = out.schedule.bandwidth_limit;
-            if sender.remote.is_primary != out.is_diverged {
-                bridge.update(&key, |out| out.is_diverged = sender.remote.is_primary).await?;
+            let found = (sender.remote.is_primary, !sender.remote.knows_succession);
+            if found != (out.is_diverged, out.is_pinned) {
+                bridge.update(&key, |out| (out.is_diverged, out.is_pinned) = found).await?;
             }
             round.members.push((out, sender));
         }
@@ -114,8 +117,9 @@ impl<'a> Round<'a> {
             let of = |test: &dyn Fn(&str) -> bool| -> Vec<Label> {
                 sender.remote.snapshots.iter().filter(|it| test(&it.name)).cloned().collect()
             };
-            let mut expired = of(&|name| self.points.is_point(name));
-            expired.truncate(expired.len().saturating_sub(out.schedule.keep.max(1).into()));
+            let (mut expired, keep) = (of(&is_point_of_any_pair), usize::from(out.schedule.keep.max(1)));
+            let mut history: BTreeSet<u64> = expired.iter().map(|it| it.created_ns).collect();
+            expired.truncate(expired.len().saturating_sub(keep));
             if let Some(policy) = &out.policy {
                 expired.extend(
                     policy.keep.expired(of(&|name| cairn_policy::owns(&policy.name, name)), |it| it.created_ns),
@@ -124,8 +128,14 @@ impl<'a> Round<'a> {
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;
             ours.retain(|it| self.points.is_point(&it.label.name));
+            history.extend(ours.iter().map(|it| it.label.created_ns));
+            let oldest_kept_ns = history.iter().rev().nth(keep - 1).copied().unwrap_or(0);
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
-                optional(site.cluster.delete_snapshot(old.layer).await)?;
+                // What this side has received as a replica stays until the retention ends it.
+                let is_delivered = old.label.id.cluster == site.id() && sender.has(old);
+                if is_delivered || old.label.created_ns < oldest_kept_ns {
+                    optional(site.cluster.delete_snapshot(old.layer).await)?;
+                }
             }
         }
         Ok(())
@@ -152,8 +162,13 @@ impl Bridge {
                 group.extend(optional(self.site.tracked_by_id(*volume).await)?.filter(|it| it.role == Role::Primary));
             }
             let mut round = Round::open(self, &self.site.peer(fingerprint).await?, group).await?;
+            // What a third cluster has in common with its new source is older than the failover.
+            let is_new_source = round
+                .members
+                .iter()
+                .any(|(out, sender)| out.newest.is_none() && is_due(out) && sender.tracked.generation.is_some());
             round.send().await?;
-            if round.members.iter().any(|(out, _)| force || is_due(out)) {
+            if is_new_source || round.members.iter().any(|(out, _)| force || is_due(out)) {
                 round.cut().await?;
                 round.send().await?;
             }
@@ -164,6 +179,10 @@ impl Bridge {
             outcome = claim.yielding(work) => outcome,
             () = self.revoked(fingerprint) => Err(unavailable("the peer was removed")),
         };
+        // Making way for an operator's command is no failure of the replication.
+        if outcome.is_err() && claim.is_seized() {
+            return outcome;
+        }
         let error = outcome.as_ref().err().map(ToString::to_string);
         for key in volumes.iter().map(|volume| outgoing_key(*volume, fingerprint)) {
             if self.site.store.get::<Outgoing>(&key).await?.is_some_and(|out| out.value.error != error) {
@@ -187,12 +206,17 @@ impl Bridge {
                     by_peer.entry(out.peer).or_default().push(tracked.id());
                 }
             }
+            // A lost peer does not keep the recovery point from the others.
+            let mut outcome = Ok(());
             for (peer, volumes) in by_peer {
-                self.replicate(&peer, &volumes, true).await?;
+                outcome = outcome.and(self.replicate(&peer, &volumes, true).await);
             }
-            Ok(())
+            outcome
         };
-        let groups = futures::stream::iter(with_groups(&self.site, names, false).await?).map(Ok);
-        groups.try_for_each_concurrent(GROUPS_AT_ONCE_MAX, sync).await
+        self.catch_up().await;
+        let groups = futures::stream::iter(with_groups(&self.site, names, false).await?);
+        let outcomes: Vec<_> =
+            groups.map(|group| Box::pin(sync(group))).buffer_unordered(GROUPS_AT_ONCE_MAX).collect().await;
+        outcomes.into_iter().collect()
     }
 }

@@ -1,19 +1,17 @@
-//! Starts the bridge's work when it is due, and keeps the records in step with volumes, rules and policies.
+//! Starts the bridge's work when it is due, and deletes the records of what is gone.
 
 use super::{Bridge, rounds};
 use crate::exports;
 use crate::moves::{self, MoveState};
 use crate::peers;
-use crate::replication::{Origin, Outgoing, RULES, Rule, Schedule, has_tag, outgoing};
+use crate::replication::{Outgoing, RULES, outgoing};
 use crate::site::{SECOND_NS, optional};
 use crate::tracked::{self, Role, Tracked};
-use cairn_admin::{Result, locks, volumes};
+use cairn_admin::{Result, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, until};
-use cairn_policy::GROUP_TAG;
 use cairn_service::{Batch, Change};
 use cairn_types::{Instant, VolumeId};
-use cairn_wire::mds::catalog::VolumeDetails;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -51,6 +49,8 @@ struct Scheduler {
     needs_reconcile: bool,
     /// The replications whose policy has not run since their last round began.
     current: BTreeSet<Work>,
+    /// The volumes and peers whose name, tags or settings have changed since their last round began.
+    outdated: BTreeSet<(VolumeId, String)>,
     running: BTreeSet<Work>,
     not_before: BTreeMap<Work, Instant>,
     tasks: Tasks<(Work, Result<()>)>,
@@ -67,7 +67,7 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
             () = sleep(until(tick)) => {
                 tick = monotonic() + TICK;
                 if std::mem::take(&mut is_stale) {
-                    scheduler.known = Known::read(bridge).await?;
+                    scheduler.learn(Known::read(bridge).await?);
                 }
                 scheduler.start_due(bridge);
             }
@@ -103,9 +103,33 @@ impl Known {
             futures::try_join!(peers::all(store), tracked::all(store), outgoing(store, None), moves::list(store))?;
         Ok(Self { peers, tracked, outgoing, moves })
     }
+
+    /// The replications of each volume that is the primary here, without their progress.
+    fn settings(&self) -> BTreeMap<VolumeId, Vec<Outgoing>> {
+        let mut all = BTreeMap::<VolumeId, Vec<Outgoing>>::new();
+        for out in &self.outgoing {
+            let bare = Outgoing { newest: None, last_bytes: 0, total_bytes: 0, error: None, ..out.clone() };
+            all.entry(out.id()).or_default().push(bare);
+        }
+        for replica in self.tracked.iter().filter(|it| it.source().is_some()) {
+            all.remove(&replica.id());
+        }
+        all
+    }
 }
 
 impl Scheduler {
+    /// A bridge that has just started tells its peers everything once.
+    fn learn(&mut self, known: Known) {
+        let (old, new) = (self.known.settings(), known.settings());
+        self.needs_reconcile |= old != new;
+        self.outdated.retain(|(volume, _)| new.contains_key(volume));
+        for (volume, replications) in new.iter().filter(|(volume, it)| old.get(*volume) != Some(*it)) {
+            self.outdated.extend(replications.iter().map(|out| (*volume, out.peer.clone())));
+        }
+        self.known = known;
+    }
+
     fn due(&self) -> Vec<Work> {
         let Known { peers, tracked, outgoing, moves } = &self.known;
         let mut due: Vec<Work> = peers.iter().map(|peer| Work::Probe(peer.fingerprint.clone())).collect();
@@ -131,7 +155,10 @@ impl Scheduler {
         }
         for ((peer, _), group) in groups {
             let work = Work::Replicate(peer.clone(), group.iter().map(|out| out.id()).collect());
-            let has_news = |out: &Outgoing| out.policy.is_some() && !self.current.contains(&work);
+            let has_news = |out: &Outgoing| {
+                (out.policy.is_some() && !self.current.contains(&work))
+                    || self.outdated.contains(&(out.id(), out.peer.clone()))
+            };
             if group.iter().any(|out| rounds::is_due(out) || out.error.is_some() || has_news(out)) {
                 due.push(work);
             }
@@ -154,9 +181,12 @@ impl Scheduler {
             if is_full || self.not_before.contains_key(&work) || !self.running.insert(work.clone()) {
                 continue;
             }
-            match work {
+            match &work {
                 Work::Reconcile => self.needs_reconcile = false,
-                Work::Replicate(..) => drop(self.current.insert(work.clone())),
+                Work::Replicate(peer, volumes) => {
+                    self.outdated.retain(|(volume, to)| to != peer || !volumes.contains(volume));
+                    self.current.insert(work.clone());
+                }
                 _ => {}
             }
             let bridge = Rc::clone(bridge);
@@ -174,6 +204,9 @@ impl Scheduler {
         if let Err(error) = outcome {
             tracing::debug!("{work:?}: {error}");
             self.needs_reconcile |= work == Work::Reconcile;
+            if let Work::Replicate(peer, volumes) = &work {
+                self.outdated.extend(volumes.iter().map(|volume| (*volume, peer.clone())));
+            }
         }
         self.running.remove(&work);
         self.not_before.insert(work, monotonic() + pause);
@@ -243,77 +276,5 @@ impl Bridge {
             }
         }
         Ok(())
-    }
-
-    /// Creates, changes and ends the replications that rules and policies ask for.
-    async fn reconcile(&self) -> Result<()> {
-        let store = &self.site.store;
-        // Before the rules: a rule is written before the replications that it sets up.
-        let mut existing: BTreeMap<(u64, String), Outgoing> =
-            outgoing(store, None).await?.into_iter().map(|out| ((out.volume, out.peer.clone()), out)).collect();
-        let (rules, policies) = (store.list::<Rule>(RULES).await?, cairn_policy::list(store).await?);
-        let sends = |it: &cairn_policy::PolicyInfo| it.policy.copy.as_ref().is_some_and(|copy| copy.peer.is_some());
-        if existing.is_empty() && rules.is_empty() && !policies.iter().any(sends) {
-            return Ok(());
-        }
-        let ((infos, details), peers) = (volumes::list(&self.site.cluster).await?, peers::all(store).await?);
-        let mut skipped = locks::locked(store).await?;
-        let moves = moves::list(store).await?;
-        skipped.extend(moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| VolumeId(it.volume_id)));
-        let volumes = infos.iter().zip(&details).filter(|(it, _)| !volumes::is_internal(&it.name));
-        for (info, details) in
-            volumes.filter(|(it, _)| !skipped.contains(&it.volume) && !it.name.starts_with(".incoming-"))
-        {
-            let policy = cairn_policy::choose(&policies, details);
-            for peer in &peers {
-                let policy =
-                    policy.filter(|it| it.copy.as_ref().is_some_and(|it| it.peer.as_ref() == Some(&peer.name)));
-                let mut matching = rules.iter().map(|it| &it.value).filter(|it| it.peer == peer.fingerprint);
-                let rule = matching.find(|rule| has_tag(details, &rule.tag));
-                let old = existing.remove(&(info.volume.0, peer.fingerprint.clone()));
-                let wanted = match (&old, rule, policy) {
-                    (Some(old), ..) if old.origin == Origin::Volume => Some((old.schedule, Origin::Volume)),
-                    (_, Some(rule), _) => Some((rule.schedule, Origin::Tag(rule.tag.clone()))),
-                    (_, None, Some(_)) => Some((Schedule::default(), Origin::Policy)),
-                    (_, None, None) => None,
-                };
-                match (old, wanted) {
-                    (None, None) => {}
-                    (Some(old), None) => drop(self.site.stop_replicating(&old, true).await?),
-                    (old, Some(wanted)) => self.set_up(old, (info, details), &peer.fingerprint, wanted, policy).await?,
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn set_up(
-        &self,
-        old: Option<Outgoing>,
-        (info, details): (&cairn_wire::mds::VolumeInfo, &VolumeDetails),
-        peer: &str,
-        (schedule, origin): (Schedule, Origin),
-        policy: Option<&cairn_policy::Policy>,
-    ) -> Result<()> {
-        let change = |out: &mut Outgoing| {
-            (out.name, out.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());
-            out.set_policy(policy);
-            // An operator may have just set this volume's own schedule.
-            if out.origin != Origin::Volume {
-                (out.schedule, out.origin) = (schedule, origin.clone());
-            }
-        };
-        let mut new = match &old {
-            Some(old) => old.clone(),
-            None => Outgoing::new(&self.site.tracked(info).await?, peer, schedule, origin.clone()),
-        };
-        change(&mut new);
-        match old {
-            Some(old) if old == new => Ok(()),
-            Some(_) => self.update(&new.key(), change).await,
-            None => {
-                Ok(self.site.store.commit(Batch::new().expect(new.key(), 0).put(new.key(), &new)).await.map(drop)?)
-            }
-        }
     }
 }

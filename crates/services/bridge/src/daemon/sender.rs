@@ -1,7 +1,7 @@
 //! Sends the snapshots of one volume to a peer.
 
 use crate::net::link::{LIMITS, Link, Writer};
-use crate::net::message::{Label, Part, Purpose, Reply, Request, VolumeState, expect_reply};
+use crate::net::message::{Description, Label, Part, Purpose, Reply, Request, VolumeState, expect_reply};
 use crate::site::Site;
 use crate::tracked::Tracked;
 use cairn_admin::transfer::{Piece, read_changes};
@@ -27,7 +27,18 @@ pub(super) struct Sender<'a> {
 
 impl<'a> Sender<'a> {
     pub(super) async fn prepare(site: &'a Site, link: &mut Link, tracked: Tracked, purpose: Purpose) -> Result<Self> {
-        let request = Request::Prepare { volume: site.describe(&tracked).await?, purpose };
+        let volume = site.describe(&tracked).await?;
+        Self::prepare_as(site, link, tracked, volume, purpose).await
+    }
+
+    pub(super) async fn prepare_as(
+        site: &'a Site,
+        link: &mut Link,
+        tracked: Tracked,
+        volume: Description,
+        purpose: Purpose,
+    ) -> Result<Self> {
+        let request = Request::Prepare { volume, purpose };
         let remote = expect_reply!(link.call(&request).await?, Reply::Volume(it) => it)?;
         Ok(Self { site, tracked, remote, bandwidth_limit: 0, sent: 0 })
     }
@@ -46,7 +57,11 @@ impl<'a> Sender<'a> {
         let ours = self.site.snapshots(self.tracked.id()).await?;
         let common = ours.iter().rposition(|it| self.has(it));
         let mut base = common.map(|position| &ours[position]);
-        for snapshot in ours[common.map_or(0, |position| position + 1)..].iter().filter(|it| is_wanted(&it.label.name))
+        // What is older than the last failover would become the peer's newest recovery point.
+        let promoted_at = self.tracked.taken_at.as_ref().or(self.tracked.forked_at.as_ref());
+        let first = ours.iter().position(|it| Some(&it.label.id.to_string()) == promoted_at).unwrap_or(0);
+        for snapshot in
+            ours[common.map_or(0, |position| position + 1).max(first)..].iter().filter(|it| is_wanted(&it.label.name))
         {
             self.send(link, snapshot, base).await?;
             base = Some(snapshot);

@@ -115,7 +115,9 @@ impl Bridge {
             Request::Prune { global_id, snapshots } => self.prune(peer, &global_id, &snapshots).await.map(done),
             Request::StopReplica { global_id } => self.stop_replica(peer, &global_id).await.map(done),
             Request::Promote { volumes } => self.take_over(peer, &volumes).await.map(done),
-            Request::HandOver { global_ids } => self.hand_over_to(peer, &global_ids).await.map(Reply::Switched),
+            Request::HandOver { global_ids, scope } => {
+                self.hand_over_to(peer, &global_ids, scope).await.map(Reply::Switched)
+            }
             Request::Withdraw { global_id, is_exported } => {
                 self.withdraw(peer, &global_id, is_exported).await.map(done)
             }

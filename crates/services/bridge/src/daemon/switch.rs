@@ -6,7 +6,7 @@ use super::promote::names;
 use super::rounds::{GROUPS_AT_ONCE_MAX, Round};
 use crate::net::message::{Order, Promotion, Reply, Request, VolumeState, expect_reply};
 use crate::peers::Peer;
-use crate::replication::{Failback, Failover, Switched, outgoing, with_groups};
+use crate::replication::{Failback, Failover, Outgoing, Switched, left_behind, outgoing, refuse_to_split, with_groups};
 use crate::site::unavailable;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::dependents::{self, Operation};
@@ -14,6 +14,7 @@ use cairn_admin::transfer::{differs, progress_key};
 use cairn_admin::{Error, Result, locks};
 use cairn_env_real::clock::{monotonic, wall_ns};
 use cairn_env_real::runtime::sleep;
+use cairn_peer::recovery::Scope;
 use cairn_service::Batch;
 use cairn_stdx::planted;
 use cairn_types::VolumeId;
@@ -127,7 +128,7 @@ impl Bridge {
     }
 
     /// A peer may ask for a volume that belongs there. Only a member may ask for one that belongs here.
-    pub(super) async fn hand_over_to(&self, peer: &Peer, global_ids: &[String]) -> Result<Vec<Switched>> {
+    pub(super) async fn hand_over_to(&self, peer: &Peer, global_ids: &[String], scope: Scope) -> Result<Vec<Switched>> {
         let mut group: Vec<Tracked> = Vec::new();
         for global_id in global_ids {
             let tracked = self.site.find(global_id).await?.ok_or_else(not_shared)?;
@@ -140,11 +141,17 @@ impl Bridge {
             }
             group.push(tracked);
         }
+        if scope != Scope::Named {
+            let left = self.complete_group(peer, &mut group).await?;
+            if scope == Scope::Whole {
+                refuse_to_split(&left)?;
+            }
+        }
         if group.is_empty() { Err(not_shared()) } else { self.hand_over(peer, &group).await }
     }
 
     /// Asks the primary side of replicas for a planned failover.
-    async fn fetch(&self, group: &[Tracked]) -> Result<Vec<Switched>> {
+    async fn fetch(&self, group: &[Tracked], scope: Scope) -> Result<Vec<Switched>> {
         let peer = self.site.peer(group[0].source().unwrap_or_default()).await?;
         if group.iter().all(|it| it.handover.is_some()) {
             return self.hand_over(&peer, group).await;
@@ -152,25 +159,26 @@ impl Bridge {
         let mut link = self.site.connect(&peer).await.map_err(|error| {
             unavailable(format!("{error}. If that cluster is lost, `failover --force` takes the newest recovery point"))
         })?;
-        let request = Request::HandOver { global_ids: group.iter().map(|it| it.global_id.clone()).collect() };
+        let request = Request::HandOver { global_ids: group.iter().map(|it| it.global_id.clone()).collect(), scope };
         let theirs = expect_reply!(link.call_and_wait(&request).await?, Reply::Switched(it) => it)?;
         let primary = Some(self.site.name().await?);
-        let report = |(it, theirs): (&Tracked, Switched)| Switched {
-            volume: it.name.clone(),
+        // The last round may have renamed volumes, and the peer may have added some at the end.
+        let mut ours = self.reload(group).await?.into_iter();
+        let report = |theirs: Switched| Switched {
+            volume: ours.next().map_or(theirs.volume, |it| it.name),
             primary: primary.clone(),
             point: theirs.point,
             ..Switched::default()
         };
-        Ok(group.iter().zip(theirs).map(report).collect())
+        Ok(theirs.into_iter().map(report).collect())
     }
 
     /// Runs `work` on each group. It fails only if all groups do.
     async fn for_groups(
         &self,
-        (volumes, alone): (&[String], bool),
+        groups: Vec<Vec<Tracked>>,
         work: impl AsyncFn(&[Tracked]) -> Result<Vec<Switched>>,
     ) -> Result<Vec<Switched>> {
-        let groups = with_groups(&self.site, volumes, alone).await?;
         let outcomes = futures::stream::iter(&groups).map(|group| work(group)).buffered(GROUPS_AT_ONCE_MAX);
         let mut outcomes: Vec<_> = outcomes.collect().await;
         if outcomes.iter().all(Result::is_err) {
@@ -187,38 +195,64 @@ impl Bridge {
     }
 
     pub(super) async fn failover(&self, order: &Failover) -> Result<Vec<Switched>> {
+        if !order.force {
+            self.catch_up().await;
+        }
+        let groups = with_groups(&self.site, &order.volumes, order.alone).await?;
+        let scope = Scope::of(order.alone, order.partial);
+        match scope {
+            Scope::Whole if order.force => self.check_forced(&groups.concat()).await?,
+            Scope::Whole => self.check_leaving(&groups.concat()).await?,
+            _ => {}
+        }
         let work = async |group: &[Tracked]| match (order.force, group[0].source(), &order.to) {
             (true, ..) => self.force(group, order.point.as_deref()).await,
-            (_, Some(_), None) => self.fetch(group).await,
+            (_, Some(_), None) => self.fetch(group, scope).await,
             (_, _, Some(name)) => self.hand_over(&self.site.peer_named(name).await?, group).await,
             (_, None, None) => match &outgoing(&self.site.store, Some(group[0].id())).await?[..] {
                 [only] => self.hand_over(&self.site.peer(&only.peer).await?, group).await,
                 _ => Err(Error::Invalid(format!("{} has several replicas; choose one with --to", names(group)))),
             },
         };
-        self.for_groups((&order.volumes, order.alone), work).await
+        self.for_groups(groups, work).await
     }
 
     pub(super) async fn failback(&self, order: &Failback) -> Result<Vec<Switched>> {
+        self.catch_up().await;
+        let mut groups = with_groups(&self.site, &order.volumes, order.alone).await?;
+        let scope = Scope::of(order.alone, order.partial || order.prepare);
+        // A disk that was added at the recovery site returns with the rest of its machine.
+        let returning: Vec<_> =
+            groups.iter().map(|it| &it[0]).filter(|it| it.home.is_none()).map(Tracked::id).collect();
+        let sent = outgoing(&self.site.store, None).await?;
+        let is_brought = |it: &Tracked| {
+            let is_kin = |out: &Outgoing| out.group.is_some() && out.group == it.group && it.is_replica_of(&out.peer);
+            it.home.is_some() && sent.iter().any(|out| returning.contains(&out.id()) && is_kin(out))
+        };
+        groups.retain(|group| order.alone || !is_brought(&group[0]));
+        if scope == Scope::Whole {
+            let leaving: Vec<_> = groups.iter().filter(|it| it[0].home.is_some()).flatten().cloned().collect();
+            self.check_leaving(&leaving).await?;
+        }
         let work = async |group: &[Tracked]| match (&group[0].home, group[0].source()) {
             (Some(_), Some(_)) => Err(Error::Refused(format!("{} has not failed over", names(group)))),
-            (Some(home), None) => self.send_home(&self.site.peer(home).await?, group, order.prepare).await,
+            (Some(home), None) => self.send_home(&self.site.peer(home).await?, group, order).await,
             (None, source) => {
                 let mut report: Vec<Switched> = match source {
                     Some(_) => {
                         group.iter().map(|it| Switched { volume: it.name.clone(), ..Default::default() }).collect()
                     }
-                    None => self.demote(group, order.prepare).await?,
+                    None => self.demote(group, order.prepare, scope).await?,
                 };
                 if !order.prepare {
-                    for (ours, fetched) in report.iter_mut().zip(self.fetch(&self.reload(group).await?).await?) {
-                        *ours = Switched { diverged: ours.diverged.take(), ..fetched };
-                    }
+                    let fetched = self.fetch(&self.reload(group).await?, scope).await?;
+                    let mut kept = report.into_iter().map(|it| it.diverged);
+                    report = fetched.into_iter().map(|it| Switched { diverged: kept.next().flatten(), ..it }).collect();
                 }
                 Ok(report)
             }
         };
-        self.for_groups((&order.volumes, order.alone), work).await
+        self.for_groups(groups, work).await
     }
 
     async fn ask_state(&self, peer: &Peer, group: &[Tracked]) -> Result<Vec<VolumeState>> {
@@ -230,8 +264,10 @@ impl Bridge {
     }
 
     /// A failback that was started at the recovery site.
-    async fn send_home(&self, home: &Peer, group: &[Tracked], prepare: bool) -> Result<Vec<Switched>> {
-        let states = match self.ask_state(home, group).await {
+    async fn send_home(&self, home: &Peer, group: &[Tracked], order: &Failback) -> Result<Vec<Switched>> {
+        // The home cluster may not know the disks that were added here.
+        let known: Vec<Tracked> = group.iter().filter(|it| it.home.is_some()).cloned().collect();
+        let states = match self.ask_state(home, &known).await {
             // The handover creates a volume that the peer no longer has, and reports any other failure.
             Err(_) if !home.is_member => Vec::new(),
             states => states?,
@@ -239,21 +275,33 @@ impl Bridge {
         // The home cluster has taken the volumes back by force, so this side is the stale one.
         let has_forced = |state: &VolumeState| state.is_primary && state.forked_at.is_some();
         if group.iter().all(|it| it.forked_at.is_none()) && states.iter().any(has_forced) {
-            return self.demote(group, true).await;
+            return self.demote(group, true, Scope::Partial).await;
         }
         if home.is_member && states.iter().any(|state| state.is_primary) {
-            let volumes = vec![group[0].global_id.clone()];
-            let order = Request::Order(Order::Failback(Failback { volumes, alone: group.len() == 1, prepare }));
-            return expect_reply!(self.site.connect(home).await?.call_and_wait(&order).await?, Reply::Switched(it) => it);
+            let ask = async |partial: bool| -> Result<Vec<Switched>> {
+                let failback = Failback {
+                    volumes: vec![group[0].global_id.clone()],
+                    alone: order.alone,
+                    prepare: order.prepare,
+                    partial,
+                };
+                let request = Request::Order(Order::Failback(failback));
+                expect_reply!(self.site.connect(home).await?.call_and_wait(&request).await?, Reply::Switched(it) => it)
+            };
+            // Release 0.2.0 rejects `partial`, and never asks for it.
+            return match ask(false).await {
+                Err(error) if order.partial && left_behind(&error).is_some() => ask(true).await,
+                outcome => outcome,
+            };
         }
-        if prepare {
+        if order.prepare {
             return Err(Error::Refused(format!("run `failback --prepare` in cluster {}", home.name)));
         }
         self.hand_over(home, group).await
     }
 
     /// Makes primaries replicas of the peer that took over by force, and keeps what only they have in a snapshot.
-    async fn demote(&self, group: &[Tracked], may_be_in_use: bool) -> Result<Vec<Switched>> {
+    async fn demote(&self, group: &[Tracked], may_be_in_use: bool, scope: Scope) -> Result<Vec<Switched>> {
         let mut found = Err(Error::Refused(format!("{} has not failed over", names(group))));
         for out in outgoing(&self.site.store, Some(group[0].id())).await? {
             let peer = self.site.peer(&out.peer).await?;
@@ -270,6 +318,9 @@ impl Bridge {
         if group.iter().any(|it| it.forked_at.is_some()) && states.iter().all(|state| state.forked_at.is_none()) {
             let how = format!("run `cairn replication failback` in cluster {}", peer.name);
             return Err(Error::Refused(format!("{} took over here by force; {how}", names(group))));
+        }
+        if scope == Scope::Whole {
+            refuse_to_split(&states[0].unsent)?;
         }
         if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
             let how = "stop its clients there first. `failback --prepare` sends the changes while they run";

@@ -1,16 +1,18 @@
 //! Asynchronous replication and disaster recovery, as operators use them. The bridge does the work.
 
+mod groups;
 mod records;
 mod recovery;
 
-pub use cairn_peer::recovery::{Failback, Failover, Schedule, Switched};
-pub(crate) use records::{OUTGOING, Origin, Outgoing, RULES, Rule, outgoing, outgoing_key};
+pub use cairn_peer::recovery::{Failback, Failover, LastTest, Schedule, Switched};
+pub use groups::{GroupDetails, GroupDisk, GroupPoint, ProtectedGroup, group, groups};
+pub(crate) use records::{OUTGOING, Origin, Outgoing, RULES, Rule, outgoing, outgoing_key, test_key};
 pub use records::{Replication, list};
-pub use recovery::{RecoveryTest, TestClone, failback, failover, test};
-pub(crate) use recovery::{common_point, with_groups};
+pub use recovery::{RecoveryTest, TestClone, failback, failover, left_behind, test};
+pub(crate) use recovery::{common_point, refuse_to_split, with_groups};
 
 use crate::net::link::IfBusy;
-use crate::net::message::{Order, Purpose, Request};
+use crate::net::message::{Order, Purpose, Reply, Request};
 use crate::peers::{self, Peer};
 use crate::site::{Site, optional};
 use crate::tracked::{Role, Tracked};
@@ -25,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 const EVERY_SECONDS: std::ops::RangeInclusive<u64> = 10..=31 * 86_400;
+const EVERY_SECONDS_DEFAULT: u64 = 900;
 const KEEP: std::ops::RangeInclusive<u16> = 1..=500;
 const KEEP_DEFAULT: u16 = 4;
 const BANDWIDTH_MIN: u64 = 64 << 10;
@@ -39,13 +42,14 @@ pub struct NewReplication {
     pub tag: Option<String>,
     /// The peer that gets the replicas.
     pub to: String,
-    /// Seconds between recovery points, at least 10.
-    pub every_seconds: u64,
+    /// Seconds between recovery points, at least 10. The default is the present interval, or 900.
+    #[schema(nullable = false)]
+    pub every_seconds: Option<u64>,
     /// Recovery points to keep there. The default is the present number, or 4 for a new replication.
     pub keep: Option<u16>,
-    /// Most bytes per second for each volume; 0 for no limit.
-    #[serde(default)]
-    pub bandwidth_limit: u64,
+    /// Most bytes per second for each volume; 0 for no limit. The default is the present limit, or none.
+    #[schema(nullable = false)]
+    pub bandwidth_limit: Option<u64>,
 }
 
 /// Names replications. Give either `volume` or `tag`.
@@ -69,6 +73,9 @@ pub struct ReplicationRule {
     pub peer: String,
     /// Its settings.
     pub schedule: Schedule,
+    /// A failover has brought it here, and it ends when its volumes have left.
+    #[schema(required = false)]
+    pub reversed: bool,
 }
 
 pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
@@ -116,11 +123,12 @@ impl Site {
 
 /// Starts a replication, or changes the settings of one. Returns those that it covers now.
 pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>> {
-    let every_seconds = new.every_seconds;
-    if !EVERY_SECONDS.contains(&every_seconds) || new.keep.is_some_and(|keep| !KEEP.contains(&keep)) {
+    if new.every_seconds.is_some_and(|every| !EVERY_SECONDS.contains(&every))
+        || new.keep.is_some_and(|keep| !KEEP.contains(&keep))
+    {
         return Err(Error::Invalid("the interval is 10 s to 31 days, and 1 to 500 recovery points are kept".into()));
     }
-    check_bandwidth(new.bandwidth_limit)?;
+    check_bandwidth(new.bandwidth_limit.unwrap_or(0))?;
     let peer = site.peer_named(&new.to).await?;
     let (chosen, origin) = match (&new.volume, &new.tag) {
         (Some(volume), None) => (vec![site.primary(volume).await?], Origin::Volume),
@@ -131,29 +139,33 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         crate::moves::refuse_if_moving(site, tracked).await?;
     }
     let (mut fresh, known) = (chosen.clone(), outgoing(&site.store, None).await?);
-    let kept = |volume: u64| {
-        let old = known.iter().find(|out| out.volume == volume && out.peer == peer.fingerprint);
-        old.filter(|old| old.schedule.every_seconds > 0).map(|old| old.schedule.keep)
+    let schedule_of = |volume: u64| {
+        known.iter().find(|out| out.volume == volume && out.peer == peer.fingerprint).map(|out| out.schedule)
     };
+    let kept = |volume: u64| schedule_of(volume).map(|it| it.keep);
     let present = match &new.tag {
-        Some(tag) => {
-            rules(site).await?.iter().find(|it| it.tag == *tag && it.peer == peer.name).map(|it| it.schedule.keep)
-        }
-        None => kept(chosen[0].volume),
+        Some(tag) => rules(site).await?.iter().find(|it| it.tag == *tag && it.peer == peer.name).map(|it| it.schedule),
+        None => schedule_of(chosen[0].volume).filter(|it| it.every_seconds > 0),
     };
-    let keep = new.keep.or(present).unwrap_or(KEEP_DEFAULT);
-    let schedule = Schedule { every_seconds, keep, bandwidth_limit: new.bandwidth_limit };
-    fresh.retain(|it| !known.iter().any(|out| out.volume == it.volume && out.peer == peer.fingerprint));
+    let schedule = Schedule {
+        every_seconds: new.every_seconds.or(present.map(|it| it.every_seconds)).unwrap_or(EVERY_SECONDS_DEFAULT),
+        keep: match new.keep.or(present.map(|it| it.keep)) {
+            Some(keep) => keep,
+            None => default_keep(site, &peer, &chosen).await?,
+        },
+        bandwidth_limit: new.bandwidth_limit.or(present.map(|it| it.bandwidth_limit)).unwrap_or(0),
+    };
+    fresh.retain(|it| schedule_of(it.volume).is_none());
     site.check_destination(&peer, &fresh, Purpose::Replica(schedule)).await?;
     if let Some(tag) = new.tag {
-        let rule = Rule { tag, peer: peer.fingerprint.clone(), schedule };
+        let rule = Rule { tag, peer: peer.fingerprint.clone(), schedule, reversed_after: None };
         site.store.commit(Batch::new().put(rule.key(), &rule)).await?;
     }
     for tracked in &chosen {
         let group = site.cluster.details(&[tracked.id()]).await?.remove(0).tags.remove(GROUP_TAG);
         let change = |old: Option<Outgoing>| {
             Ok::<_, Error>(Some(match old {
-                Some(old) if old.origin == Origin::Volume && origin != Origin::Volume => old,
+                Some(old) if origin != Origin::Volume && old.origin != origin && outranks_rule(&old, schedule) => old,
                 Some(old) => Outgoing { schedule, origin: origin.clone(), ..old },
                 None => Outgoing {
                     group: group.clone(),
@@ -173,6 +185,27 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
     Ok(all)
 }
 
+/// A volume's own settings win over a rule. Of two rules, the one that keeps more recovery points wins.
+fn outranks_rule(old: &Outgoing, rule: Schedule) -> bool {
+    old.origin == Origin::Volume || (old.origin != Origin::Policy && old.schedule.keep > rule.keep)
+}
+
+/// A retention that deletes none of the recovery points which an earlier replication has left in the peer.
+async fn default_keep(site: &Site, peer: &Peer, volumes: &[Tracked]) -> Result<u16> {
+    let (mut link, mut keep) = (site.connect_with(peer, IfBusy::Wait).await?, KEEP_DEFAULT);
+    for global_id in volumes.iter().map(|it| it.global_id.clone()) {
+        match link.call(&Request::Inspect { global_id }).await {
+            Ok(Reply::Volume(state)) => {
+                let count = state.snapshots.iter().filter(|it| is_point_of_any_pair(&it.name)).count();
+                keep = keep.max(u16::try_from(count).unwrap_or(u16::MAX));
+            }
+            Ok(_) | Err(Error::Forbidden(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(keep.min(*KEEP.end()))
+}
+
 async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
     cairn_admin::access::Scope::parse(Some(tag))?;
     let ((infos, details), locked) = (volumes::list(&site.cluster).await?, locks::locked(&site.store).await?);
@@ -189,7 +222,12 @@ async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
 /// The rules that replicate by tag.
 pub async fn rules(site: &Site) -> Result<Vec<ReplicationRule>> {
     let peers = peers::all(&site.store).await?;
-    let show = |Rule { tag, peer, schedule }| ReplicationRule { tag, peer: peers::name_of(&peers, &peer), schedule };
+    let show = |Rule { tag, peer, schedule, reversed_after }| ReplicationRule {
+        tag,
+        peer: peers::name_of(&peers, &peer),
+        schedule,
+        reversed: reversed_after.is_some(),
+    };
     Ok(site.store.list::<Rule>(RULES).await?.into_iter().map(|stored| show(stored.value)).collect())
 }
 
@@ -225,7 +263,7 @@ pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<Stri
 }
 
 impl Site {
-    /// Deletes the record and the recovery points on this side. Returns a note if the peer could not be told.
+    /// Deletes the record and the recovery points taken here. Returns a note if the peer could not be told.
     pub(crate) async fn stop_replicating(&self, out: &Outgoing, tell: bool) -> Result<Option<String>> {
         let hold = cairn_policy::hold_key(out.id(), &out.peer);
         self.store.commit(Batch::new().delete(out.key()).delete(hold).delete(out.next_hold_key())).await?;
@@ -233,7 +271,10 @@ impl Site {
         // After a failover these are the recovery points of a replica.
         if optional(self.tracked_by_id(out.id()).await)?.is_some_and(|tracked| tracked.role == Role::Primary) {
             let points = self.point_names(&peer).await?;
-            for snapshot in self.snapshots(out.id()).await?.iter().filter(|it| points.is_point(&it.label.name)) {
+            let mut own = self.snapshots(out.id()).await?;
+            // Those that arrived before a failover may exist nowhere else.
+            own.retain(|it| points.is_point(&it.label.name) && it.label.id.cluster == self.id());
+            for snapshot in own {
                 optional(self.cluster.delete_snapshot(snapshot.layer).await)?;
             }
         }
@@ -264,6 +305,12 @@ impl PointNames {
     pub(crate) fn is_move(&self, name: &str) -> bool {
         name.starts_with("move-") && name.ends_with(&self.0)
     }
+}
+
+/// True for a recovery point, whichever two clusters it was taken for.
+pub(crate) fn is_point_of_any_pair(name: &str) -> bool {
+    let shape = |rest: &str| rest.replace(|c: char| c.is_ascii_hexdigit(), "0");
+    name.strip_prefix("rp-").is_some_and(|rest| shape(rest) == "00000000T000000.000Z-000000")
 }
 
 /// Takes a recovery point of these volumes and of their groups now, and returns when it has arrived.

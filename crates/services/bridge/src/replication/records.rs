@@ -28,6 +28,12 @@ pub(crate) enum Origin {
     Policy,
 }
 
+impl Origin {
+    pub(crate) fn tag(&self) -> Option<String> {
+        if let Self::Tag(tag) = self { Some(tag.clone()) } else { None }
+    }
+}
+
 /// The policy whose snapshots are sent too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SentPolicy {
@@ -55,12 +61,25 @@ pub(crate) struct Outgoing {
     pub error: Option<String>,
     /// The peer has a primary of it too.
     pub is_diverged: bool,
+    /// The peer runs release 0.2.0, and so accepts no other source.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
+    /// Changes with the volume's tags, so that the peer gets them before the next recovery point is due.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tags_digest: String,
+    /// Volumes of the group that are not sent to the peer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unsent: Vec<String>,
 }
 
 impl Record for Outgoing {}
 
 pub(crate) fn outgoing_key(volume: VolumeId, peer: &str) -> String {
     format!("{OUTGOING}{}/{peer}", volume.0)
+}
+
+pub(crate) fn test_key(volume: VolumeId) -> String {
+    format!("bridge/test/{}", volume.0)
 }
 
 pub(crate) async fn outgoing(store: &Store, volume: Option<VolumeId>) -> Result<Vec<Outgoing>> {
@@ -85,6 +104,9 @@ impl Outgoing {
             total_bytes: 0,
             error: None,
             is_diverged: false,
+            is_pinned: false,
+            tags_digest: String::new(),
+            unsent: Vec::new(),
         }
     }
 
@@ -123,6 +145,9 @@ pub(crate) struct Rule {
     pub tag: String,
     pub peer: String,
     pub schedule: Schedule,
+    /// Of a rule that a failover has brought here: the highest id of a volume at that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reversed_after: Option<u64>,
 }
 
 impl Record for Rule {}
@@ -212,7 +237,7 @@ pub async fn list(store: &Store) -> Result<Vec<Replication>> {
             role: "primary",
             peer: peers::name_of(&peers, &out.peer),
             state: if out.is_diverged { "diverged" } else { "" },
-            tag: if let Origin::Tag(tag) = out.origin { Some(tag) } else { None },
+            tag: out.origin.tag(),
             policy: out.policy.map(|policy| policy.name),
             last_bytes: out.last_bytes,
             total_bytes: out.total_bytes,

@@ -1,15 +1,20 @@
 //! Disaster recovery as operators ask for it: tests, failover and failback.
 
-use super::{Failback, Failover, Switched};
+use super::{Failback, Failover, LastTest, Switched, test_key};
 use crate::net::message::{Order, Reply, Request, expect_reply};
 use crate::site::{Site, optional};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Error, Result, volumes};
+use cairn_env_real::clock::wall_ns;
+use cairn_service::Batch;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
+
+/// Ends the refusal to split a group. It crosses links as text, and is recognized by this.
+const SPLIT_ADVICE: &str = "; to switch only a part of the group, give --yes (`partial` in the API)";
 
 /// A test of disaster recovery.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -129,10 +134,25 @@ pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
     let mut clones = Vec::new();
     for (volume, point) in plan {
         volumes::clone(&site.cluster, Some(volume.clone()), &point, VolumeChange::default()).await?;
+        let tested = LastTest { tested_ns: wall_ns(), point: point.label.name.clone() };
+        site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
         let (point_ns, point) = (point.label.created_ns, format!("{}@{}", point.volume_name, point.label.name));
         clones.push(TestClone { volume, point, point_ns });
     }
     Ok(clones)
+}
+
+/// Refuses a switch that would leave these volumes of a group behind.
+pub(crate) fn refuse_to_split(left: &[String]) -> Result<()> {
+    if left.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Refused(format!("a part of the virtual machine would stay behind: {}{SPLIT_ADVICE}", left.join(", "))))
+}
+
+/// If a switch was refused because it would split a group, the sentence that names what would stay behind.
+pub fn left_behind(error: &impl std::fmt::Display) -> Option<String> {
+    error.to_string().strip_suffix(SPLIT_ADVICE).map(str::to_owned)
 }
 
 async fn order(site: &Site, order: Order) -> Result<Vec<Switched>> {

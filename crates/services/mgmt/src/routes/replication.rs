@@ -4,14 +4,16 @@ use super::peers::PeerNotes;
 use crate::prelude::*;
 use cairn_bridge::Site;
 use cairn_bridge::replication::{
-    self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
-    TestClone,
+    self, Failback, Failover, GroupDetails, NewReplication, ProtectedGroup, RecoveryTest, Replication, ReplicationRule,
+    ReplicationSubject, Switched, TestClone,
 };
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_replications, create_replication, delete_replication))
         .routes(routes!(list_replication_rules))
+        .routes(routes!(list_protected_groups))
+        .routes(routes!(get_protected_group))
         .routes(routes!(sync_replication))
         .routes(routes!(test_recovery))
         .routes(routes!(fail_over))
@@ -54,6 +56,25 @@ async fn list_replication_rules(
 ) -> ApiResult<Json<Page<ReplicationRule>>> {
     let all = app.run(async |local| replication::rules(&Site::new(&local)).await).await?;
     page.of(all, |it| (it.tag.clone(), it.peer.clone())).map(Json)
+}
+
+/// Lists the virtual machines and single volumes that are replicated or mirrored.
+#[utoipa::path(get, path = "/replications/groups", tag = "replication", params(PageQuery),
+    responses((status = 200, body = Page<ProtectedGroup>)))]
+async fn list_protected_groups(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<ProtectedGroup>>> {
+    let all = app.run(async |local| replication::groups(&Site::new(&local)).await).await?;
+    page.of(all, |it| (it.name.clone(), it.id.clone())).map(Json)
+}
+
+/// Shows a group with its recovery points and its last test. Give its id, its name or one of its volumes.
+#[utoipa::path(get, path = "/replications/groups/{group}", tag = "replication", params(("group" = String, Path)),
+    responses((status = 200, body = GroupDetails)))]
+async fn get_protected_group(_: Viewer, app: App, Path(group): Path<String>) -> ApiResult<Json<GroupDetails>> {
+    app.run(async move |local| replication::group(&Site::new(&local), &group).await).await.map(Json)
 }
 
 /// Volumes to bring up to date.

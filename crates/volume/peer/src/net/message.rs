@@ -1,7 +1,7 @@
 //! What bridges say to each other. Volumes and snapshots are named by their global ids.
 
 use crate::continuity::Baseline;
-use crate::recovery::{Schedule, Switched};
+use crate::recovery::{LastTest, Schedule, Scope, Succession, Switched};
 use crate::site::unavailable;
 use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
@@ -56,6 +56,9 @@ pub struct Description {
     /// Snapshots of an encrypted volume travel as ciphertext.
     #[serde(default)]
     pub encryption: Option<Encryption>,
+    /// Only for an asynchronous replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Box<Succession>>,
 }
 
 /// Why a cluster is told about a volume.
@@ -76,6 +79,15 @@ pub struct VolumeState {
     pub is_in_use: bool,
     /// The snapshot at which it was promoted by force.
     pub forked_at: Option<String>,
+    /// False from release 0.2.0.
+    #[serde(default)]
+    pub knows_succession: bool,
+    /// In the reply to `Inspect`: the volumes of a primary's group that are not sent to the caller.
+    #[serde(default)]
+    pub unsent: Vec<String>,
+    /// In the reply to `Inspect`.
+    #[serde(default)]
+    pub last_test: Option<LastTest>,
 }
 
 /// A volume that changes sides.
@@ -185,6 +197,8 @@ pub enum Request {
     /// Asks the primary side for a planned failover.
     HandOver {
         global_ids: Vec<String>,
+        #[serde(default)]
+        scope: Scope,
     },
     /// Ends an export or a move. `is_exported` says that the volume can still be attached.
     Withdraw {

@@ -7,13 +7,12 @@ use crate::units::{format_seconds, format_time, period, rate};
 use anyhow::{Result, bail};
 use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
-    self, Failback, Failover, NewReplication, RecoveryTest, Replication, ReplicationRule, ReplicationSubject, Switched,
-    TestClone,
+    self, Failback, Failover, GroupDetails, GroupDisk, GroupPoint, NewReplication, RecoveryTest, Replication,
+    ReplicationRule, ReplicationSubject, Switched, TestClone,
 };
 use cairn_types::{VolumeId, format_size};
 use clap::{Args, Subcommand, ValueEnum};
 
-const EVERY_SECONDS_DEFAULT: u64 = 900;
 const EVERY_SECONDS_MAX: u64 = 31 * 86_400;
 
 /// Commands for replication. Volumes with the same tag `vm` are cut, tested and switched together.
@@ -42,6 +41,11 @@ pub enum ReplicationCommand {
     },
     /// Lists the replications to and from this cluster, with the age of the newest recovery point.
     List,
+    /// Shows a virtual machine's disks, its lag, its recovery points and its last test.
+    Show {
+        /// The value of the tag `vm`, or a volume.
+        group: String,
+    },
     /// Lists the rules that replicate by tag.
     Rules,
     /// Takes a recovery point now, and returns when it has arrived.
@@ -192,12 +196,8 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
         C::Sync { volumes } => {
             print(context, &with_site(context, async |site| replication::sync(site, volumes.clone()).await)?)
         }
-        C::Rules => {
-            let all = with_site(context, async |site| replication::rules(site).await)?;
-            let row =
-                |it: &ReplicationRule| [it.tag.clone(), it.peer.clone(), format_seconds(it.schedule.every_seconds)];
-            show(context, (&all, &all), ["TAG", "PEER", "EVERY"], row)
-        }
+        C::Show { group } => show_group(context, group),
+        C::Rules => list_rules(context),
         C::Delete { subject: Subject { volume, tag }, to } => {
             let subject = ReplicationSubject { volume: volume.clone(), tag: tag.clone(), to: to.clone() };
             with_site(context, async |site| replication::delete(site, subject).await).map(print_notes)
@@ -210,27 +210,72 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
             show(context, (&clones, &clones), ["CLONE", "RECOVERY POINT", "TAKEN"], row)
         }
-        C::Failover { group, to, force, point } => {
-            let order = Failover {
-                alone: group.alone,
-                to: to.clone(),
-                force: *force,
-                point: point.clone(),
-                volumes: Vec::new(),
-            };
-            let work = async |site: &_| {
-                replication::failover(site, Failover { volumes: group.names(site).await?, ..order }).await
-            };
-            report(context, &with_site(context, work)?)
-        }
-        C::Failback { group, prepare } => {
+        C::Failover { group, to, force, point } => switch(context, group.yes, |partial| {
+            let (alone, to, force, point) = (group.alone, to.clone(), *force, point.clone());
+            with_site(context, async |site| {
+                let volumes = group.names(site).await?;
+                replication::failover(site, Failover { volumes, alone, to, force, point, partial }).await
+            })
+        }),
+        C::Failback { group, prepare } => switch(context, group.yes, |partial| {
             let (alone, prepare) = (group.alone, *prepare);
-            let work = async |site: &_| {
-                replication::failback(site, Failback { volumes: group.names(site).await?, alone, prepare }).await
-            };
-            report(context, &with_site(context, work)?)
+            with_site(context, async |site| {
+                let volumes = group.names(site).await?;
+                replication::failback(site, Failback { volumes, alone, prepare, partial }).await
+            })
+        }),
+    }
+}
+
+/// Runs a failover or a failback. If that would split a group, it asks, and runs it again with `partial`.
+fn switch(context: &Context, yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<()> {
+    let mut outcome = attempt(yes);
+    if let Some(left) = outcome.as_ref().err().and_then(replication::left_behind) {
+        match crate::confirm::ask(&format!("warning: {}. Continue?", crate::quote::escape(&left)))? {
+            Some(true) => outcome = attempt(true),
+            Some(false) => bail!("nothing was changed"),
+            None => {}
         }
     }
+    report(context, &outcome?)
+}
+
+fn list_rules(context: &Context) -> Result<()> {
+    let all = with_site(context, async |site| replication::rules(site).await)?;
+    let row = |it: &ReplicationRule| {
+        let (every, origin) =
+            (format_seconds(it.schedule.every_seconds), if it.reversed { "failover" } else { "user" });
+        [it.tag.clone(), it.peer.clone(), every, it.schedule.keep.to_string(), origin.to_owned()]
+    };
+    show(context, (&all, &all), ["TAG", "PEER", "EVERY", "KEEP", "SET BY"], row)
+}
+
+fn show_group(context: &Context, name: &str) -> Result<()> {
+    let details = with_site(context, async |site| replication::group(site, name).await)?;
+    if context.json() {
+        return print_json(&details);
+    }
+    let GroupDetails { group, points, last_test, notes } = details;
+    let (lag, target) = (or_dash(group.lag_seconds.map(format_seconds)), format_seconds(group.target_seconds));
+    let tested = last_test.map_or("never".to_owned(), |it| format!("{}, of {}", format_time(it.tested_ns), it.point));
+    println!("Group:     {}\nState:     {}", group.name, group.state);
+    println!("Lag:       {lag} (target {target})\nLast test: {tested}\n");
+    let row = |it: &GroupDisk| {
+        let (lag, keep) =
+            (or_dash(it.lag_seconds.map(format_seconds)), or_dash(it.schedule.map(|it| it.keep.to_string())));
+        [it.volume.clone(), it.mode.to_owned(), it.role.to_owned(), it.peer.clone(), it.state.to_owned(), lag, keep]
+    };
+    show(context, (&group.disks, &group.disks), ["VOLUME", "MODE", "ROLE", "PEER", "STATE", "LAG", "KEEP"], row)?;
+    if !points.is_empty() {
+        let row = |it: &GroupPoint| {
+            let places = it.is_local.then_some("this cluster").into_iter().chain(it.peers.iter().map(String::as_str));
+            [it.name.clone(), format_time(it.point_ns), places.collect::<Vec<_>>().join(", ")]
+        };
+        println!();
+        show(context, (&points, &points), ["RECOVERY POINT", "TAKEN", "KEPT IN"], row)?;
+    }
+    print_notes(group.unprotected.iter().map(|name| format!("not protected: {name}")).chain(notes));
+    Ok(())
 }
 
 /// Starts a replication, or changes one. That keeps the settings that are not given.
@@ -253,9 +298,9 @@ fn create(
         volume: subject.volume.clone(),
         tag: subject.tag.clone(),
         to: to.to_owned(),
-        every_seconds: every.or(old.map(|it| it.every_seconds)).unwrap_or(EVERY_SECONDS_DEFAULT),
+        every_seconds: every,
         keep,
-        bandwidth_limit: bandwidth_limit.or(old.map(|it| it.bandwidth_limit)).unwrap_or(0),
+        bandwidth_limit,
     };
     let all = with_site(context, async |site| replication::create(site, new).await)?;
     crate::verbs::volume::warn(all.iter().flat_map(|it| it.warnings.clone()));
@@ -305,9 +350,10 @@ fn print(context: &Context, all: &[Replication]) -> Result<()> {
             or_dash(it.age_seconds.map(format_seconds)),
             or_dash((it.role == "primary").then(|| format_size(it.last_bytes))),
             or_dash(it.group.as_ref()),
+            or_dash((it.schedule.keep > 0).then(|| it.schedule.keep.to_string())),
         ]
     };
-    show(context, (&all, all), ["VOLUME", "ROLE", "PEER", "STATE", "EVERY", "AGE", "LAST SENT", "VM"], row)?;
+    show(context, (&all, all), ["VOLUME", "ROLE", "PEER", "STATE", "EVERY", "AGE", "LAST SENT", "VM", "KEEP"], row)?;
     print_notes(all.iter().filter_map(|it| Some(format!("volume {}: {}", it.volume, it.error.as_ref()?))));
     Ok(())
 }
