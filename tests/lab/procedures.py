@@ -124,7 +124,10 @@ class Site:
         self.check(disks)
 
     def explains(self, part: str) -> None:
-        wait(f"explain says {part!r}", lambda: part in self.node[1].attempt("cairn explain")[1], 120)
+        try:
+            wait(f"explain says {part!r}", lambda: part in self.node[1].attempt("cairn explain")[1], 120)
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}; it says:\n{self.node[1].attempt('cairn explain')[1]}") from None
 
     def add_host(self, number: int, mounted: bool = True) -> Host:
         host = self.node[number]
