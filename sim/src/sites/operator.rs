@@ -39,6 +39,7 @@ pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
         listener: Listener::Simulated(machine.streams.listen()),
         address: machine.addrs[0].to_string(),
         location: None,
+        host: None,
         runner: Rc::new(move |_, _| Box::pin(std::future::ready(Err(refused())))),
         router: Rc::new(move |_, _| Box::pin(std::future::ready(Err(refused())))),
     };

@@ -92,7 +92,7 @@ async fn stop_requested(slot: &Slot, signal: impl Future<Output = ()>) {
 
 async fn open(site: &Site, state: &State) -> Result<Attachment> {
     let options =
-        Options { name: state.name.clone(), read_only: state.read_only, on_loss: OnLoss::Resume, guard: None };
+        Options { name: state.name.clone(), read_only: state.read_only, on_loss: OnLoss::Resume, ..Options::default() };
     if state.phase != Phase::Starting && state.node().is_none() {
         return Err(ServeError::Lost(Error::Refused("it was disconnected from outside".to_owned())));
     }

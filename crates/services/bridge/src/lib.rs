@@ -12,6 +12,7 @@
 pub mod attach;
 pub mod daemon;
 pub mod exports;
+pub mod machines;
 pub mod manager;
 pub mod members;
 pub mod mirror;

@@ -3,6 +3,7 @@
 //! - [`model`] has the records that the cluster stores.
 //! - `cores` has the two state machines, which use no clock and do no I/O. The simulation in `sim` runs them.
 //! - [`host`] runs them in `cairn agent` and its supervisor process, and starts and stops real resources.
+//! - [`recovery`] serves the bridge, which copies groups to peers and runs each where its volumes are.
 //! - [`operations`], [`maintenance`] and [`status`] serve the command line and the REST API.
 
 mod cores;
@@ -12,6 +13,7 @@ pub mod maintenance;
 pub mod model;
 pub mod operations;
 mod records;
+pub mod recovery;
 #[cfg(test)]
 mod sim;
 pub mod status;

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 const NODES_MAX: usize = 128;
-const GROUPS_MAX: usize = 2048;
+pub(crate) const GROUPS_MAX: usize = 2048;
 /// The definition of a group, as JSON. It keeps the agents' transactions below their limit.
-const GROUP_SIZE_MAX: usize = 8192;
+pub(crate) const GROUP_SIZE_MAX: usize = 8192;
 
 /// A resource to add.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
@@ -119,7 +119,7 @@ pub async fn set_config(store: &Store, pairs: &BTreeMap<String, String>) -> Resu
     .await
 }
 
-fn check_unique(state: &State, group: &str, new: &Resource) -> Result<()> {
+pub(crate) fn check_unique(state: &State, group: &str, new: &Resource) -> Result<()> {
     let taken = |name: &str| Err(Error::Exists(format!("the name {name} is in use")));
     if state.groups.contains_key(&new.name) && new.name != group {
         return taken(&new.name);
@@ -140,7 +140,7 @@ fn check_unique(state: &State, group: &str, new: &Resource) -> Result<()> {
 }
 
 /// True when `group` is `other` or starts after it, directly or not.
-fn depends_on(state: &State, group: &str, other: &str) -> bool {
+pub(crate) fn depends_on(state: &State, group: &str, other: &str) -> bool {
     let (mut open, mut seen) = (vec![group], BTreeSet::new());
     while let Some(name) = open.pop() {
         if seen.insert(name) {
@@ -246,6 +246,13 @@ pub async fn remove(store: &Store, name: &str) -> Result<()> {
 
 pub(crate) fn enable_in(snapshot: &Snapshot, change: &mut Change, name: &str, enabled: bool) -> Result<String> {
     let (name, mut group) = find(&snapshot.state, name)?;
+    if let Some(standby) = &mut group.recovery.standby {
+        if enabled {
+            let how = "it starts when they fail over to this cluster; see `cairn replication list`";
+            return Err(Error::Refused(format!("{name} stands by for its volumes: {how}")));
+        }
+        standby.starts = false;
+    }
     (group.enabled, group.unplaced) = (enabled, None);
     if enabled {
         group.generation += 1;

@@ -2,10 +2,11 @@
 
 use crate::cores::change::Change;
 use crate::model::{Cluster, Group, Lease, Member, Protocol, Snapshot, State};
+use crate::recovery::Origin;
 use cairn_service::{Batch, Error, Record, Store, Stored};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const STATE: &str = "ha/state/";
 /// It sorts before the other records of the state, so a listing reads the version first.
@@ -16,6 +17,8 @@ const LEASE: &str = "ha/lease/";
 
 /// How often [`update`] starts over after a conflict.
 const ATTEMPTS_MAX: usize = 64;
+/// It keeps a transaction below its limit. A definition that stays is replaced when its name is used again.
+const DEFINITIONS_DELETED_MAX: usize = 16;
 
 impl Record for Cluster {}
 impl Record for Group {}
@@ -84,7 +87,17 @@ fn write_differences<T: Record + PartialEq>(
 
 /// Commits a change that was made from `snapshot`.
 pub async fn commit(store: &Store, snapshot: &Snapshot, change: &Change) -> Result<(), Error> {
-    let mut batch = Batch::new().expect(CLUSTER, change.version).put(CLUSTER, &change.state.cluster);
+    commit_with(store, snapshot, change, Batch::new()).await
+}
+
+/// The same, together with other records.
+pub async fn commit_with(store: &Store, snapshot: &Snapshot, change: &Change, batch: Batch) -> Result<(), Error> {
+    let mut batch = batch.expect(CLUSTER, change.version).put(CLUSTER, &change.state.cluster);
+    let [old, new] =
+        [&snapshot.state, &change.state].map(|it| BTreeSet::from_iter(it.groups.values().flat_map(Group::domains)));
+    for domain in old.difference(&new).take(DEFINITIONS_DELETED_MAX) {
+        batch = batch.delete(Origin::Own.key(domain)).delete(Origin::Copied.key(domain));
+    }
     batch = write_differences(batch, GROUP, &snapshot.state.groups, &change.state.groups);
     batch = write_differences(batch, MEMBER, &snapshot.state.members, &change.state.members);
     for (node, revision) in &change.expected {

@@ -52,8 +52,8 @@ pub struct NodeStatus {
 pub struct GroupStatus {
     /// Its name.
     pub name: String,
-    /// `running`, `starting`, `migrating`, `stopping`, `stopped`, `waiting`, `unplaced`, `failed`, `blocked` or
-    /// `unknown`.
+    /// `running`, `starting`, `migrating`, `stopping`, `stopped`, `waiting`, `unplaced`, `failed`, `blocked`,
+    /// `unknown` or `standby`.
     pub state: &'static str,
     /// False after `ha stop`.
     pub enabled: bool,
@@ -69,6 +69,19 @@ pub struct GroupStatus {
     pub allowed_nodes: Vec<String>,
     /// Why it is not placed, or its last failure.
     pub error: Option<String>,
+    /// The peers that have its volumes too, while they are writable in this cluster.
+    #[schema(required = false)]
+    pub recovery_sites: Vec<RecoverySite>,
+}
+
+/// A peer to which a group is offered.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = HaRecoverySite)]
+pub struct RecoverySite {
+    /// Its name.
+    pub peer: String,
+    /// Why the group would not start there after a failover.
+    pub obstacle: Option<String>,
 }
 
 /// A resource.
@@ -92,8 +105,19 @@ pub struct ResourceStatus {
 /// Every state of a node.
 pub const NODE_STATES: [&str; 6] = ["up", "draining", "drained", "stopped", "unreachable", "fenced"];
 /// Every state of a group.
-pub const GROUP_STATES: [&str; 10] =
-    ["running", "starting", "migrating", "stopping", "stopped", "waiting", "unplaced", "failed", "blocked", "unknown"];
+pub const GROUP_STATES: [&str; 11] = [
+    "running",
+    "starting",
+    "migrating",
+    "stopping",
+    "stopped",
+    "waiting",
+    "unplaced",
+    "failed",
+    "blocked",
+    "unknown",
+    "standby",
+];
 
 impl GroupStatus {
     /// True when it needs an operator.
@@ -142,6 +166,7 @@ fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatu
         Phase::Migrating => "migrating",
         Phase::Stopping => "stopping",
         Phase::Blocked => "blocked",
+        Phase::Stopped if group.recovery.standby.is_some() && snapshot.state.cluster.stage.is_none() => "standby",
         Phase::Stopped if group.failed => "failed",
         Phase::Stopped if !is_wanted => "stopped",
         Phase::Stopped if group.unplaced.is_some() || !has_agents => "unplaced",
@@ -165,6 +190,13 @@ fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatu
         resources: group.resources.iter().map(resource).collect(),
         after: group.after.clone(),
         allowed_nodes: group.nodes.clone(),
+        recovery_sites: group
+            .recovery
+            .peers
+            .clone()
+            .into_iter()
+            .map(|(peer, obstacle)| RecoverySite { peer, obstacle })
+            .collect(),
         error: no_agent.or(group.unplaced.clone()).or(group.error.clone()),
     }
 }

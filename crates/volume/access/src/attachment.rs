@@ -48,6 +48,8 @@ pub struct Options {
     pub name: String,
     /// Refuses writes. A snapshot always does.
     pub read_only: bool,
+    /// If the volume is in a peer, the gateways there may write to it too. Every write must then be durable.
+    pub shares: bool,
     /// What happens when the lease is lost.
     pub on_loss: OnLoss,
     /// The front end's own condition.

@@ -315,7 +315,7 @@ impl Inner {
         self.ask_guard(cause, Stage::Before).await?;
         let previous = self.baseline.get().filter(|_| !planted!("resume_ignores_continuity"));
         let Opened { route, baseline, is_continuous } =
-            route::open(&self.site, self.of, self.options.read_only, previous).await?;
+            route::open(&self.site, self.of, &self.options, previous).await?;
         // A switch leaves no time for a foreign write, unless this client stalls. A peer of release 0.2 cannot tell.
         let may_serve = is_continuous || !is_strict || cause != Cause::Loss || planted!("resume_ignores_continuity");
         let prepared = async {

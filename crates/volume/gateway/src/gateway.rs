@@ -274,6 +274,13 @@ impl Gateway {
         Ok(Rc::new(PathUnit::new(path, read_only)))
     }
 
+    /// Waits until a volume whose units were all dropped is closed, and its lease given back.
+    pub async fn closed(&self, volume: VolumeId) {
+        while self.shared.paths.borrow().contains_key(&volume) {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
     /// Flushes and hands the leases over to the other gateways. It takes five seconds at most.
     pub async fn stop(&self) {
         self.shared.is_stopping.set(true);

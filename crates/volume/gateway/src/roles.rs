@@ -112,7 +112,9 @@ async fn stand_by(path: &Path) -> Result<(), Error> {
 async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
     let gateway = &path.gateway;
     path.obstacle.replace("this gateway is taking it over".to_owned());
-    let options = Options { name: path.volume.to_string(), on_loss: OnLoss::Retry, ..Options::default() };
+    // The reservations of the other protocols would not bind the initiators of another cluster.
+    let shares = gateway.protocol == "nbd";
+    let options = Options { name: path.volume.to_string(), shares, on_loss: OnLoss::Retry, ..Options::default() };
     let previous = path.previous.borrow().clone();
     let opened = match previous {
         Some(previous) => previous.open_again().await,

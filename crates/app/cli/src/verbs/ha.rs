@@ -1,5 +1,6 @@
 //! `cairn ha`: the nodes, resources and settings of high availability.
 
+mod accept;
 mod add;
 pub mod cluster;
 mod join;
@@ -79,6 +80,8 @@ pub enum Ha {
     Start(Subject),
     /// Stops a group and leaves it stopped.
     Stop(Subject),
+    /// Lets a peer copy its resources here, to run on these hosts after a failover. Lists the accepted peers.
+    Accept(accept::AcceptArgs),
     /// Runs the resources for an agent, which starts this process itself.
     #[command(hide = true)]
     Supervisor,
@@ -106,6 +109,7 @@ fn run_ha(context: &Context, command: &Ha) -> Result<()> {
         Ha::Supervisor => Ok(host(context)?.supervise()?),
         Ha::Join(args) => join::join(context, args),
         Ha::Leave { node } => join::leave(context, node.as_deref()),
+        Ha::Accept(args) => accept::run(context, args),
         Ha::Add(args) => add::run(context, args),
         Ha::Status => with_store(context, async |store| show::status(context, &Status::read(store).await?)),
         Ha::GetConfig => with_store(context, async |store| show::config(context, &Status::read(store).await?)),
@@ -132,7 +136,8 @@ fn run_ha(context: &Context, command: &Ha) -> Result<()> {
         }),
         Ha::Stop(Subject { name, wait }) => with_store(context, async |store| {
             let group = operations::set_enabled(store, name, false).await?;
-            conclude(context, store, &group, *wait, |it| unless_blocked(it, it.state == "stopped")).await
+            conclude(context, store, &group, *wait, |it| unless_blocked(it, matches!(it.state, "stopped" | "standby")))
+                .await
         }),
         Ha::Move { subject: Subject { name, wait }, node, restart } => with_store(context, async |store| {
             let to = Move { node: node.clone(), restart: *restart };
@@ -159,6 +164,7 @@ fn unless_blocked(group: &GroupStatus, is_done: bool) -> Result<bool> {
 fn has_started(group: &GroupStatus) -> Result<bool> {
     match group.state {
         "stopped" => bail!("{} is not started, because it or the cluster was stopped", group.name),
+        "standby" => bail!("{} is not started, because its volumes are in another cluster", group.name),
         _ if group.is_troubled() => Err(trouble(group)),
         state => Ok(state == "running"),
     }

@@ -154,7 +154,8 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
     }
     served.chains.push(target.chain_of());
     let sector_size = super::volume::logical_sector_size(&site.cluster, &target).await.with_context(opening)?;
-    let options = Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, guard: None };
+    let options =
+        Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, ..Options::default() };
     let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
     served.sockets.push(path.clone());

@@ -2,6 +2,7 @@
 
 mod secondary;
 mod server;
+mod sharing;
 
 pub(crate) use secondary::Secondary;
 pub(crate) use server::Server;

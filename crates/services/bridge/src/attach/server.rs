@@ -1,5 +1,7 @@
 //! Serves an exported volume to the front end of a peer, as any other client of this cluster would open it.
 
+use super::sharing::{self, Recall, Sharing};
+use crate::daemon::HostOptions;
 use crate::exports::{self, Export};
 use crate::net::link::{Link, PAYLOAD_MAX, Reader};
 use crate::net::message::Reply;
@@ -10,7 +12,7 @@ use cairn_access::Baseline;
 use cairn_access::route::{Claim, Opened};
 use cairn_admin::{Error, Result};
 use cairn_env::Buf;
-use cairn_env::block::{BlockDevice, BlockReply};
+use cairn_env::block::{BlockDevice, BlockError, BlockReply};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{spawn, timeout, until};
 use cairn_export::Volume;
@@ -18,6 +20,7 @@ use cairn_forward::message::ForwardAction;
 use cairn_forward::peer::{Ask, Control, Outcome, Tell};
 use cairn_peer::net::heartbeat;
 use cairn_service::{Change, Subscription};
+use cairn_target::{Gateway, Notice, UnitDevice};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
 use std::cell::RefCell;
@@ -39,6 +42,7 @@ pub(crate) struct Server {
     /// The opens of one client share their lease, so writers are kept apart here: the number of readers, or none.
     users: RefCell<BTreeMap<VolumeId, Option<usize>>>,
     left: Notify,
+    sharing: Sharing,
 }
 
 struct Seat<'a>(&'a Server, VolumeId);
@@ -54,8 +58,16 @@ impl Drop for Seat<'_> {
 }
 
 impl Server {
-    pub(crate) fn new(site: Site) -> Self {
-        Self { site, users: RefCell::default(), left: Notify::new() }
+    pub(crate) fn new(site: Site, host: Option<HostOptions>) -> Self {
+        Self { site, users: RefCell::default(), left: Notify::new(), sharing: Sharing::new(host) }
+    }
+
+    /// Pauses a peer that shares a volume, before a move pauses the holder. An operation of the peer that waited in the
+    /// holder would follow the volume to that peer, and there wait for itself.
+    pub(crate) async fn recall(&self, volume: VolumeId, wait: Duration) -> Result<Recall<'_>> {
+        let recall = self.sharing.recall(volume);
+        let closed = timeout(wait, self.sharing.closed(volume)).await;
+        closed.map(|()| recall).map_err(|_| unavailable("the peer that shares the volume has not paused"))
     }
 
     async fn seat(&self, volume: VolumeId, read_only: bool) -> Result<Seat<'_>> {
@@ -99,11 +111,21 @@ impl Server {
         &self,
         peer: &Peer,
         global_id: &str,
-        (read_only, resumes): (bool, Option<Baseline>),
+        (read_only, resumes, shares): (bool, Option<Baseline>, bool),
         link: &mut Link,
     ) -> Result<()> {
         let changes = self.site.handle.subscribe().await?;
         let export = self.permission(peer, global_id, read_only).await?;
+        if shares
+            && !read_only
+            && export.layer.is_none()
+            && let Some(gateway) = self.sharing.gateway(&self.site).await
+        {
+            let _seat = self.seat(VolumeId(export.volume), false).await?;
+            let served = Box::pin(self.share(gateway, peer, &export, changes, link)).await;
+            gateway.closed(VolumeId(export.volume)).await;
+            return served;
+        }
         let (_seat, Opened { route: volume, baseline, is_continuous }) = match export.chain_of() {
             ChainOf::Volume(id) => {
                 let seat = self.seat(id, read_only).await?;
@@ -128,12 +150,13 @@ impl Server {
         let served = async {
             link.writer.send(&Reply::Attached { size: volume.size(), baseline, is_continuous }).await?;
             let (outbox, queued) = mpsc::unbounded_channel();
+            let close = async || volume.clone().close().await.map_err(Into::into);
             tokio::select! {
                 biased;
                 // It comes first, so that the peer repeats what fails for it and never sees those errors.
                 Ok(()) = is_lost => Err(unavailable("the lease of the volume was lost")),
                 ended = self.watch(peer, &export, &volume, changes, &outbox) => ended,
-                ended = read(&mut link.reader, &volume, &window, &outbox) => ended,
+                ended = read(&mut link.reader, &volume, close, &window, &outbox) => ended,
                 ended = link.writer.send_all(queued) => ended,
             }
         };
@@ -147,6 +170,61 @@ impl Server {
             export.name,
             ended.err().map(|it| it.to_string()).unwrap_or_default()
         );
+        Ok(())
+    }
+
+    /// As [`Server::serve`], through the gateway that holds the volume. That may be the bridge's own.
+    async fn share(
+        &self,
+        gateway: &Gateway,
+        peer: &Peer,
+        export: &Export,
+        mut changes: Subscription,
+        link: &mut Link,
+    ) -> Result<()> {
+        let id = VolumeId(export.volume);
+        let check = async || {
+            let is_leaving = self.sharing.is_recalled(id)
+                || tracked::get(&self.site.store, id).await?.is_some_and(|it| it.role != Role::Primary);
+            if is_leaving { Err(switching()) } else { Ok(()) }
+        };
+        check().await?;
+        let unit = gateway.open(id, false).await?;
+        // A move waits only for a unit that was open when it began to switch.
+        check().await?;
+        sharing::reach(&unit).await?;
+        let (outbox, queued): (Outbox, _) = mpsc::unbounded_channel();
+        let (out, watched) = (outbox.clone(), std::rc::Rc::downgrade(&unit));
+        unit.watch(Box::new(move |notice| match (notice, watched.upgrade()) {
+            (Notice::Resized, Some(unit)) => out.send((Tell::Resized(unit.size()), Vec::new(), None)).is_ok(),
+            (_, unit) => unit.is_some(),
+        }));
+        let (device, window) = (UnitDevice::new(unit), Arc::new(Semaphore::new(WINDOW)));
+        link.writer.send(&Reply::Shared { size: device.size() }).await?;
+        let recalled = async {
+            self.sharing.recalled(id).await;
+            let _ = outbox.send((Tell::Recall, Vec::new(), None));
+            std::future::pending().await
+        };
+        let withdrawn = async {
+            loop {
+                let changed = changes.next().await?;
+                if changed.touches(&peer_key(&peer.fingerprint)) || changed.touches(&export.key()) {
+                    self.permission(peer, &export.global_id, false).await?;
+                }
+            }
+        };
+        let ended: Result<()> = tokio::select! {
+            biased;
+            ended = withdrawn => ended,
+            never = recalled => never,
+            // A holder leaves nothing unflushed while it shares a volume.
+            ended = read(&mut link.reader, &device, async || Ok(()), &window, &outbox) => ended,
+            ended = link.writer.send_all(queued) => ended,
+        };
+        drop(window.acquire_many(WINDOW as u32).await);
+        let why = ended.err().map(|it| it.to_string()).unwrap_or_default();
+        tracing::info!("cluster {} no longer shares {}: {why}", peer.name, export.name);
         Ok(())
     }
 
@@ -184,7 +262,13 @@ fn switching() -> Error {
     unavailable("the volume is switching between the clusters")
 }
 
-async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, outbox: &Outbox) -> Result<()> {
+async fn read(
+    reader: &mut Reader,
+    volume: &impl BlockDevice,
+    close: impl AsyncFn() -> Result<(), BlockError>,
+    window: &Arc<Semaphore>,
+    outbox: &Outbox,
+) -> Result<()> {
     loop {
         let ((id, ask), data): ((u64, Ask), Buf) = reader.read((1024, PAYLOAD_MAX)).await?;
         if ask == Ask::Mirror(Control::Heartbeat) {
@@ -212,7 +296,7 @@ async fn read(reader: &mut Reader, volume: &Volume, window: &Arc<Semaphore>, out
         };
         match op {
             Some(op) => volume.submit(op, Box::new(answer)),
-            None => answer(volume.clone().close().await.map(|()| BlockReply::Done).map_err(Into::into)),
+            None => answer(close().await.map(|()| BlockReply::Done)),
         }
     }
 }

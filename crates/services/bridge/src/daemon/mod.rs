@@ -51,11 +51,25 @@ pub struct Options<L = TcpListener> {
     pub runner: Runner,
     /// For their requests to the API.
     pub router: Router,
+    /// Without a host, the bridge neither recovers machines nor shares volumes with gateways.
+    pub host: Option<HostOptions>,
+}
+
+/// The host on which a bridge runs.
+#[derive(Clone)]
+pub struct HostOptions {
+    /// The settings of its clients.
+    pub client: cairn_client::ClientConfig,
+    /// The address at which gateways reach it.
+    pub link_ip: std::net::IpAddr,
+    /// Where its hooks are.
+    pub files: cairn_ha::host::Host,
 }
 
 pub(crate) struct Bridge {
     site: Site,
     attachments: crate::attach::Server,
+    machines: crate::machines::Machines,
     claims: claims::Claims,
     /// Held while an incoming volume is looked up and created.
     placing: tokio::sync::Mutex<()>,
@@ -87,8 +101,8 @@ impl Bridge {
 /// # Errors
 /// When it cannot register. Afterwards it runs until it is dropped.
 pub fn serve(options: Options) -> LocalBoxFuture<'static, Result<()>> {
-    let Options { local, attachments, listener, address, location, runner, router } = options;
-    serve_on(Options { local, attachments, listener: Listener::Tcp(listener), address, location, runner, router })
+    let Options { local, attachments, listener, address, location, runner, router, host } = options;
+    serve_on(Options { local, attachments, listener: Listener::Tcp(listener), address, location, runner, router, host })
 }
 
 /// The same with any listener.
@@ -101,8 +115,9 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
     Identity::register(&site.store, &options.address, options.location.as_deref()).await?;
     let acceptor = Identity::read(&site.store).await?.key()?.acceptor();
     let bridge = Rc::new(Bridge {
+        machines: crate::machines::Machines::new(site.clone(), options.host.as_ref().map(|it| it.files.clone())),
         site,
-        attachments: crate::attach::Server::new(Site::new(&options.attachments)),
+        attachments: crate::attach::Server::new(Site::new(&options.attachments), options.host),
         claims: claims::Claims::default(),
         placing: tokio::sync::Mutex::default(),
         reconciling: tokio::sync::Mutex::default(),
@@ -120,6 +135,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
                 biased;
                 () = leadership.lost() => Err(crate::site::unavailable("it cannot confirm that it is the active one")),
                 () = server::accept(&bridge, &mut options.listener, &acceptor) => Ok(()),
+                outcome = Box::pin(bridge.machines.run()) => outcome,
                 outcome = scheduler::run(&bridge) => outcome,
                 outcome = mirrors::run(&bridge) => outcome,
             }

@@ -108,6 +108,7 @@ impl Bridge {
     async fn switch(&self, peer: &Peer, link: &mut Link, sender: &mut Sender<'_>) -> Result<()> {
         let (site, volume) = (&self.site, sender.tracked.id());
         let name = site.point_names(peer).await?.now("move");
+        let _recall = self.attachments.recall(volume, PAUSE_WAIT).await?;
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
         let snapshot = site.cluster.create_snapshots(&[volume], &name).await?.remove(0).label.id.to_string();
         sender.send_all(link).await?;

@@ -78,6 +78,7 @@ impl Bridge {
             let is_attachment = is_mirror || matches!(request, Request::Attach { .. });
             let outcome = match request {
                 Request::Ping => Ok(Reply::Done),
+                Request::Machines(stop) if is_home => Box::pin(self.machines.stop(stop)).await,
                 request if is_home => Box::pin(self.administer("this cluster", request)).await,
                 request => Box::pin(self.answer(&fingerprint, request, &mut link)).await,
             };
@@ -121,9 +122,10 @@ impl Bridge {
             Request::Withdraw { global_id, is_exported } => {
                 self.withdraw(peer, &global_id, is_exported).await.map(done)
             }
-            Request::Attach { global_id, read_only, resumes } => {
-                self.attachments.serve(peer, &global_id, (read_only, resumes), link).await.map(done)
+            Request::Attach { global_id, read_only, resumes, shares } => {
+                self.attachments.serve(peer, &global_id, (read_only, resumes, shares), link).await.map(done)
             }
+            Request::Machines(offers) => Box::pin(crate::machines::receive(site, peer, offers)).await,
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
             _ => Err(Error::Forbidden("this cluster is a peer there, but not a member".to_owned())),
         }

@@ -50,7 +50,13 @@ pub(super) async fn open(site: &Site, name: &str, node: &str) -> Result<(VolumeI
             })
         })
     });
-    let options = Options { name: format!("volume {name}"), read_only, on_loss: OnLoss::Resume, guard: Some(guard) };
+    let options = Options {
+        name: format!("volume {name}"),
+        read_only,
+        on_loss: OnLoss::Resume,
+        guard: Some(guard),
+        shares: false,
+    };
     let volume = cairn_access::open(site, ChainOf::Volume(id), options).await?;
     grant.check(Stage::After).await?;
     Ok((id, volume))

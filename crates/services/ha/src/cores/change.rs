@@ -11,6 +11,7 @@ const GROUPS_MAX: usize = 64;
 pub const CONFIGURED: &str = "HAM-1001";
 pub const PLACED: &str = "HAM-1002";
 pub const MAINTENANCE: &str = "HAM-1003";
+pub const RECOVERY: &str = "HAM-1004";
 pub const FENCED: &str = "HAM-2001";
 pub const FAILED: &str = "HAM-2002";
 pub const ABANDONED: &str = "HAM-2003";

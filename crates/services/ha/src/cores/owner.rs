@@ -32,7 +32,9 @@ fn want(state: &State, name: &str, group: &Group) -> Want {
         let depends = |other: &Group| other.phase != Phase::Stopped && other.after.iter().any(|it| it == name);
         is_up && state.groups.values().any(depends)
     } else {
-        let is_ready = |it: &Group| matches!(it.phase, Phase::Running | Phase::Migrating);
+        // A group that stands by here runs in another cluster.
+        let is_ready =
+            |it: &Group| it.recovery.standby.is_some() || matches!(it.phase, Phase::Running | Phase::Migrating);
         is_up || group.after.iter().all(|other| state.groups.get(other).is_none_or(is_ready))
     };
     if may_run { Want::Run } else { Want::Stop }

@@ -1,5 +1,6 @@
 //! The agent's loop: rounds against the cluster, and the link to the supervisor process.
 
+use super::guests::Guests;
 use super::process::now;
 use super::stages::{self, Completed};
 use super::{Host, boot_id};
@@ -42,6 +43,7 @@ struct Node<'a> {
     stage: watch::Sender<Option<Stage>>,
     completed: watch::Sender<Completed>,
     ports: RefCell<Vec<u16>>,
+    guests: RefCell<Guests>,
 }
 
 impl Host {
@@ -125,6 +127,7 @@ impl Host {
             stage: watch::Sender::new(None),
             completed: watch::Sender::new((None, None)),
             ports: RefCell::default(),
+            guests: RefCell::default(),
         };
         let stages = stages::follow(self, node.stage.subscribe(), &node.completed);
         let helpers = async { tokio::join!(node.keep_supervisor(), node.follow_feed(), node.follow_ports(), stages) };
@@ -132,6 +135,7 @@ impl Host {
             () = node.rounds(agent) => {}
             _ = helpers => {}
         }
+        node.guests.take().end().await;
         Ok(())
     }
 }
@@ -211,6 +215,7 @@ impl Node<'_> {
         }
         let decision = agent.decide(now(), snapshot);
         if let Some(mut orders) = decision.orders {
+            self.guests.borrow_mut().follow(self.host, store, &self.name, &snapshot.state);
             orders.policy.ports.clone_from(&self.ports.borrow());
             self.orders.send_replace(Some(orders));
         }

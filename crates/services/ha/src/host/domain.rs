@@ -32,18 +32,18 @@ pub struct Domain<'a> {
 }
 
 impl Domain<'_> {
-    async fn run_virsh(&self, command: &[&str], options: &[&str]) -> Result<String, String> {
+    pub async fn run_virsh(&self, command: &[&str], options: &[&str]) -> Result<String, String> {
         let uri = self.settings.libvirt_uri.as_deref().ok_or("this host did not join with --libvirt")?;
         let mut virsh = process::command("virsh");
         virsh.args(["--quiet", "--connect", uri]).args(command).args(options);
         Ok(self.runner.output(&mut virsh).await?.trim().to_owned())
     }
 
-    async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
+    pub async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
         self.run_virsh(&[command, "--domain", self.name], options).await
     }
 
-    async fn state(&self) -> Result<String, String> {
+    pub async fn state(&self) -> Result<String, String> {
         match self.virsh("domstate", &[]).await {
             // virsh says this for any lookup that fails, also when libvirt restarts during the call.
             Err(error) if error.contains("failed to get domain") => {

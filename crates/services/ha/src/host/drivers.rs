@@ -2,6 +2,7 @@
 
 use super::address::Floating;
 use super::domain::Domain;
+use super::guests::Readiness;
 use super::process::{self, Runner};
 use super::{Host, Settings};
 use crate::Millis;
@@ -15,6 +16,9 @@ use std::rc::Rc;
 use tokio::process::{Child, Command};
 
 const LISTEN_LOOK_MS: u64 = 100;
+/// How long a migration waits for the agent of its target to serve the disks.
+const TARGET_WAIT_MS: u64 = 40_000;
+const TARGET_LOOK_MS: u64 = 1000;
 const PORT_MAPPER_PORT: u16 = 111;
 
 /// The gateways of portals, by resource. They are children of the supervisor, and die with it.
@@ -47,9 +51,7 @@ impl Job {
         }
         match &self.resource.kind {
             Kind::Script { script, args } => self.script(script, args, action).await,
-            Kind::Domain { domain } => {
-                Domain { runner: &self.runner, settings: &self.settings, name: domain }.run(action).await
-            }
+            Kind::Domain { domain } => self.domain(domain, action).await,
             Kind::Address { address, interface } => {
                 self.address(&Floating { job: self, address: *address, interface: interface.as_deref() }, action).await
             }
@@ -57,6 +59,26 @@ impl Job {
                 let floating = Floating { job: self, address: *address, interface: interface.as_deref() };
                 let listen = SocketAddr::new(address.ip, port.unwrap_or(protocol.default_port()));
                 self.portal(&floating, (*protocol, listen, &args[..]), action).await
+            }
+        }
+    }
+
+    async fn domain(&self, name: &str, action: &Action) -> Result<(), String> {
+        let (domain, begun) = (Domain { runner: &self.runner, settings: &self.settings, name }, process::now());
+        let sockets = self.settings.socket_dir().display().to_string();
+        loop {
+            match (action, Readiness::read(&self.host, name)) {
+                (Action::Check, Readiness::Pending) => self.runner.sleep(LISTEN_LOOK_MS).await?,
+                (Action::Check | Action::Start { .. } | Action::Monitor, Readiness::Failed(why)) => return Err(why),
+                // A guest cannot shut down without its disks.
+                (Action::Stop, Readiness::Failed(_)) => return domain.run(&Action::Kill).await,
+                (Action::Migrate { .. }, _) => match domain.run(action).await {
+                    Err(why) if why.contains(&sockets) && process::now() - begun < TARGET_WAIT_MS => {
+                        self.runner.sleep(TARGET_LOOK_MS).await?;
+                    }
+                    outcome => return outcome,
+                },
+                _ => return domain.run(action).await,
             }
         }
     }

@@ -8,6 +8,7 @@ mod announce;
 mod device;
 mod domain;
 mod drivers;
+mod guests;
 mod process;
 mod stages;
 mod supervisor;
@@ -38,6 +39,21 @@ pub struct Settings {
     pub watchdog_device: Option<PathBuf>,
     /// A program that is run with the name of each action, instead of the action.
     pub watchdog_command: Option<PathBuf>,
+    /// Domains may be defined from what the cluster stores.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub define_domains: bool,
+    /// Replaces `/run/cairn-ha` as the directory of the NBD sockets that the agent serves.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_dir: Option<PathBuf>,
+    /// The group through which QEMU reaches those sockets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_group: Option<u32>,
+}
+
+impl Settings {
+    fn socket_dir(&self) -> &Path {
+        self.socket_dir.as_deref().unwrap_or(Path::new("/run/cairn-ha"))
+    }
 }
 
 /// The files of one cluster's high availability on this host.

@@ -7,7 +7,7 @@ pub use config::{Config, Mode, Timing, WatchdogAction};
 pub use resource::{Address, Kind, Protocol, Resource, check_interface, check_name};
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 /// A host that has joined.
@@ -136,9 +136,55 @@ pub struct Group {
     pub error: Option<String>,
     /// Why no node can take it.
     pub unplaced: Option<String>,
+    /// Its part in disaster recovery.
+    #[serde(skip_serializing_if = "Recovery::is_unused")]
+    pub recovery: Recovery,
+}
+
+/// What ties a group to volumes that a peer has too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Recovery {
+    /// The ids of those volumes. It runs only while all are writable in this cluster.
+    pub volumes: BTreeSet<u64>,
+    /// It was not defined by an administrator of this cluster.
+    pub is_copy: bool,
+    /// The fingerprint of the peer from which a copy came.
+    pub source: Option<String>,
+    /// Set while it is disabled because of its volumes.
+    pub standby: Option<Standby>,
+    /// By the name of each peer to which it is offered, why it would not start there.
+    pub peers: BTreeMap<String, Option<String>>,
+    /// A peer has been ready to start it.
+    pub was_accepted: bool,
+}
+
+impl Recovery {
+    fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A group that waits for its volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// It starts when they are here.
+    pub starts: bool,
+    /// They are gone already, so its guests cannot shut down.
+    pub is_abrupt: bool,
 }
 
 impl Group {
+    /// True when no node runs it or is going to.
+    pub fn is_down(&self) -> bool {
+        !self.enabled && (self.owner.is_none() || self.phase == Phase::Stopped)
+    }
+
+    /// The names of its domains.
+    pub fn domains(&self) -> impl Iterator<Item = &String> {
+        self.resources.iter().filter_map(|it| if let Kind::Domain { domain } = &it.kind { Some(domain) } else { None })
+    }
+
     /// The resources that are not being removed.
     pub fn wanted(&self) -> impl Iterator<Item = &Resource> {
         self.resources.iter().filter(|resource| !self.removed.contains(&resource.name))

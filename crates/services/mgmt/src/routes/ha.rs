@@ -1,6 +1,7 @@
 //! High availability. Only admins define resources, because agents run them with their own privileges.
 
 use crate::prelude::*;
+use cairn_bridge::{Site, machines};
 use cairn_ha::maintenance::{self, DrainPlan};
 use cairn_ha::operations::{self, Move, NewResource};
 use cairn_ha::status::{GROUP_STATES, GroupStatus, NODE_STATES, Status};
@@ -20,6 +21,8 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(remove_ha_node))
         .routes(routes!(plan_drain, drain_node))
         .routes(routes!(resume_node))
+        .routes(routes!(get_ha_peers))
+        .routes(routes!(accept_ha_peer, revoke_ha_peer))
 }
 
 /// The numbers of nodes and of groups in each state, for Prometheus.
@@ -138,5 +141,35 @@ async fn drain_node(
     responses((status = 204)))]
 async fn resume_node(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
     app.run(async move |local| maintenance::resume(&local, &name).await).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The peers whose resources this cluster runs after a failover.
+#[derive(serde::Serialize, ToSchema)]
+struct HaPeers {
+    /// Their names.
+    accepted: Vec<String>,
+}
+
+/// Shows the peers that may copy their resources here.
+#[utoipa::path(get, path = "/ha/peers", tag = "ha", responses((status = 200, body = HaPeers)))]
+async fn get_ha_peers(_: Viewer, app: App) -> ApiResult<Json<HaPeers>> {
+    let accepted = app.run(async move |local| machines::accepted(&Site::new(&local)).await).await?;
+    Ok(Json(HaPeers { accepted }))
+}
+
+/// Lets a peer copy its resources here, to run on the hosts of this cluster after a failover.
+#[utoipa::path(put, path = "/ha/peers/{name}", tag = "ha", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn accept_ha_peer(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    app.run(async move |local| machines::accept(&Site::new(&local), &name).await).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Takes that consent back, and removes the copies that stand by.
+#[utoipa::path(delete, path = "/ha/peers/{name}", tag = "ha", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn revoke_ha_peer(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    app.run(async move |local| machines::revoke(&Site::new(&local), &name).await).await?;
     Ok(StatusCode::NO_CONTENT)
 }

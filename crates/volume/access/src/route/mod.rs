@@ -5,7 +5,7 @@ mod peer;
 
 pub use mirror::Primary;
 
-use crate::{Baseline, Site};
+use crate::{Baseline, Options, Site};
 use cairn_admin::{Error, Result, volumes};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::sleep;
@@ -35,7 +35,7 @@ pub(crate) enum Route {
 pub struct Opened<T> {
     /// Takes its operations.
     pub route: T,
-    /// Its state now; none for a snapshot, and from a peer of release 0.2.
+    /// Its state now; none for a snapshot, for a volume that a peer shares, and from a peer of release 0.2.
     pub baseline: Option<Baseline>,
     /// It is known that nobody else has written since the baseline that was given.
     pub is_continuous: bool,
@@ -131,9 +131,10 @@ impl Claim {
 pub(crate) async fn open(
     site: &Site,
     of: ChainOf,
-    read_only: bool,
+    options: &Options,
     previous: Option<Baseline>,
 ) -> Result<Opened<Route>> {
+    let read_only = options.read_only;
     let ChainOf::Volume(volume) = of else {
         let route = Route::Local(site.cluster.open(of, true).await?);
         return Ok(Opened { route, baseline: None, is_continuous: true });
@@ -146,7 +147,7 @@ pub(crate) async fn open(
             Ok(Primary::open(site, volume, &claim).await?.map(|primary| Route::Mirror(Rc::new(primary))))
         }
         Some((Role::Remote { peer, .. }, global_id)) => {
-            let attached = Remote::attach(site, (&peer, global_id), read_only, previous).await;
+            let attached = Remote::attach(site, (&peer, global_id), (read_only, options.shares), previous).await;
             // The peer no longer knows a volume whose move here has ended since its role was read.
             if attached.is_err()
                 && record(site, volume).await?.is_some_and(|it| !matches!(it.role, Role::Remote { .. }))

@@ -3,7 +3,7 @@
 use super::Opened;
 use crate::attachment::completion;
 use crate::{Baseline, Site};
-use cairn_admin::Result;
+use cairn_admin::{Error, Result};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::Tasks;
@@ -11,7 +11,7 @@ use cairn_forward::message::Action;
 use cairn_forward::peer::{Ask, Control, Tell};
 use cairn_peer::net::heartbeat;
 use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader};
-use cairn_peer::net::message::{Reply, Request, expect_reply};
+use cairn_peer::net::message::{Reply, Request};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -43,17 +43,21 @@ impl Remote {
     pub(crate) async fn attach(
         site: &Site,
         (peer, global_id): (&str, String),
-        read_only: bool,
+        (read_only, shares): (bool, bool),
         resumes: Option<Baseline>,
     ) -> Result<Opened<Self>> {
         let peer = site.peer(peer).await?;
         let mut link = site.connect(&peer).await?;
-        let reply = link.call(&Request::Attach { global_id, read_only, resumes }).await?;
-        let (size, baseline, is_continuous) =
-            expect_reply!(reply, Reply::Attached { size, baseline, is_continuous } => (size, baseline, is_continuous))?;
+        let reply = link.call(&Request::Attach { global_id, read_only, resumes, shares }).await?;
+        let is_shared = matches!(reply, Reply::Shared { .. });
+        let (size, baseline, is_continuous) = match reply {
+            Reply::Shared { size } => (size, None, false),
+            Reply::Attached { size, baseline, is_continuous } => (size, baseline, is_continuous),
+            _ => return Err(Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
+        };
         let mut route = Self::over(link, peer.name, size);
         // A bridge of release 0.2 sends no baseline, and would take a heartbeat for an error.
-        if baseline.is_some() {
+        if baseline.is_some() || is_shared {
             let (outbox, header) = (route.outbox.clone(), (heartbeat::ID, Ask::Mirror(Control::Heartbeat)));
             route.tasks.spawn(heartbeat::beat(move || outbox.send((header, Vec::new(), ())).is_ok()));
         }

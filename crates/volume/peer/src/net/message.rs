@@ -212,6 +212,9 @@ pub enum Request {
         /// The sender goes on from an earlier attachment, and is refused if somebody has written since.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         resumes: Option<Baseline>,
+        /// The sender is a shared NBD server, and accepts other writers. It understands [`Reply::Shared`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        shares: bool,
     },
     Mirror(crate::mirror::message::MirrorRequest),
     /// For members.
@@ -226,6 +229,8 @@ pub enum Request {
     Route(RouteRequest),
     /// From the bridge's own cluster.
     Order(Order),
+    /// About HA groups, whose types lie above this crate. Release 0.2 closes the link.
+    Machines(serde_json::Value),
 }
 
 /// Work that must not overlap with the bridge's own.
@@ -273,6 +278,12 @@ pub enum Reply {
     Output(CommandOutput),
     Routed(RouteResponse),
     Switched(Vec<Switched>),
+    /// Attached beside the gateways of the answering cluster.
+    Shared {
+        size: u64,
+    },
+    /// By HA group, why it would not start in the answering cluster.
+    Obstacles(BTreeMap<String, String>),
 }
 
 /// The content of a reply of the expected kind.

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use cairn_admin::audit::Outcome;
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{Error, Local};
-use cairn_bridge::daemon::{Options, Router, Runner};
+use cairn_bridge::daemon::{HostOptions, Options, Router, Runner};
 use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_command::audit::REQUESTER_VARIABLE;
@@ -65,11 +65,13 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         let address = args.advertise.clone().unwrap_or(SocketAddr::new(ip, listener.local_addr()?.port()).to_string());
         let api = Rc::new(MemberApi::new(config.clone()));
         config.purpose = "bridge, for peers".to_owned();
+        let (link_ip, files) = (context.own_ip()?, crate::verbs::ha::host(context)?);
+        let host = Some(HostOptions { client: config.clone(), link_ip, files });
         let second = LocalClient::connect(config).await?;
         let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
         let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned(), local(&client)));
         let (local, attachments, router) = (local(&client), local(&second), router(&api));
-        let options = Options { local, attachments, listener, address, location, runner, router };
+        let options = Options { local, attachments, listener, address, location, runner, router, host };
         let revoked = async {
             loop {
                 match client.revoked().or(second.revoked()) {

@@ -3,6 +3,7 @@
 use super::{host, show, with_store};
 use crate::context::Context;
 use crate::exit::usage;
+use crate::verbs::nbd::group_id;
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::cluster::host_name;
 use cairn_ha::host::{Settings, trusted_program};
@@ -27,6 +28,15 @@ pub struct JoinArgs {
     /// Where other nodes reach this host's libvirt. Default: qemu+ssh://HOST/system.
     #[arg(long, value_name = "URI", requires = "libvirt")]
     migration_uri: Option<String>,
+    /// Defines the domains that accepted peers copy here. A definition can do on this host whatever root can.
+    #[arg(long, requires = "libvirt")]
+    define_domains: bool,
+    /// The agent serves the NBD disks whose sockets are in this directory. Default: /run/cairn-ha.
+    #[arg(long, value_name = "DIR", requires = "libvirt")]
+    socket_dir: Option<PathBuf>,
+    /// The group through which QEMU reaches those sockets. Default: kvm.
+    #[arg(long, value_name = "GROUP", requires = "libvirt", value_parser = group_id)]
+    socket_group: Option<u32>,
     /// Keeps this node empty for the relocation mode `spare`.
     #[arg(long)]
     spare: bool,
@@ -72,6 +82,9 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
         watchdog: args.watchdog,
         watchdog_device: absolute(&args.watchdog_device)?,
         watchdog_command: absolute(&args.watchdog_command)?,
+        define_domains: args.define_domains,
+        socket_dir: absolute(&args.socket_dir)?,
+        socket_group: args.socket_group.or_else(|| args.libvirt.as_ref().and_then(|_| group_id("kvm").ok())),
     };
     settings.watchdog_command.as_deref().map(trusted_program).transpose().map_err(usage)?;
     let migration_uri = || args.migration_uri.clone().unwrap_or_else(|| format!("qemu+ssh://{}/system", host_name()));

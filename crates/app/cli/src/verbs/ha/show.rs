@@ -18,6 +18,13 @@ fn groups(groups: &[GroupStatus]) {
         let past = if group.state == "running" { "runs, after this error: " } else { "" };
         println!("{}: {past}{}", escape(&group.name), escape(error));
     }
+    for (name, site) in groups.iter().flat_map(|group| group.recovery_sites.iter().map(|it| (escape(&group.name), it)))
+    {
+        match &site.obstacle {
+            Some(why) => println!("{name}: would not start in cluster {}: {}", escape(&site.peer), escape(why)),
+            None => println!("{name}: stands by in cluster {}", escape(&site.peer)),
+        }
+    }
 }
 
 pub fn group(context: &Context, group: Option<&GroupStatus>) -> Result<()> {

@@ -1,0 +1,103 @@
+//! Takes the offers of a peer. It needs consent, and changes only groups that stand by for that peer's volumes.
+
+use super::consent;
+use super::offers::{Obstacles, Offer, Offers};
+use super::survey::Survey;
+use crate::net::message::Reply;
+use crate::peers::Peer;
+use crate::site::Site;
+use cairn_admin::{Error, Result};
+use cairn_ha::model::{Group, Standby};
+use cairn_ha::recovery::Definition;
+use std::collections::{BTreeMap, BTreeSet};
+
+struct Receiver<'a> {
+    survey: &'a Survey,
+    peer: &'a Peer,
+    has_consent: bool,
+}
+
+/// Null in place of offers asks whether they are of any use.
+pub(crate) async fn receive(site: &Site, peer: &Peer, offers: serde_json::Value) -> Result<Reply> {
+    let offers: Option<Offers> =
+        serde_json::from_value(offers).map_err(|error| Error::Invalid(format!("malformed offers: {error}")))?;
+    let survey = &Survey::read(site).await?;
+    let receiver = Receiver { survey, peer, has_consent: consent::is_given(site, peer).await? };
+    if !receiver.has_consent && !survey.groups.all().values().any(|it| receiver.stands_by(it)) {
+        return Err(receiver.no_consent());
+    }
+    let Some(offers) = offers else { return Ok(Reply::Done) };
+    let exists = |name: &String| offers.groups.contains_key(name) || offers.kept.contains(name);
+    let mut obstacles = Obstacles::new();
+    for (name, offer) in &offers.groups {
+        let after = offer.after.iter().filter(|it| exists(it)).cloned().collect();
+        obstacles.extend(receiver.take(name, offer, after).await.err().map(|why| (name.clone(), why.to_string())));
+    }
+    // The consent may have been revoked meanwhile.
+    let (groups, has_consent) =
+        (cairn_ha::recovery::Groups::read(&site.store).await?, consent::is_given(site, peer).await?);
+    consent::remove_copies(&groups, peer, |name, it| receiver.stands_by(it) && !(has_consent && exists(name))).await?;
+    Ok(Reply::Obstacles(obstacles))
+}
+
+impl Receiver<'_> {
+    fn no_consent(&self) -> Error {
+        Error::Forbidden(format!("its administrator has not run `cairn ha accept {}`", self.peer.name))
+    }
+
+    fn stands_by(&self, group: &Group) -> bool {
+        group.recovery.standby.is_some()
+            && group.recovery.volumes.iter().all(|id| self.survey.comes_from(*id, &self.peer.fingerprint))
+    }
+
+    fn volume(&self, global_id: &str) -> Result<u64> {
+        let found = self
+            .survey
+            .volumes
+            .iter()
+            .find(|(id, it)| it.global_id == global_id && self.survey.comes_from(**id, &self.peer.fingerprint));
+        found.map(|(id, _)| *id).ok_or_else(|| Error::Refused(format!("it has no replica of the volume {global_id}")))
+    }
+
+    /// Fails if the group would not start here, even if it was stored.
+    async fn take(&self, name: &str, offer: &Offer, after: Vec<String>) -> Result<()> {
+        let (groups, old) = (&self.survey.groups, self.survey.groups.all().get(name));
+        let placed = |group: &Group| groups.obstacle(name, group).map_or(Ok(()), |why| Err(Error::Refused(why)));
+        let volumes: BTreeSet<u64> = offer.volumes.iter().map(|it| self.volume(it)).collect::<Result<_>>()?;
+        let is_same = |it: &&Group| self.stands_by(it) && !it.recovery.volumes.is_disjoint(&volumes);
+        let mut group = match old.filter(is_same) {
+            // This cluster's own group returns as it has left.
+            Some(own) if !self.has_consent && !own.recovery.is_copy => return placed(own),
+            _ if !self.has_consent => return Err(self.no_consent()),
+            Some(same) if !same.is_down() => return Err(Error::Refused("it is still being stopped there".to_owned())),
+            Some(same) => same.clone(),
+            None if old.is_some() => return Err(Error::Exists(format!("it has another group {name}"))),
+            None if volumes.is_empty() => return Err(Error::Invalid("the offer has no volumes".to_owned())),
+            None => Group::default(),
+        };
+        let mut definitions = BTreeMap::new();
+        if old.is_none() || group.recovery.is_copy {
+            (group.recovery.is_copy, group.recovery.source) = (true, Some(self.peer.fingerprint.clone()));
+            group.after = after;
+            for (domain, it) in &offer.domains {
+                let disks = it.volumes.iter().map(|(disk, id)| Ok((disk.clone(), self.volume(id)?)));
+                let volumes = disks.collect::<Result<_>>()?;
+                definitions.insert(domain.clone(), Definition { xml: it.xml.clone(), volumes, is_test: false });
+            }
+        }
+        (group.resources, group.recovery.volumes) = (offer.resources.clone(), volumes);
+        group.recovery.standby = Some(Standby { starts: offer.starts, is_abrupt: true });
+        groups
+            .put_copy(name, group.clone(), &definitions, &format!("was copied from cluster {}", self.peer.name))
+            .await?;
+        for domain in group.domains().filter(|_| group.recovery.is_copy) {
+            let missing = || format!("the definition of the domain {domain} is copied once it has run");
+            definitions
+                .get(domain)
+                .ok_or_else(missing)
+                .and_then(|it| it.localized(domain, ""))
+                .map_err(Error::Refused)?;
+        }
+        placed(&group)
+    }
+}

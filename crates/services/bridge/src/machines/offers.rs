@@ -1,0 +1,130 @@
+//! Offers each group to the peers that have its volumes, and notes whether it would start there.
+
+use super::survey::{Place, Survey};
+use crate::net::message::{Reply, Request, expect_reply};
+use crate::peers::{self, Peer};
+use crate::site::{Site, unavailable};
+use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, timeout};
+use cairn_ha::model::Resource;
+use cairn_types::{Duration, Instant};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How soon unchanged offers are sent again, with an obstacle and without one.
+const RETRY_AFTER: Duration = Duration::from_secs(4);
+const REFRESH_AFTER: Duration = Duration::from_secs(30);
+const SEND_TIME_MAX: Duration = Duration::from_secs(60);
+const OBSTACLE_SIZE_MAX: usize = 300;
+
+/// By group, why it would not start in a peer.
+pub(super) type Obstacles = BTreeMap<String, String>;
+
+/// All that a cluster offers to one peer.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Offers {
+    pub groups: BTreeMap<String, Offer>,
+    /// Groups that exist, but have a volume elsewhere. Their copies stay as they are.
+    pub kept: BTreeSet<String>,
+}
+
+/// A group. Volumes are named by their global ids.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Offer {
+    pub resources: Vec<Resource>,
+    pub after: Vec<String>,
+    pub starts: bool,
+    pub volumes: BTreeSet<String>,
+    pub domains: BTreeMap<String, OfferedDomain>,
+}
+
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OfferedDomain {
+    pub xml: String,
+    /// By the target of each disk.
+    pub volumes: BTreeMap<String, String>,
+}
+
+impl Offers {
+    pub(super) async fn of(site: &Site, survey: &Survey, peer: &Peer) -> Result<Self> {
+        let mut offers = Self::default();
+        let global_id = |id: &u64| Some(survey.volumes.get(id)?.global_id.clone());
+        for (name, group) in survey.groups.all() {
+            let volumes = survey.volumes_of(group);
+            if survey.place(&volumes) > Some(Place::Leaving) {
+                offers.kept.insert(name.clone());
+            } else if volumes.iter().any(|id| survey.volumes[id].peers.contains(&peer.fingerprint)) {
+                let mut domains = BTreeMap::new();
+                for (domain, it) in survey.definitions(site, group).await? {
+                    let volumes = it.volumes.into_iter().filter_map(|(disk, id)| Some((disk, global_id(&id)?)));
+                    domains.insert(domain, OfferedDomain { xml: it.xml, volumes: volumes.collect() });
+                }
+                let offer = Offer {
+                    resources: group.wanted().cloned().collect(),
+                    after: group.after.clone(),
+                    starts: group.recovery.standby.map_or(group.enabled, |it| it.starts),
+                    volumes: volumes.iter().filter_map(global_id).collect(),
+                    domains,
+                };
+                offers.groups.insert(name.clone(), offer);
+            }
+        }
+        Ok(offers)
+    }
+
+    /// A failure is an obstacle for every group.
+    pub(super) async fn send(&self, site: &Site, peer: &Peer) -> Obstacles {
+        let sent = async {
+            let mut link = site.connect(peer).await?;
+            // No definition travels to a peer that has no use for it.
+            link.call(&Request::Machines(serde_json::Value::Null)).await.map_err(|error| match error {
+                Error::Forbidden(_) => error,
+                _ => unavailable("its bridge does not answer offers; release 0.2 takes none"),
+            })?;
+            expect_reply!(link.call_and_wait(&Request::Machines(serde_json::json!(self))).await?, Reply::Obstacles(it) => it)
+        };
+        let sent: Result<Obstacles> =
+            timeout(SEND_TIME_MAX, sent).await.unwrap_or_else(|_| Err(unavailable("it does not answer")));
+        let obstacle = |name: &String| {
+            let why = sent.as_ref().map_or_else(|error| Some(error.to_string()), |all| all.get(name).cloned())?;
+            Some((name.clone(), why.chars().filter(|it| !it.is_control()).take(OBSTACLE_SIZE_MAX).collect()))
+        };
+        self.groups.keys().filter_map(obstacle).collect()
+    }
+}
+
+/// By the name of each peer, what it was last sent, its answer, and when.
+#[derive(Default)]
+pub(super) struct Sender(BTreeMap<String, (Offers, Obstacles, Instant)>);
+
+impl Sender {
+    pub(super) async fn step(&mut self, site: &Site, survey: &Survey) -> Result<()> {
+        let (peers, mut due) = (peers::all(&site.store).await?, Vec::new());
+        super::consent::sweep(site).await?;
+        self.0.retain(|name, _| peers.iter().any(|it| it.name == *name));
+        for peer in peers.iter().filter(|_| survey.groups.was_used()) {
+            let offers = Offers::of(site, survey, peer).await?;
+            let is_current = self.0.get(&peer.name).is_some_and(|(last, obstacles, at)| {
+                *last == offers && since(*at) < if obstacles.is_empty() { REFRESH_AFTER } else { RETRY_AFTER }
+            });
+            if !is_current {
+                due.push(async move {
+                    let obstacles = offers.send(site, peer).await;
+                    (peer.name.clone(), (offers, obstacles, monotonic()))
+                });
+            }
+        }
+        self.0.extend(futures::future::join_all(due).await);
+        let mut outcome = Ok(());
+        for (name, mut group) in survey.groups.all().clone().into_iter().filter(|it| it.1.recovery.standby.is_none()) {
+            let offered = self.0.iter().filter(|(_, (offers, ..))| offers.groups.contains_key(&name));
+            group.recovery.volumes = survey.volumes_of(&group);
+            group.recovery.peers =
+                offered.map(|(peer, (_, obstacles, _))| (peer.clone(), obstacles.get(&name).cloned())).collect();
+            group.recovery.was_accepted |= group.recovery.peers.values().any(Option::is_none);
+            outcome = outcome.and(survey.groups.put(&name, group, None).await);
+        }
+        outcome
+    }
+}

@@ -1,0 +1,142 @@
+//! Stops machines before a planned failover. If that does not happen after all, `placement` starts them again.
+
+use super::hook::{self, Step};
+use super::offers::Offers;
+use super::survey::{Place, Survey};
+use super::{ACTIVE, Machines};
+use crate::net::message::{Reply, Request};
+use crate::site::{Site, unavailable};
+use cairn_admin::locks::Mark;
+use cairn_admin::{Error, Result};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep, spawn};
+use cairn_ha::model::{Group, Phase};
+use cairn_ha::recovery::Groups;
+use cairn_service::{Batch, Record, Store};
+use cairn_types::{Duration, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const HOLDS: &str = "machines/hold/";
+const LOOK_PERIOD: Duration = Duration::from_millis(200);
+/// What a stop may take beyond the timeouts of its resources.
+const STOP_MARGIN: Duration = Duration::from_secs(60);
+/// How long the servers of stopped machines may take to close their volumes.
+const RELEASE_WAIT: Duration = Duration::from_secs(12);
+
+/// Volumes that are about to go to a peer. The record is ephemeral.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Hold {
+    pub volumes: BTreeSet<u64>,
+    peer: String,
+}
+
+impl Record for Hold {}
+
+/// Keeps machines stopped. Drop it once their volumes are switching, or have switched.
+#[must_use]
+pub struct Stopped(Option<(Store, String)>);
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        let Some((store, key)) = self.0.take() else { return };
+        spawn(async move {
+            while store.commit(Batch::new().delete(&key)).await.is_err_and(|error| error.is_unavailable()) {
+                sleep(LOOK_PERIOD).await;
+            }
+        });
+    }
+}
+
+impl Site {
+    /// Has the bridge stop the machines whose volumes are about to go to the peer with this fingerprint.
+    pub async fn stop_machines(&self, volumes: &[VolumeId], peer: &str) -> Result<Stopped> {
+        if self.store.get::<Mark>(ACTIVE).await?.is_none() {
+            return Ok(Stopped(None));
+        }
+        let hold = Hold { volumes: volumes.iter().map(|it| it.0).collect(), peer: peer.to_owned() };
+        let key = format!("{HOLDS}{}", cairn_admin::access::new_id());
+        let stopped = Stopped(Some((self.store.clone(), key.clone())));
+        self.store.commit(Batch::new().put_ephemeral(key, &hold)).await?;
+        self.connect_home().await?.call_and_wait(&Request::Machines(serde_json::json!(hold))).await?;
+        Ok(stopped)
+    }
+}
+
+impl Machines {
+    /// The bridge's part of [`Site::stop_machines`].
+    pub(crate) async fn stop(&self, hold: serde_json::Value) -> Result<Reply> {
+        let hold: Hold = serde_json::from_value(hold).map_err(|error| Error::Invalid(error.to_string()))?;
+        let (site, survey) = (&self.site, Survey::read(&self.site).await?);
+        let mut leaving = BTreeMap::new();
+        // A group that would lose only some of its volumes goes on, and the guard of those refuses the failover.
+        for (name, group) in survey.groups.all() {
+            let volumes = survey.volumes_of(group);
+            let is_giving_way = survey.place(&volumes) == Some(Place::Leaving) || group.recovery.was_accepted;
+            if is_giving_way && !volumes.is_empty() && volumes.is_subset(&hold.volumes) {
+                leaving.insert(name.clone(), volumes);
+            }
+        }
+        let mut has_stopped = !leaving.is_empty();
+        if has_stopped {
+            self.check_peer(&survey, &hold, &leaving).await?;
+        }
+        if let Some(host) = self.host.as_ref().filter(|it| it.hook(hook::NAME) != Ok(None)) {
+            for (machine, volumes) in hook::by_machine(&survey, |id| hold.volumes.contains(&id)) {
+                hook::note(site, &volumes, Some(Step::Stop)).await?;
+                has_stopped |= hook::call(host, &survey, Step::Stop, machine, &volumes).await?;
+            }
+        }
+        self.stop_groups(&leaving).await?;
+        let begun = monotonic();
+        for id in hold.volumes.iter().filter(|_| has_stopped) {
+            // The election record of the gateways. The lease of an idle mirror is never free.
+            while since(begun) < RELEASE_WAIT && site.store.get::<Mark>(&format!("holders/{id}")).await?.is_some() {
+                sleep(LOOK_PERIOD).await;
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Brings the copies up to date, and refuses to stop a group that would then run nowhere.
+    async fn check_peer(&self, survey: &Survey, hold: &Hold, leaving: &BTreeMap<String, BTreeSet<u64>>) -> Result<()> {
+        let peer = self.site.peer(&hold.peer).await?;
+        let offers = Offers::of(&self.site, survey, &peer).await?;
+        let mut obstacles = offers.send(&self.site, &peer).await;
+        obstacles.retain(|name, _| leaving.contains_key(name) && offers.groups[name].starts);
+        let Some((name, why)) = obstacles.pop_first() else { return Ok(()) };
+        Err(Error::Refused(format!(
+            "the started HA resource {name} would not start in cluster {}: {why}. To switch only its volumes, stop the \
+             resource with `cairn ha stop {name} --wait`",
+            peer.name
+        )))
+    }
+
+    /// A group stops after those that start after it.
+    async fn stop_groups(&self, leaving: &BTreeMap<String, BTreeSet<u64>>) -> Result<()> {
+        let begun = monotonic();
+        loop {
+            let groups = Groups::read(&self.site.store).await?;
+            let meant = || groups.all().iter().filter(|(name, _)| leaving.contains_key(*name));
+            let left: Vec<(&String, &Group)> =
+                meant().filter(|(_, it)| !it.is_down() || it.recovery.standby.is_none()).collect();
+            if left.is_empty() {
+                return Ok(());
+            }
+            let timeouts: u64 = meant().flat_map(|(_, it)| &it.resources).map(|it| it.timeout_seconds).sum();
+            for &(name, group) in left.iter().filter(|(name, _)| !left.iter().any(|(_, it)| it.after.contains(name))) {
+                if group.phase == Phase::Blocked || since(begun) > Duration::from_secs(timeouts) + STOP_MARGIN {
+                    return Err(unavailable(format!("the HA group {name} has not stopped; see `cairn ha status`")));
+                }
+                let mut group = group.clone();
+                group.recovery.volumes.clone_from(&leaving[name]);
+                group.stand_by(false);
+                match groups.put(name, group, Some("stops for a planned failover")).await {
+                    Err(Error::Service(cairn_service::Error::Conflict { .. })) => {}
+                    outcome => outcome?,
+                }
+            }
+            sleep(LOOK_PERIOD).await;
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! What the agent does around the domains of its node: it defines copies, serves disks, and publishes definitions.
+//!
+//! This is not the supervisor's work, because it needs the cluster, and the target of a migration needs it too.
+
+use super::domain::Domain;
+use super::process::{self, Runner};
+use super::{Host, Settings};
+use crate::model::{Phase, State};
+use crate::recovery::{Definition, Origin};
+use cairn_service::{Batch, Store};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::process::Child;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+const START_LOOK_MS: u64 = 100;
+const WATCH_PERIOD_MS: u64 = 1000;
+const PUBLISH_PERIOD_MS: u64 = 60_000;
+const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// What the agent tells the supervisor about a domain, through a file.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Readiness {
+    Pending,
+    Ready,
+    Failed(String),
+}
+
+impl Readiness {
+    pub fn read(host: &Host, domain: &str) -> Self {
+        host.read(&format!("run/{domain}.readiness")).ok().flatten().unwrap_or(Self::Ready)
+    }
+
+    fn write(&self, host: &Host, domain: &str) {
+        if let Err(error) = host.write(&format!("run/{domain}.readiness"), self) {
+            tracing::warn!("could not note the state of the disks of {domain}: {error}");
+        }
+    }
+}
+
+struct Task {
+    generation: u64,
+    /// Dropping it ends the task.
+    cancel: Option<watch::Sender<()>>,
+    handle: JoinHandle<()>,
+}
+
+/// One task for each domain that runs on this node, or is about to.
+#[derive(Default)]
+pub struct Guests(BTreeMap<String, Task>);
+
+impl Guests {
+    /// Call it before the supervisor gets the orders that were made from `state`.
+    pub fn follow(&mut self, host: &Host, store: &Store, node: &str, state: &State) {
+        let mut wanted = BTreeSet::new();
+        for group in state.groups.values() {
+            let is_here = [&group.owner, &group.target].iter().any(|it| it.as_deref() == Some(node));
+            let is_active =
+                group.phase != Phase::Stopped || (group.enabled && !group.failed && state.cluster.stage.is_none());
+            for name in group.domains().filter(|it| is_here && is_active && super::check_name("domain", it).is_ok()) {
+                if group.recovery.standby.is_some_and(|it| it.is_abrupt) {
+                    Readiness::Failed("its volumes have failed over".to_owned()).write(host, name);
+                    continue;
+                }
+                wanted.insert(name);
+                if let Some(task) = self.0.get_mut(name).filter(|it| it.cancel.is_some()) {
+                    let is_retry = std::mem::replace(&mut task.generation, group.generation) != group.generation;
+                    if !(is_retry && group.phase == Phase::Stopped && (group.failures > 0 || task.handle.is_finished()))
+                    {
+                        continue;
+                    }
+                }
+                let Ok(Some(settings)) = host.settings() else { continue };
+                let (previous, (cancel, runner)) = (self.0.remove(name).map(|it| it.handle), Runner::new());
+                Readiness::Pending.write(host, name);
+                let guest = Guest {
+                    host: host.clone(),
+                    store: store.clone(),
+                    settings,
+                    runner,
+                    name: name.clone(),
+                    servers: Vec::new(),
+                    is_test: false,
+                };
+                let handle = tokio::task::spawn_local(guest.run(previous, group.recovery.is_copy));
+                self.0.insert(name.clone(), Task { generation: group.generation, cancel: Some(cancel), handle });
+            }
+        }
+        self.0.retain(|name, task| {
+            task.cancel.take_if(|_| !wanted.contains(name));
+            task.cancel.is_some() || !task.handle.is_finished()
+        });
+    }
+
+    /// Stops the servers, so that the next node need not wait for their leases.
+    pub async fn end(self) {
+        for handle in Vec::from_iter(self.0.into_values().map(|it| it.handle)) {
+            let _ = handle.await;
+        }
+    }
+}
+
+struct Guest {
+    host: Host,
+    store: Store,
+    settings: Settings,
+    runner: Runner,
+    name: String,
+    /// The NBD servers, each with its log.
+    servers: Vec<(Child, PathBuf)>,
+    is_test: bool,
+}
+
+impl Guest {
+    async fn run(mut self, previous: Option<JoinHandle<()>>, is_copy: bool) {
+        if let Some(previous) = previous {
+            let _ = previous.await;
+        }
+        let Err(why) = self.keep(is_copy).await;
+        self.tell(&Readiness::Failed(why)).await;
+        self.servers.iter().for_each(|(child, _)| process::signal(child, libc::SIGTERM));
+        let end = async |runner: Runner| {
+            for (child, _) in &mut self.servers {
+                let _ = runner.wait(child).await;
+            }
+            let domain = Domain { runner: &runner, settings: &self.settings, name: &self.name };
+            if self.is_test && domain.virsh("undefine", &["--nvram"]).await.is_ok() {
+                let _ = std::fs::remove_file(self.defined_path());
+            }
+        };
+        Runner::within(STOP_TIME_MAX, end).await;
+    }
+
+    /// A task that was cancelled leaves the file to its successor.
+    async fn tell(&self, readiness: &Readiness) {
+        let _ = self.runner.or_cancelled(async { readiness.write(&self.host, &self.name) }).await;
+    }
+
+    fn domain(&self) -> Domain<'_> {
+        Domain { runner: &self.runner, settings: &self.settings, name: &self.name }
+    }
+
+    /// The XML from which an agent has defined the domain on this host.
+    fn defined_path(&self) -> PathBuf {
+        self.host.path(&format!("run/{}.xml", self.name))
+    }
+
+    async fn keep(&mut self, is_copy: bool) -> Result<std::convert::Infallible, String> {
+        if is_copy {
+            self.define().await?;
+        }
+        // The supervisor reports a domain that libvirt does not know.
+        self.serve(&self.dump().await.unwrap_or_default()).await?;
+        self.tell(&Readiness::Ready).await;
+        loop {
+            if let Ok(definition) = self.dump().await
+                && let Err(error) = self.runner.or_cancelled(self.publish(&definition)).await?
+            {
+                tracing::warn!("could not store the definition of {}: {error}", self.name);
+            }
+            for _ in 0..PUBLISH_PERIOD_MS / WATCH_PERIOD_MS {
+                self.runner.sleep(WATCH_PERIOD_MS).await?;
+                self.check_servers()?;
+            }
+        }
+    }
+
+    async fn dump(&self) -> Result<Definition, String> {
+        // `--migratable` would include passwords.
+        Ok(Definition { xml: self.domain().virsh("dumpxml", &["--inactive"]).await?, ..Definition::default() })
+    }
+
+    async fn publish(&self, definition: &Definition) -> Result<(), cairn_service::Error> {
+        if Definition::read(&self.store, Origin::Own, &self.name).await?.as_ref() != Some(definition) {
+            self.store.commit(Batch::new().put(Origin::Own.key(&self.name), definition)).await?;
+        }
+        Ok(())
+    }
+
+    /// Never replaces a definition that an administrator of this host has made.
+    async fn define(&mut self) -> Result<(), String> {
+        let (name, path) = (&self.name, self.defined_path());
+        let copy = self.runner.or_cancelled(Definition::read(&self.store, Origin::Copied, name)).await?;
+        let copy = copy.map_err(|error| error.to_string())?;
+        let copy = copy.ok_or_else(|| format!("the definition of the domain {name} has not been copied"))?;
+        let (exists, last) = (self.domain().state().await? != "undefined", std::fs::read_to_string(&path).ok());
+        if exists && if copy.is_test { last.is_none() } else { self.dump().await?.uuid() != copy.uuid() } {
+            return Err(format!("this host has another domain with the name {name}"));
+        }
+        if exists && last.is_none() {
+            return Ok(());
+        }
+        if !self.settings.define_domains {
+            return Err(format!("this host joined without --define-domains; allow that, or define {name} yourself"));
+        }
+        let socket = self.settings.socket_dir().join(format!("{name}.sock"));
+        let xml = copy.localized(name, &socket.to_string_lossy())?;
+        if !exists || last.as_ref() != Some(&xml) {
+            if exists && copy.is_test {
+                self.domain().virsh("undefine", &["--nvram"]).await?;
+            }
+            let write =
+                |text: &str| std::fs::write(&path, text).map_err(|error| format!("write {}: {error}", path.display()));
+            write(&xml)?;
+            if let Err(why) = self.domain().run_virsh(&["define", "--file"], &[&path.to_string_lossy()]).await {
+                match last {
+                    Some(last) => write(&last)?,
+                    None => drop(std::fs::remove_file(&path)),
+                }
+                return Err(why);
+            }
+        }
+        self.is_test = copy.is_test;
+        Ok(())
+    }
+
+    async fn serve(&mut self, definition: &Definition) -> Result<(), String> {
+        let (dir, mut sockets) = (self.settings.socket_dir().to_owned(), BTreeMap::<_, BTreeSet<_>>::new());
+        for (socket, volume) in definition.disks().into_iter().filter_map(|it| it.socket.zip(it.volume)) {
+            if Path::new(&socket).parent() == Some(dir.as_path()) {
+                sockets.entry(socket).or_default().insert(volume);
+            }
+        }
+        for (index, (socket, volumes)) in sockets.into_iter().enumerate() {
+            if tokio::net::UnixStream::connect(&socket).await.is_ok() {
+                return Err(format!("another server listens on {socket}; give each domain a socket of its own"));
+            }
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir);
+            created.map_err(|error| format!("create {}: {error}", dir.display()))?;
+            let (mut command, log) = (self.host.cairn(), self.host.path(&format!("run/{}.nbd{index}", self.name)));
+            let access =
+                self.settings.socket_group.map_or("--unix-mode=600".to_owned(), |id| format!("--unix-group={id}"));
+            command.args(["nbd", "serve", "--shared", "--no-tcp", "--unix", &socket, &access, "--"]).args(volumes);
+            process::log_to(&mut command, &log);
+            self.servers.push((process::spawn(&mut command)?, log));
+            while tokio::net::UnixStream::connect(&socket).await.is_err() {
+                self.check_servers()?;
+                self.runner.sleep(START_LOOK_MS).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_servers(&mut self) -> Result<(), String> {
+        self.servers.iter_mut().try_for_each(|(child, log)| match child.try_wait() {
+            Ok(Some(status)) => Err(format!("the server of its disks ended with {}", process::failure(status, log))),
+            _ => Ok(()),
+        })
+    }
+}
