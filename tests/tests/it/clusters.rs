@@ -2,6 +2,7 @@
 
 mod dependents;
 mod internal;
+mod machines;
 mod members;
 mod mirrors;
 mod moves;

@@ -2,7 +2,7 @@
 
 mod machines;
 mod network;
-mod site;
+pub mod site;
 
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;

@@ -22,7 +22,7 @@ impl Site<'_> {
         self.json("replication list")[0].clone()
     }
 
-    fn wait_for_mirror(&self, role: &str, state: &str, is_automatic: bool) -> Value {
+    pub(super) fn wait_for_mirror(&self, role: &str, state: &str, is_automatic: bool) -> Value {
         let is_met =
             |it: &Value| it["role"] == role && it["state"] == state && it["automatic_failover"] == is_automatic;
         let what = format!("{} is the {role} and {state}, automatic: {is_automatic}", self.name);
@@ -60,10 +60,10 @@ impl Site<'_> {
 }
 
 /// A stopped cluster, with further processes of its site. It goes on when this is dropped, also if the test fails.
-struct Frozen<'a>(&'a Site<'a>, &'a [u32]);
+pub(super) struct Frozen<'a>(&'a Site<'a>, &'a [u32]);
 
 impl<'a> Frozen<'a> {
-    fn new(site: &'a Site<'a>, others: &'a [u32]) -> Self {
+    pub(super) fn new(site: &'a Site<'a>, others: &'a [u32]) -> Self {
         let frozen = Self(site, others);
         frozen.signal(libc::SIGSTOP);
         frozen

@@ -1,7 +1,8 @@
 #!/bin/sh
 # Runs a libvirtd that shares nothing with the machine's own. Call it in new mount, PID and network namespaces.
 set -e
-number=$1 address=$2
+# With a directory for its sockets, it does not listen on TCP.
+number=$1 address=$2 sockets=${3-} listen=--listen
 if mountpoint -q /sys/fs/cgroup; then umount --lazy /sys/fs/cgroup; fi
 for dir in /run /var/lib /var/log /var/cache /etc/libvirt; do mount -t tmpfs none "$dir"; done
 # Debian's libvirt looks its own user up, whichever user is configured.
@@ -27,6 +28,10 @@ namespaces = []
 stdio_handler = "file"
 migration_host = "$address"
 END
+if [ -n "$sockets" ]; then
+    echo "unix_sock_dir = \"$sockets\"" >>/etc/libvirt/libvirtd.conf
+    listen=
+fi
 hostname "libvirt$number"
 PATH=$PATH:/usr/sbin
-libvirtd --listen 2>"${0%.sh}$number.log"
+libvirtd ${listen:+"$listen"} 2>"${0%.sh}$number.log"

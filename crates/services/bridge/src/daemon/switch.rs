@@ -109,6 +109,7 @@ impl Bridge {
         if round.members.len() != group.len() {
             return Err(Error::Refused(format!("{} is not replicated to cluster {}", names(group), peer.name)));
         }
+        let _stopped = self.site.stop_machines(group.iter().map(Tracked::id), &peer.fingerprint).await?;
         self.begin_switch(group, false, RELEASE_WAIT).await?;
         round.members.iter_mut().for_each(|(_, sender)| sender.bandwidth_limit = 0);
         let name = round.cut().await?;
@@ -324,8 +325,11 @@ impl Bridge {
         }
         if !may_be_in_use && states.iter().any(|state| state.is_in_use) {
             let how = "stop its clients there first. `failback --prepare` sends the changes while they run";
-            return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
+            if !self.site.is_of_accepted_machine(group[0].id()).await? {
+                return Err(Error::Refused(format!("{} is in use in cluster {}; {how}", names(group), peer.name)));
+            }
         }
+        let _stopped = self.site.give_way(group.iter().map(Tracked::id)).await?;
         let _claim = self.claims.seize(group.iter().map(Tracked::id)).await;
         let mut group = self.reload(group).await?;
         let demoted = async {

@@ -15,7 +15,6 @@ mod survey;
 
 pub use consent::{accept, accepted, revoke};
 pub(crate) use copies::receive;
-pub use planned::Stopped;
 pub use rehearsal::Rehearsal;
 
 use crate::site::Site;

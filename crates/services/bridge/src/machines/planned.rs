@@ -2,7 +2,7 @@
 
 use super::hook::{self, Step};
 use super::offers::Offers;
-use super::survey::{Place, Survey};
+use super::survey::Survey;
 use super::{ACTIVE, Machines};
 use crate::net::message::{Reply, Request};
 use crate::site::{Site, unavailable};
@@ -28,14 +28,15 @@ const RELEASE_WAIT: Duration = Duration::from_secs(12);
 #[derive(Serialize, Deserialize)]
 pub(super) struct Hold {
     pub volumes: BTreeSet<u64>,
-    peer: String,
+    /// None if the machines run there already.
+    peer: Option<String>,
 }
 
 impl Record for Hold {}
 
 /// Keeps machines stopped. Drop it once their volumes are switching, or have switched.
 #[must_use]
-pub struct Stopped(Option<(Store, String)>);
+pub(crate) struct Stopped(Option<(Store, String)>);
 
 impl Drop for Stopped {
     fn drop(&mut self) {
@@ -50,11 +51,25 @@ impl Drop for Stopped {
 
 impl Site {
     /// Has the bridge stop the machines whose volumes are about to go to the peer with this fingerprint.
-    pub async fn stop_machines(&self, volumes: &[VolumeId], peer: &str) -> Result<Stopped> {
-        if self.store.get::<Mark>(ACTIVE).await?.is_none() {
+    pub(crate) async fn stop_machines(&self, volumes: impl Iterator<Item = VolumeId>, peer: &str) -> Result<Stopped> {
+        Box::pin(self.hold(Hold { volumes: volumes.map(|it| it.0).collect(), peer: Some(peer.to_owned()) })).await
+    }
+
+    /// The same for volumes that a peer has taken over by force.
+    pub(crate) async fn give_way(&self, volumes: impl Iterator<Item = VolumeId>) -> Result<Stopped> {
+        Box::pin(self.hold(Hold { volumes: volumes.map(|it| it.0).collect(), peer: None })).await
+    }
+
+    /// True when a peer has accepted the machine of this volume, and so stops it itself for a failback.
+    pub(crate) async fn is_of_accepted_machine(&self, volume: VolumeId) -> Result<bool> {
+        let groups = Groups::read(&self.store).await?;
+        Ok(groups.all().values().any(|it| it.recovery.was_accepted && it.recovery.volumes.contains(&volume.0)))
+    }
+
+    async fn hold(&self, hold: Hold) -> Result<Stopped> {
+        if hold.volumes.is_empty() || self.store.get::<Mark>(ACTIVE).await?.is_none() {
             return Ok(Stopped(None));
         }
-        let hold = Hold { volumes: volumes.iter().map(|it| it.0).collect(), peer: peer.to_owned() };
         let key = format!("{HOLDS}{}", cairn_admin::access::new_id());
         let stopped = Stopped(Some((self.store.clone(), key.clone())));
         self.store.commit(Batch::new().put_ephemeral(key, &hold)).await?;
@@ -72,7 +87,7 @@ impl Machines {
         // A group that would lose only some of its volumes goes on, and the guard of those refuses the failover.
         for (name, group) in survey.groups.all() {
             let volumes = survey.volumes_of(group);
-            let is_giving_way = survey.place(&volumes) == Some(Place::Leaving) || group.recovery.was_accepted;
+            let is_giving_way = hold.peer.is_some() || group.recovery.was_accepted;
             if is_giving_way && !volumes.is_empty() && volumes.is_subset(&hold.volumes) {
                 leaving.insert(name.clone(), volumes);
             }
@@ -100,7 +115,8 @@ impl Machines {
 
     /// Brings the copies up to date, and refuses to stop a group that would then run nowhere.
     async fn check_peer(&self, survey: &Survey, hold: &Hold, leaving: &BTreeMap<String, BTreeSet<u64>>) -> Result<()> {
-        let peer = self.site.peer(&hold.peer).await?;
+        let Some(peer) = &hold.peer else { return Ok(()) };
+        let peer = self.site.peer(peer).await?;
         let offers = Offers::of(&self.site, survey, &peer).await?;
         let mut obstacles = offers.send(&self.site, &peer).await;
         obstacles.retain(|name, _| leaving.contains_key(name) && offers.groups[name].starts);

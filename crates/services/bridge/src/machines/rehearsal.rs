@@ -46,14 +46,15 @@ impl Rehearsal {
         Ok(Self(planned))
     }
 
-    /// Adds the groups. `clones` has the clone of each replica of the plan.
-    pub async fn start(mut self, site: &Site, clones: &BTreeMap<u64, VolumeId>) -> Result<()> {
+    /// Adds the groups. Each replica of the plan now has a clone with this suffix.
+    pub async fn start(mut self, site: &Site, suffix: &str) -> Result<()> {
         while !self.0.is_empty() {
             // A group does not wait for one that has yet to be added.
             let next = self.0.iter().position(|(_, it, _)| !self.0.iter().any(|(name, ..)| it.after.contains(name)));
             let (name, group, mut definitions) = self.0.remove(next.unwrap_or(0));
             for id in definitions.values_mut().flat_map(|it| it.volumes.values_mut()) {
-                *id = clones[&*id].0;
+                let clone = format!("{}{suffix}", site.info(VolumeId(*id)).await?.name);
+                *id = site.cluster.volume(&clone).await?.volume.0;
                 let tags = vec![(HA_RESOURCE_TAG.to_owned(), Some(group.resources[0].name.clone()))];
                 volumes::set(&site.cluster, VolumeId(*id), VolumeChange { tags, ..VolumeChange::default() }).await?;
             }

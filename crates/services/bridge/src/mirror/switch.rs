@@ -104,6 +104,8 @@ impl Site {
     /// Asks the holders of primaries to hand them over.
     pub(crate) async fn begin_switchover(&self, old: &[Pair]) -> Result<()> {
         self.await_sync(old).await?;
+        let leaving = old.iter().filter(|it| it.side.is_primary() && !it.is_switching).map(Pair::volume);
+        let _stopped = self.stop_machines(leaving, old.first().map_or("", |it| it.peer.as_str())).await?;
         for pair in old {
             dependents::check(&self.local, &self.info(pair.volume()).await?, Operation::Switchover).await?;
         }
@@ -125,7 +127,7 @@ impl Site {
         let mut link = self.connect(&self.peer(&group[0].peer).await?).await.map_err(lost)?;
         // A bridge of release 0.2 does not wait, and takes one volume with each request.
         self.await_sync(group).await?;
-        link.call(&group[0].request_with(Action::Switch, &group[1..])).await?;
+        link.call_and_wait(&group[0].request_with(Action::Switch, &group[1..])).await?;
         for pair in &group[1..] {
             link.call(&pair.request(Action::Switch)).await?;
         }

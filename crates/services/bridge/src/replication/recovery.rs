@@ -28,6 +28,8 @@ pub struct RecoveryTest {
     pub point: Option<String>,
     /// What is appended to the name of each clone. The default is `-test`.
     pub suffix: Option<String>,
+    /// Also starts the domains of the machine on the clones, without network, as an HA group with the same suffix.
+    pub start: bool,
 }
 
 /// A writable clone of a recovery point.
@@ -131,6 +133,9 @@ pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
             plan.push((name, point));
         }
     }
+    let (replicas, suffix) = (plan.iter().map(|it| it.1.volume.0).collect(), test.suffix.as_deref().unwrap_or("-test"));
+    let rehearsal =
+        if test.start { Some(crate::machines::Rehearsal::plan(site, &replicas, suffix).await?) } else { None };
     let mut clones = Vec::new();
     for (volume, point) in plan {
         volumes::clone(&site.cluster, Some(volume.clone()), &point, VolumeChange::default()).await?;
@@ -138,6 +143,9 @@ pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
         site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
         let (point_ns, point) = (point.label.created_ns, format!("{}@{}", point.volume_name, point.label.name));
         clones.push(TestClone { volume, point, point_ns });
+    }
+    if let Some(rehearsal) = rehearsal {
+        Box::pin(rehearsal.start(site, suffix)).await?;
     }
     Ok(clones)
 }

@@ -74,6 +74,9 @@ pub enum ReplicationCommand {
         /// What is appended to the name of each clone.
         #[arg(long, default_value = "-test", allow_hyphen_values = true)]
         suffix: String,
+        /// Also starts the HA domains of the machine on the clones, without network.
+        #[arg(long)]
+        start: bool,
     },
     /// Makes the replicas writable and the primaries replicas. Nothing is lost; stop the clients first.
     Failover {
@@ -202,10 +205,11 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             let subject = ReplicationSubject { volume: volume.clone(), tag: tag.clone(), to: to.clone() };
             with_site(context, async |site| replication::delete(site, subject).await).map(print_notes)
         }
-        C::Test { group, point, suffix } => {
+        C::Test { group, point, suffix, start } => {
             let (alone, point, suffix) = (group.alone, point.clone(), Some(suffix.clone()));
             let clones = with_site(context, async |site| {
-                replication::test(site, RecoveryTest { volumes: group.names(site).await?, alone, point, suffix }).await
+                let volumes = group.names(site).await?;
+                replication::test(site, RecoveryTest { volumes, alone, point, suffix, start: *start }).await
             })?;
             let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
             show(context, (&clones, &clones), ["CLONE", "RECOVERY POINT", "TAKEN"], row)

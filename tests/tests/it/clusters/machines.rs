@@ -1,0 +1,231 @@
+//! Machines that follow their volumes to a peer. Here a script stands in for libvirt; `guests` has real ones.
+
+mod guests;
+
+use super::{Daemon, MIB, Site, Sites};
+use crate::ha::site::{install, wait};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+fn source(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it").join(name)
+}
+
+fn text(path: impl AsRef<Path>) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+impl Site<'_> {
+    /// A directory for the hypervisor of this site, with a path that is short enough for sockets.
+    fn node_dir(&self) -> PathBuf {
+        let dir = self.root.with_file_name(if self.name == "quickstart" { "a" } else { "b" });
+        std::fs::create_dir_all(&dir).expect("create a directory");
+        dir
+    }
+
+    fn ha_file(&self, name: &str) -> PathBuf {
+        self.root.join(format!("etc/clusters/{}/ha/{name}", self.name))
+    }
+
+    fn join_ha(&self, options: &str) {
+        let dir = self.node_dir();
+        let node = dir.file_name().expect("a name").display();
+        self.done(&format!("ha join --name {node} --socket-dir {} {options}", dir.display()));
+    }
+
+    /// Replaces the agent by an HA node that looks for programs in its directory first.
+    fn start_node(&self, options: &str) -> Daemon {
+        self.signal("agent", libc::SIGTERM);
+        self.join_ha(options);
+        // A stall of a loaded machine must not restart the resources.
+        self.done("ha set-config LOCK_TIMEOUT=120 MAX_RESTARTS=0");
+        let mut command = self.command("agent");
+        command.env("PATH", format!("{}:{}", self.node_dir().display(), std::env::var("PATH").expect("a path")));
+        let agent = Daemon::start(command, self.node_dir().join("agent.log"));
+        wait("the node is up", || (self.json("ha status")["nodes"][0]["state"] == "up").then_some(()));
+        agent
+    }
+
+    fn start_mock_node(&self, options: &str) -> Daemon {
+        install(&self.node_dir().join("virsh"), &text(source("clusters/machines/virsh.sh")));
+        let agent = self.start_node(&format!("--libvirt={}{options}", self.node_dir().display()));
+        install(&self.ha_file("scripts/service"), &text(source("ha/service.sh")));
+        install(&self.ha_file("hooks/failover"), "#!/bin/sh\necho \"$*\" >>\"$0.calls\"\n[ ! -e \"$0.$1.fails\" ]\n");
+        agent
+    }
+
+    /// Writes the definition of the domain `web`, whose disk is the volume `root`.
+    fn write_domain(&self) -> PathBuf {
+        let disk = self.done(&format!("volume libvirt-xml root --unix {}/web.sock", self.node_dir().display()));
+        let path = self.node_dir().join("web.xml");
+        std::fs::write(&path, text(source("clusters/machines/web.xml")).replace("<disk/>", &disk)).expect("write");
+        path
+    }
+
+    fn ha_group(&self, name: &str) -> Value {
+        let status = self.json("ha status");
+        status["groups"].as_array().expect("a list").iter().find(|it| it["name"] == name).cloned().unwrap_or_default()
+    }
+
+    fn wait_for_ha(&self, name: &str, state: &str) -> Value {
+        wait(&format!("{name} is {state} in {}", self.name), || {
+            let group = self.ha_group(name);
+            assert!(group["state"] != "failed" || state == "failed", "{group}");
+            (group["state"] == state).then_some(group)
+        })
+    }
+
+    fn wait_for_copy(&self) {
+        let is_ready = |site: &Value| site.is_object() && site["obstacle"].is_null();
+        wait("the peer is ready", || is_ready(&self.ha_group("web")["recovery_sites"][0]).then_some(()));
+    }
+
+    fn wait_for_hook(&self, steps: &[&str]) {
+        let calls: Vec<String> = steps.iter().map(|step| format!("{step} web root")).collect();
+        let found = || Vec::from_iter(text(self.ha_file("hooks/failover.calls")).lines().map(str::to_owned));
+        assert_eq!(wait("the hook is called", || Some(found()).filter(|it| it.len() >= calls.len())), calls);
+    }
+}
+
+/// Two sites with mock nodes, of which the first runs the domain `web` and then the script `app`.
+fn mock_machine(sites: &Sites, replication: &str, options: &str) -> [Daemon; 2] {
+    let (a, b) = (sites.site(1), sites.site(2));
+    let agents = [a.start_mock_node(""), b.start_mock_node(options)];
+    a.volume("root", MIB);
+    a.done("volume set root tag.vm=web");
+    a.done(&format!("replication create root --to quickstart2 {replication}"));
+    a.write_domain();
+    a.done("ha add web --domain web --wait");
+    a.done(&format!("ha add app --group web --script service -- {}", sites.scratch.path().display()));
+    assert_eq!(take_history(sites, 2), ["start web a", "start app a"]);
+    agents
+}
+
+/// Waits for so many starts and stops, and forgets them.
+fn take_history(sites: &Sites, count: usize) -> Vec<String> {
+    let path = sites.scratch.path().join("history");
+    let read = || Vec::from_iter(text(&path).lines().filter(|it| !it.starts_with("try")).map(str::to_owned));
+    let history = wait("the resources act", || Some(read()).filter(|it| it.len() >= count));
+    std::fs::remove_file(path).expect("delete the history");
+    history
+}
+
+const THERE: [&str; 4] = ["stop app a", "stop web a", "start web b", "start app b"];
+const BACK: [&str; 4] = ["stop app b", "stop web b", "start web a", "start app a"];
+
+#[test]
+fn an_accepted_machine_is_copied_tested_and_follows_a_planned_failover_in_order() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let _agents = mock_machine(&sites, "--every 1h", "");
+    a.wait_for_state("root", "quickstart2", "ok");
+    a.refused("replication failover root", "cairn ha accept quickstart");
+    assert_ne!(a.run("cluster cmd quickstart2 ha accept quickstart").code, 0);
+    b.api().with_role("operator").put("/ha/peers/quickstart", json!({})).expect(403);
+    assert!(b.ha_group("web").is_null());
+    b.done("ha accept quickstart");
+    assert_eq!(b.api().get("/ha/peers").expect(200), json!({"accepted": ["quickstart"]}));
+    a.wait_for_copy();
+    b.refused("ha start web", "stands by");
+
+    // The host must consent too.
+    b.done("replication test root --start");
+    assert!(b.wait_for_ha("web-test", "failed")["error"].to_string().contains("--define-domains"));
+    b.join_ha(&format!("--libvirt={} --define-domains", b.node_dir().display()));
+    b.done("ha start web-test --wait");
+    let (xml, clone) = (text(b.node_dir().join("web-test.xml")), b.json("volume info root-test")["id"].clone());
+    assert!(xml.contains(&format!("name='{clone}'")) && !xml.contains("<interface"), "{xml}");
+    b.done("ha remove web-test --wait");
+    assert_eq!(take_history(&sites, 2), ["start web-test b", "stop web-test b"]);
+
+    a.done("replication failover root");
+    assert_eq!(take_history(&sites, 4), THERE);
+    assert!(text(b.node_dir().join("web.xml")).contains("<interface"));
+    a.wait_for_hook(&["stop", "standby"]);
+    b.wait_for_hook(&["start"]);
+    a.done("replication failback root");
+    assert_eq!(take_history(&sites, 4), BACK);
+    a.wait_for_copy();
+    b.done("ha accept quickstart --revoke");
+    assert!(b.ha_group("web").is_null());
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let _agents = mock_machine(&sites, "--every 1h", " --define-domains");
+    a.wait_for_state("root", "quickstart2", "ok");
+    b.done("ha add web --script service --stopped");
+    b.done("ha accept quickstart");
+    a.refused("replication failover root", "another group web");
+    b.done("ha remove web --wait");
+    a.wait_for_copy();
+
+    let veto = a.ha_file("hooks/failover.stop.fails");
+    std::fs::write(&veto, "").expect("create a file");
+    a.refused("replication failover root", "the hook");
+    a.wait_for_hook(&["stop", "start"]);
+    std::fs::remove_file(veto).expect("delete it");
+    let other = a.attach("root --shared");
+    a.refused("replication failover root", "in use");
+    drop(other);
+    assert_eq!(take_history(&sites, 4), ["stop app a", "stop web a", "start web a", "start app a"]);
+
+    a.signal("bridge", libc::SIGTERM);
+    b.done("replication failover root --force");
+    assert_eq!(take_history(&sites, 2), THERE[2..]);
+    let _bridge = a.start_bridge();
+    assert_eq!(take_history(&sites, 2), THERE[..2]);
+    a.done("replication failback root");
+    assert_eq!(take_history(&sites, 4), BACK);
+
+    a.done("ha stop web --wait");
+    a.done("replication failover root");
+    b.wait_for_ha("web", "stopped");
+    a.done("replication failback root");
+    a.wait_for_ha("web", "stopped");
+    ["app", "web"].iter().for_each(|name| drop(a.done(&format!("ha remove {name} --wait"))));
+    wait("the copy is removed", || b.ha_group("web").is_null().then_some(()));
+}
+
+#[test]
+fn a_mirrored_machine_follows_a_switchover() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("ha accept quickstart");
+    let _agents = mock_machine(&sites, "--mode sync", " --define-domains");
+    a.wait_for_copy();
+    b.done("replication switchover root");
+    assert_eq!(take_history(&sites, 4), THERE);
+}
+
+#[test]
+fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    let mut content = a.volume("root", MIB);
+    a.done("export create root --to quickstart2");
+    let mut disks = [a.attach("root --shared"), b.attach("root --shared")];
+    for (from, to) in [(&a, &b), (&b, &a)] {
+        std::thread::scope(|scope| {
+            let mover = scope.spawn(|| from.done(&format!("volume move root --to {} --wait", to.name)));
+            for round in (0..).take_while(|_| !mover.is_finished()) {
+                let (start, mut found) = (round * 37 % 256 * 4096, [0; 4096]);
+                disks[round % 2].write(&mut content, start..start + 4096);
+                disks[1 - round % 2].nbd.read_at(&mut found, start as u64).expect("read");
+                assert!(found[..] == content[start..start + 4096], "round {round}");
+            }
+        });
+        disks.iter_mut().for_each(|disk| disk.assert_content(&content));
+    }
+    let [holder, mut other] = disks;
+    drop(holder);
+    other.write(&mut content, 0..4096);
+    let mut again = a.attach("root --shared");
+    drop(other);
+    again.assert_content(&content);
+    // A server that does not share the volume is still kept out.
+    b.refused(&format!("nbd serve root --no-tcp --unix {}/s", b.node_dir().display()), "in use");
+}
