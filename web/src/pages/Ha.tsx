@@ -8,6 +8,7 @@ import { None, Status, type Tone } from "../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
 import { type Columns, Table } from "../ui/Table";
+import { HaPeers } from "./HaPeers";
 
 type Group = Schemas["HaGroup"];
 type HaNode = Schemas["HaNode"];
@@ -18,7 +19,7 @@ const named = (name: string) => ({ params: { path: { name } } });
 
 function toneOf(state: string): Tone {
   if (["running", "up"].includes(state)) return "ok";
-  if (["stopped", "drained"].includes(state)) return "idle";
+  if (["stopped", "drained", "standby"].includes(state)) return "idle";
   return ["starting", "stopping", "migrating", "waiting", "draining"].includes(state) ? "busy" : "bad";
 }
 
@@ -29,12 +30,17 @@ const GROUP_COLUMNS: Columns<Group> = [
   {
     title: "Resources",
     kind: "wrap",
-    cell: ({ resources, error }) => (
+    cell: ({ resources, error, recovery_sites }) => (
       <>
         {resources.map(({ name, description, removing }) => (
           <p key={name}>{`${name}: ${description}${removing ? " (being removed)" : ""}`}</p>
         ))}
         {error && <p className="muted">{sentence(error)}</p>}
+        {recovery_sites?.map(({ peer, obstacle }) => (
+          <p key={peer} className="muted">
+            {sentence(obstacle ? `would not start in ${peer}: ${obstacle}` : `stands by in ${peer}`)}
+          </p>
+        ))}
       </>
     ),
   },
@@ -138,6 +144,7 @@ export function Ha() {
           />
         </Panel>
       )}
+      <HaPeers />
     </Page>
   );
 }

@@ -211,7 +211,7 @@ fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves(
     for (from, to) in [(&a, &b), (&b, &a)] {
         std::thread::scope(|scope| {
             let mover = scope.spawn(|| from.done(&format!("volume move root --to {} --wait", to.name)));
-            for round in (0..).take_while(|_| !mover.is_finished()) {
+            for round in (0usize..).take_while(|_| !mover.is_finished()) {
                 let (start, mut found) = (round * 37 % 256 * 4096, [0; 4096]);
                 disks[round % 2].write(&mut content, start..start + 4096);
                 disks[1 - round % 2].nbd.read_at(&mut found, start as u64).expect("read");

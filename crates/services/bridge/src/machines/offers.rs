@@ -82,7 +82,8 @@ impl Offers {
                 Error::Forbidden(_) => error,
                 _ => unavailable("its bridge does not answer offers; release 0.2 takes none"),
             })?;
-            expect_reply!(link.call_and_wait(&Request::Machines(serde_json::json!(self))).await?, Reply::Obstacles(it) => it)
+            let reply = link.call_and_wait(&Request::Machines(serde_json::json!(self))).await?;
+            expect_reply!(reply, Reply::Obstacles(it) => it)
         };
         let sent: Result<Obstacles> =
             timeout(SEND_TIME_MAX, sent).await.unwrap_or_else(|_| Err(unavailable("it does not answer")));

@@ -121,9 +121,10 @@ impl Machines {
         let mut obstacles = offers.send(&self.site, &peer).await;
         obstacles.retain(|name, _| leaving.contains_key(name) && offers.groups[name].starts);
         let Some((name, why)) = obstacles.pop_first() else { return Ok(()) };
+        let volume = leaving[&name].first().map_or("", |id| survey.volumes[id].name.as_str());
         Err(Error::Refused(format!(
-            "the started HA resource {name} would not start in cluster {}: {why}. To switch only its volumes, stop the \
-             resource with `cairn ha stop {name} --wait`",
+            "volume {volume} belongs to the started HA resource {name}, which would not start in cluster {}: {why}. \
+             To switch only its volumes, stop the resource with `cairn ha stop {name} --wait`",
             peer.name
         )))
     }

@@ -83,7 +83,7 @@ fn create_guest(site: &Site<'_>, libvirt: &Libvirt) {
 fn counters(site: &Site<'_>, volume: &str) -> [u64; 2] {
     let mut block = [0; 4096];
     site.attach(&format!("{volume} --shared")).nbd.read_at(&mut block, 0).expect("read");
-    [512, 1024].map(|at| u32::from_le_bytes(block[at..at + 4].try_into().expect("four bytes")).into())
+    [512, 1024].map(|at: usize| u32::from_le_bytes(block[at..at + 4].try_into().expect("four bytes")).into())
 }
 
 /// Runs the guest as a protected HA resource of the first site.
