@@ -229,3 +229,18 @@ fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves(
     // A server that does not share the volume is still kept out.
     b.refused(&format!("nbd serve root --no-tcp --unix {}/s", b.node_dir().display()), "in use");
 }
+
+#[test]
+#[ignore = "soak"]
+fn the_server_of_a_fenced_guest_ends_with_it_and_returns_with_the_lease() {
+    let sites = Sites::start(2);
+    let (a, [agent, _other]) = (sites.site(1), mock_machine(&sites, "--every 1h", ""));
+    // The agent may go on with the earlier setting until its next renewal.
+    a.done("ha set-config LOCK_TIMEOUT=20");
+    a.done("ha remove app --wait");
+    cairn_tests::process::signal(agent.0.id(), libc::SIGSTOP);
+    let history = take_history(&sites, 2);
+    wait("the server ends", || (!a.node_dir().join("web.sock").exists()).then_some(()));
+    cairn_tests::process::signal(agent.0.id(), libc::SIGCONT);
+    assert_eq!([history, take_history(&sites, 1)].concat(), ["stop app a", "stop web a", "start web a"]);
+}

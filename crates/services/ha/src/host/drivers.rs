@@ -72,6 +72,10 @@ impl Job {
                 (Action::Check | Action::Start { .. } | Action::Monitor, Readiness::Failed(why)) => return Err(why),
                 // A guest cannot shut down without its disks.
                 (Action::Stop, Readiness::Failed(_)) => return domain.run(&Action::Kill).await,
+                (Action::Kill, _) => {
+                    Readiness::withdraw(&self.host, name).await;
+                    return domain.run(action).await;
+                }
                 (Action::Migrate { .. }, _) => match domain.run(action).await {
                     Err(why) if why.contains(&sockets) && process::now() - begun < TARGET_WAIT_MS => {
                         self.runner.sleep(TARGET_LOOK_MS).await?;

@@ -27,13 +27,25 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 #[serde(rename_all = "snake_case")]
 pub enum Readiness {
     Pending,
-    Ready,
+    /// With the sockets that the agent serves.
+    Ready(Vec<String>),
     Failed(String),
 }
 
 impl Readiness {
     pub fn read(host: &Host, domain: &str) -> Self {
-        host.read(&format!("run/{domain}.readiness")).ok().flatten().unwrap_or(Self::Ready)
+        host.read(&format!("run/{domain}.readiness")).ok().flatten().unwrap_or(Self::Ready(Vec::new()))
+    }
+
+    /// Ends the servers of a guest that is destroyed. On a node that is cut off they hold its last writes, and would
+    /// deliver those after the guest has started elsewhere. The supervisor does it, because the agent may hang.
+    pub async fn withdraw(host: &Host, domain: &str) {
+        let Self::Ready(sockets) = Self::read(host, domain) else { return };
+        for socket in sockets {
+            Self::Pending.write(host, domain);
+            let server = tokio::net::UnixStream::connect(socket).await.and_then(|it| it.peer_cred());
+            server.ok().and_then(|it| it.pid()).into_iter().for_each(process::terminate);
+        }
     }
 
     fn write(&self, host: &Host, domain: &str) {
@@ -70,7 +82,13 @@ impl Guests {
                 wanted.insert(name);
                 if let Some(task) = self.0.get_mut(name).filter(|it| it.cancel.is_some()) {
                     let is_retry = std::mem::replace(&mut task.generation, group.generation) != group.generation;
-                    if !(is_retry && group.phase == Phase::Stopped && (group.failures > 0 || task.handle.is_finished()))
+                    let is_withdrawn =
+                        task.handle.is_finished() && matches!(Readiness::read(host, name), Readiness::Pending);
+                    let is_needed = is_withdrawn && group.enabled && group.destination() == Some(node);
+                    if !(is_needed
+                        || is_retry
+                            && group.phase == Phase::Stopped
+                            && (group.failures > 0 || task.handle.is_finished()))
                     {
                         continue;
                     }
@@ -121,8 +139,9 @@ impl Guest {
         if let Some(previous) = previous {
             let _ = previous.await;
         }
-        let Err(why) = self.keep(is_copy).await;
-        self.tell(&Readiness::Failed(why)).await;
+        if let Err(why) = self.keep(is_copy).await {
+            self.tell(&Readiness::Failed(why)).await;
+        }
         self.servers.iter().for_each(|(child, _)| process::signal(child, libc::SIGTERM));
         let end = async |runner: Runner| {
             for (child, _) in &mut self.servers {
@@ -150,13 +169,14 @@ impl Guest {
         self.host.path(&format!("run/{}.xml", self.name))
     }
 
-    async fn keep(&mut self, is_copy: bool) -> Result<std::convert::Infallible, String> {
+    /// Returns when the supervisor has withdrawn the servers.
+    async fn keep(&mut self, is_copy: bool) -> Result<(), String> {
         if is_copy {
             self.define().await?;
         }
         // The supervisor reports a domain that libvirt does not know.
-        self.serve(&self.dump().await.unwrap_or_default()).await?;
-        self.tell(&Readiness::Ready).await;
+        let sockets = self.serve(&self.dump().await.unwrap_or_default()).await?;
+        self.tell(&Readiness::Ready(sockets)).await;
         loop {
             if let Ok(definition) = self.dump().await
                 && let Err(error) = self.runner.or_cancelled(self.publish(&definition)).await?
@@ -165,6 +185,9 @@ impl Guest {
             }
             for _ in 0..PUBLISH_PERIOD_MS / WATCH_PERIOD_MS {
                 self.runner.sleep(WATCH_PERIOD_MS).await?;
+                if matches!(Readiness::read(&self.host, &self.name), Readiness::Pending) {
+                    return Ok(());
+                }
                 self.check_servers()?;
             }
         }
@@ -219,14 +242,14 @@ impl Guest {
         Ok(())
     }
 
-    async fn serve(&mut self, definition: &Definition) -> Result<(), String> {
+    async fn serve(&mut self, definition: &Definition) -> Result<Vec<String>, String> {
         let (dir, mut sockets) = (self.settings.socket_dir().to_owned(), BTreeMap::<_, BTreeSet<_>>::new());
         for (socket, volume) in definition.disks().into_iter().filter_map(|it| it.socket.zip(it.volume)) {
             if Path::new(&socket).parent() == Some(dir.as_path()) {
                 sockets.entry(socket).or_default().insert(volume);
             }
         }
-        for (index, (socket, volumes)) in sockets.into_iter().enumerate() {
+        for (index, (socket, volumes)) in sockets.clone().into_iter().enumerate() {
             if tokio::net::UnixStream::connect(&socket).await.is_ok() {
                 return Err(format!("another server listens on {socket}; give each domain a socket of its own"));
             }
@@ -243,7 +266,7 @@ impl Guest {
                 self.runner.sleep(START_LOOK_MS).await?;
             }
         }
-        Ok(())
+        Ok(sockets.into_keys().collect())
     }
 
     fn check_servers(&mut self) -> Result<(), String> {

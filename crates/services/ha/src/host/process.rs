@@ -37,6 +37,15 @@ pub fn signal(child: &Child, number: libc::c_int) {
     }
 }
 
+/// Asks one process to end.
+#[expect(unsafe_code, reason = "kill(2)")]
+pub fn terminate(pid: libc::pid_t) {
+    if pid > 0 {
+        // SAFETY: the call takes no pointers.
+        unsafe { libc::kill(pid, libc::SIGTERM) };
+    }
+}
+
 /// A command that runs in a process group of its own.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut path = std::env::var_os("PATH").filter(|it| !it.is_empty()).unwrap_or_else(|| "/usr/bin:/bin".into());
