@@ -29,6 +29,7 @@ mod raft_log;
 mod raft_message;
 mod repository;
 mod s3_call;
+mod s3_chunks;
 mod s3_form;
 mod s3_policy;
 mod snapshot_stream;
@@ -59,6 +60,7 @@ pub static TARGETS: &[Target] = &[
     s3_form::TARGET,
     s3_policy::TARGET,
     s3_call::TARGET,
+    s3_chunks::TARGET,
     store_disk::TARGET,
     journal_disk::TARGET,
     cs_tag::TARGET,

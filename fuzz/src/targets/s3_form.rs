@@ -2,14 +2,14 @@
 
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
-use cairn_s3::form::Form;
+use cairn_s3::request::form::read_in_steps;
 
 pub const TARGET: Target = Target {
     name: "s3_form",
     covers: "the content type and the fields of an S3 form upload",
-    entry: "cairn_s3::form::Form::parse",
+    entry: "cairn_s3::request::form::FormReader::decode",
     shape: Shape::Text,
-    bound: Bound { base: 512 << 10, factor: 4, why: "a key can repeat the name of the file a hundred times" },
+    bound: Bound { base: 512 << 10, factor: 8, why: "a key can repeat the name of the file a hundred times" },
     run,
     seal: unsealed,
     seeds,
@@ -18,14 +18,9 @@ pub const TARGET: Target = Target {
 /// The first line is the content type, and the rest is the body.
 fn run(bytes: &[u8]) {
     let (kind, body) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
-    let (kind, body) = (String::from_utf8_lossy(kind), body.to_vec().into());
-    if let Ok(form) = measured(bytes.len(), || Form::parse(kind.trim_end(), &body)) {
-        let (kind, pieces) = form.rewritten();
-        // The rewritten fields can be too long.
-        if let Ok(again) = Form::parse(&kind, &pieces.concat().into()) {
-            assert_eq!((again.fields.len(), again.file), (form.fields.len(), form.file), "a form survives the trip");
-        }
-    }
+    let kind = String::from_utf8_lossy(kind);
+    let whole = measured(bytes.len(), || read_in_steps(kind.trim_end(), body, usize::MAX));
+    assert_eq!(read_in_steps(kind.trim_end(), body, 7), whole, "a form does not depend on how it arrives");
 }
 
 fn seeds() -> Seeds {

@@ -2,12 +2,12 @@
 
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
-use cairn_s3::policy::{Policy, Question};
+use cairn_objects::policy::{Policy, Question};
 
 pub const TARGET: Target = Target {
     name: "s3_policy",
     covers: "bucket policies, their wildcards, networks and numbers",
-    entry: "cairn_s3::policy::Policy::parse",
+    entry: "cairn_objects::policy::Policy::parse",
     shape: Shape::Text,
     bound: Bound { base: 64 << 10, factor: 512, why: "a tree of JSON values; a policy has at most 20 KiB" },
     run,

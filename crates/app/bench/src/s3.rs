@@ -59,12 +59,12 @@ impl Server {
     }
 
     /// The rates of PUT and GET.
-    fn rates(&self, size: u64, time: Duration) -> Result<[f64; 2]> {
+    fn rates(&self, bucket: &str, size: u64, time: Duration, written_max: u64) -> Result<[f64; 2]> {
         let body = vec![0x5a_u8; size as usize];
-        let put = |client: &Client<'_>, n: u64| client.put(&format!("/rates/{size}-{n}"), size, &body[..]);
-        let (written, put_rate) = self.load(WRITTEN_MAX / size, time, put)?;
+        let put = |client: &Client<'_>, n: u64| client.put(&format!("/{bucket}/{size}-{n}"), size, &body[..]);
+        let (written, put_rate) = self.load(written_max / size, time, put)?;
         let get = |client: &Client<'_>, n: u64| {
-            ensure!(client.get(&format!("/rates/{size}-{}", n % written))? == size, "an object has a wrong size");
+            ensure!(client.get(&format!("/{bucket}/{size}-{}", n % written))? == size, "an object has a wrong size");
             Ok(())
         };
         Ok([put_rate, self.load(u64::MAX, time, get)?.1])
@@ -139,6 +139,29 @@ fn stream_line(cairn: &Server, dir: &Path, size: u64) -> Result<Line> {
     Ok(Line::new(&name, gateway_peak(dir)?, "MB", Goal::AtMost, 300.0, format!("PUT {put:.0} MB/s, GET {get:.0} MB/s")))
 }
 
+/// Compares a bucket whose default is `AES256` with a plain one. They take turns, so that a drift affects both alike.
+fn encryption_lines(cairn: &Server, time: Duration) -> Result<Vec<Line>> {
+    const DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault><SSEAlgorithm>\
+        AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
+    const BUCKETS: [&str; 2] = ["plain", "encrypted"];
+    let (client, mut lines) = (cairn.connect(), Vec::new());
+    BUCKETS.iter().try_for_each(|bucket| client.put(&format!("/{bucket}"), 0, ""))?;
+    client.put("/encrypted?encryption", DEFAULT.len() as u64, DEFAULT)?;
+    for (size, name) in [(4 << 10, "4 KiB"), (1 << 20, "1 MiB")] {
+        let mut means = [[0.0; 2]; 2];
+        for turn in [0, 1, 1, 0] {
+            let rates = cairn.rates(BUCKETS[turn], size, time / 2, WRITTEN_MAX / 4)?;
+            means[turn].iter_mut().zip(rates).for_each(|(mean, rate)| *mean += rate / 2.0);
+        }
+        for ((method, plain), encrypted) in ["PUT", "GET"].into_iter().zip(means[0]).zip(means[1]) {
+            let (name, note) =
+                (format!("{name} {method}, AES256 / plain"), format!("{encrypted:.0}/s; plain {plain:.0}/s"));
+            lines.push(Line::new(&name, encrypted / plain, "x", Goal::AtLeast, 0.8, note));
+        }
+    }
+    Ok(lines)
+}
+
 fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
     let key = |n: u64| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let fill = |from: u64, to: u64| {
@@ -177,7 +200,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
             bail!("this suite compares with MinIO; put `minio` on the PATH");
         }
         let [space, size, seconds] =
-            [(size + (2 << 30)).next_multiple_of(1 << 20), size, seconds].map(|it| it.to_string());
+            [(size.max(2 << 30) + (2 << 30)).next_multiple_of(1 << 20), size, seconds].map(|it| it.to_string());
         let words = ["bench", "--suite", "s3", "--size", &size, "--runtime", &seconds];
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
     }
@@ -191,13 +214,15 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     let mut lines = vec![stream_line(&cairn, &dir, size)?];
     let minio = Minio::start(&dir, signer)?;
     for (size, name, target) in [(4 << 10, "4 KiB", 2.0), (1 << 20, "1 MiB", 1.0)] {
-        let (ours, theirs) = (cairn.rates(size, time)?, minio.1.rates(size, time)?);
+        let (ours, theirs) =
+            (cairn.rates("rates", size, time, WRITTEN_MAX)?, minio.1.rates("rates", size, time, WRITTEN_MAX)?);
         for ((method, ours), theirs) in ["PUT", "GET"].into_iter().zip(ours).zip(theirs) {
             let note = format!("{ours:.0}/s; MinIO {theirs:.0}/s; {CONNECTIONS} connections");
             lines.push(Line::new(&format!("{name} {method} / MinIO"), ours / theirs, "x", Goal::AtLeast, target, note));
         }
     }
     drop(minio);
+    lines.extend(encryption_lines(&cairn, time)?);
     lines.extend(bucket_lines(&cairn, OBJECTS_DEFAULT * size / SIZE_DEFAULT)?);
     print_lines(context, &lines)
 }

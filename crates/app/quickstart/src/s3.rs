@@ -55,7 +55,7 @@ fn keys(context: &Context, kept: Option<(String, String)>) -> Result<Option<(Str
                 eprintln!("note: {ACCESS_KEY} is not set: the S3 user {USER} has two other keys; revoke one");
                 return Ok(None);
             }
-            Some(_) => catalog.create_key(USER).await?,
+            Some(_) => catalog.create_key(USER, &cairn_objects::NewKey::default()).await?,
             None => catalog.create_user(USER, None, QuotaChange::default(), Key::random()).await?,
         };
         Ok(Some((created.access_key, created.secret_key)))

@@ -1,17 +1,19 @@
 //! What operators do to users, keys and buckets. The command line and the API print the same types. No gateway needs
 //! to run.
 
-use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View};
+use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View, check_bucket_name};
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
-use crate::{Scheme, node, now_ms, random_u64};
+use crate::{NewKey, Scheme, node, now_ms, random_u64};
 use cairn_service::{Batch, Error};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
 use std::sync::Arc;
 use utoipa::ToSchema;
 
-/// Two, so that a key can be replaced without a gap.
-const KEYS_MAX: usize = 2;
+/// No key without limits is generated for a user who has this many. Two, so that one can be replaced without a gap.
+const FULL_KEYS_MAX: usize = 2;
+/// Including imported and limited keys.
+const KEYS_MAX: usize = 64;
 
 /// An S3 user.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -45,6 +47,10 @@ pub struct KeyInfo {
     pub access_key: String,
     /// When it was created, in Unix seconds.
     pub created: u64,
+    /// When it expires, in Unix seconds.
+    pub expires: Option<u64>,
+    /// The policy that limits it, as JSON.
+    pub policy: Option<String>,
 }
 
 /// A new key pair. The secret is shown only this once.
@@ -145,6 +151,8 @@ impl Key {
             access_key: text(&cairn_env_real::random_bytes::<20>(), b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"),
             secret_key: text(&cairn_env_real::random_bytes::<40>(), b"abcdefghijklmnopqrstuvwxyz234567"),
             created_ms: now_ms(),
+            policy: None,
+            expires_ms: None,
         }
     }
 }
@@ -258,14 +266,23 @@ impl Catalog {
     }
 
     /// Gives a user another key pair.
-    pub async fn create_key(&self, name: &str) -> Result<Credentials, Error> {
+    pub async fn create_key(&self, name: &str, new: &NewKey) -> Result<Credentials, Error> {
+        let key = &new.build()?;
+        if key.is_limited() {
+            self.require_finalized("a key with limits or an expiry").await?;
+        }
         let plan = move |view: Arc<View>| async move {
-            let (mut user, key) = (user_named(&view, name).await?, Key::random());
-            if user.keys.len() >= KEYS_MAX {
-                return Err(Error::from(MdsError::Refused(format!("`{name}` has {KEYS_MAX} keys; revoke one first"))));
+            let mut user = user_named(&view, name).await?;
+            let (all, full) = (user.keys.len(), user.keys.iter().filter(|key| !key.is_limited()).count());
+            if all >= KEYS_MAX || (full >= FULL_KEYS_MAX && !key.is_limited() && new.access_key.is_none()) {
+                let why = format!("`{name}` has {all} keys, {full} of them without limits; revoke one first");
+                return Err(Error::from(MdsError::Refused(why)));
+            }
+            if view.user_of_key(&key.access_key).await?.is_some() {
+                return Err(MdsError::Exists("an S3 user with this access key".into()).into());
             }
             user.keys.push(key.clone());
-            Ok((save(self.audit.clone(), &user), credentials(&user, &key)))
+            Ok((save(self.audit.clone(), &user), credentials(&user, key)))
         };
         self.change(plan).await
     }
@@ -289,7 +306,12 @@ impl Catalog {
         let (users, buckets, usage) = (view.users().await?, view.buckets().await?, self.usage().await?);
         let describe = |user: &User| {
             let owned = buckets.iter().filter(|bucket| bucket.owner == user.id);
-            let key = |key: &Key| KeyInfo { access_key: key.access_key.clone(), created: key.created_ms / 1000 };
+            let key = |key: &Key| KeyInfo {
+                access_key: key.access_key.clone(),
+                created: key.created_ms / 1000,
+                expires: key.expires_ms.map(|ms| ms / 1000),
+                policy: key.policy.clone(),
+            };
             UserInfo {
                 id: user.id.clone(),
                 name: user.name.clone(),
@@ -344,6 +366,32 @@ impl Catalog {
             }
         };
         Ok(buckets.iter().map(describe).filter(|it| owner.is_none_or(|owner| owner == it.owner)).collect())
+    }
+
+    /// Creates a private bucket for a user. If it is the first, the gateway that is first asked for it creates the store.
+    pub async fn create_bucket_for(
+        &self,
+        owner: &str,
+        name: &str,
+        is_versioned: bool,
+        quota: QuotaChange,
+    ) -> Result<BucketInfo, Error> {
+        check_bucket_name(name).map_err(|rule| MdsError::Invalid(rule.into()))?;
+        if self.layout().await?.is_none() {
+            self.require_finalized("creating the first bucket without an S3 client").await?;
+        }
+        let bucket = Bucket {
+            name: name.to_owned(),
+            owner: user_named(&*self.refresh().await?, owner).await?.id,
+            versioning: if is_versioned { Versioning::Enabled } else { Versioning::Off },
+            grants: vec![Grant { grantee: Grantee::BucketOwner, permission: Permission::FullControl }],
+            quota: quota.apply(Quota::default()),
+            ..Bucket::default()
+        };
+        match self.create_bucket(bucket).await? {
+            Some(_) => Err(MdsError::Exists(format!("bucket `{name}`")).into()),
+            None => self.bucket_info(name).await,
+        }
     }
 
     /// One bucket.

@@ -1,7 +1,8 @@
-//! Streams bodies to and from their shard, a few pieces at a time. Checksums are computed and verified here, at the
+//! Streams bodies to and from their shard, a few pieces at a time. Checksums and encryption are applied here, at the
 //! gateway that talks to the client.
 
-use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums};
+use crate::encryption::Cipher;
+use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums, verified_tags};
 use crate::{Error, Found, Objects, lock};
 use bytes::Bytes;
 use cairn_env::{Buf, BufMut};
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 /// Pieces of one body that are in flight at a time.
 const WINDOW: usize = 4;
+const BLOCKS_PER_PIECE: u32 = (PIECE_SIZE / BLOCK_SIZE) as u32;
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
 
 /// The number of transfers by shard and body.
@@ -47,23 +49,31 @@ pub struct Body {
     hold: Hold,
 }
 
-/// Writes a body of a known size.
+/// Writes a body.
 pub struct BodyWriter {
     body: Body,
-    written: u64,
+    size_max: u64,
+    cipher: Option<Cipher>,
+    /// The last piece so far. It is sent when a byte follows it.
     buffer: Option<BufMut>,
     in_flight: VecDeque<BoxFuture<'static, Outcome>>,
 }
 
 impl BodyWriter {
-    pub(crate) fn new(objects: &Objects, shard: u16, blob: Blob, size: u64) -> Self {
-        let body = Body { blob, size, last_piece: None, hold: Hold::new(objects, shard, blob.body) };
-        Self { body, written: 0, buffer: None, in_flight: VecDeque::new() }
+    pub(crate) fn new(objects: &Objects, shard: u16, blob: Blob, cipher: Option<Cipher>) -> Self {
+        let body = Body { blob, size: 0, last_piece: None, hold: Hold::new(objects, shard, blob.body) };
+        Self { body, size_max: u64::MAX, cipher, buffer: None, in_flight: VecDeque::new() }
     }
 
-    /// The bytes that are still expected.
-    pub fn remaining(&self) -> u64 {
-        self.body.size - self.written
+    /// Promises that the body is no longer than this, so that a small one gets a small buffer.
+    pub fn limited_to(self, size_max: u64) -> Self {
+        assert_eq!(self.body.size, 0, "the limit precedes the first byte");
+        Self { size_max, ..self }
+    }
+
+    /// What the ETag shows of the body's MD5 digest.
+    pub fn etag(&self, md5: [u8; 16]) -> [u8; 16] {
+        self.cipher.as_ref().map_or(md5, |cipher| cipher.etag(md5))
     }
 
     /// Appends bytes.
@@ -72,32 +82,37 @@ impl BodyWriter {
     /// When an earlier piece could not be stored.
     ///
     /// # Panics
-    /// When there are more than [`BodyWriter::remaining`].
+    /// When they exceed [`BodyWriter::limited_to`].
     pub async fn push(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
-        assert!(bytes.len() as u64 <= self.remaining(), "a body is not longer than announced");
+        assert!(bytes.len() as u64 <= self.size_max - self.body.size, "a body is not longer than announced");
         while !bytes.is_empty() {
-            let (number, at) = ((self.written / PIECE_SIZE as u64) as u32, (self.written % PIECE_SIZE as u64) as usize);
-            let size = self.remaining().min(PIECE_SIZE as u64) as usize;
-            let mut buffer = self.buffer.take().unwrap_or_else(|| BufMut::recycled(size));
+            let at = (self.body.size % PIECE_SIZE as u64) as usize;
+            if at == 0
+                && let Some((piece, data)) = self.take_piece()
+            {
+                self.wait(WINDOW - 1).await?;
+                let Hold(objects, (shard, _)) = &self.body.hold;
+                let call = Call { shard: *shard, request: Request::Append, piece: Some(piece) };
+                let permit = objects.admit(&data).await;
+                self.in_flight.push_back(Box::pin(objects.send_with(call, data, permit)));
+            }
+            let size = (self.size_max - self.body.size).min(PIECE_SIZE as u64) as usize;
+            let buffer = self.buffer.get_or_insert_with(|| BufMut::recycled(size));
             let (now, later) = bytes.split_at(bytes.len().min(buffer.len() - at));
             buffer[at..at + now.len()].copy_from_slice(now);
-            (bytes, self.written) = (later, self.written + now.len() as u64);
-            if at + now.len() < buffer.len() {
-                self.buffer = Some(buffer);
-                continue;
-            }
-            let (piece, data) = (Piece { blob: self.body.blob, number, sums: block_sums(&buffer) }, buffer.freeze());
-            if self.remaining() == 0 {
-                self.body.last_piece = Some((piece, data));
-                continue;
-            }
-            self.wait(WINDOW - 1).await?;
-            let Hold(objects, (shard, _)) = &self.body.hold;
-            let call = Call { shard: *shard, request: Request::Append, piece: Some(piece) };
-            let permit = objects.admit(&data).await;
-            self.in_flight.push_back(Box::pin(objects.send_with(call, data, permit)));
+            (bytes, self.body.size) = (later, self.body.size + now.len() as u64);
         }
         Ok(())
+    }
+
+    fn take_piece(&mut self) -> Option<(Piece, Buf)> {
+        let mut buffer = self.buffer.take()?;
+        let (blob, last) = (self.body.blob, self.body.size - 1);
+        let (number, size) = ((last / PIECE_SIZE as u64) as u32, (last % PIECE_SIZE as u64) as usize + 1);
+        let tags = self.cipher.as_ref().map(|it| it.seal(blob, number * BLOCKS_PER_PIECE, &mut buffer[..size]));
+        let mut sums = block_sums(&buffer[..size]);
+        sums.extend(tags.unwrap_or_default().as_chunks().0.iter().map(|word| u32::from_le_bytes(*word)));
+        Some((Piece { blob, number, sums }, buffer.freeze().slice(0, size)))
     }
 
     async fn wait(&mut self, in_flight_max: usize) -> Result<(), Error> {
@@ -113,11 +128,8 @@ impl BodyWriter {
     ///
     /// # Errors
     /// When one could not be stored.
-    ///
-    /// # Panics
-    /// When bytes are missing.
     pub async fn finish(mut self) -> Result<Body, Error> {
-        assert_eq!(self.remaining(), 0, "a body is not shorter than announced");
+        self.body.last_piece = self.take_piece();
         self.wait(0).await?;
         Ok(self.body)
     }
@@ -146,12 +158,29 @@ fn pieces(blobs: Vec<(Blob, u64)>, range: Range<u64>) -> impl Iterator<Item = (B
     })
 }
 
+/// The cipher for data with these tags. Ciphertext is never returned as if it were the content.
+fn required<'a>(cipher: Option<&'a Cipher>, tags: &[u8]) -> Result<Option<&'a Cipher>, Error> {
+    if cipher.is_none() && !tags.is_empty() {
+        return Err(Error::Damaged("an encrypted body belongs to an object without a key".into()));
+    }
+    Ok(cipher)
+}
+
+fn read_inline(found: &Found, stored: &Bytes, cipher: Option<&Cipher>) -> Result<Bytes, Error> {
+    let (data, tag) = stored.split_at_checked(found.object.size as usize).ok_or_else(Error::unexpected_reply)?;
+    let Some(cipher) = required(cipher, tag)? else { return Ok(stored.clone()) };
+    let mut plain = data.to_vec();
+    cipher.unseal(Blob { body: found.object.body, nonce: 0 }, 0, &mut plain, tag)?;
+    Ok(plain.into())
+}
+
 async fn read_piece(
     objects: Objects,
     shard: u16,
     blob: Blob,
     number: u32,
     range: Range<usize>,
+    cipher: Option<Cipher>,
 ) -> Result<Bytes, Error> {
     let first = range.start / BLOCK_SIZE;
     let count = (range.end.div_ceil(BLOCK_SIZE) - first) as u32;
@@ -160,17 +189,31 @@ async fn read_piece(
         return Err(Error::unexpected_reply());
     };
     let skipped = first * BLOCK_SIZE;
-    if sums != block_sums(&data) || skipped + data.len() < range.end {
+    let Some(tags) = verified_tags(&sums, &data).filter(|_| skipped + data.len() >= range.end) else {
         return Err(Error::Damaged(format!("piece {number} of a body in shard {shard} has a wrong checksum")));
-    }
+    };
+    let data = match required(cipher.as_ref(), &tags)? {
+        Some(cipher) => {
+            let mut plain = data.try_into_mut().unwrap_or_else(|shared| BufMut::copy_from(&shared));
+            cipher.unseal(blob, number * BLOCKS_PER_PIECE + first as u32, &mut plain, &tags)?;
+            plain.freeze()
+        }
+        None => data,
+    };
     Ok(Bytes::from_owner(Owned(data.slice(range.start - skipped, range.len()))))
 }
 
 impl Objects {
     /// A range within the body of a version. It can be read to its end even if the version is deleted meanwhile.
-    pub fn read(&self, found: &Found, range: Range<u64>) -> impl Stream<Item = Result<Bytes, Error>> + Send + use<> {
+    pub fn read(
+        &self,
+        found: &Found,
+        range: Range<u64>,
+        cipher: Option<Cipher>,
+    ) -> impl Stream<Item = Result<Bytes, Error>> + Send + use<> {
         if let Some(inline) = &found.inline {
-            return futures::stream::iter([Ok(inline.slice(range.start as usize..range.end as usize))]).boxed();
+            let whole = read_inline(found, inline, cipher.as_ref());
+            return futures::stream::iter([whole.map(|it| it.slice(range.start as usize..range.end as usize))]).boxed();
         }
         let (body, shard) = (found.object.body, found.shard);
         let blobs = match found.object.parts {
@@ -180,7 +223,7 @@ impl Objects {
         let hold = Hold::new(self, shard, body);
         let read = move |(blob, number, range)| {
             let hold = &hold;
-            read_piece(hold.0.clone(), shard, blob, number, range)
+            read_piece(hold.0.clone(), shard, blob, number, range, cipher.clone())
         };
         futures::stream::iter(pieces(blobs, range)).map(read).buffered(WINDOW).boxed()
     }

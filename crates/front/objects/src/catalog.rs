@@ -3,19 +3,20 @@
 //! Every change of a user or bucket also rewrites one key, `s3/generation`, on the condition that nobody else has. So
 //! changes are serializable, and one read of that key tells a gateway whether all that it has cached is current.
 
+use crate::encryption::KnownKeys;
 use crate::model::{Grant, Usage, Versioning};
 use crate::scheme::{SCHEME, Scheme, template_settings};
 use crate::{index, lock, random_u64};
 use cairn_export::Cluster;
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
-use cairn_types::VolumeId;
+use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -93,6 +94,17 @@ pub struct Key {
     pub access_key: String,
     pub secret_key: String,
     pub created_ms: u64,
+    /// The key may do only what both this policy and its user's rights allow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<u64>,
+}
+
+impl Key {
+    pub(crate) fn is_limited(&self) -> bool {
+        self.policy.is_some() || self.expires_ms.is_some()
+    }
 }
 
 /// A user of the store.
@@ -151,6 +163,21 @@ impl Record for Bucket {}
 impl Record for Purge {}
 impl Record for Usage {}
 impl Record for Generation {}
+
+/// Applies Amazon's rules for bucket names, but allows underscores, as older stores do.
+pub fn check_bucket_name(name: &str) -> Result<(), &'static str> {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_label = |label: &str| {
+        label.starts_with(is_plain)
+            && label.ends_with(is_plain)
+            && label.chars().all(|c| is_plain(c) || "-_".contains(c))
+    };
+    let is_reserved = name.parse::<std::net::Ipv4Addr>().is_ok() || name.replace('_', "-").starts_with("xn--");
+    if !(3..=63).contains(&name.len()) || !name.split('.').all(is_label) || is_reserved {
+        return Err("a bucket name has 3 to 63 lowercase letters, digits and `.-_`, and the form of a host name");
+    }
+    Ok(())
+}
 
 pub(crate) fn purges_of(shard: u16) -> String {
     format!("s3/purges/{shard}/")
@@ -255,6 +282,8 @@ pub struct Catalog {
     store: Store,
     /// What every change by an operator is added to.
     pub(crate) audit: Batch,
+    pub(crate) known_keys: KnownKeys,
+    is_finalized: AtomicBool,
     current: Mutex<Arc<View>>,
     /// The numbers of the last read of the generation that was started, and of the last that succeeded.
     started: AtomicU64,
@@ -272,6 +301,8 @@ impl Catalog {
             current: Mutex::new(View::new(handle.store(), u64::MAX)),
             handle,
             audit: Batch::new(),
+            known_keys: KnownKeys::default(),
+            is_finalized: AtomicBool::new(false),
             started: AtomicU64::new(0),
             finished: Default::default(),
             changing: Default::default(),
@@ -287,6 +318,22 @@ impl Catalog {
     /// Records the events of `audit` together with each change by an operator.
     pub fn audited(self, audit: Batch) -> Self {
         Self { audit, ..self }
+    }
+
+    /// True from cluster level 4 on, when no gateway can run that ignores encryption, access controls or limits of keys.
+    pub async fn is_finalized(&self) -> Result<bool, Error> {
+        if !self.is_finalized.load(Ordering::Relaxed) {
+            let reply = self.handle.call(MdsRequest::Levels).await?;
+            let is_reached = matches!(reply, MdsReply::Levels { cluster, .. } if cluster >= Level::CONTINUITY);
+            self.is_finalized.fetch_or(is_reached, Ordering::Relaxed);
+        }
+        Ok(self.is_finalized.load(Ordering::Relaxed))
+    }
+
+    /// Refuses a feature unless the cluster [is finalized](Catalog::is_finalized).
+    pub async fn require_finalized(&self, feature: &str) -> Result<(), Error> {
+        let refusal = || MdsError::Refused(format!("{feature} needs cluster level 4; run `cairn upgrade --finalize`"));
+        if self.is_finalized().await? { Ok(()) } else { Err(refusal().into()) }
     }
 
     /// A view that reflects every change made before this call. Concurrent calls share one read.
@@ -382,6 +429,10 @@ impl Catalog {
 
     /// Creates a bucket with a new id. If the name is taken, returns the bucket that has it.
     pub async fn create_bucket(&self, bucket: Bucket) -> Result<Option<Arc<Bucket>>, Error> {
+        // So a backup of the metadata that has the bucket also has the key of its objects.
+        if self.is_finalized().await? {
+            self.root_key().await?;
+        }
         let bucket = &Bucket { id: random_u64(), epoch: 1, created_ms: crate::now_ms(), ..bucket };
         let plan = move |view: Arc<View>| async move {
             if let Some(existing) = view.bucket(&bucket.name).await? {
@@ -391,7 +442,7 @@ impl Catalog {
             if view.buckets().await?.iter().filter(|it| it.owner == bucket.owner).count() >= BUCKETS_MAX {
                 return Err(Error::from(MdsError::Refused(format!("a user has at most {BUCKETS_MAX} buckets"))));
             }
-            Ok((Some(Batch::new().put(format!("{BUCKETS}{}", bucket.name), bucket)), None))
+            Ok((Some(self.audit.clone().put(format!("{BUCKETS}{}", bucket.name), bucket)), None))
         };
         self.change(plan).await
     }
@@ -465,7 +516,7 @@ impl Catalog {
 mod tests {
     use super::*;
 
-    fn keeps<T: Record>(json: &str) {
+    fn keeps<T: Serialize + serde::de::DeserializeOwned>(json: &str) {
         assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(json).unwrap()).unwrap(), json);
     }
 
@@ -485,6 +536,8 @@ mod tests {
         keeps::<Scheme>(r#"{"encoding":{"data":3,"parity":2}}"#);
         keeps::<Scheme>(r#"{"replicas":{"replicas":3,"minimum":2}}"#);
         keeps::<crate::scheme::Converted>(r#"{"revision":41,"next":7}"#);
+        keeps::<Key>(r#"{"access_key":"A","secret_key":"S","created_ms":1,"policy":"{}","expires_ms":2}"#);
+        keeps::<crate::encryption::RootKey>(&format!(r#"{{"key":[{}7]}}"#, "7,".repeat(31)));
         keeps::<KeyOwner>(r#"{"user":"02"}"#);
         keeps::<Purge>(r#"{"bucket":3}"#);
         keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);

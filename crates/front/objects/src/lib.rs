@@ -5,9 +5,11 @@
 //! - A [`Node`] owns some of the shards and forwards requests for the others.
 //! - [`Objects`] is the handle through which any thread uses the store.
 
+mod access_keys;
 pub mod admin;
 mod body;
 pub mod catalog;
+pub mod encryption;
 mod error;
 mod health;
 mod index;
@@ -17,12 +19,15 @@ mod listing;
 pub mod model;
 mod node;
 mod objects;
+pub mod policy;
 #[doc(hidden)] // Public for the schema lock and a fuzz target.
 pub mod protocol;
 mod scheme;
 mod shard;
 
+pub use access_keys::NewKey;
 pub use body::{Body, BodyWriter};
+pub use cairn_export::keys::MasterKey;
 pub use error::Error;
 pub use listing::{After, Entry, Kind, Listing, Page};
 pub use node::{Node, NodeOptions};

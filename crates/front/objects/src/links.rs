@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::index::encode;
-use crate::protocol::{Call, Outcome, Reply, block_sums};
+use crate::protocol::{Call, Outcome, Reply, verified_tags};
 use cairn_client::ClientConfig;
 use cairn_env::Buf;
 use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
@@ -44,7 +44,7 @@ fn call_of(frame: &Frame) -> Result<Call, Error> {
     let call: Call = postcard::from_bytes(&frame.prefix)
         .map_err(|_| Error::Unavailable("unknown request; do all gateways run the same release?".into()))?;
     match &call.piece {
-        Some(piece) if piece.sums != block_sums(&frame.payload) => {
+        Some(piece) if verified_tags(&piece.sums, &frame.payload).is_none() => {
             Err(Error::NotOwner("data was damaged between gateways".into()))
         }
         _ => Ok(call),

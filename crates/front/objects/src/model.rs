@@ -86,11 +86,29 @@ pub struct Retention {
 pub struct Attributes {
     pub owner: Grantee,
     pub grants: Vec<Grant>,
-    /// Headers that are returned with the body, such as `content-type` and `x-amz-meta-*`.
+    /// Headers that are returned with the body, such as `content-type` and `x-amz-meta-*`. A name that starts with
+    /// a colon, as no header can, is a property that only gateways see.
     pub headers: Vec<(String, Vec<u8>)>,
     pub tags: Vec<(String, String)>,
     pub retention: Option<Retention>,
     pub legal_hold: Option<bool>,
+}
+
+impl Attributes {
+    /// The headers without the properties.
+    pub fn visible_headers(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
+        self.headers.iter().filter(|(name, _)| !name.starts_with(':'))
+    }
+
+    pub fn property(&self, name: &str) -> Option<&[u8]> {
+        self.headers.iter().find(|(it, _)| it == name).map(|(_, value)| &value[..])
+    }
+
+    pub fn add_property(&mut self, name: &str, value: Vec<u8>) {
+        assert!(name.starts_with(':'), "a property is not a header");
+        assert!(self.property(name).is_none(), "a property is set once");
+        self.headers.push((name.to_owned(), value));
+    }
 }
 
 /// A version of an object, a delete marker, or an unfinished multipart upload.

@@ -2,6 +2,7 @@
 
 use crate::body::{Body, BodyWriter, InUse};
 use crate::catalog::{Bucket, Catalog};
+use crate::encryption::Cipher;
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
 use crate::protocol::{Blob, Call, KeyRequest, Outcome, Piece, Reply, Request, Target};
 use crate::{Error, node, random_u64};
@@ -70,7 +71,7 @@ impl Objects {
         &self.0.catalog
     }
 
-    /// Creates the index volumes, unless they exist. It must precede the first bucket.
+    /// Creates the index volumes, unless they exist. It must precede the first use of a bucket.
     pub async fn create_store(&self) -> Result<(), Error> {
         let (shards, template) = self.0.defaults.clone();
         let create =
@@ -171,13 +172,19 @@ impl Objects {
     }
 
     /// Starts the body of a new version of `key`.
-    pub async fn write(&self, bucket: &Bucket, key: &str, size: u64) -> Result<BodyWriter, Error> {
-        Ok(BodyWriter::new(self, self.shard_of(bucket, key).await?, Blob { body: random_body(), nonce: 0 }, size))
+    pub async fn write(&self, bucket: &Bucket, key: &str, cipher: Option<Cipher>) -> Result<BodyWriter, Error> {
+        Ok(BodyWriter::new(self, self.shard_of(bucket, key).await?, Blob { body: random_body(), nonce: 0 }, cipher))
     }
 
     /// Starts the body of a part of an upload.
-    pub fn write_part(&self, upload: &Found, size: u64) -> BodyWriter {
-        BodyWriter::new(self, upload.shard, Blob { body: upload.object.body, nonce: random_u64() | 1 }, size)
+    pub fn write_part(&self, upload: &Found, cipher: Option<Cipher>) -> BodyWriter {
+        BodyWriter::new(self, upload.shard, Blob { body: upload.object.body, nonce: random_u64() | 1 }, cipher)
+    }
+
+    /// Checks a condition early, and returns a sequence number for the object of a later [`Objects::put`]. That fails
+    /// with [`Error::Conflict`] if the key has a newer version by then. It needs cluster level 4.
+    pub async fn reserve(&self, bucket: &Bucket, key: &str, condition: Condition) -> Result<u64, Error> {
+        Ok(object_of(self.on_key(bucket, key, KeyRequest::Reserve { condition }, None).await?)?.sequence)
     }
 
     /// Makes `body` the latest version of its key, durably. `object` gives the ETag, checksum and attributes.

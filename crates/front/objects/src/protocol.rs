@@ -13,10 +13,19 @@ pub use crate::shard::blobs::{Place, SegmentUse, StoredPiece};
 pub const PIECE_SIZE: usize = 1 << 20;
 /// A piece has one checksum for each block of this size.
 pub const BLOCK_SIZE: usize = 64 << 10;
+/// An encrypted block has a tag of this size. The tags of a piece follow its checksums, as little-endian words.
+pub const TAG_SIZE: usize = 16;
 
 /// The checksums of the blocks of `data`.
 pub fn block_sums(data: &[u8]) -> Vec<u32> {
     data.chunks(BLOCK_SIZE).map(crc32c).collect()
+}
+
+/// The tags that follow the checksums of `data`, if those are right. Data that is not encrypted has no tags.
+pub fn verified_tags(sums: &[u32], data: &[u8]) -> Option<Vec<u8>> {
+    let words = sums.strip_prefix(&block_sums(data)[..])?;
+    let tags: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+    [0, data.len().div_ceil(BLOCK_SIZE) * TAG_SIZE].contains(&tags.len()).then_some(tags)
 }
 
 /// The bytes of one PUT or one part.
@@ -106,6 +115,10 @@ pub enum KeyRequest {
     Abort {
         upload: u64,
     },
+    /// If the condition holds now, returns an object with a sequence number that a later `Put` may bring. From level 4.
+    Reserve {
+        condition: Condition,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -135,7 +148,9 @@ impl Request {
     /// True when carrying it out twice has the same effect as once, whatever happens in between.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Key(_, request) => matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. }),
+            Self::Key(_, request) => {
+                matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. } | KeyRequest::Reserve { .. })
+            }
             _ => true,
         }
     }
@@ -154,7 +169,7 @@ pub struct Call {
 #[serde(rename = "S3Reply")]
 pub enum Reply {
     Done,
-    /// An object or upload, its parts if they were asked for, and its body if that is in the index.
+    /// An object or upload, its parts if they were asked for, and its body and tag if they are in the index.
     Object(Box<Object>, Vec<Part>, Option<bytes::Bytes>),
     /// The checksums of the data that comes with the reply.
     Data(Vec<u32>),

@@ -1,12 +1,14 @@
 //! Access control lists: from headers and XML, and back to XML.
 
 use crate::call::Call;
+use crate::controls::{self, Ownership};
 use crate::error::Result;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Grant, Grantee, Permission};
 use s3s::dto;
 
 const GRANTS_MAX: usize = 100;
+const PRIVATE: &[Grant] = &[Grant { grantee: Grantee::BucketOwner, permission: Permission::FullControl }];
 const GROUPS: [(Grantee, &str); 3] = [
     (Grantee::Everyone, "http://acs.amazonaws.com/groups/global/AllUsers"),
     (Grantee::Authenticated, "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"),
@@ -82,6 +84,27 @@ pub async fn from_headers(call: &Call, bucket: &Bucket, owner: &Grantee) -> Resu
     }
 }
 
+/// The owner and the list of a new object.
+pub async fn of_new_object(call: &Call, bucket: &Bucket, key: &str) -> Result<(Grantee, Vec<Grant>)> {
+    let writer = call.creator(bucket);
+    let grants = from_headers(call, bucket, &writer).await?;
+    let is_handed_over = call.header("x-amz-acl") == Some("bucket-owner-full-control");
+    let goes_to_bucket_owner = match Ownership::of(bucket) {
+        Ownership::Writer => false,
+        Ownership::Preferred => is_handed_over,
+        Ownership::Enforced => {
+            is_handed_over || !is_in_headers(call) || !controls::shares(&grants, &Grantee::BucketOwner)
+        }
+    };
+    if is_in_headers(call) {
+        call.require_for_grants(bucket, "PutObjectAcl", key, None, &grants)?;
+    }
+    if goes_to_bucket_owner {
+        return Ok((Grantee::BucketOwner, PRIVATE.to_vec()));
+    }
+    controls::check_new_grants(bucket, &grants).map(|()| (writer, grants))
+}
+
 /// The list of a `PUT ?acl` request.
 pub async fn from_request(
     call: &Call,
@@ -113,15 +136,18 @@ pub async fn from_request(
     Ok(grants)
 }
 
-/// The id and name of a user.
+/// The id and name of the user who owns something that is recorded for `who`.
 pub async fn owner(call: &Call, bucket: &Bucket, who: &Grantee) -> Result<dto::Owner> {
-    let id = if let Grantee::User(id) = who { id } else { &bucket.owner };
+    let id = match who {
+        Grantee::User(id) if Ownership::of(bucket) != Ownership::Enforced => id,
+        _ => &bucket.owner,
+    };
     Ok(dto::Owner { id: Some(id.clone()), display_name: call.view.user(id).await?.map(|user| user.name.clone()) })
 }
 
 pub async fn to_xml(call: &Call, bucket: &Bucket, grants: &[Grant]) -> Result<Vec<dto::Grant>> {
     let mut all = Vec::new();
-    for grant in grants {
+    for grant in if Ownership::of(bucket) == Ownership::Enforced { PRIVATE } else { grants } {
         let uri = GROUPS.into_iter().find(|(group, _)| *group == grant.grantee).map(|(_, uri)| uri.to_owned());
         let (kind, dto::Owner { id, display_name }) = match uri {
             Some(_) => (dto::Type::GROUP, dto::Owner::default()),
@@ -133,5 +159,7 @@ pub async fn to_xml(call: &Call, bucket: &Bucket, grants: &[Grant]) -> Result<Ve
             permission: Some(dto::Permission::from_static(grant.permission.name())),
         });
     }
+    // Groups come first, as in the canned lists.
+    all.sort_by_key(|grant| grant.grantee.as_ref().map(|it| it.uri.is_none()));
     Ok(all)
 }

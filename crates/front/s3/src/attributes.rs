@@ -70,8 +70,11 @@ pub fn requested_tags(headers: &HeaderMap, is_form: bool) -> Result<Vec<(String,
 
 fn stored_headers(headers: &HeaderMap) -> Result<Vec<(String, Vec<u8>)>> {
     let mut stored = Vec::new();
-    for (name, value) in headers {
-        let (name, mut value) = (name.as_str(), value.as_bytes().to_vec());
+    let is_stored = |name: &&str| {
+        STANDARD_HEADERS.contains(name) || name.starts_with(METADATA) || *name == "x-amz-website-redirect-location"
+    };
+    for name in headers.keys().map(|name| name.as_str()).filter(is_stored) {
+        let mut value = crate::signatures::joined(headers, name);
         if name == "content-encoding" {
             let text = String::from_utf8_lossy(&value);
             let rest: Vec<&str> = text.split(',').filter(|it| it.trim() != "aws-chunked").collect();
@@ -80,9 +83,7 @@ fn stored_headers(headers: &HeaderMap) -> Result<Vec<(String, Vec<u8>)>> {
             }
             value = rest.join(",").trim().into();
         }
-        if STANDARD_HEADERS.contains(&name) || name.starts_with(METADATA) || name == "x-amz-website-redirect-location" {
-            stored.push((name.to_owned(), value));
-        }
+        stored.push((name.to_owned(), value));
     }
     if stored.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > HEADERS_SIZE_MAX {
         return Err(fail!(MetadataTooLarge, "the metadata is larger than {HEADERS_SIZE_MAX} bytes"));
@@ -149,14 +150,10 @@ pub async fn from_request(call: &Call, bucket: &Bucket, key: &str) -> Result<Att
     let legal_hold = call.header("x-amz-object-lock-legal-hold");
     let legal_hold =
         legal_hold.map(|it| may_lock("PutObjectLegalHold").and(is_on(it).ok_or_else(invalid))).transpose()?;
-    if acl::is_in_headers(call) {
-        call.require(bucket, "PutObjectAcl", Some(key), true)?;
-    }
     if !call.tags.is_empty() {
-        call.require(bucket, "PutObjectTagging", Some(key), true)?;
+        call.refuse_denied(bucket, "PutObjectTagging", key)?;
     }
-    let owner = call.creator(bucket);
-    let grants = acl::from_headers(call, bucket, &owner).await?;
+    let (owner, grants) = acl::of_new_object(call, bucket, key).await?;
     Ok(Attributes {
         owner,
         grants,

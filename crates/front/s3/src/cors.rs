@@ -2,7 +2,7 @@
 
 use crate::call::{header, set};
 use crate::error::{Failure, Result};
-use crate::policy::matches;
+use cairn_objects::policy::matches;
 use hyper::{HeaderMap, Method, StatusCode};
 use s3s::dto::CORSRule;
 

@@ -5,9 +5,9 @@ use crate::error::Result;
 use cairn_objects::model::{Algorithm, Checksum, Part};
 use crc_fast::CrcAlgorithm;
 use hyper::HeaderMap;
-use s3s::TrailingHeaders;
 use s3s::crypto::{Checksum as _, Md5, Sha1, Sha256};
 
+const PREFIX: &str = "x-amz-checksum-";
 const ALGORITHMS: [(Algorithm, &str, &str); 5] = [
     (Algorithm::Crc32, "CRC32", "x-amz-checksum-crc32"),
     (Algorithm::Crc32c, "CRC32C", "x-amz-checksum-crc32c"),
@@ -57,6 +57,18 @@ pub fn type_name(checksum: &Checksum) -> &'static str {
 pub fn parse_algorithm(text: &str) -> Result<Algorithm> {
     let found = ALGORITHMS.iter().find(|(_, name, _)| name.eq_ignore_ascii_case(text));
     found.map(|it| it.0).ok_or_else(|| fail!(InvalidRequest, "the checksum algorithm `{text}` is not supported"))
+}
+
+pub fn algorithms() -> impl Iterator<Item = Algorithm> {
+    ALGORITHMS.iter().map(|(algorithm, ..)| *algorithm)
+}
+
+/// Refuses a checksum that could not be verified.
+pub fn refuse_unknown(headers: &HeaderMap) -> Result {
+    let names = headers.keys().filter_map(|name| name.as_str().strip_prefix(PREFIX));
+    names
+        .filter(|name| !["algorithm", "mode", "type"].contains(name))
+        .try_for_each(|name| parse_algorithm(name).map(drop))
 }
 
 /// A checksum as clients see it. A composite one ends with the number of parts, unless that is given as zero.
@@ -136,9 +148,12 @@ impl Digests {
         let algorithm = first.or(named).or(required);
         if second.is_some()
             || required.is_some_and(|it| Some(it) != algorithm)
-            || (trailer.is_some() && first.is_none())
+            || (trailer.is_some() && trailer.as_deref() != first.map(header_name))
         {
-            return Err(fail!(InvalidRequest, "a request has one checksum, with the algorithm of its upload"));
+            return Err(fail!(
+                InvalidRequest,
+                "a request has one supported checksum, with the algorithm of its upload"
+            ));
         }
         Ok(Self {
             md5: Md5::new(),
@@ -157,19 +172,24 @@ impl Digests {
     }
 
     /// The MD5 digest and the checksum, if they are what the client announced.
-    pub fn finish(self, trailers: Option<&TrailingHeaders>) -> Result<([u8; 16], Option<Checksum>)> {
+    pub fn finish(self, trailers: &[(String, String)]) -> Result<([u8; 16], Option<Checksum>)> {
         let md5 = self.md5.finalize();
         if self.expected_md5.is_some_and(|expected| expected != md5) {
             return Err(fail!(BadDigest, "the body does not match Content-MD5"));
         }
+        let computed = self.hasher.as_ref().map(|(algorithm, _)| header_name(*algorithm));
+        let is_digest = |name: &str| name.starts_with(PREFIX) || name == "content-md5";
+        if let Some((name, _)) = trailers.iter().find(|(name, _)| is_digest(name) && Some(&**name) != computed) {
+            return Err(fail!(InvalidRequest, "the trailer {name} was not announced in x-amz-trailer"));
+        }
         let Some((algorithm, hasher)) = self.hasher else { return Ok((md5, None)) };
         let (checksum, name) =
             (Checksum { algorithm, is_composite: false, digest: hasher.finish() }, header_name(algorithm));
-        let trailing = trailers.and_then(|it| it.read(|headers| header(headers, name).map(str::to_owned))).flatten();
-        if self.is_in_trailer && trailing.is_none() {
+        let trailing: Vec<_> = trailers.iter().filter(|(it, _)| it == name).map(|(_, value)| value).collect();
+        if self.is_in_trailer && trailing.is_empty() {
             return Err(fail!(IncompleteBody, "the trailer {name} is missing"));
         }
-        if self.expected.iter().chain(&trailing).any(|expected| *expected != text(&checksum, 0)) {
+        if self.expected.iter().chain(trailing).any(|expected| *expected != text(&checksum, 0)) {
             return Err(fail!(BadDigest, "the body does not match {name}"));
         }
         Ok((md5, Some(checksum)))
@@ -208,7 +228,7 @@ mod tests {
     fn part(algorithm: Algorithm, bytes: &[u8]) -> Part {
         let mut digests = Digests::new(&HeaderMap::new(), Some(algorithm)).unwrap();
         digests.update(bytes);
-        let (md5, checksum) = digests.finish(None).unwrap();
+        let (md5, checksum) = digests.finish(&[]).unwrap();
         Part { md5, checksum, size: bytes.len() as u64, ..Part::default() }
     }
 

@@ -2,11 +2,16 @@
 
 use crate::error::Result;
 use cairn_objects::catalog::Bucket;
-use s3s::dto::{BucketLifecycleConfiguration, CORSConfiguration, ObjectLockConfiguration, Tagging};
+use s3s::dto::{
+    BucketLifecycleConfiguration, CORSConfiguration, ObjectLockConfiguration, OwnershipControls,
+    PublicAccessBlockConfiguration, ServerSideEncryptionConfiguration, Tagging,
+};
 use s3s::xml;
 
 /// The name of the bucket policy, which is JSON.
 pub const POLICY: &str = "policy";
+/// The name of the bucket's region, which is plain text.
+pub const LOCATION: &str = "location";
 /// The metadata servers hold all documents, so they must stay small.
 const SIZE_MAX: usize = 64 << 10;
 
@@ -24,6 +29,18 @@ impl Document for BucketLifecycleConfiguration {
 
 impl Document for ObjectLockConfiguration {
     const NAME: &'static str = "object-lock";
+}
+
+impl Document for OwnershipControls {
+    const NAME: &'static str = "ownershipControls";
+}
+
+impl Document for PublicAccessBlockConfiguration {
+    const NAME: &'static str = "publicAccessBlock";
+}
+
+impl Document for ServerSideEncryptionConfiguration {
+    const NAME: &'static str = "encryption";
 }
 
 impl Document for Tagging {

@@ -28,6 +28,10 @@ impl Failure {
         self
     }
 
+    pub fn into_response(self) -> hyper::Response<s3s::Body> {
+        self.0.to_http_response().unwrap_or_else(|_| crate::service::with_status(StatusCode::INTERNAL_SERVER_ERROR))
+    }
+
     pub fn wrong_sha256() -> Self {
         Self::custom(
             StatusCode::BAD_REQUEST,

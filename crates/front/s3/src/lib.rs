@@ -1,29 +1,29 @@
 //! The S3 gateway. Guide: `docs/guide/s3.md`. Design: `docs/design/s3.md`.
 //!
-//! `s3s` parses requests and verifies signatures, and `cairn-objects` stores. This crate is what lies between: a
-//! request passes `server`, `service` and `s3s`, and then one function in `ops`, which asks `call` for permission.
+//! `s3s` routes requests and handles XML, and `cairn-objects` stores. A request passes `server`, `service`,
+//! `signatures` and `router`, and then one function in `ops`, which asks `permissions`.
 
 #[macro_use]
 mod error;
 
 mod acl;
 mod attributes;
-mod body;
 mod call;
-mod chunks;
+mod controls;
 mod cors;
 mod digests;
 mod documents;
-#[doc(hidden)] // Public for its fuzz target.
-pub mod form;
+mod encryption;
 mod health;
 mod history;
+mod keepalive;
 mod lifecycle;
 mod metrics;
 mod ops;
-#[doc(hidden)] // Public for its fuzz target.
-pub mod policy;
-mod relay;
+mod permissions;
+#[doc(hidden)] // Public for its fuzz targets.
+pub mod request;
+mod router;
 mod server;
 mod service;
 mod signatures;
@@ -31,5 +31,5 @@ pub mod signer;
 
 pub use server::{Options, serve};
 
-/// The region that the gateway reports. Signatures for any region are accepted.
+/// The region of a bucket that was created without one. Signatures for any region are accepted.
 const REGION: &str = "us-east-1";

@@ -73,7 +73,7 @@ pub fn validate(rules: &mut [LifecycleRule]) -> Result {
             return Err(fail!(MalformedXML, "a rule has at most one prefix, and the status Enabled or Disabled"));
         }
         if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
-            return Err(fail!(NotImplemented, "transitions are not supported: there is one storage class"));
+            return Err(fail!(InvalidStorageClass, "transitions are not supported: there is one storage class"));
         }
         let days = [
             rule.expiration.as_ref().map(|it| it.days.unwrap_or(1)),

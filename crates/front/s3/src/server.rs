@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 /// Further connections wait in the listen queue.
-const CONNECTIONS_MAX: usize = 2048;
+pub(crate) const CONNECTIONS_MAX: usize = 2048;
 /// For the TLS handshake, and for the headers of the next request.
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 /// A connection is closed when its client takes no data for this long.

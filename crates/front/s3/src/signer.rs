@@ -1,10 +1,9 @@
 //! Signs requests with Signature V4, for the benchmark and the tests. The body is not signed.
 
 use crate::REGION;
-use crate::attributes::format_time;
 use crate::digests::hex;
-use hmac::{Hmac, KeyInit, Mac};
-use s3s::dto::TimestampFormat;
+use crate::request::syntax::compact_date;
+use crate::signatures::v4::signing_key;
 use sha2::{Digest, Sha256};
 
 /// A key pair.
@@ -14,11 +13,6 @@ pub struct Signer {
     pub access_key: String,
     /// The secret key.
     pub secret_key: String,
-}
-
-fn hmac(key: &[u8], text: &str) -> Vec<u8> {
-    let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes any key");
-    mac.chain_update(text).finalize().into_bytes().to_vec()
 }
 
 impl Signer {
@@ -32,7 +26,7 @@ impl Signer {
         headers: &[(&str, &str)],
         now_ms: u64,
     ) -> Vec<(String, String)> {
-        let time = format_time(now_ms, TimestampFormat::DateTime)[..19].replace(['-', ':'], "") + "Z";
+        let time = compact_date(now_ms);
         let mut all = [headers, &[("host", host), ("x-amz-date", &time)]].concat();
         let payload = headers.iter().find(|(name, _)| *name == "x-amz-content-sha256").map(|(_, value)| *value);
         all.extend(payload.is_none().then_some(("x-amz-content-sha256", "UNSIGNED-PAYLOAD")));
@@ -45,9 +39,8 @@ impl Signer {
         let names = all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let canonical = [method, path, &query, &lines, &names, payload.unwrap_or("UNSIGNED-PAYLOAD")].join("\n");
         let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
-        let key = scope.split('/').fold(format!("AWS4{}", self.secret_key).into_bytes(), |key, part| hmac(&key, part));
-        let signature =
-            hex(&hmac(&key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex(&Sha256::digest(canonical)))));
+        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex(&Sha256::digest(canonical)));
+        let signature = hex(ring::hmac::sign(&signing_key(&self.secret_key, &scope), text.as_bytes()).as_ref());
         let credential = format!("Credential={}/{scope}", self.access_key);
         let authorization = format!("AWS4-HMAC-SHA256 {credential}, SignedHeaders={names}, Signature={signature}");
         all.push(("authorization", &authorization));

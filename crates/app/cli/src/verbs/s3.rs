@@ -1,5 +1,6 @@
 //! `cairn s3`: the users, keys and buckets of the object store.
 
+mod keys;
 mod serve;
 
 use crate::context::Context;
@@ -9,8 +10,8 @@ use anyhow::{Result, bail};
 use cairn_admin::protection::Protection;
 pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
-use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
-use cairn_objects::catalog::{Catalog, Key, Quota};
+use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserInfo};
+use cairn_objects::catalog::{Catalog, Quota};
 use cairn_objects::model::Versioning;
 use cairn_types::text::escape;
 use cairn_types::{InodeId, Redundancy};
@@ -42,7 +43,7 @@ pub enum S3Command {
     /// Manages the access keys of S3 users.
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Manages buckets. Users create them through S3.
+    /// Manages buckets.
     #[command(subcommand)]
     Bucket(BucketCommand),
 }
@@ -81,6 +82,9 @@ pub enum UserCommand {
         /// An email address by which access control lists can name the user.
         #[arg(long)]
         email: Option<String>,
+        /// A key pair to import.
+        #[command(flatten)]
+        pair: keys::PairArgs,
         /// The limits.
         #[command(flatten)]
         quota: QuotaArgs,
@@ -108,8 +112,8 @@ pub enum UserCommand {
 /// Commands for access keys.
 #[derive(Subcommand, Debug)]
 pub enum KeyCommand {
-    /// Gives a user a second key pair and prints it.
-    Create(UserName),
+    /// Gives a user another key pair and prints it. It may be imported, limited or expiring.
+    Create(keys::NewKeyArgs),
     /// Revokes a key pair.
     Revoke {
         /// The access key.
@@ -120,6 +124,20 @@ pub enum KeyCommand {
 /// Commands for buckets.
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
+    /// Creates a private bucket for a user.
+    Create {
+        /// The name of the bucket.
+        bucket: String,
+        /// The user who owns it.
+        #[arg(long, value_name = "USER")]
+        owner: String,
+        /// Keeps old versions of objects.
+        #[arg(long)]
+        versioned: bool,
+        /// The limits.
+        #[command(flatten)]
+        quota: QuotaArgs,
+    },
     /// Lists the buckets with their usage.
     List {
         /// Only those of this user.
@@ -183,8 +201,9 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
             show(context, with_catalog(context, set)?, print_status)
         }
         S3Command::User(command) => user(context, command),
-        S3Command::Key(KeyCommand::Create(UserName { user })) => {
-            let key = with_catalog(context, async |it| it.create_key(user).await)?;
+        S3Command::Key(KeyCommand::Create(args)) => {
+            let new = args.request()?;
+            let key = with_catalog(context, async |it| it.create_key(&args.user, &new).await)?;
             show(context, key, print_credentials)
         }
         S3Command::Key(KeyCommand::Revoke { access_key }) => {
@@ -209,9 +228,9 @@ fn user(context: &Context, command: &UserCommand) -> Result<()> {
         with_catalog(context, async |it| it.update_user(user, disabled, quota).await)
     };
     match command {
-        UserCommand::Create { user, email, quota } => {
-            let create =
-                async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), Key::random()).await;
+        UserCommand::Create { user, email, pair, quota } => {
+            let key = pair.request()?.build()?;
+            let create = async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), key).await;
             show(context, with_catalog(context, create)?, print_credentials)
         }
         UserCommand::List => show(context, with_catalog(context, async |it| it.list_users().await)?, print_users),
@@ -228,6 +247,10 @@ fn user(context: &Context, command: &UserCommand) -> Result<()> {
 fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
     let info = |bucket: &str| with_catalog(context, async |it| it.bucket_info(bucket).await);
     match command {
+        BucketCommand::Create { bucket, owner, versioned, quota } => {
+            let create = async |it: &Catalog| it.create_bucket_for(owner, bucket, *versioned, (*quota).into()).await;
+            show(context, with_catalog(context, create)?, print_bucket)
+        }
         BucketCommand::List { owner } => {
             show(context, with_catalog(context, async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets)
         }
@@ -283,6 +306,12 @@ fn state_text(user: &UserInfo) -> &'static str {
     if user.disabled { "disabled" } else { "enabled" }
 }
 
+fn key_text(key: &KeyInfo) -> String {
+    let until = key.expires.map(|time| format!(" until {}", time_text(time))).unwrap_or_default();
+    let limited = if key.policy.is_some() { ", limited" } else { "" };
+    format!("{} (since {}{until}{limited})", key.access_key, time_text(key.created))
+}
+
 fn print_fields<const N: usize>(fields: [(&str, String); N]) {
     fields.iter().for_each(|(name, value)| println!("{name:<11} {value}"));
 }
@@ -307,10 +336,7 @@ fn print_user(user: UserInfo) {
         ("state", state_text(&user).to_owned()),
         ("email", list_text(user.email)),
         ("created", time_text(user.created)),
-        (
-            "keys",
-            list_text(user.keys.iter().map(|key| format!("{} (since {})", key.access_key, time_text(key.created)))),
-        ),
+        ("keys", list_text(user.keys.iter().map(key_text))),
         ("buckets", list_text(user.buckets)),
         ("objects", user.usage.objects.to_string()),
         ("size", size_text(user.usage.bytes)),

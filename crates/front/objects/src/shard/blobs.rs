@@ -4,7 +4,7 @@
 //! upload that fails needs no cleanup.
 
 use crate::index::Index;
-use crate::protocol::{Blob, PIECE_SIZE};
+use crate::protocol::{BLOCK_SIZE, Blob, PIECE_SIZE, TAG_SIZE};
 use crate::{Error, keys, now_ms};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,18 @@ pub struct SegmentUse {
     /// The end of the last piece that was ever recorded.
     pub written: u64,
     pub live: u64,
+}
+
+/// The checksums of some blocks of a piece, and then their tags if it is encrypted.
+pub fn sums_of(place: &Place, sums: &[u32], blocks: std::ops::Range<usize>) -> Result<Vec<u32>, Error> {
+    const WORDS: usize = TAG_SIZE / size_of::<u32>();
+    let size = match place {
+        Place::Inline(bytes) => bytes.len(),
+        Place::Segment(extent) => extent.len as usize,
+    };
+    let (sums, tags) = sums.split_at(size.div_ceil(BLOCK_SIZE).min(sums.len()));
+    let tags = tags.get(blocks.start * WORDS..blocks.end * WORDS).unwrap_or_default();
+    Ok([sums.get(blocks).ok_or_else(|| Error::Damaged("a piece is too short".into()))?, tags].concat())
 }
 
 fn segment_use(index: &Index, segment: u64) -> Result<(Vec<u8>, SegmentUse), Error> {

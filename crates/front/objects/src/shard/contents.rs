@@ -82,7 +82,7 @@ impl<V: Volumes> Contents<V> {
         let piece = self.index.run(move |index| index.get::<StoredPiece>(&keys::piece(blob, number)));
         let StoredPiece { place, sums } = piece.await?.ok_or(Error::BodyExpired)?;
         let blocks = first as usize..first as usize + count as usize;
-        let sums = sums.get(blocks.clone()).ok_or_else(|| Error::Damaged("a piece is too short".into()))?.to_vec();
+        let sums = blobs::sums_of(&place, &sums, blocks.clone())?;
         let data = match place {
             Place::Inline(bytes) => Buf::copy_from(&bytes),
             Place::Segment(extent) => {

@@ -4,7 +4,7 @@ use super::blobs::{self, INLINE_MAX, Place, StoredPiece};
 use crate::index::Index;
 use crate::keys::{self, UPLOADS, VERSIONS};
 use crate::model::{Attributes, Condition, Object, Part, Usage, Versioning, Which};
-use crate::protocol::{Blob, KeyRequest, Reply, Target, block_sums};
+use crate::protocol::{Blob, KeyRequest, Reply, Target, verified_tags};
 use crate::{Error, now_ms};
 use std::collections::BTreeMap;
 
@@ -91,6 +91,10 @@ fn check(condition: &Condition, current: Option<&Object>) -> Result<(), Error> {
     let Some(object) = current.filter(|it| !it.is_delete_marker) else {
         return if condition.if_match.is_some() { Err(Error::NoSuchKey) } else { Ok(()) };
     };
+    check_version(condition, object)
+}
+
+fn check_version(condition: &Condition, object: &Object) -> Result<(), Error> {
     let matches = |etag: &String| etag == "*" || *etag == object.etag;
     let holds = condition.if_match.as_ref().is_none_or(matches)
         && !condition.if_none_match.as_ref().is_some_and(matches)
@@ -114,7 +118,13 @@ fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &C
         }
         remove_version(index, at.bucket, &at.key, &old)?;
     }
-    (object.sequence, object.modified_ms) = (next_sequence(index)?, now_ms());
+    if object.sequence == 0 {
+        object.sequence = next_sequence(index)?;
+    } else if find(index, at.bucket, &at.key, Which::Latest)?.is_some_and(|it| it.sequence >= object.sequence) {
+        // With its reserved number it would not be the latest version.
+        return Err(Error::Conflict);
+    }
+    object.modified_ms = now_ms();
     index.put(keys::entry(VERSIONS, at.bucket, &at.key, object.sequence), &object);
     Ok(described(object))
 }
@@ -129,12 +139,11 @@ fn get(index: &Index, at: &Target, which: Which, with_body: bool) -> Result<Repl
     let parts = if with_body && object.parts > 0 { parts_of(index, object.body)? } else { Vec::new() };
     let mut inline = None;
     if with_body && object.size > 0 && is_inline(&object) {
-        match index.get(&keys::piece(Blob { body: object.body, nonce: 0 }, 0))? {
-            Some(StoredPiece { place: Place::Inline(bytes), sums }) if block_sums(&bytes) == sums => {
-                inline = Some(bytes)
-            }
-            _ => return Err(Error::Damaged("a body in the index is missing or has a wrong checksum".into())),
-        }
+        let damaged = || Error::Damaged("a body in the index is missing or has a wrong checksum".into());
+        let piece = index.get(&keys::piece(Blob { body: object.body, nonce: 0 }, 0))?;
+        let Some(StoredPiece { place: Place::Inline(bytes), sums }) = piece else { return Err(damaged()) };
+        let tag = verified_tags(&sums, &bytes).ok_or_else(damaged)?;
+        inline = Some(if tag.is_empty() { bytes } else { [&bytes[..], &tag].concat().into() });
     }
     Ok(Reply::Object(Box::new(object), parts, inline))
 }
@@ -166,15 +175,18 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             account(index, at.bucket, 1, object.size.cast_signed())?;
             add_version(index, at, *object, &condition)
         }
-        KeyRequest::Delete { which, caller, mut condition, bypass_governance } => {
+        KeyRequest::Delete { which, caller, condition, bypass_governance } => {
             let adds_marker = which == Which::Latest && at.versioning != Versioning::Off;
             // The caller may not know yet that versioning was enabled; it must not remove a numbered version then.
             let which = if which == Which::Latest && !adds_marker { Which::Null } else { which };
             let found = find(index, at.bucket, &at.key, which)?;
-            if found.as_ref().is_none_or(|it| it.is_delete_marker) {
-                condition.if_match = None;
+            check(&Condition { unchanged: condition.unchanged, ..Condition::default() }, found.as_ref())?;
+            match &found {
+                // A marker is compared as any version: it has no ETag and no size.
+                Some(version) => check_version(&condition, version)?,
+                None if condition != Condition::default() => return Ok(Reply::Done),
+                None => {}
             }
-            check(&condition, found.as_ref())?;
             if condition.is_noncurrent && find(index, at.bucket, &at.key, Which::Latest)? == found {
                 return Err(Error::PreconditionFailed);
             }
@@ -224,7 +236,16 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             let size = select_parts(index, at.bucket, object.body, parts)?;
             index.delete(key);
             account(index, at.bucket, 1, 0)?;
-            add_version(index, at, Object { size, etag, checksum, parts: count, upload, ..object }, &condition)
+            add_version(
+                index,
+                at,
+                Object { sequence: 0, size, etag, checksum, parts: count, upload, ..object },
+                &condition,
+            )
+        }
+        KeyRequest::Reserve { condition } => {
+            check(&condition, find(index, at.bucket, &at.key, Which::Latest)?.as_ref())?;
+            Ok(described(Object { sequence: next_sequence(index)?, ..Object::default() }))
         }
         KeyRequest::Abort { upload } => {
             let (key, object) = upload_of(index, at, upload)?;

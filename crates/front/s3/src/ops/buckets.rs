@@ -2,32 +2,34 @@
 
 use crate::attributes::{tags_from_xml, tags_to_xml, timestamp};
 use crate::call::Call;
-use crate::documents::{self, Document, POLICY};
+use crate::controls::{self, Ownership};
+use crate::documents::{self, Document, LOCATION, POLICY};
 use crate::error::{Failure, Result};
-use crate::policy::{self, Policy};
 use crate::{REGION, acl, cors, lifecycle};
 use cairn_objects::Error;
-use cairn_objects::catalog::Bucket;
+use cairn_objects::catalog::{Bucket, check_bucket_name};
 use cairn_objects::model::{Grantee, Permission, Versioning};
+use cairn_objects::policy::{self, Policy};
 use cairn_wire::mds::MdsError;
 use hyper::StatusCode;
 use s3s::dto::*;
 
 const BUCKET_TAGS_MAX: usize = 50;
+const REGION_SIZE_MAX: usize = 128;
 const RETENTION_DAYS_MAX: i32 = 36_500;
 
-async fn update(call: &Call, bucket: &Bucket, change: impl Fn(&mut Bucket) -> Result) -> Result {
+pub async fn update(call: &Call, bucket: &Bucket, change: impl Fn(&mut Bucket) -> Result) -> Result {
     // The permission was checked for this owner.
     let change = |it: &mut Bucket| if it.owner == bucket.owner { change(it) } else { Err(Failure::denied()) };
     call.objects.catalog().update_bucket(bucket, change).await?.ok_or(Error::NoSuchBucket)?;
     Ok(())
 }
 
-async fn document<T: Document>(call: &Call, name: &str, action: &str) -> Result<Option<T>> {
+pub async fn document<T: Document>(call: &Call, name: &str, action: &str) -> Result<Option<T>> {
     documents::get(&*call.bucket(name, action, None).await?)
 }
 
-async fn remove_document<T: Default>(call: &Call, name: &str, action: &str, document: &str) -> Result<T> {
+pub async fn remove_document<T: Default>(call: &Call, name: &str, action: &str, document: &str) -> Result<T> {
     let remove = |it: &mut Bucket| {
         it.documents.remove(document);
         Ok(())
@@ -38,7 +40,9 @@ async fn remove_document<T: Default>(call: &Call, name: &str, action: &str, docu
 pub async fn list_buckets(call: &mut Call, input: ListBucketsInput) -> Result<ListBucketsOutput> {
     let (user, all) = (call.signed_in()?, call.view.buckets().await?);
     let (prefix, after) = (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
-    let mut owned = all.iter().filter(|it| it.owner == user.id && it.name.starts_with(prefix) && it.name > after);
+    let sees_all = call.require_of_key("*", "ListAllMyBuckets").is_ok();
+    let visible = all.iter().filter(|it| it.owner == user.id && (sees_all || call.reaches(&it.name)));
+    let mut owned = visible.filter(|it| it.name.starts_with(prefix) && it.name > after);
     let describe = |bucket: &Bucket| s3s::dto::Bucket {
         name: Some(bucket.name.clone()),
         creation_date: Some(timestamp(bucket.created_ms)),
@@ -61,16 +65,43 @@ fn lock_configuration(rule: Option<ObjectLockRule>) -> ObjectLockConfiguration {
 pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<CreateBucketOutput> {
     call.refuse_subresources()?;
     let owner = call.signed_in()?.id.clone();
-    if input.object_ownership.is_some_and(|it| it.as_str() != ObjectOwnership::OBJECT_WRITER) {
-        return Err(fail!(NotImplemented, "the only object ownership is ObjectWriter"));
+    let existing = call.view.bucket(&input.bucket).await?;
+    if let Err(denied) = call.require_of_key(&input.bucket, "CreateBucket") {
+        // Some clients create their bucket before each upload, and go on after this error.
+        let is_known = existing.is_some_and(|it| it.owner == owner) && call.reaches(&input.bucket);
+        return Err(if is_known { fail!(BucketAlreadyOwnedByYou, "you have this bucket already") } else { denied });
+    }
+    if existing.is_none() {
+        check_bucket_name(&input.bucket).map_err(|rule| fail!(InvalidBucketName, "{rule}"))?;
     }
     let mut bucket = Bucket { name: input.bucket.clone(), owner: owner.clone(), ..Bucket::default() };
     bucket.grants = acl::from_headers(call, &bucket, &Grantee::BucketOwner).await?;
+    if controls::shares(&bucket.grants, &Grantee::BucketOwner) {
+        call.require_of_key(&input.bucket, "PutBucketAcl")?;
+    }
     if input.object_lock_enabled_for_bucket == Some(true) {
         bucket.versioning = Versioning::Enabled;
         documents::set(&mut bucket, &lock_configuration(None))?;
     }
-    let is_plain = !acl::is_in_headers(call) && bucket.documents.is_empty();
+    let mut is_plain = !acl::is_in_headers(call) && bucket.documents.is_empty();
+    if let Some(object_ownership) = input.object_ownership {
+        Ownership::set(&mut bucket, &OwnershipControls { rules: vec![OwnershipControlsRule { object_ownership }] })?;
+        if Ownership::of(&bucket) != Ownership::Writer {
+            call.require_finalized("object ownership").await?;
+            is_plain = false;
+        }
+    }
+    let region = input.create_bucket_configuration.and_then(|it| it.location_constraint);
+    if let Some(region) = region.as_ref().map(|it| it.as_str()).filter(|it| !["", REGION].contains(it)) {
+        // Clients sign for the region that they are told.
+        if region.len() > REGION_SIZE_MAX || region.contains(|c: char| c.is_control() || "/,".contains(c)) {
+            return Err(fail!(
+                InvalidLocationConstraint,
+                "a region has at most {REGION_SIZE_MAX} bytes, and no `/` or `,`"
+            ));
+        }
+        bucket.documents.insert(LOCATION.to_owned(), region.to_owned());
+    }
     call.objects.create_store().await?;
     match call.objects.catalog().create_bucket(bucket).await {
         Ok(Some(existing)) if existing.owner != owner => {
@@ -85,8 +116,8 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
 }
 
 pub async fn head_bucket(call: &mut Call, input: HeadBucketInput) -> Result<HeadBucketOutput> {
-    call.bucket(&input.bucket, "ListBucket", Some(Permission::Read)).await?;
-    Ok(HeadBucketOutput { bucket_region: Some(REGION.to_owned()), ..Default::default() })
+    let region = call.probed_bucket(&input.bucket).await?.documents.get(LOCATION).cloned();
+    Ok(HeadBucketOutput { bucket_region: Some(region.unwrap_or_else(|| REGION.to_owned())), ..Default::default() })
 }
 
 pub async fn delete_bucket(call: &mut Call, input: DeleteBucketInput) -> Result<DeleteBucketOutput> {
@@ -97,8 +128,8 @@ pub async fn delete_bucket(call: &mut Call, input: DeleteBucketInput) -> Result<
 }
 
 pub async fn get_bucket_location(call: &mut Call, input: GetBucketLocationInput) -> Result<GetBucketLocationOutput> {
-    call.bucket(&input.bucket, "GetBucketLocation", Some(Permission::Read)).await?;
-    Ok(Default::default())
+    let bucket = call.bucket(&input.bucket, "GetBucketLocation", Some(Permission::Read)).await?;
+    Ok(GetBucketLocationOutput { location_constraint: bucket.documents.get(LOCATION).cloned().map(Into::into) })
 }
 
 pub async fn get_bucket_acl(call: &mut Call, input: GetBucketAclInput) -> Result<GetBucketAclOutput> {
@@ -111,6 +142,7 @@ pub async fn put_bucket_acl(call: &mut Call, input: PutBucketAclInput) -> Result
     let bucket = call.bucket(&input.bucket, "PutBucketAcl", Some(Permission::WriteAcp)).await?;
     let grants = acl::from_request(call, &bucket, &Grantee::BucketOwner, input.access_control_policy.as_ref()).await?;
     let change = |it: &mut Bucket| {
+        controls::check_new_grants(it, &grants)?;
         it.grants.clone_from(&grants);
         Ok(())
     };
@@ -201,9 +233,16 @@ pub async fn put_bucket_policy(call: &mut Call, input: PutBucketPolicyInput) -> 
         return Err(fail!(MalformedPolicy, "a policy has at most {} bytes", policy::SIZE_MAX));
     }
     let users = call.view.users().await?;
-    let checked = Policy::parse(&input.policy).and_then(|policy| policy.check_names(&bucket.name, &users));
-    checked.map_err(|error| fail!(MalformedPolicy, "{error}"))?;
+    let checked =
+        Policy::parse(&input.policy).and_then(|policy| policy.check_names(&bucket.name, &users).map(|()| policy));
+    let policy = checked.map_err(|error| fail!(MalformedPolicy, "{error}"))?;
+    if policy.needs_level_4(&input.policy) {
+        call.require_finalized("a policy with variables or dates").await?;
+    }
     let change = |it: &mut Bucket| {
+        if policy.is_public() && controls::blocks(it, |block| block.block_public_policy) {
+            return Err(fail!(AccessDenied, "the bucket blocks public policies"));
+        }
         it.documents.insert(POLICY.to_owned(), input.policy.clone());
         Ok(())
     };

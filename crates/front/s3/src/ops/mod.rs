@@ -1,16 +1,22 @@
 //! The operations of S3. `s3s` answers `NotImplemented` for those that are not listed here.
 
 mod buckets;
+mod copy;
 mod delete;
 mod listings;
 mod multipart;
 mod properties;
+mod protection;
 mod read;
+mod source;
+mod unset;
 mod write;
+
+pub use write::post_object;
 
 use crate::call::{Call, set};
 use crate::error::{Failure, Result};
-use cairn_objects::Objects;
+use crate::router::Handover;
 use cairn_objects::model::{Object, Which};
 use s3s::dto::*;
 use s3s::{S3Request, S3Response, S3Result};
@@ -40,12 +46,6 @@ fn etag(value: &str) -> Option<ETag> {
     Some(ETag::Strong(value.to_owned()))
 }
 
-async fn begin<T>(objects: &Objects, request: S3Request<T>) -> S3Result<(Call, T)> {
-    let mut input = None;
-    let request = request.map_input(|it| input = Some(it));
-    Ok((Call::new(objects, request).await.map_err(|Failure(error)| error)?, input.expect("it was just set")))
-}
-
 fn end<T>(mut call: Call, outcome: Result<T>) -> S3Result<S3Response<T>> {
     match outcome {
         Ok(output) => {
@@ -61,15 +61,15 @@ fn end<T>(mut call: Call, outcome: Result<T>) -> S3Result<S3Response<T>> {
     }
 }
 
-pub struct Operations(pub Objects);
+pub struct Operations;
 
 macro_rules! operations {
     ($($module:ident::$name:ident($input:ty) -> $output:ty;)*) => {
         #[async_trait::async_trait]
         impl s3s::S3 for Operations {
             $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
-                let (mut call, input) = begin(&self.0, request).await?;
-                let outcome = $module::$name(&mut call, input).await;
+                let mut call = Handover::take(&request.extensions);
+                let outcome = $module::$name(&mut call, request.input).await;
                 end(call, outcome)
             })*
         }
@@ -102,6 +102,42 @@ operations! {
     buckets::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     buckets::get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput;
     buckets::put_object_lock_configuration(PutObjectLockConfigurationInput) -> PutObjectLockConfigurationOutput;
+    protection::get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput;
+    protection::put_bucket_ownership_controls(PutBucketOwnershipControlsInput) -> PutBucketOwnershipControlsOutput;
+    protection::delete_bucket_ownership_controls(DeleteBucketOwnershipControlsInput)
+        -> DeleteBucketOwnershipControlsOutput;
+    protection::get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput;
+    protection::put_public_access_block(PutPublicAccessBlockInput) -> PutPublicAccessBlockOutput;
+    protection::delete_public_access_block(DeletePublicAccessBlockInput) -> DeletePublicAccessBlockOutput;
+    protection::get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput;
+    protection::get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput;
+    protection::put_bucket_encryption(PutBucketEncryptionInput) -> PutBucketEncryptionOutput;
+    protection::delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput;
+    unset::get_bucket_accelerate_configuration(GetBucketAccelerateConfigurationInput)
+        -> GetBucketAccelerateConfigurationOutput;
+    unset::get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput;
+    unset::get_bucket_notification_configuration(GetBucketNotificationConfigurationInput)
+        -> GetBucketNotificationConfigurationOutput;
+    unset::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
+    unset::get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput;
+    unset::delete_bucket_website(DeleteBucketWebsiteInput) -> DeleteBucketWebsiteOutput;
+    unset::get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput;
+    unset::delete_bucket_replication(DeleteBucketReplicationInput) -> DeleteBucketReplicationOutput;
+    unset::get_bucket_analytics_configuration(GetBucketAnalyticsConfigurationInput)
+        -> GetBucketAnalyticsConfigurationOutput;
+    unset::list_bucket_analytics_configurations(ListBucketAnalyticsConfigurationsInput)
+        -> ListBucketAnalyticsConfigurationsOutput;
+    unset::get_bucket_intelligent_tiering_configuration(GetBucketIntelligentTieringConfigurationInput)
+        -> GetBucketIntelligentTieringConfigurationOutput;
+    unset::list_bucket_intelligent_tiering_configurations(ListBucketIntelligentTieringConfigurationsInput)
+        -> ListBucketIntelligentTieringConfigurationsOutput;
+    unset::get_bucket_inventory_configuration(GetBucketInventoryConfigurationInput)
+        -> GetBucketInventoryConfigurationOutput;
+    unset::list_bucket_inventory_configurations(ListBucketInventoryConfigurationsInput)
+        -> ListBucketInventoryConfigurationsOutput;
+    unset::get_bucket_metrics_configuration(GetBucketMetricsConfigurationInput) -> GetBucketMetricsConfigurationOutput;
+    unset::list_bucket_metrics_configurations(ListBucketMetricsConfigurationsInput)
+        -> ListBucketMetricsConfigurationsOutput;
     listings::list_objects(ListObjectsInput) -> ListObjectsOutput;
     listings::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
     listings::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
@@ -110,7 +146,7 @@ operations! {
     read::head_object(HeadObjectInput) -> HeadObjectOutput;
     read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     write::put_object(PutObjectInput) -> PutObjectOutput;
-    write::copy_object(CopyObjectInput) -> CopyObjectOutput;
+    copy::copy_object(CopyObjectInput) -> CopyObjectOutput;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
     multipart::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;

@@ -1,21 +1,23 @@
 //! Multipart uploads. All parts of an upload are in the shard of its key, so completing it is one transaction.
 
 use super::read::set_checksum;
-use super::write::{Source, admit, announce, condition, copy_source};
-use super::{etag, format_id, listings, parse_id};
-use crate::acl;
+use super::source::{Source, admit};
+use super::write::{announce, condition};
+use super::{copy, etag, format_id, listings, parse_id};
 use crate::attributes::{self, modified};
 use crate::call::Call;
-use crate::digests::{self, Digests, checksum_field, with_checksum};
+use crate::digests::{self, checksum_field, with_checksum};
 use crate::error::Result;
+use crate::{acl, encryption};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Algorithm, Checksum, Object, Part, Permission, Usage, Which};
 use cairn_objects::{Error, Found, now_ms};
-use hyper::HeaderMap;
 use s3s::dto::*;
 use std::sync::Arc;
 
 const PARTS_MAX: i32 = 10_000;
+/// The id of the user who created an upload that the bucket's owner owns.
+const INITIATOR: &str = ":initiator";
 /// Of every part but the last.
 const PART_SIZE_MIN: u64 = 5 << 20;
 
@@ -40,7 +42,12 @@ impl Upload {
             call.require(&bucket, "PutObject", Some(key), call.has(&bucket, Some(Permission::Write))).is_ok();
         call.require(&bucket, action, Some(key), may_write)?;
         let found = call.objects.upload(&bucket, key, parse_id(id).ok_or(Error::NoSuchUpload)?, with_parts).await?;
-        call.continues_upload = call.user.is_some() && call.creator(&bucket) == found.object.attributes.owner;
+        let attributes = &found.object.attributes;
+        call.continues_upload = call.user.as_ref().is_some_and(|user| {
+            attributes
+                .property(INITIATOR)
+                .map_or(call.creator(&bucket) == attributes.owner, |id| id == user.id.as_bytes())
+        });
         call.require(&bucket, action, Some(key), call.continues_upload || call.has(&bucket, None))?;
         call.continues_upload = false;
         Ok(Self { bucket, key: key.to_owned(), found })
@@ -50,13 +57,15 @@ impl Upload {
         self.found.object.checksum.as_ref().map(|it| it.algorithm)
     }
 
-    async fn store(&self, call: &Call, number: i32, source: Source) -> Result<Part> {
+    async fn store(&self, call: &mut Call, number: i32, source: Source) -> Result<Part> {
         if !(1..=PARTS_MAX).contains(&number) {
             return Err(fail!(InvalidArgument, "a part number is between 1 and {PARTS_MAX}"));
         }
-        admit(call, &self.bucket, Usage { objects: 0, bytes: source.size }).await?;
-        let writer = call.objects.write_part(&self.found, source.size);
-        let (body, md5, checksum) = source.store(call, writer).await?;
+        admit(call, &self.bucket, Usage { objects: 0, bytes: *source.sizes.start() }).await?;
+        let cipher = encryption::open(call, &self.found.object).await?;
+        let writer = call.objects.write_part(&self.found, cipher);
+        let _ = call.early_headers.set(call.reply.clone());
+        let (body, md5, checksum) = source.store(call, &self.bucket, writer).await?;
         let part = Part { number: number.cast_unsigned(), md5, checksum, ..Part::default() };
         call.objects.put_part(&self.bucket, &self.key, self.found.object.sequence, body, part.clone()).await?;
         Ok(part)
@@ -71,6 +80,10 @@ pub async fn create_multipart_upload(
     // Anonymous users cannot be told apart, so only a policy lets them have uploads.
     call.require(&bucket, "PutObject", Some(&input.key), call.user.is_some())?;
     let mut attributes = attributes::from_request(call, &bucket, &input.key).await?;
+    encryption::create(call, &bucket, &mut attributes).await?;
+    if let Some(user) = call.user.as_ref().filter(|_| call.creator(&bucket) != attributes.owner) {
+        attributes.add_property(INITIATOR, user.id.clone().into_bytes());
+    }
     // The default retention starts when the upload is completed.
     attributes.retention.take_if(|_| call.header("x-amz-object-lock-mode").is_none());
     let algorithm = input.checksum_algorithm.as_ref().map(|it| digests::parse_algorithm(it.as_str())).transpose()?;
@@ -97,8 +110,7 @@ pub async fn create_multipart_upload(
 
 pub async fn upload_part(call: &mut Call, input: UploadPartInput) -> Result<UploadPartOutput> {
     let upload = Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", false).await?;
-    let digests = Digests::new(&call.headers, upload.algorithm())?;
-    let source = Source::of_request(call, input.body, input.content_length, digests)?;
+    let source = Source::of_request(call, upload.algorithm())?;
     let part = upload.store(call, input.part_number, source).await?;
     set_checksum(call, part.checksum.as_ref(), 0);
     Ok(UploadPartOutput { e_tag: etag(&digests::hex(&part.md5)), ..Default::default() })
@@ -106,7 +118,7 @@ pub async fn upload_part(call: &mut Call, input: UploadPartInput) -> Result<Uplo
 
 pub async fn upload_part_copy(call: &mut Call, input: UploadPartCopyInput) -> Result<UploadPartCopyOutput> {
     let upload = Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", false).await?;
-    let found = copy_source(call, &input.copy_source).await?;
+    let (found, cipher) = copy::open_source(call).await?;
     let range = match input.copy_source_range.as_deref().map(Range::parse) {
         None => 0..found.object.size,
         Some(Ok(Range::Int { first, last: Some(last) })) if last < found.object.size => first..last + 1,
@@ -115,7 +127,7 @@ pub async fn upload_part_copy(call: &mut Call, input: UploadPartCopyInput) -> Re
         }
         Some(_) => return Err(fail!(InvalidArgument, "x-amz-copy-source-range has the form bytes=FIRST-LAST")),
     };
-    let source = Source::of_object(call, &found, range, Digests::new(&HeaderMap::new(), upload.algorithm())?);
+    let source = Source::of_object(call, &found, cipher, range, upload.algorithm())?;
     let part = upload.store(call, input.part_number, source).await?;
     let result = CopyPartResult {
         e_tag: etag(&digests::hex(&part.md5)),
@@ -169,11 +181,11 @@ fn chosen_parts(stored: &[Part], listed: &mut [CompletedPart]) -> Result<Vec<Par
     }
     let find = |listed: &mut CompletedPart| {
         let part = &stored[stored.binary_search_by_key(&listed.part_number?, |it| it.number.cast_signed()).ok()?];
-        let has_checksum = |it: &Checksum| {
-            checksum_field!(listed, it.algorithm).as_ref().is_none_or(|sum| *sum == digests::text(it, 0))
-        };
-        (part.checksum.as_ref().is_none_or(has_checksum) && listed.e_tag.as_ref()?.value() == digests::hex(&part.md5))
-            .then(|| part.clone())
+        let has_checksums = digests::algorithms().all(|algorithm| {
+            let stored = part.checksum.as_ref().filter(|it| it.algorithm == algorithm).map(|it| digests::text(it, 0));
+            checksum_field!(listed, algorithm).take().is_none_or(|sum| sum.is_empty() || Some(sum) == stored)
+        });
+        (has_checksums && listed.e_tag.as_ref()?.value() == digests::hex(&part.md5)).then(|| part.clone())
     };
     let parts: Vec<Part> = listed.iter_mut().map(find).collect::<Option<_>>().ok_or(Error::InvalidPart)?;
     if parts[..parts.len() - 1].iter().any(|part| part.size < PART_SIZE_MIN) {
@@ -182,19 +194,33 @@ fn chosen_parts(stored: &[Part], listed: &mut [CompletedPart]) -> Result<Vec<Par
     Ok(parts)
 }
 
-async fn complete(call: &Call, upload: Upload, input: &mut CompleteMultipartUploadInput) -> Result<Object> {
+/// Verifies the checksums that a request gives for the whole object, whether or not its upload announced them.
+fn verify_whole(call: &Call, parts: &[Part]) -> Result {
+    for algorithm in digests::algorithms() {
+        let name = digests::header_name(algorithm);
+        let Some(sent) = call.header(name).filter(|it| !it.is_empty()) else { continue };
+        if !parts.iter().all(|part| part.checksum.as_ref().is_some_and(|it| it.algorithm == algorithm)) {
+            return Err(fail!(InvalidRequest, "{name} cannot be verified, because the parts have no such checksum"));
+        }
+        let of_type =
+            |is_composite| digests::of_parts(parts, Some(&Checksum { algorithm, is_composite, digest: vec![] })).1;
+        let is_sent = |sum: Checksum| [0, parts.len() as u32].iter().any(|count| sent == digests::text(&sum, *count));
+        if ![true, false].into_iter().filter_map(of_type).any(is_sent) {
+            return Err(fail!(BadDigest, "the parts do not match {name}"));
+        }
+    }
+    Ok(())
+}
+
+async fn complete(call: &mut Call, upload: Upload, input: &mut CompleteMultipartUploadInput) -> Result<Object> {
+    encryption::check_completion(call, &upload.found.object).await?;
     let mut listed = input.multipart_upload.take().and_then(|it| it.parts).unwrap_or_default();
     let parts = chosen_parts(&upload.found.parts, &mut listed)?;
     if input.mpu_object_size.is_some_and(|size| size.cast_unsigned() != parts.iter().map(|it| it.size).sum::<u64>()) {
         return Err(fail!(InvalidRequest, "the parts do not add up to x-amz-mp-object-size"));
     }
     let (etag, checksum) = digests::of_parts(&parts, upload.found.object.checksum.as_ref());
-    if let Some(checksum) = &checksum
-        && let Some(expected) = checksum_field!(input, checksum.algorithm)
-        && ![0, parts.len() as u32].iter().any(|parts| *expected == digests::text(checksum, *parts))
-    {
-        return Err(fail!(BadDigest, "the parts do not match {}", digests::header_name(checksum.algorithm)));
-    }
+    verify_whole(call, &parts)?;
     let (id, derived) =
         (upload.found.object.sequence, (etag, checksum, attributes::default_retention(&upload.bucket)?));
     Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, derived, condition(call)).await?)
@@ -217,7 +243,7 @@ pub async fn complete_multipart_upload(
         }
         Err(error) => return Err(error),
     };
-    announce(call, &bucket, &input.key, &object);
+    announce(&mut call.reply, &bucket, &input.key, &object);
     let mut output = CompleteMultipartUploadOutput {
         location: Some(call.uri.path().to_owned()),
         bucket: Some(input.bucket),

@@ -2,10 +2,11 @@
 
 use super::delete::bypasses_governance;
 use super::read::shown_version;
-use crate::acl;
 use crate::attributes::{self, OBJECT_TAGS_MAX, require_object_lock, timestamp};
-use crate::call::{Access, Call};
+use crate::call::Call;
 use crate::error::Result;
+use crate::permissions::Access;
+use crate::{acl, controls};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Attributes, Object, Permission};
 use cairn_objects::{Error, now_ms};
@@ -63,8 +64,13 @@ pub async fn get_object_acl(call: &mut Call, input: GetObjectAclInput) -> Result
 pub async fn put_object_acl(call: &mut Call, input: PutObjectAclInput) -> Result<PutObjectAclOutput> {
     let name = (&*input.bucket, &*input.key, &input.version_id);
     let (bucket, object) = read(call, name, PUT_ACL).await?;
-    let owner = object.attributes.owner;
+    let owner = object.attributes.owner.clone();
     let grants = acl::from_request(call, &bucket, &owner, input.access_control_policy.as_ref()).await?;
+    controls::check_new_grants(&bucket, &grants)?;
+    if call.is(&bucket, &owner) {
+        let action = PUT_ACL.actions[usize::from(input.version_id.is_some())];
+        call.require_for_grants(&bucket, action, &input.key, Some(&object), &grants)?;
+    }
     let change = |_: &Call, _: &Bucket, attributes: &mut Attributes| {
         attributes.grants.clone_from(&grants);
         if attributes.owner == owner { Ok(()) } else { Err(Error::Conflict.into()) }

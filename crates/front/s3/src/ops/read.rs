@@ -1,17 +1,19 @@
 //! GetObject, HeadObject and GetObjectAttributes.
 
 use super::{etag, listings, version_id};
-use crate::attributes::{STANDARD_HEADERS, format_time, millis, mode_name, modified};
-use crate::call::{Access, Call, parameter};
+use crate::attributes::{STANDARD_HEADERS, format_time, mode_name, modified};
+use crate::call::{Call, parameter};
 use crate::digests::{self, with_checksum};
 use crate::error::Result;
-use crate::lifecycle;
+use crate::permissions::Access;
+use crate::request::syntax;
+use crate::{encryption, keepalive, lifecycle};
 use cairn_objects::catalog::Bucket;
+use cairn_objects::encryption::Cipher;
 use cairn_objects::model::{Checksum, Object, Versioning};
 use cairn_objects::{Error, Found};
 use futures::{StreamExt, TryStreamExt};
 use s3s::dto::*;
-use std::sync::Mutex;
 
 /// Checks the conditional headers that start with `prefix`. Returns false if the client has this version already.
 pub fn is_wanted(call: &Call, prefix: &str, object: &Object) -> Result<bool> {
@@ -20,8 +22,8 @@ pub fn is_wanted(call: &Call, prefix: &str, object: &Object) -> Result<bool> {
         Some(etags.any(|it| ["*", &object.etag].contains(&it.trim().trim_start_matches("W/").trim_matches('"'))))
     };
     let is_newer = |name: &str| {
-        let time = Timestamp::parse(TimestampFormat::HttpDate, call.header(&format!("{prefix}{name}"))?).ok()?;
-        Some(object.modified_ms / 1000 > millis(&time) / 1000)
+        let time = syntax::date(call.header(&format!("{prefix}{name}"))?)?;
+        Some((object.modified_ms / 1000).cast_signed() > time)
     };
     if !has_etag("if-match").or(is_newer("if-unmodified-since").map(|is| !is)).unwrap_or(true) {
         return Err(Error::PreconditionFailed.into());
@@ -42,17 +44,20 @@ pub fn set_checksum(call: &mut Call, checksum: Option<&Checksum>, parts: u32) {
 /// The bytes that a request selects, unless it wants all, and their checksum if there is one.
 type Selection<'a> = (Option<std::ops::Range<u64>>, Option<&'a Checksum>);
 
-fn select<'a>(call: &mut Call, found: &'a Found, range: Option<Range>, part: Option<i32>) -> Result<Selection<'a>> {
+fn select<'a>(
+    call: &mut Call,
+    found: &'a Found,
+    range: Option<std::ops::Range<u64>>,
+    part: Option<i32>,
+) -> Result<Selection<'a>> {
     let object = &found.object;
     match (range, part) {
         (Some(_), Some(_)) => Err(fail!(InvalidRequest, "a range and a part number cannot be combined")),
-        (Some(range), None) => match range.check(object.size).ok().filter(|range| !range.is_empty()) {
-            Some(range) => Ok((Some(range), None)),
-            None => {
-                call.set("content-range", format!("bytes */{}", object.size));
-                Err(fail!(InvalidRange, "the range lies outside the object"))
-            }
-        },
+        (Some(range), None) if range.is_empty() => {
+            call.set("content-range", format!("bytes */{}", object.size));
+            Err(fail!(InvalidRange, "the range lies outside the object"))
+        }
+        (Some(range), None) => Ok((Some(range), None)),
         (None, None) => Ok((None, object.checksum.as_ref())),
         (None, Some(1)) if object.parts == 0 => Ok((None, object.checksum.as_ref())),
         (None, Some(number)) => {
@@ -70,7 +75,7 @@ fn describe(call: &mut Call, bucket: &Bucket, key: &str, object: &Object) -> Res
     let attributes = &object.attributes;
     call.set("accept-ranges", "bytes");
     call.set("content-type", "binary/octet-stream");
-    attributes.headers.iter().for_each(|(name, value)| call.set(name, value));
+    attributes.visible_headers().for_each(|(name, value)| call.set(name, value));
     for name in STANDARD_HEADERS {
         let Some(value) = parameter(&call.uri, &format!("response-{name}")) else { continue };
         if call.user.is_none() {
@@ -96,9 +101,8 @@ fn describe(call: &mut Call, bucket: &Bucket, key: &str, object: &Object) -> Res
 async fn open(
     call: &mut Call,
     (name, key, version): (&str, &str, Option<&str>),
-    range: Option<Range>,
     part: Option<i32>,
-) -> Result<(Found, std::ops::Range<u64>)> {
+) -> Result<(Found, std::ops::Range<u64>, Option<Cipher>)> {
     let bucket = call.addressed_bucket(name).await?;
     let found = call.object(&bucket, key, version, Access::READ).await?;
     let object = &found.object;
@@ -109,9 +113,11 @@ async fn open(
         return Err(fail!(NotModified, "Not Modified"));
     }
     let is_stale = call.header("if-range").is_some_and(|wanted| {
-        !["etag", "last-modified"].iter().any(|name| call.reply.get(*name).is_some_and(|it| it == wanted))
+        call.reply["etag"] != wanted && syntax::date(wanted) != Some((object.modified_ms / 1000).cast_signed())
     });
-    let (range, checksum) = select(call, &found, range.filter(|_| !is_stale), part)?;
+    let range = call.header("range").filter(|_| !is_stale).and_then(|text| syntax::range(text, object.size));
+    let (range, checksum) = select(call, &found, range, part)?;
+    let cipher = encryption::open_for_reading(call, object).await?;
     describe(call, &bucket, key, object)?;
     if let Some(expiration) = lifecycle::expiration_header(&bucket, key, object).filter(|_| version.is_none()) {
         call.set("x-amz-expiration", expiration);
@@ -124,26 +130,24 @@ async fn open(
         call.set("content-range", format!("bytes {}-{}/{}", range.start, range.end - 1, object.size));
     }
     let range = range.unwrap_or(0..object.size);
-    Ok((found, range))
+    Ok((found, range, cipher))
 }
 
 pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObjectOutput> {
     let name = (input.bucket.as_str(), input.key.as_str(), input.version_id.as_deref());
-    let (found, range) = open(call, name, input.range, input.part_number).await?;
+    let (found, range, cipher) = open(call, name, input.part_number).await?;
     let (content_length, mut rest) =
-        (Some((range.end - range.start).cast_signed()), call.objects.read(&found, range).boxed());
+        (Some((range.end - range.start).cast_signed()), call.objects.read(&found, range, cipher).boxed());
     // An error in the first piece can still be told. A later one breaks the connection.
     let first = rest.try_next().await.inspect_err(|_| call.reply.clear())?;
     let rest = rest.inspect_err(|error| tracing::warn!("a download was cut short: {error}"));
-    // `s3s` wants a stream that is `Sync`.
-    let mut all = Mutex::new(futures::stream::iter(first.map(Ok)).chain(rest));
-    let body = futures::stream::poll_fn(move |cx| all.get_mut().expect("it is never locked").poll_next_unpin(cx));
-    Ok(GetObjectOutput { body: Some(StreamingBlob::wrap(body)), content_length, ..Default::default() })
+    let body = keepalive::streamed(futures::stream::iter(first.map(Ok)).chain(rest));
+    Ok(GetObjectOutput { body: Some(body), content_length, ..Default::default() })
 }
 
 pub async fn head_object(call: &mut Call, input: HeadObjectInput) -> Result<HeadObjectOutput> {
     let name = (input.bucket.as_str(), input.key.as_str(), input.version_id.as_deref());
-    let (_, range) = open(call, name, input.range, input.part_number).await?;
+    let (_, range, _) = open(call, name, input.part_number).await?;
     Ok(HeadObjectOutput { content_length: Some((range.end - range.start).cast_signed()), ..Default::default() })
 }
 
@@ -154,6 +158,7 @@ pub async fn get_object_attributes(
     let bucket = call.addressed_bucket(&input.bucket).await?;
     let Found { object, parts, .. } =
         call.object(&bucket, &input.key, input.version_id.as_deref(), Access::READ).await?;
+    encryption::open_for_reading(call, &object).await?;
     let wants =
         |name: &str| input.object_attributes.iter().any(|it| it.as_str().split(',').any(|it| it.trim() == name));
     let (marker, limit) = (input.part_number_marker.unwrap_or(0), listings::limit(input.max_parts)?);

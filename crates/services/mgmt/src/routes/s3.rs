@@ -1,9 +1,9 @@
 //! The users, keys and buckets of S3 object storage. Only admins change them: a key gives access to data.
 
 use crate::prelude::*;
-use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
-use cairn_objects::catalog::{Catalog, Key};
+use cairn_objects::catalog::Catalog;
+use cairn_objects::{NewKey, Scheme};
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -11,8 +11,9 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_s3_users, create_s3_user))
         .routes(routes!(get_s3_user, update_s3_user, delete_s3_user))
         .routes(routes!(create_s3_key))
+        .routes(routes!(add_s3_key))
         .routes(routes!(revoke_s3_key))
-        .routes(routes!(list_s3_buckets))
+        .routes(routes!(list_s3_buckets, create_s3_bucket))
         .routes(routes!(get_s3_bucket, update_s3_bucket, delete_s3_bucket))
 }
 
@@ -43,6 +44,49 @@ struct NewS3User {
     /// Most bytes in all buckets of the user.
     max_bytes: Option<u64>,
     /// Most objects in all buckets of the user.
+    max_objects: Option<u64>,
+    /// An existing access key to import. Without it, a key pair is generated.
+    access_key: Option<String>,
+    /// The secret of that key.
+    secret_key: Option<String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewS3Key {
+    /// The name of the user.
+    #[schema(example = "backup")]
+    user: String,
+    /// An existing access key to import. Without it, a key pair is generated.
+    access_key: Option<String>,
+    /// The secret of that key.
+    secret_key: Option<String>,
+    /// Limits the key to the objects of this bucket.
+    bucket: Option<String>,
+    /// Limits it to the objects in that bucket whose names start with this.
+    prefix: Option<String>,
+    /// Limits it to listing and reading objects.
+    read_only: Option<bool>,
+    /// Limits it by this policy, as JSON text, in place of `bucket`, `prefix` and `read_only`.
+    policy: Option<String>,
+    /// It expires after this many seconds.
+    lifetime_seconds: Option<u64>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewS3Bucket {
+    /// 3 to 63 lowercase letters, digits and `.-_`.
+    #[schema(example = "photos")]
+    name: String,
+    /// The name of the user who owns it.
+    #[schema(example = "backup")]
+    owner: String,
+    /// Whether it keeps old versions.
+    versioned: Option<bool>,
+    /// Most bytes.
+    max_bytes: Option<u64>,
+    /// Most objects.
     max_objects: Option<u64>,
 }
 
@@ -96,7 +140,9 @@ async fn list_s3_users(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
     responses((status = 201, body = Credentials)))]
 async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiResult<(StatusCode, Json<Credentials>)> {
     let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
-    let created = catalog(&app).create_user(&new.name, new.email.as_deref(), quota, Key::random()).await?;
+    let key = NewKey { access_key: new.access_key, secret_key: new.secret_key, ..NewKey::default() };
+    let key = key.build().map_err(cairn_service::Error::from)?;
+    let created = catalog(&app).create_user(&new.name, new.email.as_deref(), quota, key).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -133,7 +179,17 @@ async fn delete_s3_user(_: Admin, app: App, Path(name): Path<String>) -> ApiResu
 #[utoipa::path(post, path = "/s3/users/{name}/keys", tag = "s3", params(("name" = String, Path)),
     responses((status = 201, body = Credentials)))]
 async fn create_s3_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<(StatusCode, Json<Credentials>)> {
-    Ok((StatusCode::CREATED, Json(catalog(&app).create_key(&name).await?)))
+    Ok((StatusCode::CREATED, Json(catalog(&app).create_key(&name, &NewKey::default()).await?)))
+}
+
+/// Gives an S3 user a key pair that may be imported, limited or expiring. The secret key is not shown again.
+#[utoipa::path(post, path = "/s3/keys", tag = "s3", request_body = NewS3Key,
+    responses((status = 201, body = Credentials)))]
+async fn add_s3_key(_: Admin, app: App, Json(new): Json<NewS3Key>) -> ApiResult<(StatusCode, Json<Credentials>)> {
+    let NewS3Key { user, access_key, secret_key, bucket, prefix, read_only, policy, lifetime_seconds } = new;
+    let read_only = read_only.unwrap_or(false);
+    let key = NewKey { access_key, secret_key, bucket, prefix, read_only, policy, lifetime_seconds };
+    Ok((StatusCode::CREATED, Json(catalog(&app).create_key(&user, &key).await?)))
 }
 
 /// Revokes a key pair.
@@ -149,6 +205,19 @@ async fn revoke_s3_key(_: Admin, app: App, Path(access_key): Path<String>) -> Ap
     responses((status = 200, body = Page<BucketInfo>)))]
 async fn list_s3_buckets(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<BucketInfo>>> {
     page.of(catalog(&app).list_buckets(None).await?, |bucket| bucket.name.clone()).map(Json)
+}
+
+/// Creates a private bucket for an S3 user.
+#[utoipa::path(post, path = "/s3/buckets", tag = "s3", request_body = NewS3Bucket,
+    responses((status = 201, body = BucketInfo)))]
+async fn create_s3_bucket(
+    _: Admin,
+    app: App,
+    Json(new): Json<NewS3Bucket>,
+) -> ApiResult<(StatusCode, Json<BucketInfo>)> {
+    let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
+    let created = catalog(&app).create_bucket_for(&new.owner, &new.name, new.versioned == Some(true), quota).await?;
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Shows one bucket.

@@ -1,13 +1,17 @@
-//! Bucket policies. A policy with anything that is not evaluated here is refused, so no `Deny` is ever skipped.
+//! Policies of buckets and of access keys. A policy with anything that is not evaluated here is refused, so no `Deny`
+//! is ever skipped.
 
-use cairn_objects::catalog::User;
+use crate::catalog::User;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
+/// The largest policy of a bucket.
 pub const SIZE_MAX: usize = 20 << 10;
-const ARN: &str = "arn:aws:s3:::";
+pub(crate) const ARN: &str = "arn:aws:s3:::";
 /// Condition keys, in lower case.
 const KEYS: [&str; 9] = [
     "aws:referer",
@@ -20,6 +24,8 @@ const KEYS: [&str; 9] = [
     "s3:max-keys",
     "s3:prefix",
 ];
+/// Those that came with cluster level 4.
+const LATER_KEYS: [&str; 2] = ["aws:currenttime", "aws:epochtime"];
 const KEY_PREFIXES: [&str; 3] = ["s3:x-amz-", "s3:existingobjecttag/", "s3:requestobjecttag/"];
 
 /// Matches `text` against a pattern in which `*` is any text and `?` any character.
@@ -61,7 +67,9 @@ impl<T> OneOrMany<T> {
     }
 }
 
+/// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
 pub enum Effect {
     Allow,
     Deny,
@@ -135,10 +143,12 @@ struct Document {
     statement: OneOrMany<Value>,
 }
 
+/// A valid policy.
 pub struct Policy(Vec<Statement>);
 
 /// What is asked for.
 pub struct Question<'a> {
+    /// None for an anonymous request.
     pub user: Option<&'a User>,
     /// Without `s3:`.
     pub action: &'a str,
@@ -176,6 +186,42 @@ fn order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
     found.parse::<f64>().ok()?.partial_cmp(&wanted.parse().ok()?)
 }
 
+/// Seconds since 1970, from that number or from a date with or without a time.
+fn seconds(text: &str) -> Option<i64> {
+    let date = |suffix| OffsetDateTime::parse(&format!("{text}{suffix}"), &Rfc3339).ok();
+    // Four digits would be a year.
+    let number = text.parse().ok().filter(|_| text.len() > 4);
+    number.or_else(|| Some(date("").or_else(|| date("T00:00:00Z"))?.unix_timestamp()))
+}
+
+fn date_order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
+    Some(seconds(found)?.cmp(&seconds(wanted)?))
+}
+
+/// Neither a name nor an id can contain a wildcard.
+fn substitute(text: &str, name: &str, id: &str) -> String {
+    text.replace("${aws:username}", name).replace("${aws:userid}", id)
+}
+
+/// A text with its variables replaced. For an anonymous request they have no value, and the text matches nothing.
+fn expand(text: &str, user: Option<&User>) -> Option<String> {
+    if text.contains("${") { user.map(|user| substitute(text, &user.name, &user.id)) } else { Some(text.to_owned()) }
+}
+
+fn is_in_bucket(resource: &str, bucket: &str) -> bool {
+    matches(resource.trim_start_matches(ARN).split('/').next().unwrap_or_default(), bucket)
+}
+
+/// Whether a condition admits only certain users or networks. The widest networks are those that Amazon accepts.
+fn restricts(name: &str, key: &str, values: &OneOrMany<Value>) -> bool {
+    let is_narrow = |(addr, host_bits): (IpAddr, u32)| host_bits <= if addr.is_ipv4() { 24 } else { 96 };
+    values.iter().map(text_of).all(|value| match (name, key.to_ascii_lowercase().as_str()) {
+        ("IpAddress", "aws:sourceip") => network(&value).is_some_and(is_narrow),
+        ("StringEquals" | "StringLike", "aws:userid" | "aws:username") => !value.contains(['*', '?', '$']),
+        _ => false,
+    })
+}
+
 type Test = fn(&str, &str) -> bool;
 
 /// The test of an operator, and whether it is negated.
@@ -191,6 +237,11 @@ fn operator(name: &str) -> Option<(Test, bool)> {
         "NumericLessThanEquals" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_le()),
         "NumericGreaterThan" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_gt()),
         "NumericGreaterThanEquals" => |wanted, found| order(wanted, found).is_some_and(|it| it.is_ge()),
+        "DateEquals" | "DateNotEquals" => |wanted, found| date_order(wanted, found).is_some_and(|it| it.is_eq()),
+        "DateLessThan" => |wanted, found| date_order(wanted, found).is_some_and(|it| it.is_lt()),
+        "DateLessThanEquals" => |wanted, found| date_order(wanted, found).is_some_and(|it| it.is_le()),
+        "DateGreaterThan" => |wanted, found| date_order(wanted, found).is_some_and(|it| it.is_gt()),
+        "DateGreaterThanEquals" => |wanted, found| date_order(wanted, found).is_some_and(|it| it.is_ge()),
         _ => return None,
     };
     Some((test, name.contains("Not")))
@@ -200,10 +251,12 @@ fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn holds(name: &str, wanted: &OneOrMany<Value>, found: Option<String>) -> bool {
+fn holds(name: &str, wanted: &OneOrMany<Value>, found: Option<String>, user: Option<&User>) -> bool {
     let Some((test, is_negated)) = operator(name) else { return false };
     match if name == "Null" { Some(found.is_none().to_string()) } else { found } {
-        Some(found) => wanted.iter().any(|wanted| test(&text_of(wanted), &found)) != is_negated,
+        Some(found) => {
+            wanted.iter().filter_map(|it| expand(&text_of(it), user)).any(|it| test(&it, &found)) != is_negated
+        }
         None => is_negated || name.ends_with("IfExists"),
     }
 }
@@ -238,8 +291,13 @@ impl Statement {
             operator(name).ok_or_else(|| format!("the condition operator `{name}` is not supported"))?;
             for (key, values) in keys {
                 let lower = key.to_ascii_lowercase();
-                if !KEYS.contains(&lower.as_str()) && !KEY_PREFIXES.iter().any(|prefix| lower.starts_with(prefix)) {
+                if !KEYS.iter().chain(&LATER_KEYS).any(|it| *it == lower)
+                    && !KEY_PREFIXES.iter().any(|prefix| lower.starts_with(prefix))
+                {
                     return Err(format!("the condition key `{key}` is not supported"));
+                }
+                if name.starts_with("Date") && values.iter().any(|value| seconds(&text_of(value)).is_none()) {
+                    return Err(format!("`{key}` is not compared with a valid date"));
                 }
                 if name.contains("IpAddress") && values.iter().any(|value| network(&text_of(value)).is_none()) {
                     return Err(format!("`{key}` is not compared with a valid network"));
@@ -249,6 +307,10 @@ impl Statement {
         Ok(())
     }
 
+    fn conditions(&self) -> impl Iterator<Item = (&str, &str, &OneOrMany<Value>)> {
+        self.condition.iter().flat_map(|(name, keys)| keys.iter().map(move |(key, values)| (&**name, &**key, values)))
+    }
+
     fn applies(&self, question: &Question<'_>) -> bool {
         let (action, resource) =
             (format!("s3:{}", question.action.to_lowercase()), format!("{ARN}{}", question.resource));
@@ -256,38 +318,79 @@ impl Statement {
             if question.continues_upload && is_setting(key) {
                 return self.effect == Effect::Allow;
             }
-            holds(name, wanted, (question.value_of)(key))
+            holds(name, wanted, (question.value_of)(key), question.user)
         };
         selects(&self.principal, &self.not_principal, |it| it.includes(question.user))
             && selects(&self.action, &self.not_action, |it| it.iter().any(|it| matches(&it.to_lowercase(), &action)))
-            && selects(&self.resource, &self.not_resource, |it| it.iter().any(|it| matches(it, &resource)))
-            && self.condition.iter().all(|(name, keys)| keys.iter().all(|(key, wanted)| is_met(name, key, wanted)))
+            && selects(&self.resource, &self.not_resource, |it| {
+                it.iter().filter_map(|it| expand(it, question.user)).any(|it| matches(&it, &resource))
+            })
+            && self.conditions().all(|(name, key, wanted)| is_met(name, key, wanted))
     }
 }
 
 impl Policy {
+    /// Reads the policy of a bucket.
     pub fn parse(text: &str) -> Result<Self, String> {
+        Self::read(text, false)
+    }
+
+    /// Reads the policy of an access key, which names no principal.
+    pub fn parse_for_key(text: &str) -> Result<Self, String> {
+        Self::read(text, true)
+    }
+
+    fn read(text: &str, is_for_key: bool) -> Result<Self, String> {
         let document: Document = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let parse = |value: &Value| {
-            if value.to_string().contains("${") {
-                return Err("policy variables are not supported".to_owned());
+            if substitute(&value.to_string(), "", "").contains("${") {
+                return Err("the only policy variables are aws:username and aws:userid".to_owned());
             }
-            let statement = Statement::deserialize(value).map_err(|error| error.to_string())?;
+            let mut statement = Statement::deserialize(value).map_err(|error| error.to_string())?;
+            if is_for_key && statement.principal.replace(Principal::Everyone).is_some() {
+                return Err("the policy of a key names no principal".to_owned());
+            }
             statement.validate().map(|()| statement)
         };
         document.statement.iter().map(parse).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Whether this policy, which was read from `text`, has something that gateways below level 4 cannot evaluate.
+    pub fn needs_level_4(&self, text: &str) -> bool {
+        let mut conditions = self.0.iter().flat_map(Statement::conditions);
+        serde_json::from_str::<Value>(text).is_ok_and(|it| it.to_string().contains("${"))
+            || conditions.any(|(name, key, _)| name.starts_with("Date") || LATER_KEYS.contains(&&*key.to_lowercase()))
+    }
+
+    fn allowing(&self) -> impl Iterator<Item = &Statement> {
+        self.0.iter().filter(|statement| statement.effect == Effect::Allow)
+    }
+
+    /// Whether it allows something to everyone, without a condition that names users or networks.
+    pub fn is_public(&self) -> bool {
+        self.allowing().any(|statement| {
+            statement.principal.as_ref().is_some_and(|it| it.includes(None))
+                && !statement.conditions().any(|(name, key, values)| restricts(name, key, values))
+        })
+    }
+
+    /// Whether a statement allows something on this bucket or in it.
+    pub fn reaches(&self, bucket: &str, user: Option<&User>) -> bool {
+        let resources = self.allowing().flat_map(|statement| &statement.resource).flat_map(OneOrMany::iter);
+        resources.filter_map(|it| expand(it, user)).any(|it| is_in_bucket(&it, bucket))
+    }
+
+    pub(crate) fn check_actions(&self) -> Result<(), String> {
+        let mut actions = self.0.iter().flat_map(|it| it.action.iter().chain(&it.not_action)).flat_map(OneOrMany::iter);
+        actions.find(|it| !is_action(it)).map_or(Ok(()), |action| Err(format!("`{action}` is not an action of S3")))
+    }
+
     /// Refuses a new policy that names an unknown action or user, or another bucket. Such a `Deny` would deny nothing.
     pub fn check_names(&self, bucket: &str, users: &[User]) -> Result<(), String> {
+        self.check_actions()?;
         for statement in &self.0 {
-            let mut actions = statement.action.iter().chain(&statement.not_action).flat_map(OneOrMany::iter);
-            if let Some(action) = actions.find(|it| !is_action(it)) {
-                return Err(format!("`{action}` is not an action of S3"));
-            }
             let mut resources = statement.resource.iter().flat_map(OneOrMany::iter);
-            let is_here = |it: &str| matches(it.trim_start_matches(ARN).split('/').next().unwrap_or_default(), bucket);
-            if let Some(resource) = resources.find(|it| !is_here(it)) {
+            if let Some(resource) = resources.find(|it| !is_in_bucket(it, bucket)) {
                 return Err(format!("`{resource}` is not in this bucket"));
             }
             for principal in statement.principal.iter().chain(&statement.not_principal) {
@@ -361,7 +464,7 @@ mod tests {
     #[test]
     fn what_cannot_be_evaluated_is_refused() {
         for rest in [
-            r#""Resource": "arn:aws:s3:::b/${aws:username}""#,
+            r#""Resource": "arn:aws:s3:::b/${aws:PrincipalTag/team}""#,
             r#""Resource": "*", "Condition": {"DateLessThan": {"aws:CurrentTime": "2030"}}"#,
             r#""Resource": "*", "Condition": {"StringEquals": {"aws:SourceVpc": "a"}}"#,
             r#""Resource": "*", "Conditions": {}"#,

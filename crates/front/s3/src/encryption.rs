@@ -1,0 +1,150 @@
+//! The headers of server-side encryption: which key a request asks for, and what the response says about it.
+
+use crate::call::Call;
+use crate::documents;
+use crate::error::{Failure, Result};
+use cairn_objects::catalog::Bucket;
+use cairn_objects::encryption::{Cipher, Envelope, KeySource};
+use cairn_objects::model::{Attributes, Object};
+use cairn_objects::{Error, MasterKey};
+use hyper::StatusCode;
+use s3s::crypto::{Checksum as _, Md5};
+use s3s::dto::{ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration};
+
+const ALGORITHM: &str = "x-amz-server-side-encryption";
+const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+/// The algorithm, the key and its digest.
+type CustomerHeaders = [&'static str; 3];
+const CUSTOMER: CustomerHeaders = [
+    "x-amz-server-side-encryption-customer-algorithm",
+    "x-amz-server-side-encryption-customer-key",
+    "x-amz-server-side-encryption-customer-key-md5",
+];
+const CUSTOMER_OF_SOURCE: CustomerHeaders = [
+    "x-amz-copy-source-server-side-encryption-customer-algorithm",
+    "x-amz-copy-source-server-side-encryption-customer-key",
+    "x-amz-copy-source-server-side-encryption-customer-key-md5",
+];
+/// The master key for `aws:kms` without a key id.
+const DEFAULT_KEY: &str = "default";
+const KEY_ID_SIZE_MAX: usize = 2048;
+
+fn customer_key(call: &Call, names: CustomerHeaders) -> Result<Option<MasterKey>> {
+    let decode = |text: &str| base64_simd::STANDARD.decode_to_vec(text).unwrap_or_default();
+    match names.map(|name| call.header(name)) {
+        [None, None, None] => Ok(None),
+        [Some("AES256"), Some(key), Some(md5)] => match <[u8; 32]>::try_from(decode(key)) {
+            Ok(key) if decode(md5) == Md5::checksum(&key) => Ok(Some(MasterKey::new(key))),
+            _ => Err(fail!(InvalidArgument, "the customer key does not have 256 bits, or does not match its MD5")),
+        },
+        _ => Err(fail!(InvalidArgument, "a customer key comes with its MD5 digest and the algorithm AES256")),
+    }
+}
+
+/// A key id is the name or id of a master key, alone or at the end of an ARN or alias.
+async fn source_of(call: &Call, algorithm: &str, key_id: Option<&str>) -> Result<KeySource> {
+    match (algorithm, key_id.filter(|id| !id.is_empty())) {
+        ("AES256", None) => Ok(KeySource::Store),
+        ("aws:kms", id) if id.is_none_or(|id| id.len() <= KEY_ID_SIZE_MAX) => {
+            let shown = id.unwrap_or(DEFAULT_KEY);
+            let found = call.objects.catalog().key_id(shown.rsplit(['/', ':']).next().unwrap_or(shown)).await?;
+            let message = "the cluster has no key of this name; without a key id, the name is `default`";
+            let missing = || Failure::custom(StatusCode::BAD_REQUEST, "KMS.NotFoundException", message);
+            Ok(KeySource::Named(found.ok_or_else(missing)?, shown.to_owned()))
+        }
+        _ => Err(fail!(InvalidArgument, "the encryption is AES256 without a key id, or aws:kms")),
+    }
+}
+
+/// The key that the default encryption of a bucket names.
+pub async fn default_source(call: &Call, configuration: &ServerSideEncryptionConfiguration) -> Result<KeySource> {
+    let rule = configuration.rules.first().filter(|_| configuration.rules.len() == 1);
+    let default = rule.and_then(|rule| rule.apply_server_side_encryption_by_default.as_ref());
+    let ServerSideEncryptionByDefault { sse_algorithm, kms_master_key_id } =
+        default.ok_or_else(|| fail!(MalformedXML, "the configuration has one rule with a default encryption"))?;
+    source_of(call, sse_algorithm.as_str(), kms_master_key_id.as_deref()).await
+}
+
+async fn key_of(call: &Call, source: &KeySource, customer: Option<MasterKey>) -> Result<MasterKey> {
+    match source {
+        KeySource::Store => Ok(call.objects.catalog().root_key().await?),
+        KeySource::Named(id, name) => call.objects.catalog().handle().master_key(*id).await.map_err(|error| {
+            tracing::warn!("a request failed: {error}");
+            fail!(ServiceUnavailable, "the key {name} is not available at this gateway; see its log")
+        }),
+        KeySource::Customer => customer.ok_or_else(|| fail!(InvalidRequest, "the object needs its customer key")),
+    }
+}
+
+fn describe(call: &mut Call, source: &KeySource) {
+    match source {
+        KeySource::Store => call.set(ALGORITHM, "AES256"),
+        KeySource::Named(_, name) => {
+            call.set(ALGORITHM, "aws:kms");
+            call.set(KEY_ID, name);
+        }
+        KeySource::Customer => {
+            call.set(CUSTOMER[0], "AES256");
+            call.headers.get(CUSTOMER[2]).cloned().into_iter().for_each(|md5| call.set(CUSTOMER[2], md5));
+        }
+    }
+}
+
+/// Encrypts a new object or upload as the request asks, or else as its bucket does.
+pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attributes) -> Result<Option<Cipher>> {
+    let (customer, default) = (customer_key(call, CUSTOMER)?, documents::get(bucket)?);
+    let source = match (customer.is_some(), call.header(ALGORITHM), call.header(KEY_ID), &default) {
+        (true, None, None, _) => KeySource::Customer,
+        (true, ..) => return Err(fail!(InvalidArgument, "a customer key cannot be combined with {ALGORITHM}")),
+        (false, None, None, None) => return Ok(None),
+        (false, None, None, Some(default)) => default_source(call, default).await?,
+        (false, algorithm, key_id, _) => source_of(call, algorithm.unwrap_or_default(), key_id).await?,
+    };
+    call.require_finalized("server-side encryption").await?;
+    let key = key_of(call, &source, customer).await?;
+    let (envelope, cipher) = Envelope::create(source, &key);
+    envelope.attach(attributes);
+    describe(call, &envelope.source);
+    Ok(Some(cipher))
+}
+
+async fn open_with(call: &Call, object: &Object, names: CustomerHeaders) -> Result<Option<Cipher>> {
+    let (envelope, customer) = (Envelope::of(&object.attributes)?, customer_key(call, names)?);
+    if customer.is_some() && envelope.as_ref().is_none_or(|it| it.source != KeySource::Customer) {
+        return Err(fail!(InvalidRequest, "the object is not encrypted with a customer key"));
+    }
+    let Some(envelope) = envelope else { return Ok(None) };
+    match (envelope.open(&key_of(call, &envelope.source, customer).await?), &envelope.source) {
+        (None, KeySource::Customer) => Err(fail!(InvalidArgument, "the object has another customer key")),
+        (None, _) => Err(Error::Damaged("an object has a key that the cluster no longer has".into()).into()),
+        (cipher, _) => Ok(cipher),
+    }
+}
+
+/// The cipher of the object or upload that the request is addressed to.
+pub async fn open(call: &mut Call, object: &Object) -> Result<Option<Cipher>> {
+    let cipher = open_with(call, object, CUSTOMER).await?;
+    Envelope::of(&object.attributes)?.iter().for_each(|it| describe(call, &it.source));
+    Ok(cipher)
+}
+
+pub async fn open_for_reading(call: &mut Call, object: &Object) -> Result<Option<Cipher>> {
+    if call.header(ALGORITHM).is_some() {
+        return Err(fail!(InvalidArgument, "{ALGORITHM} is not valid when an object is read"));
+    }
+    open(call, object).await
+}
+
+/// The cipher of the source of a copy.
+pub async fn open_source(call: &Call, object: &Object) -> Result<Option<Cipher>> {
+    open_with(call, object, CUSTOMER_OF_SOURCE).await
+}
+
+/// Completing an upload needs no key, and many clients send none. One that is sent must be right.
+pub async fn check_completion(call: &mut Call, upload: &Object) -> Result {
+    if customer_key(call, CUSTOMER)?.is_some() {
+        return open(call, upload).await.map(drop);
+    }
+    Envelope::of(&upload.attributes)?.iter().for_each(|it| describe(call, &it.source));
+    Ok(())
+}

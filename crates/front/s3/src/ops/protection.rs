@@ -1,0 +1,102 @@
+//! The settings that protect a bucket: object ownership, the public access block and default encryption.
+
+use super::buckets::{document, remove_document, update};
+use crate::call::Call;
+use crate::controls::{self, Ownership};
+use crate::documents::{self, Document};
+use crate::encryption;
+use crate::error::{Failure, Result};
+use hyper::StatusCode;
+use s3s::dto::*;
+
+pub async fn get_bucket_ownership_controls(
+    call: &mut Call,
+    input: GetBucketOwnershipControlsInput,
+) -> Result<GetBucketOwnershipControlsOutput> {
+    let found = document(call, &input.bucket, "GetBucketOwnershipControls").await?;
+    let found = found.ok_or_else(|| not_set("OwnershipControlsNotFoundError"))?;
+    Ok(GetBucketOwnershipControlsOutput { ownership_controls: Some(found) })
+}
+
+pub async fn put_bucket_ownership_controls(
+    call: &mut Call,
+    input: PutBucketOwnershipControlsInput,
+) -> Result<PutBucketOwnershipControlsOutput> {
+    let bucket = call.bucket(&input.bucket, "PutBucketOwnershipControls", None).await?;
+    call.require_finalized("object ownership").await?;
+    update(call, &bucket, |it| Ownership::set(it, &input.ownership_controls)).await.map(|()| Default::default())
+}
+
+pub async fn delete_bucket_ownership_controls(
+    call: &mut Call,
+    input: DeleteBucketOwnershipControlsInput,
+) -> Result<DeleteBucketOwnershipControlsOutput> {
+    remove_document(call, &input.bucket, "PutBucketOwnershipControls", OwnershipControls::NAME).await
+}
+
+pub async fn get_public_access_block(
+    call: &mut Call,
+    input: GetPublicAccessBlockInput,
+) -> Result<GetPublicAccessBlockOutput> {
+    let found = document(call, &input.bucket, "GetBucketPublicAccessBlock").await?;
+    let found = found.ok_or_else(|| not_set("NoSuchPublicAccessBlockConfiguration"))?;
+    Ok(GetPublicAccessBlockOutput { public_access_block_configuration: Some(found) })
+}
+
+pub async fn put_public_access_block(
+    call: &mut Call,
+    input: PutPublicAccessBlockInput,
+) -> Result<PutPublicAccessBlockOutput> {
+    let bucket = call.bucket(&input.bucket, "PutBucketPublicAccessBlock", None).await?;
+    call.require_finalized("a public access block").await?;
+    let block = input.public_access_block_configuration;
+    update(call, &bucket, |it| documents::set(it, &block)).await.map(|()| Default::default())
+}
+
+pub async fn delete_public_access_block(
+    call: &mut Call,
+    input: DeletePublicAccessBlockInput,
+) -> Result<DeletePublicAccessBlockOutput> {
+    remove_document(call, &input.bucket, "PutBucketPublicAccessBlock", PublicAccessBlockConfiguration::NAME).await
+}
+
+pub async fn get_bucket_policy_status(
+    call: &mut Call,
+    input: GetBucketPolicyStatusInput,
+) -> Result<GetBucketPolicyStatusOutput> {
+    let bucket = call.bucket(&input.bucket, "GetBucketPolicyStatus", None).await?;
+    let is_public = controls::policy_of(&bucket)?.is_some_and(|policy| policy.is_public())
+        || bucket.grants.iter().any(|grant| controls::is_public(grant) && controls::is_in_effect(&bucket, grant));
+    Ok(GetBucketPolicyStatusOutput { policy_status: Some(PolicyStatus { is_public: Some(is_public) }) })
+}
+
+pub async fn get_bucket_encryption(
+    call: &mut Call,
+    input: GetBucketEncryptionInput,
+) -> Result<GetBucketEncryptionOutput> {
+    let found = document(call, &input.bucket, "GetEncryptionConfiguration").await?;
+    let found = found.ok_or_else(|| not_set("ServerSideEncryptionConfigurationNotFoundError"))?;
+    Ok(GetBucketEncryptionOutput { server_side_encryption_configuration: Some(found) })
+}
+
+pub async fn put_bucket_encryption(
+    call: &mut Call,
+    input: PutBucketEncryptionInput,
+) -> Result<PutBucketEncryptionOutput> {
+    let bucket = call.bucket(&input.bucket, "PutEncryptionConfiguration", None).await?;
+    call.require_finalized("server-side encryption").await?;
+    let configuration = input.server_side_encryption_configuration;
+    encryption::default_source(call, &configuration).await?;
+    update(call, &bucket, |it| documents::set(it, &configuration)).await.map(|()| Default::default())
+}
+
+pub async fn delete_bucket_encryption(
+    call: &mut Call,
+    input: DeleteBucketEncryptionInput,
+) -> Result<DeleteBucketEncryptionOutput> {
+    remove_document(call, &input.bucket, "PutEncryptionConfiguration", ServerSideEncryptionConfiguration::NAME).await
+}
+
+pub fn not_set(code: &'static str) -> Failure {
+    Failure::custom(StatusCode::NOT_FOUND, code, "the bucket does not have this configuration")
+}
