@@ -198,6 +198,18 @@ const steps = {
     assert.deepEqual([quota, disabled, keys], [{ bytes: null, objects: 9 }, true, []]);
   },
 
+  async "an S3 user gets a limited key and a bucket"() {
+    await visit(page, "Object storage", "S3 users");
+    await act(page, "Add key for archive", { Bucket: "scans", Prefix: "2030/" });
+    await page.getByRole("group", { name: "Secret key", exact: true }).waitFor();
+    await cancel(page);
+    await visit(page, "Object storage", "Buckets");
+    await act(page, "Create bucket", { Name: "scans" });
+    const { buckets, keys } = JSON.parse(await shell("cairn -o json s3 user info archive"));
+    assert.deepEqual([buckets, keys[0].policy.includes("scans/2030/*")], [["scans"], true]);
+    await shell("cairn s3 bucket delete scans --yes");
+  },
+
   async "the object store gets an encoding"() {
     await visit(page, "Object storage");
     await act(page, "Set redundancy", { "Replicas or encoding": "2+1" });

@@ -4,8 +4,10 @@ mod access;
 mod encoding;
 mod encryption;
 mod failover;
+mod http;
 mod objects;
 mod secrets;
+mod sharing;
 mod tools;
 
 use cairn_s3::signer::Signer;

@@ -25,7 +25,7 @@ pub struct NewKey {
     /// Limits it by this policy, in place of the three above.
     pub policy: Option<String>,
     /// It expires after this time.
-    pub lifetime_seconds: Option<u64>,
+    pub expires_in_seconds: Option<u64>,
 }
 
 impl NewKey {
@@ -36,10 +36,10 @@ impl NewKey {
 
     fn try_build(&self) -> Result<Key, String> {
         let mut key = Key { policy: self.checked_policy()?, ..Key::random() };
-        if self.lifetime_seconds.is_some_and(|seconds| !(1..=LIFETIME_SECONDS_MAX).contains(&seconds)) {
+        if self.expires_in_seconds.is_some_and(|seconds| !(1..=LIFETIME_SECONDS_MAX).contains(&seconds)) {
             return Err("a key expires after 1 second to 100 years".into());
         }
-        key.expires_ms = self.lifetime_seconds.map(|seconds| key.created_ms + seconds * 1000);
+        key.expires_ms = self.expires_in_seconds.map(|seconds| key.created_ms + seconds * 1000);
         let (access_key, secret_key) = match (self.access_key.clone(), self.secret_key.clone()) {
             (None, None) => return Ok(key),
             (Some(access_key), Some(secret_key)) => (access_key, secret_key),

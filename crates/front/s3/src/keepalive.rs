@@ -66,3 +66,28 @@ fn ending(response: &Response<Body>) -> io::Result<Bytes> {
         _ => Err(io::Error::other(text)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets the work end only after the response has begun, and returns the rest of it.
+    async fn late(outcome: Response<Body>) -> Option<Bytes> {
+        let (early, (end, ended)) = (EarlyHeaders::default(), tokio::sync::oneshot::channel());
+        let mut headers = HeaderMap::new();
+        set(&mut headers, "x-amz-version-id", "7");
+        early.set(headers).unwrap();
+        let (head, mut body) = answer(Box::pin(async { ended.await.unwrap() }), early).await.into_parts();
+        assert!(head.status == StatusCode::OK && head.headers["x-amz-version-id"] == "7");
+        assert_eq!(body.next().await.unwrap().unwrap(), DECLARATION);
+        assert_eq!(body.next().await.unwrap().unwrap(), "    ");
+        end.send(outcome).unwrap();
+        body.next().await.unwrap().ok()
+    }
+
+    #[tokio::test]
+    async fn a_long_copy_sends_white_space_and_never_ends_a_refusal_like_a_success() {
+        assert_eq!(late(Response::new(format!("{DECLARATION}<Result/>").into())).await.unwrap(), "<Result/>");
+        assert_eq!(late(fail!(PreconditionFailed, "late").into_response()).await, None);
+    }
+}

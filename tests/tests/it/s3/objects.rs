@@ -163,7 +163,9 @@ fn bad_input(s3: &S3) {
         (("content-md5", "short"), 400, "InvalidDigest"),
         (("x-amz-checksum-crc32", "AAAAAA=="), 400, "BadDigest"),
         (("x-amz-content-sha256", zeros.as_str()), 400, "XAmzContentSHA256Mismatch"),
-        (("x-amz-server-side-encryption", "AES256"), 501, "NotImplemented"),
+        (("x-amz-server-side-encryption", "AES128"), 400, "InvalidArgument"),
+        (("x-amz-checksum-sha512", "AAAA"), 400, "InvalidRequest"),
+        (("x-amz-write-offset-bytes", "3"), 501, "NotImplemented"),
     ] {
         s3.send("PUT", target, &[header], "other").fails(status, code);
     }
@@ -180,18 +182,18 @@ fn bad_input(s3: &S3) {
     s3.put("/bodies?tagging", "<Tagging>".repeat(5000)).fails(400, "MalformedXML");
     s3.put(&format!("/bodies/{}", "k".repeat(1025)), "").fails(400, "KeyTooLongError");
     s3.anonymous().get("/bodies/abc?acl&acl&Signature=c2ln").fails(400, "InvalidRequest");
-    s3.get("/bodies?website").fails(501, "NotImplemented");
+    s3.get("/bodies?website").fails(404, "NoSuchWebsiteConfiguration");
     for query in ["encryption", "renameObject", "uploadId=1"] {
         s3.put(&format!("{target}?{query}"), "other").fails(501, "NotImplemented");
         assert!(s3.delete(&format!("{target}?{query}")).status >= 400);
     }
     let in_cdata = "<Delete><Object><Key>abc<![CDATA[d]]></Key></Object></Delete>";
-    s3.send("POST", "/bodies?delete", &[], in_cdata).fails(400, "MalformedXML");
+    assert_eq!(s3.send("POST", "/bodies?delete", &[], in_cdata).ok().all("Key"), ["abcd"]);
     signed([vec![("authorization".into(), "x".into())], s3.sign("PUT", target, &[], now_ms())].concat())
         .fails(400, "InvalidArgument");
     let for_region = |(name, value): (String, String)| (name, value.replace("/us-east-1/", "/US/"));
-    let redirected = signed(s3.sign("PUT", target, &[], now_ms()).into_iter().map(for_region).collect());
-    assert_eq!(redirected.all("Region"), ["us-east-1"]);
+    signed(s3.sign("PUT", target, &[], now_ms()).into_iter().map(for_region).collect())
+        .fails(403, "SignatureDoesNotMatch");
 
     let raw = |headers: &[(&str, &str)], body: &[u8]| {
         let lines: String =

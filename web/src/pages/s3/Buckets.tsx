@@ -5,7 +5,7 @@ import { cairn } from "../../lib/command";
 import { bytes, capitalize, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge } from "../../ui/display";
-import { SelectField, useField } from "../../ui/fields";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { POLLED, S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
@@ -46,9 +46,15 @@ const COLUMNS: Columns<Bucket> = [
 
 export function Buckets() {
   const buckets = useLive(["s3", "buckets"], [], () => everything((page) => api.GET("/s3/buckets", page)), POLLED);
-  const empty = <Empty title="No buckets">S3 users create buckets with an S3 client.</Empty>;
+  const empty = <Empty title="No buckets">Create one here or with an S3 client.</Empty>;
+  const users = useS3Users().data?.map((user) => user.name) ?? [];
+  const create = (
+    <Action needs="admin" primary blocked={users.length === 0 && "Create an S3 user first."} dialog={<CreateBucket users={users} />}>
+      Create bucket
+    </Action>
+  );
   return (
-    <Page title={TITLE}>
+    <Page title={TITLE} actions={create}>
       <S3Tabs />
       <Panel>
         <Loaded query={buckets}>
@@ -56,6 +62,30 @@ export function Buckets() {
         </Loaded>
       </Panel>
     </Page>
+  );
+}
+
+function CreateBucket({ users }: { users: string[] }) {
+  const [name, owner, versioned, quota] = [useField(""), useField(users[0] ?? ""), useField(false), useQuota()];
+  const settings = { owner: owner.value, versioned: versioned.value };
+  return (
+    <ActionDialog
+      title="Create a bucket"
+      submit="Create"
+      blocked={name.value === "" ? "Enter a name." : quota.problem}
+      command={cairn("s3 bucket create", [name.value || "NAME"], { ...settings, ...quota.options })}
+      run={async () => {
+        await call(api.POST("/s3/buckets", { body: { name: name.value, ...settings, ...quota.body } }));
+        return `Created bucket ${name.value}.`;
+      }}
+    >
+      <Fields>
+        <TextField label="Name" placeholder="photos" {...name} />
+        <SelectField label="Owner" options={users} {...owner} />
+      </Fields>
+      {quota.fields}
+      <Checkbox label="Keep old versions" {...versioned} />
+    </ActionDialog>
   );
 }
 

@@ -4,16 +4,17 @@ import { type Schemas, api, call } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { count } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
-import { Copyable, Status, When } from "../../ui/display";
+import { Copyable, None, Status, When } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { useImportedPair, useKeyLimits } from "./keyFields";
 import { S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
 
 type User = Schemas["S3User"];
 type Key = Schemas["S3Key"] & { user: string };
 
-const KEYS_MAX = 2;
+const KEYS_MAX = 64;
 
 const USER_COLUMNS: Columns<User> = [
   { title: "Name", cell: ({ name }) => name },
@@ -30,6 +31,8 @@ const USER_COLUMNS: Columns<User> = [
 const KEY_COLUMNS: Columns<Key> = [
   { title: "Access key", cell: (key) => <code>{key.access_key}</code> },
   { title: "User", cell: ({ user }) => user },
+  { title: "Rights", width: 130, cell: (key) => <Rights {...key} /> },
+  { title: "Expires", width: 120, cell: ({ expires }) => (expires ? <When seconds={expires} /> : <None>Never</None>) },
   { title: "Created", width: 120, cell: ({ created }) => <When seconds={created} /> },
   {
     title: "Actions",
@@ -78,6 +81,21 @@ export function S3Users() {
   );
 }
 
+function Rights({ access_key, policy }: Key) {
+  if (!policy) return <None>All of the user’s</None>;
+  const title = `Policy of ${access_key}`;
+  const dialog = (
+    <Dialog title={title}>
+      <Copyable text={JSON.stringify(JSON.parse(policy), null, 2)} />
+    </Dialog>
+  );
+  return (
+    <Action needs="viewer" label={`Limited by policy: ${access_key}`} dialog={dialog}>
+      Limited
+    </Action>
+  );
+}
+
 function UserActions({ user }: { user: User }) {
   const { name, keys, buckets, disabled } = user;
   const toggle = disabled ? "Enable" : "Disable";
@@ -87,7 +105,7 @@ function UserActions({ user }: { user: User }) {
         needs="admin"
         label={`Add key for ${name}`}
         blocked={keys.length >= KEYS_MAX && `A user has at most ${KEYS_MAX} keys. Revoke one first.`}
-        dialog={<CreateKey name={name} />}
+        dialog={<CreateKey user={user} />}
       >
         Add key
       </Action>
@@ -128,14 +146,14 @@ function showCredentials(credentials: Schemas["S3Credentials"]): undefined {
 }
 
 function CreateUser() {
-  const [name, email, quota] = [useField(""), useField(""), useQuota()];
-  const body = { name: name.value, email: email.value || undefined, ...quota.body };
+  const [name, email, quota, pair] = [useField(""), useField(""), useQuota(), useImportedPair()];
+  const body = { name: name.value, email: email.value || undefined, ...quota.body, ...pair.body };
   return (
     <ActionDialog
       title="Create an S3 user"
       submit="Create"
-      blocked={name.value === "" ? "Enter a name." : quota.problem}
-      command={cairn("s3 user create", [name.value || "NAME"], { email: email.value, ...quota.options })}
+      blocked={name.value === "" ? "Enter a name." : quota.problem || pair.problem}
+      command={cairn("s3 user create", [name.value || "NAME"], { email: email.value, ...quota.options, ...pair.options })}
       run={async () => showCredentials(await call(api.POST("/s3/users", { body })))}
     >
       <Fields>
@@ -143,18 +161,25 @@ function CreateUser() {
         <TextField label="Email address" placeholder="Optional" {...email} />
       </Fields>
       {quota.fields}
+      {pair.fields}
     </ActionDialog>
   );
 }
 
-function CreateKey({ name }: { name: string }) {
+function CreateKey({ user: { name, buckets } }: { user: User }) {
+  const [limits, pair] = [useKeyLimits(buckets), useImportedPair()];
+  const body = { user: name, ...limits.body, ...pair.body };
   return (
     <ActionDialog
       title={`Add a key pair for ${name}`}
       submit="Add"
-      command={cairn("s3 key create", [name])}
-      run={async () => showCredentials(await call(api.POST("/s3/users/{name}/keys", { params: { path: { name } } })))}
-    />
+      blocked={limits.problem || pair.problem}
+      command={cairn("s3 key create", [name], { ...limits.options, ...pair.options })}
+      run={async () => showCredentials(await call(api.POST("/s3/keys", { body })))}
+    >
+      {limits.fields}
+      {pair.fields}
+    </ActionDialog>
   );
 }
 

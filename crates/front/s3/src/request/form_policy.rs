@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 
 /// Fields that need no condition.
 const EXEMPT: [&str; 5] = ["awsaccesskeyid", "policy", "signature", "submit", "x-amz-signature"];
+const EXEMPT_PREFIXES: [&str; 2] = ["x-amz-checksum-", "x-ignore-"];
 
 /// Checks the fields against the form's policy, if it has one, and returns the sizes that its file may have.
 pub fn check(fields: &HeaderMap, bucket: &str) -> Result<RangeInclusive<u64>> {
@@ -34,7 +35,10 @@ pub fn check(fields: &HeaderMap, bucket: &str) -> Result<RangeInclusive<u64>> {
         }
         covered.push(field);
     }
-    match fields.keys().map(|name| name.as_str()).find(|name| !name.starts_with("x-ignore-") && !covered.contains(name))
+    match fields
+        .keys()
+        .map(|name| name.as_str())
+        .find(|name| !EXEMPT_PREFIXES.iter().any(|it| name.starts_with(it)) && !covered.contains(name))
     {
         Some(name) => Err(fail!(AccessDenied, "the policy of the form has no condition for the field {name}")),
         None => Ok(sizes),

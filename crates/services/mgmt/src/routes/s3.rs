@@ -70,7 +70,7 @@ struct NewS3Key {
     /// Limits it by this policy, as JSON text, in place of `bucket`, `prefix` and `read_only`.
     policy: Option<String>,
     /// It expires after this many seconds.
-    lifetime_seconds: Option<u64>,
+    expires_in_seconds: Option<u64>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -186,9 +186,9 @@ async fn create_s3_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResul
 #[utoipa::path(post, path = "/s3/keys", tag = "s3", request_body = NewS3Key,
     responses((status = 201, body = Credentials)))]
 async fn add_s3_key(_: Admin, app: App, Json(new): Json<NewS3Key>) -> ApiResult<(StatusCode, Json<Credentials>)> {
-    let NewS3Key { user, access_key, secret_key, bucket, prefix, read_only, policy, lifetime_seconds } = new;
+    let NewS3Key { user, access_key, secret_key, bucket, prefix, read_only, policy, expires_in_seconds } = new;
     let read_only = read_only.unwrap_or(false);
-    let key = NewKey { access_key, secret_key, bucket, prefix, read_only, policy, lifetime_seconds };
+    let key = NewKey { access_key, secret_key, bucket, prefix, read_only, policy, expires_in_seconds };
     Ok((StatusCode::CREATED, Json(catalog(&app).create_key(&user, &key).await?)))
 }
 

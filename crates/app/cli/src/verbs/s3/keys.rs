@@ -41,7 +41,7 @@ pub struct NewKeyArgs {
     policy: Option<PathBuf>,
     /// Time after which it expires, such as 90d.
     #[arg(long, value_name = "DURATION", value_parser = crate::units::lifetime)]
-    expires: Option<u64>,
+    expires_in: Option<u64>,
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -67,7 +67,7 @@ impl NewKeyArgs {
             prefix: self.prefix.clone(),
             read_only: self.read_only,
             policy: self.policy.as_deref().map(read).transpose()?,
-            lifetime_seconds: self.expires,
+            expires_in_seconds: self.expires_in,
             ..self.pair.request()?
         })
     }
