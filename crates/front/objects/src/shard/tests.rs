@@ -47,6 +47,26 @@ fn a_repeated_piece_does_not_turn_an_object_into_garbage() {
 }
 
 #[test]
+fn a_reserved_version_is_added_only_as_the_latest() {
+    let mut index = in_memory();
+    let at = Target { bucket: 1, epoch: 1, versioning: Versioning::Enabled, key: "k".into() };
+    let mut run = |request| match index.atomically(|index| versions::apply(index, &at, request))? {
+        crate::protocol::Reply::Object(object, ..) => Ok(object.sequence),
+        _ => Err(Error::unexpected_reply()),
+    };
+    let reserve =
+        || KeyRequest::Reserve { condition: Condition { if_none_match: Some("*".into()), ..Condition::default() } };
+    let put = |sequence| KeyRequest::Put {
+        object: Box::new(Object { sequence, ..Object::default() }),
+        condition: Condition::default(),
+    };
+    let (first, second) = (run(reserve()).unwrap(), run(reserve()).unwrap());
+    assert_eq!(run(put(second)), Ok(second));
+    assert_eq!(run(put(first)), Err(Error::Conflict));
+    assert_eq!(run(reserve()), Err(Error::PreconditionFailed));
+}
+
+#[test]
 fn an_object_whose_body_was_collected_is_refused() {
     let mut index = with_piece();
     assert_eq!(collect(&mut index, &[]), [EXTENT]);
