@@ -368,7 +368,7 @@ impl Catalog {
         Ok(buckets.iter().map(describe).filter(|it| owner.is_none_or(|owner| owner == it.owner)).collect())
     }
 
-    /// Creates a private bucket for a user. If it is the first, the gateway that is first asked for it creates the store.
+    /// Creates a private bucket for a user. If it is the first, the first request for it creates the store.
     pub async fn create_bucket_for(
         &self,
         owner: &str,

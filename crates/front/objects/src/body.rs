@@ -2,7 +2,7 @@
 //! gateway that talks to the client.
 
 use crate::encryption::Cipher;
-use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums, verified_tags};
+use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums, tags_of};
 use crate::{Error, Found, Objects, lock};
 use bytes::Bytes;
 use cairn_env::{Buf, BufMut};
@@ -158,17 +158,12 @@ fn pieces(blobs: Vec<(Blob, u64)>, range: Range<u64>) -> impl Iterator<Item = (B
     })
 }
 
-/// The cipher for data with these tags. Ciphertext is never returned as if it were the content.
-fn required<'a>(cipher: Option<&'a Cipher>, tags: &[u8]) -> Result<Option<&'a Cipher>, Error> {
-    if cipher.is_none() && !tags.is_empty() {
-        return Err(Error::Damaged("an encrypted body belongs to an object without a key".into()));
-    }
-    Ok(cipher)
-}
-
 fn read_inline(found: &Found, stored: &Bytes, cipher: Option<&Cipher>) -> Result<Bytes, Error> {
     let (data, tag) = stored.split_at_checked(found.object.size as usize).ok_or_else(Error::unexpected_reply)?;
-    let Some(cipher) = required(cipher, tag)? else { return Ok(stored.clone()) };
+    let Some(cipher) = cipher else {
+        let damaged = || Error::Damaged("an encrypted body belongs to an object without a key".into());
+        return tag.is_empty().then(|| stored.clone()).ok_or_else(damaged);
+    };
     let mut plain = data.to_vec();
     cipher.unseal(Blob { body: found.object.body, nonce: 0 }, 0, &mut plain, tag)?;
     Ok(plain.into())
@@ -189,11 +184,13 @@ async fn read_piece(
         return Err(Error::unexpected_reply());
     };
     let skipped = first * BLOCK_SIZE;
-    let Some(tags) = verified_tags(&sums, &data).filter(|_| skipped + data.len() >= range.end) else {
+    // Tags make the checksums redundant. They are among `sums`, so ciphertext never passes for plain data.
+    if (cipher.is_none() && sums != block_sums(&data)) || skipped + data.len() < range.end {
         return Err(Error::Damaged(format!("piece {number} of a body in shard {shard} has a wrong checksum")));
-    };
-    let data = match required(cipher.as_ref(), &tags)? {
+    }
+    let data = match cipher {
         Some(cipher) => {
+            let tags = tags_of(&sums, &data);
             let mut plain = data.try_into_mut().unwrap_or_else(|shared| BufMut::copy_from(&shared));
             cipher.unseal(blob, number * BLOCKS_PER_PIECE + first as u32, &mut plain, &tags)?;
             plain.freeze()

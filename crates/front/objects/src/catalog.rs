@@ -127,6 +127,12 @@ pub(crate) struct KeyOwner {
     pub user: String,
 }
 
+/// The key from which those of `AES256` objects derive.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct RootKey {
+    pub key: [u8; 32],
+}
+
 /// A bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
@@ -159,6 +165,7 @@ impl Record for Layout {}
 impl Record for Gateway {}
 impl Record for User {}
 impl Record for KeyOwner {}
+impl Record for RootKey {}
 impl Record for Bucket {}
 impl Record for Purge {}
 impl Record for Usage {}
@@ -320,7 +327,7 @@ impl Catalog {
         Self { audit, ..self }
     }
 
-    /// True from cluster level 4 on, when no gateway can run that ignores encryption, access controls or limits of keys.
+    /// True from cluster level 4 on, when no gateway runs that ignores encryption, access controls or key limits.
     pub async fn is_finalized(&self) -> Result<bool, Error> {
         if !self.is_finalized.load(Ordering::Relaxed) {
             let reply = self.handle.call(MdsRequest::Levels).await?;
@@ -537,7 +544,7 @@ mod tests {
         keeps::<Scheme>(r#"{"replicas":{"replicas":3,"minimum":2}}"#);
         keeps::<crate::scheme::Converted>(r#"{"revision":41,"next":7}"#);
         keeps::<Key>(r#"{"access_key":"A","secret_key":"S","created_ms":1,"policy":"{}","expires_ms":2}"#);
-        keeps::<crate::encryption::RootKey>(&format!(r#"{{"key":[{}7]}}"#, "7,".repeat(31)));
+        keeps::<RootKey>(&format!(r#"{{"key":[{}7]}}"#, "7,".repeat(31)));
         keeps::<KeyOwner>(r#"{"user":"02"}"#);
         keeps::<Purge>(r#"{"bucket":3}"#);
         keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);

@@ -5,14 +5,13 @@
 //! only the blocks that it touches.
 
 use crate::Error;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, RootKey};
 use crate::model::Attributes;
 use crate::protocol::{BLOCK_SIZE, Blob, TAG_SIZE};
 use cairn_export::keys::MasterKey;
-use cairn_service::{Local, Record};
+use cairn_service::Local;
 use cairn_wire::mds::encryption::KeyId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
@@ -146,13 +145,6 @@ impl Cipher {
         Ok(())
     }
 }
-
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct RootKey {
-    key: [u8; 32],
-}
-
-impl Record for RootKey {}
 
 /// The keys that a process has looked up. Neither a key nor its name ever changes.
 #[derive(Default)]

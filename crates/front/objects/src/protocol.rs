@@ -21,11 +21,16 @@ pub fn block_sums(data: &[u8]) -> Vec<u32> {
     data.chunks(BLOCK_SIZE).map(crc32c).collect()
 }
 
-/// The tags that follow the checksums of `data`, if those are right. Data that is not encrypted has no tags.
+/// The tags that follow the checksums of `data`. Data that is not encrypted has none.
+pub fn tags_of(sums: &[u32], data: &[u8]) -> Vec<u8> {
+    sums.iter().skip(data.len().div_ceil(BLOCK_SIZE)).flat_map(|word| word.to_le_bytes()).collect()
+}
+
+/// As [`tags_of`], if the checksums are right.
 pub fn verified_tags(sums: &[u32], data: &[u8]) -> Option<Vec<u8>> {
-    let words = sums.strip_prefix(&block_sums(data)[..])?;
-    let tags: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-    [0, data.len().div_ceil(BLOCK_SIZE) * TAG_SIZE].contains(&tags.len()).then_some(tags)
+    let tags = tags_of(sums, data);
+    let is_complete = [0, data.len().div_ceil(BLOCK_SIZE) * TAG_SIZE].contains(&tags.len());
+    (is_complete && sums.starts_with(&block_sums(data))).then_some(tags)
 }
 
 /// The bytes of one PUT or one part.

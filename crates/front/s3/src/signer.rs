@@ -35,7 +35,8 @@ impl Signer {
         let mut pairs: Vec<_> = query.split_terminator('&').map(|it| it.split_once('=').unwrap_or((it, ""))).collect();
         pairs.sort_unstable();
         let query = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
-        let lines: String = all.iter().flat_map(|(name, value)| [*name, ":", *value, "\n"]).collect();
+        let collapsed = |value: &str| value.split_ascii_whitespace().collect::<Vec<_>>().join(" ");
+        let lines: String = all.iter().map(|(name, value)| [*name, ":", &collapsed(value), "\n"].concat()).collect();
         let names = all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let canonical = [method, path, &query, &lines, &names, payload.unwrap_or("UNSIGNED-PAYLOAD")].join("\n");
         let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);

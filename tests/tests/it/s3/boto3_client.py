@@ -25,7 +25,7 @@ def connect(signature):
         endpoint_url=os.environ["CAIRN_S3"],
         aws_access_key_id=os.environ["CAIRN_S3_ACCESS_KEY"],
         aws_secret_access_key=os.environ["CAIRN_S3_SECRET_KEY"],
-        region_name="Region_One",
+        region_name="RegionOne",
         config=Config(signature_version=signature, proxies={}, read_timeout=240),
     )
 
@@ -87,7 +87,7 @@ def presigned_urls(s3):
 
 
 def file_names(s3):
-    key, name = {"Bucket": BUCKET, "Key": "named"}, 'attachment; filename="ü 日本.txt"'
+    key, name = {"Bucket": BUCKET, "Key": "named"}, 'attachment; filename="ü\u202f日本.txt"'
 
     def url(operation, **more):
         return s3.generate_presigned_url(operation, {**key, **more})

@@ -22,8 +22,8 @@ pub fn compact_date(ms: u64) -> String {
     format_time(ms, TimestampFormat::DateTime)[..19].replace(['-', ':'], "") + "Z"
 }
 
-/// The bytes of an object that a `Range` header selects; empty if it cannot be satisfied. As at Amazon, a header that is
-/// malformed or has several ranges is ignored.
+/// The bytes of an object that a `Range` header selects; empty if it cannot be satisfied. As at Amazon, a header
+/// that is malformed or has several ranges is ignored.
 pub fn range(text: &str, size: u64) -> Option<Range<u64>> {
     let (_, list) = text.split_once('=').filter(|(unit, _)| unit.trim().eq_ignore_ascii_case("bytes"))?;
     let number = |digits: &str| {

@@ -68,17 +68,21 @@ impl Chain {
     }
 
     fn verify_request(&mut self, request: &Parts, signed: &str, payload: &str, signature: &str) -> Result {
-        let (query, headers) = (canonical_query(request), canonical_headers(&request.headers, signed)?);
-        let mut verify_with = |path: &str| {
-            let start = format!("{}\n{path}\n{query}\n", request.method);
-            let hash = Sha256::new().chain_update(start).chain_update(&headers).chain_update(payload).finalize();
+        let (query, names) = (canonical_query(request), signed_names(&request.headers, signed)?);
+        let mut verify_with = |path: &str, is_space: fn(char) -> bool| {
+            let (start, headers) =
+                (format!("{}\n{path}\n{query}\n", request.method), canonical_headers(request, &names, is_space));
+            let hash = Sha256::new().chain_update(start).chain_update(headers).chain_update(payload).finalize();
             let text = format!("{ALGORITHM}\n{}\n{}", self.time_and_scope, hex(&hash));
             self.verify(&text, signature)
         };
-        // Some clients sign the path as they send it, and others in its canonical encoding.
-        verify_with(request.uri.path()).or_else(|_| {
+        // Clients differ in whether they collapse the spaces of Unicode, which occur in file names.
+        let mut verify_path =
+            |path: &str| verify_with(path, char::is_whitespace).or_else(|_| verify_with(path, |c| c == ' '));
+        // Some sign the path as they send it, and others in its canonical encoding.
+        verify_path(request.uri.path()).or_else(|_| {
             let decoded: Vec<u8> = percent_decode_str(request.uri.path()).collect();
-            verify_with(&percent_encode(&decoded, IN_PATH).to_string())
+            verify_path(&percent_encode(&decoded, IN_PATH).to_string())
         })
     }
 }
@@ -91,10 +95,10 @@ fn canonical_query(request: &Parts) -> String {
     pairs.iter().map(|pair| pair.join("=")).collect::<Vec<_>>().join("&")
 }
 
-/// The signed headers and their names. Whoever holds a presigned URL must not be able to add a setting such as
+/// The names of the signed headers. Whoever holds a presigned URL must not be able to add a setting such as
 /// `x-amz-copy-source`, so all of those must be signed.
-fn canonical_headers(headers: &HeaderMap, signed: &str) -> Result<Vec<u8>> {
-    let (mut names, mut text) = (signed.split(';').collect::<Vec<_>>(), Vec::new());
+fn signed_names<'a>(headers: &HeaderMap, signed: &'a str) -> Result<Vec<&'a str>> {
+    let mut names: Vec<&str> = signed.split(';').collect();
     names.sort_unstable();
     names.dedup();
     let is_required = |name: &str| name.starts_with("x-amz-") && name != "x-amz-content-sha256";
@@ -105,13 +109,22 @@ fn canonical_headers(headers: &HeaderMap, signed: &str) -> Result<Vec<u8>> {
     if signed.contains(|c: char| c.is_ascii_uppercase()) {
         return Err(fail!(SignatureDoesNotMatch, "the names of signed headers are in lower case"));
     }
-    for name in &names {
-        let value = joined(headers, name);
-        let words: Vec<_> = value.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
-        text.extend([name.as_bytes(), b":", &words.join(&b' '), b"\n"].concat());
+    Ok(names)
+}
+
+fn canonical_headers(request: &Parts, names: &[&str], is_space: fn(char) -> bool) -> Vec<u8> {
+    let mut text = Vec::new();
+    for name in names {
+        let value = match String::from_utf8(joined(&request.headers, name)) {
+            Ok(value) => {
+                value.split(is_space).filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ").into_bytes()
+            }
+            Err(other) => other.into_bytes(),
+        };
+        text.extend([name.as_bytes(), b":", &value, b"\n"].concat());
     }
     text.extend(format!("\n{}\n", names.join(";")).as_bytes());
-    Ok(text)
+    text
 }
 
 /// `fields` is the header `Authorization` without the algorithm.
