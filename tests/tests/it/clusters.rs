@@ -1,6 +1,8 @@
 //! Snapshot policies, and several clusters: peers, replication, disaster recovery, exports and moves.
 
 mod dependents;
+mod groups;
+mod in_service;
 mod internal;
 mod machines;
 mod members;
@@ -9,6 +11,7 @@ mod moves;
 mod peers;
 mod policies;
 mod recovery;
+mod succession;
 
 use cairn_stdx::Rng;
 use cairn_tests::cluster;

@@ -10,11 +10,11 @@ use std::process::Command;
 /// All that a first visit downloads, gzipped.
 const SIZE_MAX: usize = 300_000;
 
-fn web() -> PathBuf {
+pub fn web() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../web")
 }
 
-fn has_packages() -> bool {
+pub fn has_packages() -> bool {
     let has = web().join("node_modules/playwright-core").is_dir();
     if !has {
         process::skip("the console's packages are not installed: run `npm ci` in web/");

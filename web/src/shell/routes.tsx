@@ -20,6 +20,7 @@ import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
+import { GroupPage } from "../pages/protection/Groups";
 import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
 import { Policies } from "../pages/protection/Policies";
@@ -101,6 +102,7 @@ export function Routes() {
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
       <Route path="/replication" component={Replication} />
+      <Route path="/replication/:id">{() => <GroupPage id={lastSegment()} />}</Route>
       <Route path="/peers" component={Peers} />
       <Route path="/manager" component={Manager} />
       <Route path="/clients" component={Clients} />

@@ -24,6 +24,8 @@ fn the_documented_records_are_read_and_written_unchanged() {
     check::<Baseline>("baseline");
     check::<replication::Outgoing>("bridge/out/ID/PEER");
     check::<replication::Rule>("bridge/rule/PEER/TAG");
+    check::<cairn_peer::recovery::Succession>("succession");
+    check::<replication::LastTest>("bridge/test/ID");
     check::<exports::Export>("bridge/export/PEER/GLOBAL");
     check::<moves::Move>("bridge/move/ID");
     check::<cairn_policy::Hold>("snapshot-hold/ID/HOLDER");

@@ -22,6 +22,7 @@ const TONES: Record<string, Tone> = {
   initial: "busy",
   switching: "busy",
   disconnected: "warn",
+  failing: "warn",
   stopped: "idle",
   unknown: "idle",
 };
@@ -30,7 +31,7 @@ export function PairState({ state }: { state: string }) {
   return <Status tone={TONES[state] ?? "bad"}>{state === "ok" ? "OK" : capitalize(state.replace("-", " "))}</Status>;
 }
 
-const path = (row: Row) => ({ params: { path: { volume: String(row.volume_id) } } });
+const path = (row: Pick<Row, "volume_id">) => ({ params: { path: { volume: String(row.volume_id) } } });
 
 const COLUMNS: Columns<Row> = [
   { title: "Volume", cell: (row) => <Link href={volumeUrl(row.volume_id)}>{row.volume}</Link> },
@@ -108,7 +109,7 @@ function Create() {
   );
 }
 
-function Switch({ row }: { row: Row }) {
+export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group" | "peer" | "state"> }) {
   const force = useField(false);
   const partial = useField(false);
   return (

@@ -5,13 +5,15 @@ import { Link } from "wouter";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { capitalize, dateTime, duration, parseRate, withWarnings } from "../../lib/format";
+import { capitalize, duration, parseRate, withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status, type Tone } from "../../ui/display";
-import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
+import { Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { Groups } from "./Groups";
 import { Mirrors } from "./Mirrors";
+import { Failback, Failover, Test } from "./recovery";
 import { POLLED, PeerField, ProtectionTabs, parseInterval, usePeerField, withNotes } from "./shared";
 
 type Row = Schemas["Replication"];
@@ -37,6 +39,7 @@ const COLUMNS: Columns<Row> = [
     width: 80,
     cell: ({ schedule }) => (schedule.every_seconds ? duration(schedule.every_seconds) : <None />),
   },
+  { title: "Keep", width: 64, cell: ({ schedule }) => schedule.keep || <None /> },
   { title: "Age", width: 80, cell: (row) => (row.age_seconds == null ? <None /> : duration(row.age_seconds)) },
   {
     title: "Actions",
@@ -76,6 +79,7 @@ export function Replication() {
   return (
     <Page title="Data protection" actions={create}>
       <ProtectionTabs />
+      <Groups />
       <Panel title="Asynchronous replication">
         <Loaded query={useQuery(live(["replications"], [], read, POLLED))}>
           {(rows) => <Table label="Replications" columns={COLUMNS} rows={rows} rowKey={rowKey} empty={empty} />}
@@ -90,10 +94,17 @@ function Create() {
   const volume = useField("");
   const tag = useField("");
   const peer = usePeerField();
-  const every = useField("15m");
+  const every = useField("");
+  const keep = useField("");
   const limit = useField("");
-  const [seconds, bandwidth] = [parseInterval(every.value), limit.value ? parseRate(limit.value) : 0];
-  const options = { tag: tag.value, to: peer.value, every: every.value, "bandwidth-limit": limit.value };
+  const [seconds, bandwidth] = [parseInterval(every.value), limit.value ? parseRate(limit.value) : undefined];
+  const options = {
+    tag: tag.value,
+    to: peer.value,
+    every: every.value,
+    keep: keep.value,
+    "bandwidth-limit": limit.value,
+  };
   return (
     <ActionDialog
       title="Replicate to a peer"
@@ -101,12 +112,20 @@ function Create() {
       blocked={
         (!peer.value && "Add a peer first.") ||
         (!volume.value === !tag.value && "Enter either a volume or a tag.") ||
-        ((!seconds || bandwidth === undefined) && "Correct the interval and the limit.")
+        (every.value && !seconds && "Correct the interval.") ||
+        (!/^([1-9]\d*)?$/.test(keep.value) && "Correct the number of recovery points.") ||
+        (limit.value && bandwidth === undefined && "Correct the limit.")
       }
       command={cairn("replication create", volume.value ? [volume.value] : [], options)}
       run={async () => {
         const subject = volume.value ? { volume: volume.value } : { tag: tag.value };
-        const body = { ...subject, to: peer.value, every_seconds: seconds ?? 0, bandwidth_limit: bandwidth };
+        const body = {
+          ...subject,
+          to: peer.value,
+          every_seconds: seconds,
+          keep: Number(keep.value) || undefined,
+          bandwidth_limit: bandwidth,
+        };
         const warnings = (await call(api.POST("/replications", { body }))).flatMap((it) => it.warnings ?? []);
         return withWarnings(`Started the replication to ${peer.value}.`, { warnings });
       }}
@@ -117,81 +136,11 @@ function Create() {
       </Fields>
       <PeerField {...peer} />
       <Fields>
-        <TextField label="Interval" hint="From 10s." {...every} />
-        <TextField label="Bandwidth limit" hint="Bytes per second for each volume, such as 10M." {...limit} />
+        <TextField label="Interval" hint="From 10s. The default is 15m." {...every} />
+        <TextField label="Recovery points to keep" hint="The default is 4." {...keep} />
       </Fields>
-    </ActionDialog>
-  );
-}
-
-function Group({ row }: { row: Row }) {
-  return row.group && <p>This includes the other volumes of the virtual machine {row.group}.</p>;
-}
-
-function outcome([first]: Schemas["Switched"][]): string {
-  const lost = first?.lost_after_ns ? ` Writes after ${dateTime(first.lost_after_ns / 1e9)} are lost here.` : "";
-  const kept = first?.diverged ? ` Snapshot ${first.diverged} keeps the diverged data.` : "";
-  return `Writable in ${first?.primary ?? "the other cluster"}.${lost}${kept}`;
-}
-
-function Test({ row }: { row: Row }) {
-  const suffix = useField("-test");
-  return (
-    <ActionDialog
-      title={`Test the recovery of ${row.volume}`}
-      submit="Clone"
-      command={cairn("replication test", [row.volume], { suffix: suffix.value })}
-      run={async () => {
-        const body = { volumes: [String(row.volume_id)], suffix: suffix.value };
-        const clones = await call(api.POST("/replications/test", { body }));
-        return `Created ${clones.map(({ volume }) => volume).join(", ")}.`;
-      }}
-    >
-      <p>This clones the newest recovery point. Replication goes on.</p>
-      <Group row={row} />
-      <TextField label="Suffix of the clones' names" {...suffix} />
-    </ActionDialog>
-  );
-}
-
-function Failover({ row }: { row: Row }) {
-  const force = useField(false);
-  const to = row.role === "primary" ? row.peer : undefined;
-  const since = row.point_ns ? dateTime(row.point_ns / 1e9) : "the newest recovery point";
-  return (
-    <ActionDialog
-      title={`Fail over ${row.volume}`}
-      submit="Fail over"
-      loses={force.value && `What was written in ${row.peer} after ${since} will be missing here.`}
-      confirmWord={force.value ? row.volume : undefined}
-      command={cairn("replication failover", [row.volume], { to, force: force.value })}
-      run={async () => {
-        const body = { volumes: [String(row.volume_id)], to, force: force.value };
-        return outcome(await call(api.POST("/replications/failover", { body })));
-      }}
-    >
-      <p>The replica becomes writable, and the primary becomes its replica. Stop the clients of the volume first.</p>
-      <Group row={row} />
-      {row.role === "replica" && <Checkbox label={`Force it, because ${row.peer} is lost`} {...force} />}
-    </ActionDialog>
-  );
-}
-
-function Failback({ row }: { row: Row }) {
-  const prepare = useField(false);
-  return (
-    <ActionDialog
-      title={`Fail back ${row.volume}`}
-      submit="Fail back"
-      command={cairn("replication failback", [row.volume], { prepare: prepare.value })}
-      run={async () => {
-        const body = { volumes: [String(row.volume_id)], prepare: prepare.value };
-        return outcome(await call(api.POST("/replications/failback", { body })));
-      }}
-    >
-      <p>The volume returns to the cluster that it came from. A snapshot keeps what only that cluster had.</p>
-      <Group row={row} />
-      <Checkbox label="Only let the original volume catch up, and do not switch yet" {...prepare} />
+      <TextField label="Bandwidth limit" hint="Bytes per second for each volume, such as 10M." {...limit} />
+      <p className="muted">If the replication exists, an empty field keeps its setting.</p>
     </ActionDialog>
   );
 }

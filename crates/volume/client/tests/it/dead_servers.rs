@@ -122,3 +122,16 @@ fn a_server_that_is_known_to_be_gone_holds_up_no_other_volume_for_long() {
         assert!(took < 500, "it took {took} ms, as long as for the first");
     }
 }
+
+#[test]
+fn writes_go_on_within_five_seconds_whichever_server_freezes() {
+    for server in 1..=3 {
+        let (mut world, client, _, handle) = ready(13, 3);
+        fill(&mut world, client, handle, 1);
+        world.pause(server, true);
+        let before = world.now;
+        fill(&mut world, client, handle, 2);
+        assert!(world.now - before < 5 * SECOND, "{} ms", (world.now - before) / MS);
+        check(&mut world, client, handle, 2);
+    }
+}

@@ -1,0 +1,163 @@
+//! What follows a replicated volume: its history, its settings, its name, its rule and its other replicas.
+
+use super::{MIB, Site, Sites};
+use cairn_tests::process::{HANGS, poll};
+use serde_json::json;
+
+const A: &str = "quickstart";
+const B: &str = "quickstart2";
+const C: &str = "quickstart3";
+
+/// Runs a command that must succeed without a note or a warning.
+#[track_caller]
+fn quietly(site: &Site<'_>, line: &str) {
+    let outcome = site.run(line);
+    assert!(outcome.code == 0 && outcome.stderr.is_empty(), "{line}: {}", outcome.text());
+}
+
+fn wait_for_content(replica: &Site<'_>, volume: &str, source: &Site<'_>, content: &[u8]) {
+    let point = source.wait_for_state(volume, &replica.name, "ok")["point"].as_str().expect("a point").to_owned();
+    assert_eq!(replica.replication(volume, &source.name)["role"], "replica");
+    replica.assert_content(&format!("{volume}@{point}"), content);
+}
+
+#[test]
+fn history_settings_and_names_survive_routine_changes_and_failovers() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.volume("db", MIB);
+    a.done(&format!("replication create db --to {B} --every 1h --keep 9 --bandwidth-limit 64M"));
+    while b.run("snapshot list db").stdout.matches("rp-").count() < 5 {
+        quietly(&a, "replication sync db");
+    }
+    let history = b.snapshots("db");
+    let changed = a.api().post("/replications", json!({"volume": "db", "to": B, "every_seconds": 1800})).expect(201);
+    assert_eq!(changed[0]["schedule"], json!({"every_seconds": 1800, "keep": 9, "bandwidth_limit": 64 * MIB}));
+    quietly(&a, "replication failover db");
+    quietly(&b, &format!("replication create db --to {A} --keep 20"));
+    quietly(&b, "replication sync db");
+    quietly(&b, "replication failback db");
+    quietly(&a, "replication sync db");
+    assert!(b.snapshots("db").starts_with(&history), "{history:?} has become {:?}", b.snapshots("db"));
+    assert!([&a, &b].iter().all(|site| site.done("replication list").trim_end().ends_with(" 20")));
+
+    a.done("replication delete db");
+    let count = b.snapshots("db").len();
+    assert_eq!(a.json(&format!("replication create db --to {B} --every 1h"))[0]["schedule"]["keep"], count);
+    // The retention ends the history on both sides.
+    a.done(&format!("replication create db --to {B} --keep 1"));
+    a.done("replication sync db");
+    assert_eq!((a.snapshots("db").len(), b.snapshots("db").len()), (1, 1));
+
+    // No recovery point is due for an hour.
+    a.done("volume rename db db-old");
+    b.wait_for_state("db-old", A, "ok");
+    a.done("volume set db-old tag.owner=ann");
+    poll("the tag arrives", HANGS, || (b.json("volume info db-old")["tags"]["owner"] == "ann").then_some(()));
+
+    // A replica that is no longer told of renames gives way too.
+    a.done("replication delete db-old");
+    a.done("volume rename db-old attic");
+    let content = a.volume("db-old", MIB);
+    a.done(&format!("replication create db-old --to {B} --every 1h"));
+    a.done("replication sync db-old");
+    quietly(&b, "replication failover db-old --force");
+    b.assert_content("db-old", &content);
+    assert!(b.column("replication list", "volume")[1].starts_with("db-old.retired-"));
+
+    // The peer's own volume keeps its name, and the replica's makeshift name does not come back.
+    let own = b.json("volume create attic 1M")["id"].clone();
+    a.done(&format!("replication create attic --to {B} --every 1h"));
+    a.done("replication failover attic");
+    b.done(&format!("replication sync attic.{A}"));
+    assert_eq!(a.replication("attic", B)["role"], "replica");
+    assert_eq!(b.json("volume info attic")["id"], own);
+}
+
+#[test]
+fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_unasked() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("volume create own 1M --tag dr=yes");
+    a.done("volume create root 1M --tag vm=web --tag dr=yes");
+    a.done("volume create swap 1M --tag vm=web");
+    a.done(&format!("replication create --tag dr=yes --to {B} --every 1h --keep 7"));
+    a.done("replication sync root");
+    for (site, option) in [(&a, ""), (&b, ""), (&b, " --force")] {
+        site.refused(&format!("replication failover root{option}"), "would stay behind: swap");
+    }
+    a.api().post("/replications/failover", json!({"volumes": ["root"]})).expect_problem(409, "refused");
+    b.done("replication failover root --force --yes");
+    let rule = b.json("replication rules")[0].clone();
+    assert!(rule["peer"] == A && rule["reversed"] == true && rule["schedule"]["keep"] == 7, "{rule}");
+
+    let content = b.volume("added", MIB);
+    b.done("volume set added tag.vm=web");
+    for site in [&a, &b] {
+        site.refused("replication failback root", "would stay behind: added");
+    }
+    assert_eq!(a.replication("root", B)["role"], "primary", "a refusal changes nothing");
+    b.done("volume set added tag.dr=yes");
+    assert_eq!(a.column("replication failback --vm web", "volume"), ["root", "added"]);
+    a.assert_content("added", &content);
+    assert_eq!(a.replication("added", B)["tag"], "dr=yes");
+    poll("the reversed rule ends", HANGS, || b.column("replication rules", "tag").is_empty().then_some(()));
+    assert!(!a.column("volume list", "name").contains(&"own".to_owned()));
+}
+
+/// Fails a volume over by plan and back, and then by force and back.
+fn check_mesh(sites: &Sites) {
+    let [a, b, c] = &[1, 2, 3].map(|number| sites.site(number));
+    let mut content = a.volume("db", MIB);
+    for peer in [B, C] {
+        a.done(&format!("replication create db --to {peer} --every 1h --keep 20"));
+    }
+    a.done("replication sync db");
+    let history = c.snapshots("db");
+    a.attach("db").write(&mut content, 0..8192);
+    quietly(a, &format!("replication failover db --to {B}"));
+    wait_for_content(c, "db", b, &content);
+    b.attach("db").write(&mut content, 4096..65536);
+    quietly(b, "replication failback db");
+    quietly(a, "replication sync db");
+    wait_for_content(c, "db", a, &content);
+
+    a.signal("bridge", libc::SIGTERM);
+    b.done("replication failover db --force");
+    b.attach("db").write(&mut content, MIB / 2..MIB);
+    b.refused("replication sync db", "unreachable");
+    wait_for_content(c, "db", b, &content);
+    let _bridge = a.start_bridge();
+    // The old primary cannot take the third replica back.
+    a.wait_for_state("db", C, "failing");
+    assert_eq!(c.column("replication list", "peer"), [B]);
+    a.done("replication failback db");
+    quietly(a, "replication sync db");
+    wait_for_content(c, "db", a, &content);
+    assert!(c.snapshots("db").starts_with(&history));
+}
+
+#[test]
+fn the_third_replica_of_a_mesh_follows_each_new_primary() {
+    check_mesh(&Sites::start(3));
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
+    let sites = Sites::start(3);
+    for (host, guest) in [(1, 2), (1, 3), (2, 3)].map(|(host, guest)| (sites.site(host), sites.site(guest))) {
+        host.done(&format!("peer remove {}", guest.name));
+        guest.done(&format!("peer add {}", host.done("peer invite").trim()));
+    }
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.done("volume create root 1M --tag vm=web");
+    a.done(&format!("replication create --tag vm --to {B} --every 1h"));
+    a.done("replication failover root");
+    b.done("volume create private 1M --tag vm=web");
+    a.refused("replication failback root", "would stay behind: 1 other volume");
+    assert_eq!(b.column("replication list", "volume"), ["root"]);
+    b.done(&format!("replication create --tag vm --to {A}"));
+    assert_eq!(b.column("replication failback root", "volume"), ["root", "private"]);
+    check_mesh(&sites);
+}
