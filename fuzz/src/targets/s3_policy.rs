@@ -2,7 +2,7 @@
 
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
-use cairn_objects::policy::{Policy, Question};
+use cairn_objects::policy::{Policy, Question, Waived};
 
 pub const TARGET: Target = Target {
     name: "s3_policy",
@@ -25,7 +25,7 @@ fn run(bytes: &[u8]) {
             action: "GetObject",
             resource: "b/é/key",
             value_of: &value_of,
-            continues_upload: false,
+            waived: Waived::Nothing,
         });
     }
 }

@@ -156,14 +156,30 @@ pub struct Question<'a> {
     pub resource: &'a str,
     /// The value of a condition key.
     pub value_of: &'a dyn Fn(&str) -> Option<String>,
-    /// Conditions on the settings of a new object were checked when its upload was created.
-    pub continues_upload: bool,
+    /// The conditions that count in the asker's favor.
+    pub waived: Waived,
 }
 
-fn is_setting(key: &str) -> bool {
-    let key = key.to_ascii_lowercase();
-    let is_of_request = key.starts_with("s3:x-amz-copy-source") || key == "s3:x-amz-content-sha256";
-    (key.starts_with("s3:x-amz-") && !is_of_request) || key.starts_with("s3:requestobjecttag/")
+/// Conditions on a write that the present request cannot show.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Waived {
+    /// All conditions are evaluated.
+    #[default]
+    Nothing,
+    /// Those on the settings of a new object. They were checked when its upload was created.
+    Settings,
+    /// Also those on where its data comes from. This asks whether any write would be allowed.
+    SettingsAndSource,
+}
+
+impl Waived {
+    fn includes(self, key: &str) -> bool {
+        let key = key.to_ascii_lowercase();
+        if key.starts_with("s3:x-amz-copy-source") || key == "s3:x-amz-content-sha256" {
+            return self == Self::SettingsAndSource;
+        }
+        self != Self::Nothing && (key.starts_with("s3:x-amz-") || key.starts_with("s3:requestobjecttag/"))
+    }
 }
 
 fn network(text: &str) -> Option<(IpAddr, u32)> {
@@ -315,7 +331,7 @@ impl Statement {
         let (action, resource) =
             (format!("s3:{}", question.action.to_lowercase()), format!("{ARN}{}", question.resource));
         let is_met = |name: &str, key: &str, wanted: &OneOrMany<Value>| {
-            if question.continues_upload && is_setting(key) {
+            if question.waived.includes(key) {
                 return self.effect == Effect::Allow;
             }
             holds(name, wanted, (question.value_of)(key), question.user)
@@ -439,7 +455,7 @@ mod tests {
                 action,
                 resource,
                 value_of: &|_| Some(ip.to_owned()),
-                continues_upload: false,
+                waived: Waived::Nothing,
             })
         };
         assert_eq!(decide("GetObject", "b/k", "10.1.2.3"), Some(Effect::Allow));

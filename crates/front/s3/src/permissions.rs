@@ -10,7 +10,7 @@ use crate::error::{Failure, Result};
 use crate::ops;
 use cairn_objects::catalog::{Bucket, User};
 use cairn_objects::model::{Grant, Grantee, Object, Permission, Which};
-use cairn_objects::policy::{Effect, Policy, Question};
+use cairn_objects::policy::{Effect, Policy, Question, Waived};
 use cairn_objects::{Error, Found, now_ms};
 use std::sync::Arc;
 
@@ -22,8 +22,7 @@ struct Attempt<'a> {
     object: Option<&'a Object>,
     /// Replaces the request's own value of `s3:prefix`.
     prefix: Option<&'a str>,
-    /// Conditions on the settings of a new object count as met.
-    has_any_settings: bool,
+    waived: Waived,
 }
 
 impl Call {
@@ -86,7 +85,7 @@ impl Call {
             action: attempt.action,
             resource: &attempt.key.map_or_else(|| bucket.to_owned(), |key| format!("{bucket}/{key}")),
             value_of: &|key| self.condition_value(key, attempt),
-            continues_upload: self.continues_upload || attempt.has_any_settings,
+            waived: if self.continues_upload { Waived::Settings } else { attempt.waived },
         })
     }
 
@@ -212,7 +211,8 @@ impl Call {
 
     /// Whether the user may still write this key. Owning an object in another user's bucket counts only so long.
     fn is_writer(&self, bucket: &Bucket, key: &str) -> Result<bool> {
-        let attempt = Attempt { action: "PutObject", key: Some(key), has_any_settings: true, ..Attempt::default() };
+        let attempt =
+            Attempt { action: "PutObject", key: Some(key), waived: Waived::SettingsAndSource, ..Attempt::default() };
         let may_write = permit(self.effect_of_bucket(bucket, attempt)?, self.has(bucket, Some(Permission::Write)));
         Ok(may_write.is_ok() && Ownership::of(bucket) != Ownership::Enforced)
     }

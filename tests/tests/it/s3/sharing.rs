@@ -23,6 +23,10 @@ fn writer_by_policy(ann: &S3, bob: &S3, id: &Value) {
     ann.put("/drop?policy", allow(id, &["s3:PutObject", "s3:PutObjectAcl"], "drop/*")).ok();
     bob.send("PUT", "/drop/open", PUBLIC, "").ok();
     ann.anonymous().get("/drop/open").ok();
+    let mut only_copies: Value = allow(id, &["s3:PutObject"], "drop/*").parse().expect("JSON");
+    only_copies["Statement"]["Condition"] = json!({"StringLike": {"s3:x-amz-copy-source": "drop/*"}});
+    ann.put("/drop?policy", only_copies.to_string()).ok();
+    bob.get("/drop/bob/k").ok();
     ann.delete("/drop?policy").ok();
     ["/drop/bob/k", "/drop/bob/k?acl"].iter().for_each(|it| bob.get(it).fails(403, "AccessDenied"));
     bob.send("PUT", "/drop/bob/k?acl", PUBLIC, "").fails(403, "AccessDenied");

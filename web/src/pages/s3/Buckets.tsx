@@ -49,7 +49,12 @@ export function Buckets() {
   const empty = <Empty title="No buckets">Create one here or with an S3 client.</Empty>;
   const users = useS3Users().data?.map((user) => user.name) ?? [];
   const create = (
-    <Action needs="admin" primary blocked={users.length === 0 && "Create an S3 user first."} dialog={<CreateBucket users={users} />}>
+    <Action
+      needs="admin"
+      primary
+      blocked={users.length === 0 && "Create an S3 user first."}
+      dialog={<CreateBucket users={users} />}
+    >
       Create bucket
     </Action>
   );

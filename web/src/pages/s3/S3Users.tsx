@@ -153,7 +153,11 @@ function CreateUser() {
       title="Create an S3 user"
       submit="Create"
       blocked={name.value === "" ? "Enter a name." : quota.problem || pair.problem}
-      command={cairn("s3 user create", [name.value || "NAME"], { email: email.value, ...quota.options, ...pair.options })}
+      command={cairn("s3 user create", [name.value || "NAME"], {
+        email: email.value,
+        ...quota.options,
+        ...pair.options,
+      })}
       run={async () => showCredentials(await call(api.POST("/s3/users", { body })))}
     >
       <Fields>
