@@ -4,6 +4,7 @@ mod guests;
 
 use super::{Daemon, MIB, Site, Sites};
 use crate::ha::site::{install, wait};
+use cairn_tests::process::{self, HANGS};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -33,15 +34,20 @@ impl Site<'_> {
         self.done(&format!("ha join --name {node} --socket-dir {} {options}", dir.display()));
     }
 
-    /// Replaces the agent by an HA node that looks for programs in its directory first.
+    /// A command that looks for programs in the directory of the node first.
+    fn on_node(&self, line: &str) -> std::process::Command {
+        let mut command = self.command(line);
+        command.env("PATH", format!("{}:{}", self.node_dir().display(), std::env::var("PATH").expect("a path")));
+        command
+    }
+
+    /// Replaces the agent by an HA node.
     fn start_node(&self, options: &str) -> Daemon {
         self.signal("agent", libc::SIGTERM);
         self.join_ha(options);
         // A stall of a loaded machine must not restart the resources.
         self.done("ha set-config LOCK_TIMEOUT=120 MAX_RESTARTS=0");
-        let mut command = self.command("agent");
-        command.env("PATH", format!("{}:{}", self.node_dir().display(), std::env::var("PATH").expect("a path")));
-        let agent = Daemon::start(command, self.node_dir().join("agent.log"));
+        let agent = Daemon::start(self.on_node("agent"), self.node_dir().join("agent.log"));
         wait("the node is up", || (self.json("ha status")["nodes"][0]["state"] == "up").then_some(()));
         agent
     }
@@ -95,7 +101,7 @@ fn mock_machine(sites: &Sites, replication: &str, options: &str) -> [Daemon; 2] 
     a.done("volume set root tag.vm=web");
     a.done(&format!("replication create root --to quickstart2 {replication}"));
     a.write_domain();
-    a.done("ha add web --domain web --wait");
+    process::run(&mut a.on_node("ha add web --domain web --wait"), HANGS).must_succeed("add the domain");
     a.done(&format!("ha add app --group web --script service -- {}", sites.scratch.path().display()));
     assert_eq!(take_history(sites, 2), ["start web a", "start app a"]);
     agents
@@ -238,9 +244,9 @@ fn the_server_of_a_fenced_guest_ends_with_it_and_returns_with_the_lease() {
     // The agent may go on with the earlier setting until its next renewal.
     a.done("ha set-config LOCK_TIMEOUT=20");
     a.done("ha remove app --wait");
-    cairn_tests::process::signal(agent.0.id(), libc::SIGSTOP);
+    process::signal(agent.0.id(), libc::SIGSTOP);
     let history = take_history(&sites, 2);
     wait("the server ends", || (!a.node_dir().join("web.sock").exists()).then_some(()));
-    cairn_tests::process::signal(agent.0.id(), libc::SIGCONT);
+    process::signal(agent.0.id(), libc::SIGCONT);
     assert_eq!([history, take_history(&sites, 1)].concat(), ["stop app a", "stop web a", "start web a"]);
 }
