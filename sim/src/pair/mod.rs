@@ -298,8 +298,11 @@ pub fn run(seed: u64) -> Outcome {
     world.run_for(45 * SECOND);
     world.pause_ms = 0;
     world.run_for(20 * SECOND);
+    if world.disks_at(0).any(|site| world.sites[site].side().is_primary() != world.sites[0].side().is_primary()) {
+        world.checkers[0].fail("the disks of the machine end in different sites".to_owned());
+    }
     if !(0..2).any(|cluster| world.disks_at(cluster).all(|site| world.check_settled(site))) {
-        world.checkers[0].fail("the disks do not recover in one site after the faults have ended".to_owned());
+        world.checkers[0].fail("the pair does not recover after the faults have ended".to_owned());
     }
     Outcome { broken: world.broken(), answered: world.answered, failovers: world.failovers }
 }

@@ -229,6 +229,8 @@ impl World {
 
     pub(super) fn receive(&mut self, site: usize, link: u64, message: Message) {
         if matches!(message, Message::Hello { .. } | Message::Op(..)) && !self.has_storage(site) {
+            // A link never loses one message and carries the next.
+            self.sites[site].link.take_if(|own| *own == link);
             return;
         }
         let (now, it) = (self.clock(site), &mut self.sites[site]);

@@ -76,3 +76,11 @@ async fn sixty_four_clusters_take_less_than_100_mb_of_memory_and_little_disk() {
     println!("{peak_kb} kB of memory, {disk} bytes on disk");
     assert!(peak_kb < 100_000 && disk < 1 << 20, "{peak_kb} kB, {disk} bytes");
 }
+
+#[test]
+fn a_report_of_release_0_2_0_is_of_no_group_and_not_stalled() {
+    let report = r#"{"generation":1,"token":null,"stance":{"primary":{"revoked":0}}}"#;
+    let text = format!(r#"{{"pair":"p","volume":"vm","peer":"f0","report":{report}}}"#);
+    let read: PairReport = serde_json::from_str(&text).unwrap();
+    assert_eq!((read.group, read.report), (None, Report::attestation(1, false)));
+}

@@ -42,7 +42,8 @@ pub(super) fn degraded(view: &View) -> Vec<Condition> {
                       primary lacks chunk servers. The sides catch up by themselves when the cause has ended.";
         let finding = Finding::new(Warning, format!("{list}."), effect)
             .run("cairn replication list", "Show the state and the last error of each")
-            .run("cairn peer list", "Check the link to the other cluster");
+            .run("cairn peer list", "Check the link to the other cluster")
+.run("cairn service list", "In both clusters, see that a bridge runs");
         let remedies = groups.iter().copied().filter_map(remedy).take(REMEDIES_MAX);
         remedies.fold(finding, |finding, (command, purpose)| finding.run(command.as_str(), purpose.as_str()))
     })

@@ -1,8 +1,10 @@
 //! The mirrored disks of one machine.
 
-use super::{Frozen, MIB, Site, Sites, read};
+use super::{Daemon, Frozen, MIB, Site, Sites, read};
+use crate::compat::release::V0_2_0;
 use cairn_tests::process::{self, HANGS, poll};
 use serde_json::{Value, json};
+use std::process::Command;
 use std::time::Duration;
 
 impl Site<'_> {
@@ -93,7 +95,21 @@ fn a_machine_switches_over_whole_under_its_present_names_and_asks_before_it_is_s
 #[test]
 #[ignore = "soak"]
 fn an_idle_machine_outlasts_its_bridge_and_fails_over_whole_with_its_site() {
-    let sites = Sites::start(2);
+    lose_bridge_and_then_site(&Sites::start(2));
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_witness_of_the_real_release_0_2_0_keeps_a_machine_together() {
+    let (mut command, sites) = (Command::new(V0_2_0.binary()), Sites::start(2));
+    let a = sites.site(1);
+    a.signal("msm", libc::SIGTERM);
+    command.args(["msm", "serve", "--listen", &a.manager(), "--dir"]).arg(a.root.join("msm"));
+    let _manager = Daemon::start(command, a.root.join("log/old-msm.log"));
+    lose_bridge_and_then_site(&sites);
+}
+
+fn lose_bridge_and_then_site(sites: &Sites) {
     let (a, b) = (sites.site(1), sites.site(2));
     let [root, data] = a.mirror_machine();
     b.wait_for_all("automatic_failover", true);
