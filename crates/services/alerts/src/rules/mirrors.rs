@@ -43,7 +43,7 @@ pub(super) fn degraded(view: &View) -> Vec<Condition> {
         let finding = Finding::new(Warning, format!("{list}."), effect)
             .run("cairn replication list", "Show the state and the last error of each")
             .run("cairn peer list", "Check the link to the other cluster")
-.run("cairn service list", "In both clusters, see that a bridge runs");
+            .run("cairn service list", "In both clusters, see that a bridge runs");
         let remedies = groups.iter().copied().filter_map(remedy).take(REMEDIES_MAX);
         remedies.fold(finding, |finding, (command, purpose)| finding.run(command.as_str(), purpose.as_str()))
     })

@@ -103,18 +103,30 @@ impl Site {
 
     /// Asks the holders of primaries to hand them over.
     pub(crate) async fn begin_switchover(&self, old: &[Pair]) -> Result<()> {
+        if let Some(first) = old.first()
+            && self.inspect_other_side(first).await
+        {
+            return Err(Error::Refused(format!("the secondary of volume {} lacks its chunk servers", first.name)));
+        }
+        if self.stalled(old).await?.is_empty() {
+            return self.begin_orderly_switchover(old).await;
+        }
+        // Guests and devices cannot stop cleanly on a stalled volume, so they lose it as in a failover.
+        self.await_sync(old).await?;
+        self.recall_holders(old, true).await
+    }
+
+    async fn begin_orderly_switchover(&self, old: &[Pair]) -> Result<()> {
         self.await_sync(old).await?;
         let leaving = old.iter().filter(|it| it.side.is_primary() && !it.is_switching).map(Pair::volume);
         let _stopped = self.stop_machines(leaving, old.first().map_or("", |it| it.peer.as_str())).await?;
         for pair in old {
             dependents::check(&self.local, &self.info(pair.volume()).await?, Operation::Switchover).await?;
         }
-        if let Some(first) = old.first()
-            && self.inspect_other_side(first).await
-        {
-            return Err(Error::Refused(format!("the secondary of volume {} lacks its chunk servers", first.name)));
-        }
-        let is_urgent = !self.stalled(old).await?.is_empty();
+        self.recall_holders(old, false).await
+    }
+
+    async fn recall_holders(&self, old: &[Pair], is_urgent: bool) -> Result<()> {
         let mut group = self.pairs(old.iter().map(Pair::volume)).await?;
         let is_unchanged = |now: &Pair| old.iter().any(|it| (&it.id, &it.side) == (&now.id, &now.side));
         group.retain(|it| it.side.is_primary() && !it.is_switching && is_unchanged(it));
