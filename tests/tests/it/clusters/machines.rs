@@ -232,8 +232,6 @@ fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves(
     let mut again = a.attach("root --shared");
     drop(other);
     again.assert_content(&content);
-    // A server that does not share the volume is still kept out.
-    b.refused(&format!("nbd serve root --no-tcp --unix {}/s", b.node_dir().display()), "in use");
 }
 
 #[test]

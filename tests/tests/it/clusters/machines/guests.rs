@@ -191,6 +191,8 @@ fn a_guest_that_verifies_its_writes_migrates_live_to_the_peer_and_back_with_its_
 
     // The guest goes first, and the volume follows.
     a.done("export create root --to quickstart2");
+    // A server that does not share the volume is still kept out.
+    b.refused(&format!("nbd serve root --no-tcp --unix {}/s", b.node_dir().display()), "in use");
     let second = serve(&b, "");
     migrate((&a, &here), (&b, &there));
     drop(first);
