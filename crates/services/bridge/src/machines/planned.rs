@@ -23,6 +23,8 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 const STOP_MARGIN: Duration = Duration::from_secs(60);
 /// How long the servers of stopped machines may take to close their volumes.
 const RELEASE_WAIT: Duration = Duration::from_secs(12);
+/// Time for a gateway that has forwarded to such a server to take the lease, so that the failover sees it.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 
 /// Volumes that are about to go to a peer. The record is ephemeral.
 #[derive(Serialize, Deserialize)]
@@ -103,14 +105,24 @@ impl Machines {
             }
         }
         self.stop_groups(&leaving).await?;
-        let begun = monotonic();
-        for id in hold.volumes.iter().filter(|_| has_stopped) {
-            // The election record of the gateways. The lease of an idle mirror is never free.
-            while since(begun) < RELEASE_WAIT && site.store.get::<Mark>(&format!("holders/{id}")).await?.is_some() {
-                sleep(LOOK_PERIOD).await;
-            }
+        if has_stopped {
+            self.await_release(&hold.volumes).await?;
         }
         Ok(Reply::Done)
+    }
+
+    /// Goes by the election records of the gateways, because the lease of an idle mirror is never free.
+    async fn await_release(&self, volumes: &BTreeSet<u64>) -> Result<()> {
+        let (begun, mut held_at) = (monotonic(), monotonic());
+        while since(held_at) < TAKEOVER_WAIT && since(begun) < RELEASE_WAIT {
+            sleep(LOOK_PERIOD).await;
+            for id in volumes {
+                if self.site.store.get::<Mark>(&format!("holders/{id}")).await?.is_some() {
+                    held_at = monotonic();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Brings the copies up to date, and refuses to stop a group that would then run nowhere.
