@@ -75,7 +75,9 @@ impl Call {
             key if key.starts_with("s3:existingobjecttag/") => tag(&attempt.object?.attributes.tags),
             key if key.starts_with("s3:requestobjecttag/") => tag(&self.tags),
             key if key.starts_with("s3:x-amz-") => self.header(&key[3..]).map(str::to_owned),
-            key => parameter(&self.uri, key.strip_prefix("s3:")?),
+            // Other operations ignore these parameters, so adding one to them must not meet a condition.
+            key if attempt.action.starts_with("ListBucket") => parameter(&self.uri, key.strip_prefix("s3:")?),
+            _ => None,
         }
     }
 
@@ -203,6 +205,13 @@ impl Call {
             let public: Vec<Grant> = grants.iter().filter(|it| controls::is_public(it)).cloned().collect();
             (permission.is_some() && self.is_writer(bucket, key)?)
                 || self.is_granted(bucket, &public, permission.filter(|it| *it == Permission::Read))
+        } else if permission == Some(Permission::WriteAcp)
+            && *owner != Grantee::BucketOwner
+            && !self.is_writer(bucket, key)?
+        {
+            // A former writer is in every group, if only by not signing. It must not publish through one.
+            let named: Vec<Grant> = grants.iter().filter(|it| !controls::is_public(it)).cloned().collect();
+            self.is_granted(bucket, &named, permission)
         } else {
             self.is_granted(bucket, grants, permission)
         };

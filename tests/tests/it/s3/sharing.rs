@@ -23,6 +23,8 @@ fn writer_by_policy(ann: &S3, bob: &S3, id: &Value) {
     ann.put("/drop?policy", allow(id, &["s3:PutObject", "s3:PutObjectAcl"], "drop/*")).ok();
     bob.send("PUT", "/drop/open", PUBLIC, "").ok();
     ann.anonymous().get("/drop/open").ok();
+    let to_everyone = ("x-amz-grant-write-acp", "uri=http://acs.amazonaws.com/groups/global/AllUsers");
+    bob.send("PUT", "/drop/ajar", &[to_everyone], "").ok();
     let mut only_copies: Value = allow(id, &["s3:PutObject"], "drop/*").parse().expect("JSON");
     only_copies["Statement"]["Condition"] = json!({"StringLike": {"s3:x-amz-copy-source": "drop/*"}});
     ann.put("/drop?policy", only_copies.to_string()).ok();
@@ -30,6 +32,8 @@ fn writer_by_policy(ann: &S3, bob: &S3, id: &Value) {
     ann.delete("/drop?policy").ok();
     ["/drop/bob/k", "/drop/bob/k?acl"].iter().for_each(|it| bob.get(it).fails(403, "AccessDenied"));
     bob.send("PUT", "/drop/bob/k?acl", PUBLIC, "").fails(403, "AccessDenied");
+    bob.send("PUT", "/drop/ajar?acl", PUBLIC, "").fails(403, "AccessDenied");
+    bob.anonymous().send("PUT", "/drop/ajar?acl", PUBLIC, "").fails(403, "AccessDenied");
     ann.send("PUT", "/drop/open?acl", &[("x-amz-acl", "private")], "").ok();
     bob.get("/drop/open").fails(403, "AccessDenied");
 }
@@ -141,6 +145,10 @@ fn keys_are_imported_limited_and_expire() {
         let created = api.post("/s3/keys", json!({"user": "ann", "policy": policy.to_string()})).expect(201);
         assert_eq!(ann.with_key(&created).get("/logs").status, status);
     }
+    let condition = json!({"StringLike": {"s3:prefix": "web/*"}});
+    let policy = json!({"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*", "Condition": condition}});
+    let lister = ann.with_key(&api.post("/s3/keys", json!({"user": "ann", "policy": policy.to_string()})).expect(201));
+    assert_eq!(["/logs?prefix=web%2F", "/logs/db/k?prefix=web%2F"].map(|it| lister.get(it).status), [200, 403]);
     let brief = key(&["--expires-in", "1s"]);
     poll("the key expires", HANGS, || brief.get("/logs").text().contains("has expired").then_some(()));
     let shown = &api.get("/s3/users/ann").expect(200)["keys"][2];
