@@ -8,7 +8,7 @@ const browser = await launch();
 const page = await newPage(browser, incidents);
 
 async function visit(group) {
-  await link(page.getByRole("main"), "Replication").click();
+  await page.getByRole("main").getByRole("link", { name: "Replication" }).click();
   await link(page, group).click();
   await heading(page, group).waitFor();
   await loaded(page);

@@ -161,22 +161,24 @@ impl Bridge {
             for volume in volumes {
                 group.extend(optional(self.site.tracked_by_id(*volume).await)?.filter(|it| it.role == Role::Primary));
             }
-            let mut round = Round::open(self, &self.site.peer(fingerprint).await?, group).await?;
+            let peer = self.site.peer(fingerprint).await?;
+            let mut round = claim.yielding(Box::pin(Round::open(self, &peer, group))).await?;
             // What a third cluster has in common with its new source is older than the failover.
             let is_new_source = round
                 .members
                 .iter()
                 .any(|(out, sender)| out.newest.is_none() && is_due(out) && sender.tracked.generation.is_some());
-            round.send().await?;
+            claim.yielding(Box::pin(round.send())).await?;
             if is_new_source || round.members.iter().any(|(out, _)| force || is_due(out)) {
+                // A cut that is dropped as it begins stays open, and refuses the command that interrupted it.
                 round.cut().await?;
-                round.send().await?;
+                claim.yielding(Box::pin(round.send())).await?;
             }
-            round.prune().await
+            claim.yielding(Box::pin(round.prune())).await
         };
         let outcome = tokio::select! {
             biased;
-            outcome = claim.yielding(work) => outcome,
+            outcome = work => outcome,
             () = self.revoked(fingerprint) => Err(unavailable("the peer was removed")),
         };
         // Making way for an operator's command is no failure of the replication.
