@@ -12,7 +12,8 @@ impl Objects {
     /// The reason, in words that anybody may see.
     pub async fn check_health(&self) -> Result<(), &'static str> {
         const NO_METADATA: &str = "the metadata servers do not answer";
-        self.catalog().refresh().await.map_err(|_| NO_METADATA)?;
+        let view = self.catalog().refresh().await.map_err(|_| NO_METADATA)?;
+        view.users().await.map_err(|_| "the access keys cannot be read; check `cairn key list` on this host")?;
         let Ok(MdsReply::Stat(stat)) = self.catalog().handle().call(MdsRequest::Stat).await else {
             return Err(NO_METADATA);
         };

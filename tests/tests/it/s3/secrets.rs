@@ -2,7 +2,7 @@
 
 use super::S3;
 use cairn_tests::cluster::Cluster;
-use cairn_tests::process::HANGS;
+use cairn_tests::process::{HANGS, poll};
 use cairn_tests::search::file_contains;
 
 #[test]
@@ -37,4 +37,15 @@ fn wrapped_secrets_leave_the_metadata_and_keep_working() {
     run("key unwrap-secrets").must_succeed("unwrap");
     assert_eq!(backup_has("after", &[old, new]), [true, true]);
     assert_eq!(s3.get("/bucket/object").ok().text(), "text");
+
+    // A load balancer must avoid a gateway that cannot check any signature.
+    run("key wrap-secrets main").must_succeed("wrap again");
+    std::fs::rename(&secret, &moved).expect("take the secret away");
+    let keyless = s3.anonymous().start(&mut cluster, "keyless", &[]);
+    poll("the gateway reports the missing key", HANGS, || {
+        let health = keyless.get("/healthz");
+        (health.status == 503 && health.text().contains("access keys")).then_some(())
+    });
+    std::fs::rename(&moved, &secret).expect("bring the secret back");
+    poll("the gateway is healthy", HANGS, || keyless.attempt("GET", "/healthz", b""));
 }
