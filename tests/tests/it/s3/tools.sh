@@ -16,6 +16,8 @@ aws=(aws --endpoint-url "$CAIRN_S3")
 "${aws[@]}" s3 sync --quiet s3://aws/data from-aws
 diff -r data from-aws
 curl -fsS "$("${aws[@]}" s3 presign s3://aws/copy)" | cmp - data/large
+curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" "$CAIRN_S3/aws/copy" |
+  cmp - data/large
 
 # Over TLS the AWS clients send checksums in trailers.
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1 \

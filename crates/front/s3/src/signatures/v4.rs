@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 pub const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
+const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// The longest life of a presigned URL, in seconds.
 const EXPIRES_MAX: i64 = 7 * 86_400;
 
@@ -57,8 +58,8 @@ impl Chain {
     }
 
     pub fn verify_chunk(&mut self, sha256: &[u8], signature: &str) -> Result {
-        let (start, empty) = (&self.time_and_scope, hex(&Sha256::digest("")));
-        let text = format!("{ALGORITHM}-PAYLOAD\n{start}\n{}\n{empty}\n{}", self.previous, hex(sha256));
+        let start = &self.time_and_scope;
+        let text = format!("{ALGORITHM}-PAYLOAD\n{start}\n{}\n{EMPTY_SHA256}\n{}", self.previous, hex(sha256));
         self.verify(&text, signature)
     }
 
@@ -127,6 +128,17 @@ fn canonical_headers(request: &Parts, names: &[&str], is_space: fn(char) -> bool
     text
 }
 
+/// What stands for the body in the signed text. Older versions of curl sign its digest without sending it.
+fn signed_payload(headers: &HeaderMap) -> Result<&str> {
+    let has_body =
+        headers.contains_key("transfer-encoding") || header(headers, "content-length").is_some_and(|it| it != "0");
+    match header(headers, "x-amz-content-sha256") {
+        Some(payload) => Ok(payload),
+        None if has_body => Err(fail!(InvalidRequest, "the header x-amz-content-sha256 is missing")),
+        None => Ok(EMPTY_SHA256),
+    }
+}
+
 /// `fields` is the header `Authorization` without the algorithm.
 pub async fn verify_header(view: &View, request: &Parts, fields: &str) -> Result<(Sender, Chain)> {
     let field = |name: &str| {
@@ -134,8 +146,7 @@ pub async fn verify_header(view: &View, request: &Parts, fields: &str) -> Result
         value.ok_or_else(|| fail!(AuthorizationHeaderMalformed, "the Authorization header has no {name}"))
     };
     let time = syntax::compact_date(check_skew(&request.headers)?.cast_unsigned() * 1000);
-    let payload = header(&request.headers, "x-amz-content-sha256");
-    let payload = payload.ok_or_else(|| fail!(InvalidRequest, "the header x-amz-content-sha256 is missing"))?;
+    let payload = signed_payload(&request.headers)?;
     let credential = field("Credential")?;
     let (sender, mut chain) = Chain::open(view, credential, &time).await?;
     chain.verify_request(request, field("SignedHeaders")?, payload, field("Signature")?)?;
@@ -171,4 +182,19 @@ pub async fn verify_form(view: &View, fields: &HeaderMap) -> Result<Sender> {
     };
     let (sender, mut chain) = Chain::open(view, credential, time).await?;
     chain.verify(policy, signature).map(|()| sender)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_request_without_a_body_may_omit_its_digest() {
+        assert_eq!(signed_payload(&HeaderMap::new()).unwrap(), hex(&Sha256::digest("")));
+        for (name, value) in [("content-length", "1"), ("transfer-encoding", "chunked")] {
+            let mut headers = HeaderMap::new();
+            crate::call::set(&mut headers, name, value);
+            assert!(signed_payload(&headers).is_err(), "{name}");
+        }
+    }
 }
