@@ -197,6 +197,21 @@ fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
 }
 
 #[test]
+fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("ha join --name node1");
+    b.done("ha add web --domain web --stopped");
+    a.volume("root", MIB);
+    a.done("volume set root tag.vm=web");
+    a.done("replication create root --to quickstart2 --every 1h");
+    a.wait_for_state("root", "quickstart2", "ok");
+    a.done("replication failover root");
+    a.done("replication failback root");
+    assert_eq!(b.ha_group("web")["state"], "stopped");
+}
+
+#[test]
 fn a_mirrored_machine_follows_a_switchover() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

@@ -32,6 +32,8 @@ pub(super) struct Volume {
     pub place: Place,
     /// The fingerprints of the peers that it is sent to, or of the one that it comes from.
     pub peers: BTreeSet<String>,
+    /// The peer to which it belongs, unless that is accepted.
+    stranger: Option<String>,
 }
 
 pub(super) struct Survey {
@@ -55,13 +57,14 @@ impl Survey {
         if tracked.is_empty() && outgoing.is_empty() && groups.all().values().all(|it| it.recovery.volumes.is_empty()) {
             return Ok(Self { groups, told, volumes });
         }
+        let accepted = super::consent::fingerprints(site).await?;
         let (infos, details) = volumes::list(&site.cluster).await?;
         for (info, mut details) in infos.into_iter().zip(details) {
             let (id, record) = (info.volume.0, tracked.remove(&info.volume.0));
             let sent = || outgoing.iter().filter(|it| it.volume == id);
             let targets = || sent().map(|it| it.peer.clone()).collect::<BTreeSet<_>>();
             let has_forced = record.as_ref().is_some_and(|it| it.forked_at.is_some());
-            let (mut place, peers) = match record.as_ref().map(|it| &it.role) {
+            let (mut place, peers): (Place, BTreeSet<String>) = match record.as_ref().map(|it| &it.role) {
                 Some(Role::Replica { peer }) => (Place::Away, [peer.clone()].into()),
                 Some(Role::Mirrored) => match pairs.iter().map(|it| &it.value).find(|it| it.volume == id) {
                     Some(pair) if !pair.side.is_primary() => (Place::Away, [pair.peer.clone()].into()),
@@ -76,16 +79,30 @@ impl Survey {
             if holds.iter().any(|it| it.value.volumes.contains(&id)) {
                 place = place.max(Place::Leaving);
             }
+            let home = record.as_ref().and_then(|it| it.home.clone());
+            let stranger = home.filter(|it| peers.contains(it) && !accepted.contains(it));
             let global_id = record.map_or_else(|| GlobalId { cluster: site.id(), id }.to_string(), |it| it.global_id);
             let (machine, resource) = (details.tags.remove(VM_TAG), details.tags.remove(HA_RESOURCE_TAG));
-            volumes.insert(id, Volume { name: info.name, global_id, machine, resource, place, peers });
+            volumes.insert(id, Volume { name: info.name, global_id, machine, resource, place, peers, stranger });
         }
         Ok(Self { groups, told, volumes })
     }
 
     /// The volumes that decide where a group runs. A peer chooses the tags of a replica, so those tie nothing to it.
+    /// After a failover they count if that peer is accepted, or has other volumes of the group anyway.
     pub(super) fn volumes_of(&self, group: &Group) -> BTreeSet<u64> {
-        let protected = || self.volumes.iter().filter(|(_, it)| it.place != Place::Away && !it.peers.is_empty());
+        let own = self.tied_to(group, &BTreeSet::new());
+        let sites: BTreeSet<String> = own.iter().flat_map(|id| self.volumes[id].peers.clone()).collect();
+        self.tied_to(group, &sites)
+    }
+
+    fn tied_to(&self, group: &Group, sites: &BTreeSet<String>) -> BTreeSet<u64> {
+        let may_tie = |it: &Volume| {
+            let is_trusted = it.stranger.as_ref().is_none_or(|peer| sites.contains(peer));
+            is_trusted && it.place != Place::Away && !it.peers.is_empty()
+        };
+        let candidates: Vec<(&u64, &Volume)> = self.volumes.iter().filter(|(_, it)| may_tie(it)).collect();
+        let protected = || candidates.iter().copied();
         let is_named = |volume: &Volume| group.resources.iter().any(|it| Some(&it.name) == volume.resource.as_ref());
         let named = protected().filter(|(_, it)| is_named(it)).filter_map(|(_, it)| it.machine.as_ref());
         let machines: BTreeSet<&String> = named.chain(group.domains()).collect();
