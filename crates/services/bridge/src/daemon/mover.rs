@@ -1,6 +1,7 @@
 //! Moves a volume: it copies snapshots while clients write, then pauses them for the last difference and switches.
 
 use super::Bridge;
+use super::claims::Claim;
 use super::sender::Sender;
 use crate::exports::{self, Export};
 use crate::moves::{self, Move, MoveState};
@@ -51,7 +52,7 @@ impl Bridge {
             if tracked.source().is_none() {
                 let (mut link, mut sender) = tokio::select! {
                     biased;
-                    copied = claim.yielding(self.copy(&peer, &record, tracked)) => copied?,
+                    copied = self.copy(&claim, &peer, &record, tracked) => copied?,
                     () = self.revoked(&peer.fingerprint) => return Err(unavailable("the peer was removed")),
                 };
                 let switched = timeout(SWITCH_TIME_MAX, self.switch(&peer, &mut link, &mut sender)).await;
@@ -72,10 +73,11 @@ impl Bridge {
         outcome
     }
 
-    async fn copy(&self, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
+    /// It yields while it waits for the peer, but not in a snapshot: one that is dropped as it begins stays open.
+    async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
         let (site, volume, points) = (&self.site, tracked.id(), self.site.point_names(peer).await?);
-        let mut link = site.connect(peer).await?;
-        let mut sender = Sender::prepare(site, &mut link, tracked, Purpose::Move).await?;
+        let mut link = claim.yielding(site.connect(peer)).await?;
+        let mut sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
         sender.bandwidth_limit = record.bandwidth_limit;
         for pass in 0..=PASSES_MAX {
             let begun = monotonic();
@@ -83,7 +85,7 @@ impl Bridge {
             if pass > 0 {
                 site.cluster.create_snapshots(&[volume], &points.now("move")).await?;
             }
-            sender.send_all(&mut link).await?;
+            claim.yielding(sender.send_all(&mut link)).await?;
             let (sent, took) = (std::mem::take(&mut sender.sent), since(begun));
             self.note_move(volume, |it| (it.sent_bytes, it.error) = (it.sent_bytes + sent, None)).await?;
             let mut ours = site.snapshots(volume).await?;
@@ -101,7 +103,8 @@ impl Bridge {
             }
         }
         // The tags or limits may have changed during a long copy.
-        let sender = Sender::prepare(site, &mut link, site.tracked_by_id(volume).await?, Purpose::Move).await?;
+        let tracked = site.tracked_by_id(volume).await?;
+        let sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
         Ok((link, sender))
     }
 
