@@ -54,10 +54,10 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub fn of(alone: bool, partial: bool) -> Self {
-        match (alone, partial) {
+    pub fn of(alone: bool, whole: bool) -> Self {
+        match (alone, whole) {
             (true, _) => Self::Named,
-            (_, true) => Self::Partial,
+            (_, false) => Self::Partial,
             _ => Self::Whole,
         }
     }
@@ -88,9 +88,9 @@ pub struct Failover {
     pub force: bool,
     /// With `force`, the recovery point. The default is the newest that the whole group has.
     pub point: Option<String>,
-    /// Goes ahead although other volumes of the virtual machine cannot come along. Without it that is refused.
+    /// Refuses to leave a volume of the virtual machine behind. Without it the result has a warning.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub partial: bool,
+    pub whole: bool,
 }
 
 /// A failback.
@@ -103,9 +103,9 @@ pub struct Failback {
     pub alone: bool,
     /// Only makes the original volumes replicas, so that they catch up while the other side stays in use.
     pub prepare: bool,
-    /// Goes ahead although other volumes of the virtual machine cannot come along. Without it that is refused.
+    /// Refuses to leave a volume of the virtual machine behind. Without it the result has a warning.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub partial: bool,
+    pub whole: bool,
 }
 
 /// What a failover or failback did with one volume.
@@ -121,6 +121,8 @@ pub struct Switched {
     pub lost_after_ns: Option<u64>,
     /// The snapshot that keeps what only the original volume had.
     pub diverged: Option<String>,
+    /// Names the volumes of the virtual machine that have stayed behind.
+    pub warning: Option<String>,
     /// Why it has not switched.
     pub error: Option<String>,
 }

@@ -15,6 +15,13 @@ fn quietly(site: &Site<'_>, line: &str) {
     assert!(outcome.code == 0 && outcome.stderr.is_empty(), "{line}: {}", outcome.text());
 }
 
+#[track_caller]
+fn assert_split(site: &Site<'_>, route: &str, body: serde_json::Value, left: &str) {
+    let reply = site.api().post(&format!("/replications/{route}"), body);
+    reply.expect_problem(409, "refused");
+    assert!(reply.text.contains(&format!("would stay behind: {left}")), "{}", reply.text);
+}
+
 fn wait_for_content(replica: &Site<'_>, volume: &str, source: &Site<'_>, content: &[u8]) {
     let point = source.wait_for_state(volume, &replica.name, "ok")["point"].as_str().expect("a point").to_owned();
     assert_eq!(replica.replication(volume, &source.name)["role"], "replica");
@@ -75,7 +82,7 @@ fn history_settings_and_names_survive_routine_changes_and_failovers() {
 }
 
 #[test]
-fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_unasked() {
+fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
     b.done("volume create own 1M --tag dr=yes");
@@ -83,18 +90,18 @@ fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_unasked() {
     a.done("volume create swap 1M --tag vm=web");
     a.done(&format!("replication create --tag dr=yes --to {B} --every 1h --keep 7"));
     a.done("replication sync root");
-    for (site, option) in [(&a, ""), (&b, ""), (&b, " --force")] {
-        site.refused(&format!("replication failover root{option}"), "would stay behind: swap");
+    for (site, force) in [(&a, false), (&b, false), (&b, true)] {
+        assert_split(site, "failover", json!({"volumes": ["root"], "whole": true, "force": force}), "swap");
     }
-    a.api().post("/replications/failover", json!({"volumes": ["root"]})).expect_problem(409, "refused");
-    b.done("replication failover root --force --yes");
+    let forced = b.run("replication failover root --force");
+    assert!(forced.code == 0 && forced.stderr.contains("stays behind: swap"), "{}", forced.text());
     let rule = b.json("replication rules")[0].clone();
     assert!(rule["peer"] == A && rule["reversed"] == true && rule["schedule"]["keep"] == 7, "{rule}");
 
     let content = b.volume("added", MIB);
     b.done("volume set added tag.vm=web");
     for site in [&a, &b] {
-        site.refused("replication failback root", "would stay behind: added");
+        assert_split(site, "failback", json!({"volumes": ["root"], "whole": true}), "added");
     }
     assert_eq!(a.replication("root", B)["role"], "primary", "a refusal changes nothing");
     b.done("volume set added tag.dr=yes");
@@ -103,6 +110,12 @@ fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_unasked() {
     assert_eq!(a.replication("added", B)["tag"], "dr=yes");
     poll("the reversed rule ends", HANGS, || b.column("replication rules", "tag").is_empty().then_some(()));
     assert!(!a.column("volume list", "name").contains(&"own".to_owned()));
+
+    // A volume that passes to another rule keeps its retention.
+    a.done(&format!("replication create --tag vm=web --to {B} --every 1h --keep 1"));
+    a.done("volume set root tag.dr=no");
+    let synced = a.json("replication sync root");
+    assert!(synced[0]["tag"] == "vm=web" && synced[0]["schedule"]["keep"] == 7, "{synced}");
 }
 
 /// Fails a volume over by plan and back, and then by force and back.
@@ -155,7 +168,7 @@ fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
     a.done(&format!("replication create --tag vm --to {B} --every 1h"));
     a.done("replication failover root");
     b.done("volume create private 1M --tag vm=web");
-    a.refused("replication failback root", "would stay behind: 1 other volume");
+    assert_split(&a, "failback", json!({"volumes": ["root"], "whole": true}), "1 other volume");
     assert_eq!(b.column("replication list", "volume"), ["root"]);
     b.done(&format!("replication create --tag vm --to {A}"));
     assert_eq!(b.column("replication failback root", "volume"), ["root", "private"]);

@@ -82,7 +82,7 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
           to,
           force: force.value,
           point: point?.name,
-          partial: partial.value,
+          whole: !partial.value,
         };
         return outcome(await call(api.POST("/replications/failover", { body })));
       }}
@@ -106,7 +106,7 @@ export function Failback({ row }: { row: Row }) {
       submit="Fail back"
       command={cairn("replication failback", [row.volume], { prepare: prepare.value, yes: partial.value })}
       run={async () => {
-        const body = { volumes: [String(row.volume_id)], prepare: prepare.value, partial: partial.value };
+        const body = { volumes: [String(row.volume_id)], prepare: prepare.value, whole: !partial.value };
         return outcome(await call(api.POST("/replications/failback", { body })));
       }}
     >

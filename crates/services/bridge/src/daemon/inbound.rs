@@ -31,6 +31,11 @@ pub(super) fn not_shared() -> Error {
     Error::Forbidden("it does not share that volume with this cluster in that way".to_owned())
 }
 
+/// The key which says that a volume was deleted here while the peer had a copy of it.
+pub(super) fn deleted_key(peer: &str, global_id: &str) -> String {
+    format!("bridge/deleted/{peer}/{global_id}")
+}
+
 /// Where a described volume goes.
 enum Place {
     Existing(Box<Tracked>),
@@ -211,7 +216,10 @@ impl Bridge {
                 volumes::create_copy(&site.cluster, Some(temporary), (volume.size, volume.encryption), change).await?
             }
         };
-        let is_theirs = volume.is_home || parse_id(&volume.global_id)?.cluster != site.id();
+        // A plain peer can bring back only what this cluster has sent to it.
+        let may_return = peer.is_member
+            || site.store.get::<Mark>(&deleted_key(&peer.fingerprint, &volume.global_id)).await?.is_some();
+        let is_theirs = volume.is_home || !may_return || parse_id(&volume.global_id)?.cluster != site.id();
         let home = is_theirs.then(|| peer.fingerprint.clone());
         let role = role_for(peer, purpose);
         let mut tracked = Tracked { role, home, ..Tracked::new(id, volume.global_id.clone(), name.clone()) };
@@ -236,6 +244,7 @@ impl Bridge {
             knows_succession: true,
             unsent: Vec::new(),
             last_test: None,
+            name: None,
         })
     }
 
@@ -247,6 +256,7 @@ impl Bridge {
         }
         let mut state = self.state(&tracked).await?;
         state.last_test = self.site.store.get::<LastTest>(&test_key(tracked.id())).await?.map(|it| it.value);
+        state.name = state.is_primary.then(|| tracked.name.clone());
         if state.is_primary && state.forked_at.is_some() {
             state.unsent = self.complete_group(peer, &mut vec![tracked]).await?;
         }

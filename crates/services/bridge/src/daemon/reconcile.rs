@@ -74,7 +74,11 @@ impl Bridge {
                 let old = existing.remove(&(info.volume.0, peer.fingerprint.clone()));
                 let wanted = match (&old, rule, policy) {
                     (Some(old), ..) if old.origin == Origin::Volume => Some((old.schedule, Origin::Volume)),
-                    (_, Some(rule), _) => Some((rule.schedule, Origin::Tag(rule.tag.clone()))),
+                    (old, Some(rule), _) => {
+                        // Only an explicit `--keep` lowers a retention.
+                        let keep = old.as_ref().map_or(0, |it| it.schedule.keep).max(rule.schedule.keep);
+                        Some((Schedule { keep, ..rule.schedule }, Origin::Tag(rule.tag.clone())))
+                    }
                     (old, None, Some(_)) => {
                         let keep = old.as_ref().map_or(0, |it| it.schedule.keep);
                         Some((Schedule { keep, ..Schedule::default() }, Origin::Policy))

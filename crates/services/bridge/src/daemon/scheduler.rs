@@ -266,6 +266,8 @@ impl Bridge {
             }
             for out in &outgoing {
                 if is_gone(out.volume).await? {
+                    let key = super::inbound::deleted_key(&out.peer, &out.global_id);
+                    site.store.commit(Batch::new().put(key, &cairn_admin::locks::Mark {})).await?;
                     site.stop_replicating(out, true).await?;
                 }
             }

@@ -3,9 +3,10 @@
 use super::Bridge;
 use crate::mirror;
 use crate::peers::Peer;
-use crate::replication::{outgoing, refuse_to_split};
+use crate::replication::{Switched, left_behind, outgoing, refuse_to_split};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Result, locks, volumes};
+use cairn_peer::recovery::Scope;
 use cairn_policy::GROUP_TAG;
 use cairn_types::VolumeId;
 use cairn_wire::mds::VolumeInfo;
@@ -24,6 +25,22 @@ fn summarize(mut names: Vec<String>, may_name: bool) -> Vec<String> {
     let hidden = names.split_off(if may_name { names.len().min(NAMED_MAX) } else { 0 }).len();
     names.extend((hidden > 0).then(|| format!("{hidden} other volume{}", if hidden == 1 { "" } else { "s" })));
     names
+}
+
+/// Turns the refusal to split a group into a warning, unless the whole group was asked for.
+pub(super) fn tolerate(checked: Result<()>, scope: Scope) -> Result<Option<String>> {
+    let Err(error) = checked else { return Ok(None) };
+    match left_behind(&error) {
+        Some(left) if scope != Scope::Whole => Ok(Some(left.replacen("would stay", "stays", 1))),
+        _ => Err(error),
+    }
+}
+
+pub(super) fn with_warning(mut report: Vec<Switched>, warning: Option<String>) -> Vec<Switched> {
+    if let Some(first) = report.first_mut() {
+        first.warning = warning.or(first.warning.take());
+    }
+    report
 }
 
 impl Machines {

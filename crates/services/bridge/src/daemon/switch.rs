@@ -4,9 +4,10 @@ use super::Bridge;
 use super::inbound::not_shared;
 use super::promote::names;
 use super::rounds::{GROUPS_AT_ONCE_MAX, Round};
+use super::split::{tolerate, with_warning};
 use crate::net::message::{Order, Promotion, Reply, Request, VolumeState, expect_reply};
 use crate::peers::Peer;
-use crate::replication::{Failback, Failover, Outgoing, Switched, left_behind, outgoing, refuse_to_split, with_groups};
+use crate::replication::{Failback, Failover, Outgoing, Switched, outgoing, refuse_to_split, with_groups};
 use crate::site::unavailable;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::dependents::{self, Operation};
@@ -142,13 +143,30 @@ impl Bridge {
             }
             group.push(tracked);
         }
-        if scope != Scope::Named {
-            let left = self.complete_group(peer, &mut group).await?;
-            if scope == Scope::Whole {
-                refuse_to_split(&left)?;
+        if group.is_empty() {
+            return Err(not_shared());
+        }
+        let left = if scope == Scope::Named { Vec::new() } else { self.complete_group(peer, &mut group).await? };
+        let warning = tolerate(refuse_to_split(&left), scope)?;
+        Ok(with_warning(self.hand_over(peer, &group).await?, warning))
+    }
+
+    /// Refuses a replica that was asked for by a name which its source has just given up.
+    async fn check_names(&self, group: &[Tracked], asked: &[String]) -> Result<()> {
+        let peer = self.site.peer(group[0].source().unwrap_or_default()).await?;
+        // The handover reports a peer that does not answer.
+        let states = self.ask_state(&peer, group).await.unwrap_or_default();
+        for (replica, state) in group.iter().zip(states) {
+            let (old, Some(new)) = (&replica.name, state.name) else { continue };
+            let base_name = replica.succession.as_ref().and_then(|it| it.base_name.as_ref());
+            let is_makeshift = (base_name == Some(old) && new.starts_with(&format!("{old}.")))
+                || *old == format!("{new}.{}", peer.name);
+            if asked.contains(old) && *old != new && !is_makeshift {
+                let how = format!("try again in a few seconds, or give its id {}", replica.volume);
+                return Err(Error::Refused(format!("volume {old} is named {new} in cluster {} now; {how}", peer.name)));
             }
         }
-        if group.is_empty() { Err(not_shared()) } else { self.hand_over(peer, &group).await }
+        Ok(())
     }
 
     /// Asks the primary side of replicas for a planned failover.
@@ -169,6 +187,7 @@ impl Bridge {
             volume: ours.next().map_or(theirs.volume, |it| it.name),
             primary: primary.clone(),
             point: theirs.point,
+            warning: theirs.warning,
             ..Switched::default()
         };
         Ok(theirs.into_iter().map(report).collect())
@@ -200,28 +219,32 @@ impl Bridge {
             self.catch_up().await;
         }
         let groups = with_groups(&self.site, &order.volumes, order.alone).await?;
-        let scope = Scope::of(order.alone, order.partial);
-        match scope {
-            Scope::Whole if order.force => self.check_forced(&groups.concat()).await?,
-            Scope::Whole => self.check_leaving(&groups.concat()).await?,
-            _ => {}
-        }
+        let scope = Scope::of(order.alone, order.whole);
+        let checked = match scope {
+            Scope::Named => Ok(()),
+            _ if order.force => self.check_forced(&groups.concat()).await,
+            _ => self.check_leaving(&groups.concat()).await,
+        };
+        let warning = tolerate(checked, scope)?;
         let work = async |group: &[Tracked]| match (order.force, group[0].source(), &order.to) {
             (true, ..) => self.force(group, order.point.as_deref()).await,
-            (_, Some(_), None) => self.fetch(group, scope).await,
+            (_, Some(_), None) => {
+                self.check_names(group, &order.volumes).await?;
+                self.fetch(group, scope).await
+            }
             (_, _, Some(name)) => self.hand_over(&self.site.peer_named(name).await?, group).await,
             (_, None, None) => match &outgoing(&self.site.store, Some(group[0].id())).await?[..] {
                 [only] => self.hand_over(&self.site.peer(&only.peer).await?, group).await,
                 _ => Err(Error::Invalid(format!("{} has several replicas; choose one with --to", names(group)))),
             },
         };
-        self.for_groups(groups, work).await
+        Ok(with_warning(self.for_groups(groups, work).await?, warning))
     }
 
     pub(super) async fn failback(&self, order: &Failback) -> Result<Vec<Switched>> {
         self.catch_up().await;
         let mut groups = with_groups(&self.site, &order.volumes, order.alone).await?;
-        let scope = Scope::of(order.alone, order.partial || order.prepare);
+        let scope = Scope::of(order.alone || order.prepare, order.whole);
         // A disk that was added at the recovery site returns with the rest of its machine.
         let returning: Vec<_> =
             groups.iter().map(|it| &it[0]).filter(|it| it.home.is_none()).map(Tracked::id).collect();
@@ -231,9 +254,10 @@ impl Bridge {
             it.home.is_some() && sent.iter().any(|out| returning.contains(&out.id()) && is_kin(out))
         };
         groups.retain(|group| order.alone || !is_brought(&group[0]));
-        if scope == Scope::Whole {
+        let mut warning = None;
+        if scope != Scope::Named {
             let leaving: Vec<_> = groups.iter().filter(|it| it[0].home.is_some()).flatten().cloned().collect();
-            self.check_leaving(&leaving).await?;
+            warning = tolerate(self.check_leaving(&leaving).await, scope)?;
         }
         let work = async |group: &[Tracked]| match (&group[0].home, group[0].source()) {
             (Some(_), Some(_)) => Err(Error::Refused(format!("{} has not failed over", names(group)))),
@@ -253,7 +277,7 @@ impl Bridge {
                 Ok(report)
             }
         };
-        self.for_groups(groups, work).await
+        Ok(with_warning(self.for_groups(groups, work).await?, warning))
     }
 
     async fn ask_state(&self, peer: &Peer, group: &[Tracked]) -> Result<Vec<VolumeState>> {
@@ -279,21 +303,11 @@ impl Bridge {
             return self.demote(group, true, Scope::Partial).await;
         }
         if home.is_member && states.iter().any(|state| state.is_primary) {
-            let ask = async |partial: bool| -> Result<Vec<Switched>> {
-                let failback = Failback {
-                    volumes: vec![group[0].global_id.clone()],
-                    alone: order.alone,
-                    prepare: order.prepare,
-                    partial,
-                };
-                let request = Request::Order(Order::Failback(failback));
-                expect_reply!(self.site.connect(home).await?.call_and_wait(&request).await?, Reply::Switched(it) => it)
-            };
-            // Release 0.2.0 rejects `partial`, and never asks for it.
-            return match ask(false).await {
-                Err(error) if order.partial && left_behind(&error).is_some() => ask(true).await,
-                outcome => outcome,
-            };
+            // This side has checked that the group is whole, and release 0.2.0 rejects that field.
+            let (volumes, alone, prepare) = (vec![group[0].global_id.clone()], order.alone, order.prepare);
+            let order = Request::Order(Order::Failback(Failback { volumes, alone, prepare, whole: false }));
+            let reply = self.site.connect(home).await?.call_and_wait(&order).await?;
+            return expect_reply!(reply, Reply::Switched(it) => it);
         }
         if order.prepare {
             return Err(Error::Refused(format!("run `failback --prepare` in cluster {}", home.name)));

@@ -166,7 +166,10 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         let change = |old: Option<Outgoing>| {
             Ok::<_, Error>(Some(match old {
                 Some(old) if origin != Origin::Volume && old.origin != origin && outranks_rule(&old, schedule) => old,
-                Some(old) => Outgoing { schedule, origin: origin.clone(), ..old },
+                Some(old) => {
+                    let keep = new.keep.unwrap_or(schedule.keep.max(old.schedule.keep));
+                    Outgoing { schedule: Schedule { keep, ..schedule }, origin: origin.clone(), ..old }
+                }
                 None => Outgoing {
                     group: group.clone(),
                     ..Outgoing::new(tracked, &peer.fingerprint, schedule, origin.clone())

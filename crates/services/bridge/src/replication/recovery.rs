@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// Ends the refusal to split a group. It crosses links as text, and is recognized by this.
-const SPLIT_ADVICE: &str = "; to switch only a part of the group, give --yes (`partial` in the API)";
+const SPLIT_ADVICE: &str = "; replicate that too, or agree to leave it";
 
 /// A test of disaster recovery.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -173,10 +173,13 @@ pub async fn failover(site: &Site, failover: Failover) -> Result<Vec<Switched>> 
     if failover.point.is_some() && !failover.force {
         return Err(Error::Invalid("only a forced failover goes back to a recovery point".to_owned()));
     }
-    order(site, Order::Failover(failover)).await
+    // A bridge of release 0.2.0 rejects the field.
+    let whole = failover.whole && site.cluster.has_continuity().await?;
+    order(site, Order::Failover(Failover { whole, ..failover })).await
 }
 
 /// Returns volumes to the cluster that they came from. It fails only if no group has switched.
 pub async fn failback(site: &Site, failback: Failback) -> Result<Vec<Switched>> {
-    order(site, Order::Failback(failback)).await
+    let whole = failback.whole && site.cluster.has_continuity().await?;
+    order(site, Order::Failback(Failback { whole, ..failback })).await
 }

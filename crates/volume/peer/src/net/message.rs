@@ -88,6 +88,9 @@ pub struct VolumeState {
     /// In the reply to `Inspect`.
     #[serde(default)]
     pub last_test: Option<LastTest>,
+    /// In the reply to `Inspect`: the name of a primary.
+    #[serde(default)]
+    pub name: Option<String>,
 }
 
 /// A volume that changes sides.

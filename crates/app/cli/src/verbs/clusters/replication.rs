@@ -214,29 +214,29 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
             let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
             show(context, (&clones, &clones), ["CLONE", "RECOVERY POINT", "TAKEN"], row)
         }
-        C::Failover { group, to, force, point } => switch(context, group.yes, |partial| {
+        C::Failover { group, to, force, point } => switch(context, group.yes, |whole| {
             let (alone, to, force, point) = (group.alone, to.clone(), *force, point.clone());
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
-                replication::failover(site, Failover { volumes, alone, to, force, point, partial }).await
+                replication::failover(site, Failover { volumes, alone, to, force, point, whole }).await
             })
         }),
-        C::Failback { group, prepare } => switch(context, group.yes, |partial| {
+        C::Failback { group, prepare } => switch(context, group.yes, |whole| {
             let (alone, prepare) = (group.alone, *prepare);
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
-                replication::failback(site, Failback { volumes, alone, prepare, partial }).await
+                replication::failback(site, Failback { volumes, alone, prepare, whole }).await
             })
         }),
     }
 }
 
-/// Runs a failover or a failback. If that would split a group, it asks, and runs it again with `partial`.
+/// Runs a failover or a failback. Before it splits a group it asks on a terminal, and elsewhere it warns.
 fn switch(context: &Context, yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<()> {
-    let mut outcome = attempt(yes);
+    let mut outcome = attempt(!yes && std::io::IsTerminal::is_terminal(&std::io::stdin()));
     if let Some(left) = outcome.as_ref().err().and_then(replication::left_behind) {
-        match crate::confirm::ask(&format!("warning: {}. Continue?", crate::quote::escape(&left)))? {
-            Some(true) => outcome = attempt(true),
+        match crate::confirm::ask(&format!("warning: {left}. Continue?"))? {
+            Some(true) => outcome = attempt(false),
             Some(false) => bail!("nothing was changed"),
             None => {}
         }
@@ -377,6 +377,7 @@ fn report(context: &Context, all: &[Switched]) -> Result<()> {
         [it.volume.clone(), or_dash(it.primary.as_ref()), outcome]
     };
     show(context, (&all, all), ["VOLUME", "WRITABLE IN", "OUTCOME"], row)?;
+    crate::verbs::volume::warn(all.iter().filter_map(|it| it.warning.clone()));
     match all.iter().filter(|it| it.error.is_some()).count() {
         0 => Ok(()),
         failed => bail!("{failed} of {} volumes have not switched", all.len()),
