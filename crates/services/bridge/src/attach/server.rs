@@ -123,12 +123,15 @@ impl Server {
         {
             let _seat = self.seat(VolumeId(export.volume), false).await?;
             let served = Box::pin(self.share(gateway, peer, &export, changes, link)).await;
-            gateway.closed(VolumeId(export.volume)).await;
+            let _ = timeout(HANDOVER_WAIT, gateway.closed(VolumeId(export.volume))).await;
             return served;
         }
         let (_seat, Opened { route: volume, baseline, is_continuous }) = match export.chain_of() {
             ChainOf::Volume(id) => {
                 let seat = self.seat(id, read_only).await?;
+                // The gateway is the same client, and would share its lease.
+                let closed = timeout(HANDOVER_WAIT, self.sharing.closed(id)).await;
+                closed.map_err(|_| unavailable("an earlier attachment is still being closed"))?;
                 let opened =
                     async { Claim::new(&self.site, id, read_only, resumes).await?.open(&self.site, id).await }.await;
                 let is_leaving = |it: tracked::Tracked| matches!(it.role, Role::Switching { .. } | Role::Remote { .. });

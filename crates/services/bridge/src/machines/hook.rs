@@ -42,10 +42,10 @@ pub(super) async fn note(site: &Site, volumes: &[u64], step: Option<Step>) -> Re
     Ok(())
 }
 
-/// Volumes by their tag `vm`. One without the tag is a machine of its own name.
+/// Trusted volumes by their tag `vm`. One without the tag is a machine of its own name.
 pub(super) fn by_machine(survey: &Survey, is_meant: impl Fn(u64) -> bool) -> BTreeMap<&str, Vec<u64>> {
     let mut machines: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for (id, volume) in survey.volumes.iter().filter(|(id, _)| is_meant(**id)) {
+    for (id, volume) in survey.volumes.iter().filter(|(id, it)| it.is_trusted && is_meant(**id)) {
         machines.entry(volume.machine.as_deref().unwrap_or(&volume.name)).or_default().push(*id);
     }
     machines

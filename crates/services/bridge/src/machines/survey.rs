@@ -3,7 +3,7 @@
 use super::hook::{self, Step};
 use super::planned::{HOLDS, Hold};
 use crate::mirror::records::{PAIRS, Pair};
-use crate::replication::outgoing;
+use crate::replication::{Outgoing, outgoing};
 use crate::site::Site;
 use crate::tracked::{self, Role};
 use cairn_admin::dependents::{HA_RESOURCE_TAG, VM_TAG};
@@ -29,6 +29,10 @@ pub(super) struct Volume {
     pub global_id: String,
     pub machine: Option<String>,
     resource: Option<String>,
+    /// The peer in which it belongs, and which has chosen its name and tags.
+    home: Option<String>,
+    /// It belongs here or in an accepted peer.
+    pub is_trusted: bool,
     pub place: Place,
     /// The fingerprints of the peers that it is sent to, or of the one that it comes from.
     pub peers: BTreeSet<String>,
@@ -58,12 +62,18 @@ impl Survey {
             return Ok(Self { groups, told, volumes });
         }
         let accepted = super::consent::fingerprints(site).await?;
+        let accepted = super::consent::fingerprints(site).await?;
         let (infos, details) = volumes::list(&site.cluster).await?;
         for (info, mut details) in infos.into_iter().zip(details) {
             let (id, record) = (info.volume.0, tracked.remove(&info.volume.0));
             let sent = || outgoing.iter().filter(|it| it.volume == id);
             let targets = || sent().map(|it| it.peer.clone()).collect::<BTreeSet<_>>();
-            let has_forced = record.as_ref().is_some_and(|it| it.forked_at.is_some());
+            let home = record.as_ref().and_then(|it| it.home.clone());
+            let is_trusted = home.as_ref().is_none_or(|it| accepted.contains(it));
+            // A forced failover here no longer counts once the peer has followed it, and has got a later point.
+            let fork = record.as_ref().and_then(|it| it.forked_at.clone());
+            let has_forced =
+                |out: &Outgoing| fork.as_ref().is_some_and(|fork| out.newest.as_ref().is_none_or(|it| it.id == *fork));
             let (mut place, peers): (Place, BTreeSet<String>) = match record.as_ref().map(|it| &it.role) {
                 Some(Role::Replica { peer }) => (Place::Away, [peer.clone()].into()),
                 Some(Role::Mirrored) => match pairs.iter().map(|it| &it.value).find(|it| it.volume == id) {
@@ -72,7 +82,7 @@ impl Survey {
                     Some(pair) => (Place::Here, [pair.peer.clone()].into()),
                     None => (Place::Leaving, BTreeSet::new()),
                 },
-                _ if !has_forced && sent().any(|it| it.is_diverged) => (Place::Superseded, targets()),
+                _ if sent().any(|it| it.is_diverged && !has_forced(it)) => (Place::Superseded, targets()),
                 Some(Role::Switching { is_move: false }) => (Place::Leaving, targets()),
                 _ => (Place::Here, targets()),
             };
@@ -88,7 +98,8 @@ impl Survey {
         Ok(Self { groups, told, volumes })
     }
 
-    /// The volumes that decide where a group runs. A peer chooses the tags of a replica, so those tie nothing to it.
+    /// The volumes that decide where a group runs. A peer chooses the tags of its volumes, so those tie
+    /// them only to that peer's copies.
     /// After a failover they count if that peer is accepted, or has other volumes of the group anyway.
     pub(super) fn volumes_of(&self, group: &Group) -> BTreeSet<u64> {
         let own = self.tied_to(group, &BTreeSet::new());
