@@ -24,10 +24,6 @@ pub(super) async fn fingerprints(site: &Site) -> Result<Vec<String>> {
     Ok(site.store.list::<Mark>(PREFIX).await?.iter().map(|it| it.key[PREFIX.len()..].to_owned()).collect())
 }
 
-pub(super) async fn fingerprints(site: &Site) -> Result<Vec<String>> {
-    Ok(site.store.list::<Mark>(PREFIX).await?.into_iter().map(|it| it.key[PREFIX.len()..].to_owned()).collect())
-}
-
 /// Lets a peer define HA groups for the volumes that it protects here.
 pub async fn accept(site: &Site, peer: &str) -> Result<()> {
     let peer = site.peer_named(peer).await?;

@@ -29,8 +29,6 @@ pub(super) struct Volume {
     pub global_id: String,
     pub machine: Option<String>,
     resource: Option<String>,
-    /// The peer in which it belongs, and which has chosen its name and tags.
-    home: Option<String>,
     /// It belongs here or in an accepted peer.
     pub is_trusted: bool,
     pub place: Place,
@@ -62,7 +60,6 @@ impl Survey {
             return Ok(Self { groups, told, volumes });
         }
         let accepted = super::consent::fingerprints(site).await?;
-        let accepted = super::consent::fingerprints(site).await?;
         let (infos, details) = volumes::list(&site.cluster).await?;
         for (info, mut details) in infos.into_iter().zip(details) {
             let (id, record) = (info.volume.0, tracked.remove(&info.volume.0));
@@ -89,17 +86,18 @@ impl Survey {
             if holds.iter().any(|it| it.value.volumes.contains(&id)) {
                 place = place.max(Place::Leaving);
             }
-            let home = record.as_ref().and_then(|it| it.home.clone());
             let stranger = home.filter(|it| peers.contains(it) && !accepted.contains(it));
             let global_id = record.map_or_else(|| GlobalId { cluster: site.id(), id }.to_string(), |it| it.global_id);
             let (machine, resource) = (details.tags.remove(VM_TAG), details.tags.remove(HA_RESOURCE_TAG));
-            volumes.insert(id, Volume { name: info.name, global_id, machine, resource, place, peers, stranger });
+            volumes.insert(
+                id,
+                Volume { name: info.name, global_id, machine, resource, is_trusted, place, peers, stranger },
+            );
         }
         Ok(Self { groups, told, volumes })
     }
 
-    /// The volumes that decide where a group runs. A peer chooses the tags of its volumes, so those tie
-    /// them only to that peer's copies.
+    /// The volumes that decide where a group runs. A peer chooses the tags of a replica, so those tie nothing to it.
     /// After a failover they count if that peer is accepted, or has other volumes of the group anyway.
     pub(super) fn volumes_of(&self, group: &Group) -> BTreeSet<u64> {
         let own = self.tied_to(group, &BTreeSet::new());
