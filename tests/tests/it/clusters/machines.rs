@@ -218,7 +218,7 @@ fn a_mirrored_machine_follows_a_switchover() {
     b.done("ha accept quickstart");
     let _agents = mock_machine(&sites, "--mode sync", " --define-domains");
     a.wait_for_copy();
-    b.done("replication switchover root");
+    b.done("replication switchover --vm web");
     assert_eq!(take_history(&sites, 4), THERE);
 }
 

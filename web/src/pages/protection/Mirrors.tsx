@@ -118,13 +118,14 @@ export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group
       submit={force.value ? "Force" : "Switch over"}
       loses={force.value && `What only ${row.peer} has will be missing here. If it still serves, the sides diverge.`}
       confirmWord={force.value ? row.volume : undefined}
-      command={cairn(force.value ? "replication failover" : "replication switchover", [row.volume], {
+      command={cairn(force.value ? "replication failover" : "replication switchover", row.group ? [] : [row.volume], {
+        vm: row.group ?? undefined,
         force: force.value,
         yes: partial.value,
       })}
       run={async () => {
         const route = force.value ? "/mirrors/{volume}/force" : "/mirrors/{volume}/switchover";
-        const params = { ...path(row).params, query: { partial: partial.value } };
+        const params = { ...path(row).params, query: { alone: false, partial: partial.value } };
         const { role } = await call(api.POST(route, { params }));
         return `This cluster has the ${role} of ${row.volume}.`;
       }}

@@ -12,10 +12,12 @@ const REMEDIES_MAX: usize = 5;
 /// The command that makes a volume serve again, and what it does.
 fn remedy(it: &Mirror) -> Option<(String, String)> {
     let (volume, peer) = (cairn_types::text::shell_quote(&it.volume), &it.peer);
+    let machine = it.group.as_ref().map(|group| format!("--vm {}", cairn_types::text::shell_quote(group)));
+    let machine = machine.unwrap_or_else(|| volume.to_string());
     let force = format!("cairn replication failover {volume} --force");
     Some(match (it.state, it.role) {
         ("stalled", _) if it.is_in_sync => (
-            format!("cairn replication switchover {volume}"),
+            format!("cairn replication switchover {machine}"),
             "Move its machine to the cluster that can write; nothing is lost".to_owned(),
         ),
         ("stalled", "primary") => (force, format!("In cluster {peer}, take over with the data that is there")),

@@ -184,7 +184,12 @@ impl Site {
     pub(crate) async fn release(&self, group: &[Pair]) -> Result<()> {
         let released = futures::future::try_join_all(group.iter().map(|it| self.release_if_blocked(it))).await?;
         let why = "it is the primary, and does not wait for an operator; to move it, run this in the other cluster";
-        group.first().filter(|_| !released.contains(&true)).map_or(Ok(()), |pair| Err(not_forced(pair, why)))
+        // A script may force each disk of a machine in turn, and the first command has taken them all.
+        let was_forced = group.len() > 1 && group.iter().all(|it| it.forced == Some(it.side.generation));
+        group
+            .first()
+            .filter(|_| !was_forced && !released.contains(&true))
+            .map_or(Ok(()), |pair| Err(not_forced(pair, why)))
     }
 
     async fn release_if_blocked(&self, pair: &Pair) -> Result<bool> {

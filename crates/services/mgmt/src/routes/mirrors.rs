@@ -42,21 +42,21 @@ async fn delete_mirror(_: Operator, app: App, Path(volume): Path<String>) -> Api
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct SwitchQuery {
-    /// Leaves out the other volumes with the same tag `vm`.
+    /// Leaves out the other volumes with the same tag `vm`. Default: true for a switchover, else false.
     alone: Option<bool>,
-    /// Goes on although a part of the machine stays behind.
+    /// Goes on although a part of the machine stays behind. Default: true.
     partial: Option<bool>,
 }
 
 impl SwitchQuery {
     async fn run(self, app: App, volume: String, force: bool) -> ApiResult<Json<Mirror>> {
-        let switch = Switch { volumes: vec![volume], alone: self.alone == Some(true), force };
-        let partial = switch.alone || self.partial == Some(true);
+        let switch = Switch { volumes: vec![volume], alone: self.alone.unwrap_or(!force), force };
+        let partial = self.partial != Some(false);
         app.run(async move |local| switch.run(&Site::new(&local), partial).await).await.map(Json)
     }
 }
 
-/// Makes the secondaries of a volume's machine the primaries, with nothing lost.
+/// Makes the secondary of a volume, or those of its machine, the primary, with nothing lost.
 #[utoipa::path(post, path = "/mirrors/{volume}/switchover", tag = "replication",
     params(("volume" = String, Path), SwitchQuery), responses((status = 200, body = Mirror)))]
 async fn switch_mirror_over(

@@ -68,14 +68,19 @@ fn assert_stays_secondary(site: &Site<'_>) {
 }
 
 #[test]
-fn a_machine_switches_over_whole_under_its_present_names_and_asks_before_it_is_split() {
+fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_split() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
     let [root, data] = a.mirror_machine();
     // The first copy may still be running.
-    let outcome = a.run("replication switchover root");
+    let outcome = a.run("replication switchover --vm web");
     assert_eq!((outcome.code, outcome.stderr.as_str()), (0, ""));
     assert_eq!(b.of_mirrors("role"), ["primary"; 2]);
+    for (name, roles) in [("root", ["secondary", "primary"]), ("data", ["primary"; 2])] {
+        b.done(&format!("replication switchover {name}"));
+        assert_eq!(a.of_mirrors("role"), roles);
+    }
+    a.done("replication switchover root data");
 
     b.done("volume rename data retired");
     b.done("volume rename root data");
@@ -83,10 +88,9 @@ fn a_machine_switches_over_whole_under_its_present_names_and_asks_before_it_is_s
     b.done("volume create swap 1M --tag vm=web");
     poll("the names follow", HANGS, || (a.of_mirrors("volume") == ["data", "retired"]).then_some(()));
     poll("the tags follow", HANGS, || (a.of_mirrors("group") == ["web", "old"]).then_some(()));
-    b.run("replication switchover data").must_fail("a part", 2, "stay behind: swap (not mirrored");
-    b.api().post("/mirrors/data/switchover", json!({})).expect(409);
-    a.run("replication switchover --vm web").must_fail("a part", 2, "stay behind: swap (not mirrored");
-    a.done("replication switchover --vm web --yes");
+    b.api().post("/mirrors/data/switchover?alone=false&partial=false", json!({})).expect(409);
+    let outcome = a.run("replication switchover --vm web");
+    assert!(outcome.code == 0 && outcome.stderr.contains("stay behind: swap (not mirrored"), "{}", outcome.stderr);
     assert_eq!(a.of_mirrors("role"), ["primary", "secondary"]);
     a.assert_content("data", &root);
     b.assert_content("retired", &data);
@@ -147,7 +151,7 @@ fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_
     there.write(&mut root, 0..MIB);
     let servers = Paused::new(&b, "cs");
     a.wait_for_all("state", "stalled");
-    let command = "replication switchover data";
+    let command = "replication switchover --vm web";
     poll("explain names a command", HANGS, || a.run("explain").text().contains(command).then_some(()));
     a.done(command);
     a.assert_content("root", &root);
@@ -158,6 +162,7 @@ fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_
     let _servers = Paused::new(&a, "cs");
     a.wait_for_all("state", "stalled");
     b.done("replication failover --vm web --force");
+    b.done("replication failover data --force");
     b.assert_content("root", &root);
     a.wait_for_all("role", "secondary");
 }

@@ -2,7 +2,6 @@
 
 use super::{or_dash, print_notes, show, with_site};
 use crate::context::Context;
-use crate::exit::usage;
 use crate::quote::escape;
 use anyhow::{Result, bail};
 use cairn_bridge::mirror::{self, Mirror, Switch};
@@ -47,18 +46,15 @@ pub(super) fn are_all_mirrored(context: &Context, volumes: &[String], machines: 
     are_mirrored(context, &with_machines(context, volumes, machines)?.unwrap_or_else(|| volumes.to_vec()))
 }
 
-/// A switchover or a forced failover. It asks before it leaves a part of a machine behind.
+/// A switchover or a forced failover. Before it splits a machine it warns, and on a terminal it asks.
 pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<()> {
     let unknown = || cairn_admin::Error::NotFound("no mirrored volume has that tag vm".to_owned());
     let switch = Switch { volumes: with_machines(context, &switch.volumes, machines)?.ok_or_else(unknown)?, ..switch };
     let plan = with_site(context, async |site| switch.plan(site).await)?;
     if let Some(warning) = plan.warning() {
         eprintln!("warning: {}", escape(&warning));
-        match if yes { Some(true) } else { crate::confirm::ask("Continue?")? } {
-            Some(false) => bail!("nothing was changed"),
-            // For a script, `--alone` is the confirmation.
-            None if !switch.alone => return Err(usage("nothing was changed; confirm it with --yes")),
-            _ => {}
+        if !yes && crate::confirm::ask("Continue?")? == Some(false) {
+            bail!("nothing was changed");
         }
     }
     print_table(context, &with_site(context, async |site| plan.run(site).await)?)

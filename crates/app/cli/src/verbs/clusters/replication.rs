@@ -93,7 +93,8 @@ pub enum ReplicationCommand {
         #[arg(long, value_name = "NAME", requires = "force")]
         point: Option<String>,
     },
-    /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost.
+    /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost. For a whole
+    /// machine, give --vm.
     Switchover {
         /// The volumes. Their clients in the old primary's cluster lose them.
         #[command(flatten)]
@@ -149,7 +150,8 @@ pub struct Group {
 
 impl Group {
     fn switch_mirrors(&self, context: &Context, force: bool) -> Result<()> {
-        let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone, force };
+        // A second switchover goes back, so a script that names each disk in turn must move only that one.
+        let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone || !force, force };
         mirrors::switch(context, switch, &self.vm, self.yes)
     }
 
