@@ -33,7 +33,10 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     b.assert_locked("root");
     b.refused("snapshot create root mine", "is locked");
 
-    assert_eq!(b.column("replication test data", "volume"), ["root-test", "data-test"]);
+    // Replicas are listed in the order in which their first transfers began.
+    let mut clones = b.column("replication test data", "volume");
+    clones.sort();
+    assert_eq!(clones, ["data-test", "root-test"]);
     b.assert_content("root-test", &root);
     b.attach("root-test").write(&mut root.clone(), 0..MIB);
     a.refused("replication failover root", "is in use");
@@ -60,7 +63,8 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     a.refused("replication failback root", "is in use in cluster quickstart2");
     drop(recovered);
     let report = a.json("replication failback root");
-    let kept = report[0]["diverged"].as_str().expect("a snapshot");
+    let row = report.as_array().expect("a list").iter().find(|it| it["volume"] == "root").expect("a row of root");
+    let kept = row["diverged"].as_str().expect("a snapshot");
     a.assert_content("root", &root);
     a.assert_content(&format!("root@{kept}"), &diverged);
     b.assert_locked("root");
