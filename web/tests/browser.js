@@ -269,7 +269,7 @@ const steps = {
       async () => {
         const names = await viewer.locator("main .button").allTextContents();
         assert.deepEqual(
-          names.filter((name) => !/^(Copy|Try again|Newest|Older|[A-Z]+-\d+)$/.test(name)),
+          names.filter((name) => !/^(Copy|Try again|Newest|Older|Limited|[A-Z]+-\d+)$/.test(name)),
           [],
           viewer.url(),
         );
