@@ -61,7 +61,8 @@ fn size_limits_tier_and_cluster_change_and_management_stops_under_one_connection
         a.done("volume resize disk 2M");
         a.done("volume set disk iops-limit=500");
         a.done("volume set disk replicas=2:1 tier=1");
-        let has_moved = || of_tier(&a, 1, "chunks") == [1, 1];
+        // One chunk has the data, and one the header of the layer.
+        let has_moved = || of_tier(&a, 1, "chunks") == [2, 2];
         poll("both replicas are in the other tier", HANGS, || has_moved().then_some(()));
         a.done("volume set disk tier=0");
         a.done("volume move disk --to quickstart2 --wait");
