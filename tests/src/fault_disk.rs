@@ -7,7 +7,7 @@
 use crate::process;
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
     ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, SessionACL,
     TimeOrNow, WriteFlags,
 };
@@ -117,7 +117,7 @@ impl Drop for FaultDisk {
     fn drop(&mut self) {
         self.set(DiskFault::None);
         process::unmount_lazily(&self.mountpoint);
-        // Ends with the mount; not waited for, since a leftover user of the mount would make that endless.
+        // Ends with the mount. If that still has a user, `fuser` stops waiting after a few seconds.
         drop(self.session.take());
     }
 }
@@ -303,6 +303,7 @@ impl Filesystem for Passing {
         _chgtime: Option<std::time::SystemTime>,
         _bkuptime: Option<std::time::SystemTime>,
         _flags: Option<fuser::BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let change = || -> Result<FileAttr, Errno> {
@@ -325,7 +326,16 @@ impl Filesystem for Passing {
         }
     }
 
-    fn mkdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let make = || -> Result<FileAttr, Errno> {
             let path = self.child(parent, name)?;
             fs::create_dir(&path)?;
@@ -351,6 +361,7 @@ impl Filesystem for Passing {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let change = || -> Result<(), Errno> {
@@ -369,7 +380,7 @@ impl Filesystem for Passing {
         empty(reply, change());
     }
 
-    fn open(&self, _request: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _request: &Request, inode: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.path(inode).and_then(|path| self.open_below(&path, flags.0)) {
             Ok(file) => reply.opened(self.keep(file), FopenFlags::FOPEN_DIRECT_IO),
             Err(errno) => reply.error(errno),
@@ -384,6 +395,8 @@ impl Filesystem for Passing {
         mode: u32,
         _umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
         reply: ReplyCreate,
     ) {
         let make = || -> Result<(File, FileAttr), Errno> {

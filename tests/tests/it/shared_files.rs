@@ -119,6 +119,13 @@ fn acls_flags_and_block_counts_are_the_same_on_every_mount() {
     Pair::new(Cluster::shared(), "rw").run("attributes.py");
 }
 
+#[test]
+fn a_file_is_written_without_a_name_and_then_linked() {
+    needs_fuse!();
+    needs!("python3", "setfacl");
+    Pair::new(Cluster::shared(), "rw").run("unnamed.py");
+}
+
 /// Runs a script on two mounts that both have the option `shared`.
 fn on_shared_mounts(script: &str) {
     let pair = Pair::new(Cluster::shared(), "shared,lease-wait=600");

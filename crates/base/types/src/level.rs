@@ -25,6 +25,8 @@ impl Level {
     pub const CONTINUITY: Self = Self(4);
     /// The cluster has parameters for the ports on which gateways and mounts listen for each other.
     pub const FORWARD_PORTS: Self = Self(4);
+    /// Files can be created without a name.
+    pub const UNNAMED_FILES: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

@@ -22,7 +22,7 @@ mod types;
 
 pub use error::MdsError;
 pub use reply::MdsReply;
-pub use request::MdsRequest;
+pub use request::{MdsRequest, UnnamedFile};
 pub use types::*;
 
 /// Longest name of a directory entry, in bytes (as POSIX `NAME_MAX`).

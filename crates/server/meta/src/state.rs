@@ -301,6 +301,7 @@ impl<K: Kv> Meta<K> {
                 self.create(client, parent, &name, new, lease, now_ns)
             }
             Symlink { parent, name, target, uid, gid } => self.symlink(client, parent, &name, target, uid, gid, now_ns),
+            CreateUnnamed(file) => crate::namespace::unnamed::create(self, client, &file, now_ns),
             Link { inode, parent, name } => self.link(inode, parent, &name, now_ns),
             Unlink { parent, name } => self.unlink(parent, &name, now_ns),
             UnlinkIn { parent, name } => {

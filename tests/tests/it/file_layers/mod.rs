@@ -2,6 +2,7 @@
 
 mod clones;
 mod storage;
+mod unnamed;
 
 use crate::fsx::fallocate;
 use crate::mounting::MountPoint;

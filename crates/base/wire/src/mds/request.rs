@@ -563,6 +563,24 @@ pub enum MdsRequest {
         /// Name in it.
         name: Vec<u8>,
     },
+    /// Creates a file without a name, and does [`Self::OpenHandle`] on it; answered by [`MdsReply::Attr`]. Of
+    /// [`Level::UNNAMED_FILES`].
+    CreateUnnamed(UnnamedFile),
+}
+
+/// What [`MdsRequest::CreateUnnamed`] creates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnnamedFile {
+    /// The directory whose policy and key the file gets.
+    pub parent: InodeId,
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group, unless the directory has the set-group-id bit.
+    pub gid: u32,
+    /// [`MdsRequest::Link`] may give the file a first name, for as long as the handle is open.
+    pub is_linkable: bool,
 }
 
 impl MdsRequest {
@@ -584,6 +602,7 @@ impl MdsRequest {
             ) => Level::CONTINUITY,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
+            Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose

@@ -26,10 +26,11 @@ use cairn_vfs::ops::file::{Opened, WriteArgs};
 use cairn_vfs::ops::name::NewNode;
 use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
+use cairn_vfs::ops::unnamed;
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
     ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
@@ -47,6 +48,8 @@ const WRITE_SIZE_MAX: u32 = 1 << 20;
 const BACKGROUND_MAX: u16 = 256;
 /// Inode numbers are never reused. Only [`cairn_vfs::kernel::writeback`] hands out other generations.
 const GENERATION: Generation = Generation(0);
+/// Stands for the user or group of a request that names none, and has no rights.
+const NO_ID: u32 = u32::MAX;
 
 /// The file system as `fuser` drives it.
 pub(crate) struct Kernel {
@@ -105,8 +108,44 @@ impl Kernel {
     }
 
     fn set_acl(&self, request: &Request, which: (InodeId, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
-        let (caller, by) = (caller_of(request), (credentials_of(request), request.gid()));
+        let (caller, by) = (caller_of(request), (credentials_of(request), request.gid().unwrap_or(NO_ID)));
         self.run(move |core| core.set_acl(which, value, by, core.answer_about_inode(caller, empty_reply(reply))));
+    }
+
+    /// Answers a request that makes a file and opens it. `create` gets the flags as the mount understands them.
+    fn create_with(
+        &self,
+        request: &Request,
+        flags: i32,
+        reply: ReplyCreate,
+        create: impl FnOnce(&Rc<Core>, i32, Done<(Stat, Opened)>) + Send + 'static,
+    ) {
+        let (caller, opener) = (caller_of(request), self.opener(request, flags));
+        let flags = self.understood(flags);
+        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
+        self.run(move |core| {
+            let owner = Rc::clone(core);
+            let reply = move |result: Result<(Stat, Opened), Errno>| match result {
+                Ok((stat, opened)) => {
+                    owner.opened_by(opened.handle, opener);
+                    // One time to live covers name and attributes here; the shorter is right for both.
+                    let ttl = owner.name_ttl(Some(InodeKind::File));
+                    let entry = owner.entry(stat, false);
+                    owner.entry_sent(&entry);
+                    let attr = file_attr(&entry.stat.attr);
+                    reply.created(
+                        &ttl,
+                        &attr,
+                        Generation(entry.generation),
+                        FileHandle(opened.handle),
+                        open_flags(opened.flags, reports_close),
+                    );
+                }
+                Err(errno) => reply.error(code(errno)),
+            };
+            let late = |core: &Rc<Core>, (_, opened): (Stat, Opened)| core.release(opened.handle);
+            create(core, flags, core.until_killed(caller, Box::new(reply), late));
+        });
     }
 
     /// The process that may have to wait for what the page cache writes to a file it opens.
@@ -125,7 +164,11 @@ fn caller_of(request: &Request) -> Caller {
 }
 
 fn credentials_of(request: &Request) -> Credentials {
-    Credentials { uid: request.uid(), thread: request.pid() }
+    Credentials { uid: request.uid().unwrap_or(NO_ID), thread: request.pid() }
+}
+
+fn new_file(mode: u32, Owner { uid, gid }: Owner) -> NewNode {
+    NewNode { kind: InodeKind::File, mode: mode & 0o7777, uid, gid, rdev: 0 }
 }
 
 fn bytes(name: &OsStr) -> Vec<u8> {
@@ -268,6 +311,7 @@ impl Filesystem for Kernel {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let set = SetAttr {
@@ -313,11 +357,12 @@ impl Filesystem for Kernel {
         mode: u32,
         umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let Some(kind) = kind_of_mode(mode) else { return reply.error(code(Errno::EINVAL)) };
         let name = bytes(name);
-        let node = NewNode { kind, mode: mode & 0o7777, uid: request.uid(), gid: request.gid(), rdev };
+        let node = NewNode { kind, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid, rdev };
         let caller = caller_of(request);
         self.run(move |core| {
             core.make_node_inheriting(
@@ -328,10 +373,19 @@ impl Filesystem for Kernel {
         });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let name = bytes(name);
         let (kind, mode) = (InodeKind::Directory, mode & 0o7777);
-        let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
+        let node = NewNode { kind, mode, uid: owner.uid, gid: owner.gid, rdev: 0 };
         let caller = caller_of(request);
         self.run(move |core| {
             core.make_node_inheriting(
@@ -362,9 +416,17 @@ impl Filesystem for Kernel {
         self.run(move |core| core.rmdir(id(parent), name, core.answer_to(caller, Box::new(reply))));
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let (name, target) = (bytes(name), bytes(target.as_os_str()));
-        let (uid, gid) = (request.uid(), request.gid());
+        let Owner { uid, gid } = owner;
         let caller = caller_of(request);
         self.run(move |core| {
             core.symlink(id(parent), name, target, uid, gid, core.answer_to(caller, entry_reply(core, reply)))
@@ -379,6 +441,7 @@ impl Filesystem for Kernel {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let mode = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
@@ -389,7 +452,7 @@ impl Filesystem for Kernel {
         };
         let (old, new) = ((id(parent), bytes(name)), (id(new_parent), bytes(new_name)));
         let caller = caller_of(request);
-        let whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT).then(|| (request.uid(), request.gid()));
+        let whiteout = whiteout_owner.map(|owner| (owner.uid, owner.gid));
         self.run(move |core| match (whiteout, core.answer_to(caller, empty_reply(reply))) {
             (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
             (None, done) => core.rename(old, new, mode, done),
@@ -402,7 +465,7 @@ impl Filesystem for Kernel {
         self.run(move |core| core.link(id(inode), id(parent), name, core.answer_to(caller, entry_reply(core, reply))));
     }
 
-    fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let caller = caller_of(request);
         let (opener, flags) = (self.opener(request, flags.0), self.understood(flags.0));
         let reports_close = self.has_record_locks.load(Ordering::Relaxed);
@@ -428,41 +491,29 @@ impl Filesystem for Kernel {
         mode: u32,
         umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        let name = bytes(name);
-        let (kind, mode) = (InodeKind::File, mode & 0o7777);
-        let node = NewNode { kind, mode, uid: request.uid(), gid: request.gid(), rdev: 0 };
-        let (caller, opener) = (caller_of(request), self.opener(request, flags));
-        let flags = self.understood(flags);
-        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
-        self.run(move |core| {
-            let owner = Rc::clone(core);
-            let reply = move |result: Result<(Stat, Opened), Errno>| match result {
-                Ok((stat, opened)) => {
-                    owner.opened_by(opened.handle, opener);
-                    // One time to live covers name and attributes here; the shorter is right for both.
-                    let ttl = owner.name_ttl(Some(kind));
-                    let entry = owner.entry(stat, false);
-                    owner.entry_sent(&entry);
-                    let attr = file_attr(&entry.stat.attr);
-                    reply.created(
-                        &ttl,
-                        &attr,
-                        Generation(entry.generation),
-                        FileHandle(opened.handle),
-                        open_flags(opened.flags, reports_close),
-                    );
-                }
-                Err(errno) => reply.error(code(errno)),
-            };
-            let late = |core: &Rc<Core>, (_, opened): (Stat, Opened)| core.release(opened.handle);
-            core.create_inheriting(
-                (id(parent), name),
-                (node, umask),
-                flags,
-                core.until_killed(caller, Box::new(reply), late),
-            );
+        let (name, node) = (bytes(name), new_file(mode, owner));
+        self.create_with(request, flags, reply, move |core, flags, done| {
+            core.create_inheriting((id(parent), name), (node, umask), flags, done);
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_with(request, flags, reply, move |core, flags, done| {
+            unnamed::create(core, id(parent), (new_file(mode, owner), umask), flags, done);
         });
     }
 

@@ -1,6 +1,6 @@
 //! Decodes `FUSE_GETLK` and `FUSE_SETLK`.
 //!
-//! `fuser` 0.18 does not pass on `lk_flags`, which alone tells flock(2) from an fcntl(2) lock on the whole file. A
+//! `fuser` 0.19 does not pass on `lk_flags`, which alone tells flock(2) from an fcntl(2) lock on the whole file. A
 //! [`Request`] is the header of the message in `fuser`'s buffer, so the flag is read from behind it. The read goes
 //! through `/proc/self/mem`, which cannot fault, and counts only if the other fields there are those of the request.
 

@@ -135,7 +135,7 @@ impl Core {
     }
 
     /// Gives `node` the mode with which it is to be created, and returns the ACL and the mode that it then gets.
-    async fn prepare(
+    pub(super) async fn prepare(
         self: &Rc<Self>,
         parent: InodeId,
         node: &mut NewNode,
@@ -151,7 +151,7 @@ impl Core {
         Ok(Some((acl, rights)))
     }
 
-    async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
+    pub(super) async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
         let (inode, is_directory) = (new.attr.inode, new.attr.kind == InodeKind::Directory);
         let Some((acl, rights)) = inherited else {
             if is_directory {

@@ -9,3 +9,4 @@ pub mod name;
 pub mod privileges;
 pub mod range;
 pub mod stale_lookup;
+pub mod unnamed;

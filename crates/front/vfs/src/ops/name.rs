@@ -162,6 +162,19 @@ impl Core {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
+        let Some(file) = self.file_if_known(inode).filter(|file| file.orphan.get()) else {
+            return self.link_now(inode, parent, name, done);
+        };
+        // A file is written without a name so that nobody sees a part of it. Its size must not come after its name.
+        let core = Rc::clone(self);
+        let link = move |reported| match reported {
+            Ok(()) => core.link_now(inode, parent, name, done),
+            Err(errno) => done(Err(errno)),
+        };
+        self.report(&file, Box::new(link));
+    }
+
+    fn link_now(self: &Rc<Self>, inode: InodeId, parent: InodeId, name: Vec<u8>, done: Done<Stat>) {
         self.call_attr(MdsRequest::Link { inode, parent, name }, |core, result| {
             done(result.map(|attr| {
                 if let Some(file) = core.file_if_known(attr.inode) {

@@ -33,6 +33,7 @@ impl<K: Kv> Meta<K> {
         let is_refused = match request {
             _ if self.level() < Level::SERVICES => false,
             Create { parent, .. } | Symlink { parent, .. } => self.has_flag(*parent, IMMUTABLE),
+            CreateUnnamed(file) => self.has_flag(file.parent, IMMUTABLE),
             Layer(LayerRequest::File(FileLayerRequest::Clone { parent, .. })) => self.has_flag(*parent, IMMUTABLE),
             Link { inode, parent, .. } => self.has_flag(*parent, IMMUTABLE) || self.has_flag(*inode, any),
             Unlink { parent, name } | UnlinkIn { parent, name } | Rmdir { parent, name } => {

@@ -173,7 +173,9 @@ impl<K: Kv> Meta<K> {
         record.handles += 1;
         self.put_inode(inode, &record);
         self.put_record(&key, &(count + 1));
-        self.put(&keys::two(keys::HANDLE_OF, client.0, inode.0), Vec::new());
+        // The value is the mark of an unnamed file, which a further handle leaves as it is.
+        let of_session = keys::two(keys::HANDLE_OF, client.0, inode.0);
+        self.put(&of_session, self.kv.get(&of_session).unwrap_or_default());
         Ok(MdsReply::Done)
     }
 

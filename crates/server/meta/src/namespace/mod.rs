@@ -6,3 +6,4 @@ pub(crate) mod inodes;
 pub(crate) mod rename;
 mod storage;
 pub(crate) mod tree;
+pub(crate) mod unnamed;

@@ -22,7 +22,7 @@ const PATH_MAX: usize = 4096;
 /// Most entries of a directory with one hash.
 const SLOTS_MAX: usize = 256;
 /// Set-group-id bit.
-const S_ISGID: u32 = 0o2000;
+pub(super) const S_ISGID: u32 = 0o2000;
 
 /// What a new inode is to be.
 pub(crate) struct NewInode {
@@ -275,13 +275,16 @@ impl<K: Kv> Meta<K> {
         if matches!(record.kind, InodeKind::Directory | InodeKind::Volume) {
             return Err(posix(errno::EPERM));
         }
-        if record.nlink == 0 {
+        if record.nlink == 0 && !super::unnamed::is_linkable(self, inode) {
             return Err(posix(errno::ENOENT));
         }
         if record.nlink >= NLINK_MAX {
             return Err(posix(errno::EMLINK));
         }
         self.add_entry(parent, name, inode, record.kind)?;
+        if record.nlink == 0 {
+            super::unnamed::clear_mark(self, inode);
+        }
         record.nlink += 1;
         record.set_ctime(now_ns);
         directory.size += 1;

@@ -62,6 +62,7 @@ impl<K: Kv> Meta<K> {
             VolumeCreate { name, .. } => self.volume_get(name).is_err(),
             ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
             KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
+            CreateUnnamed(_) => true,
             SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
             Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
             Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,

@@ -3,7 +3,7 @@
 use crate::support::{World, posix};
 use cairn_meta::Recipient;
 use cairn_stdx::Rng;
-use cairn_types::{ClientId, InodeId};
+use cairn_types::{ClientId, InodeId, Level};
 use cairn_wire::mds::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -451,5 +451,47 @@ fn a_held_file_without_a_name_is_asked_back_and_then_freed() {
     let leases = vec![(grant.volume, grant.epoch)];
     world.call(holder, MdsRequest::LeaseRelease { leases }).unwrap();
     assert_eq!(world.attr(attr.inode), None);
+    world.meta.check();
+}
+
+#[test]
+fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
+    let mut world = World::new();
+    let (session, root) = (world.session(), InodeId::ROOT);
+    for level in [Level::BUSY, Level::SERVICES, Level::UNNAMED_FILES] {
+        world.call(session, MdsRequest::LevelRaise { level }).unwrap();
+    }
+    let unnamed = |world: &mut World, parent, is_linkable| {
+        let file = UnnamedFile { parent, mode: 0o600, uid: 1, gid: 2, is_linkable };
+        world.call(session, MdsRequest::CreateUnnamed(file)).map(|reply| match reply {
+            MdsReply::Attr(attr) => attr,
+            other => panic!("{other:?}"),
+        })
+    };
+    let link = |world: &mut World, inode, name: &str| {
+        posix(world.call(session, MdsRequest::Link { inode, parent: root, name: name.into() }))
+    };
+    let [kept, relinked, excluded, abandoned] =
+        [true, true, false, true].map(|is_linkable| unnamed(&mut world, root, is_linkable).unwrap());
+    assert_eq!((kept.nlink, kept.gid, world.attr(root).unwrap().size), (0, 2, 0));
+    assert_eq!(posix(unnamed(&mut world, kept.inode, true)), ENOTDIR);
+    world.meta.check();
+
+    assert_eq!(link(&mut world, kept.inode, "kept"), 0);
+    assert_eq!(link(&mut world, relinked.inode, "kept"), EEXIST);
+    assert_eq!(link(&mut world, relinked.inode, "once"), 0);
+    world.call(session, MdsRequest::Unlink { parent: root, name: "once".into() }).unwrap();
+    assert_eq!(link(&mut world, relinked.inode, "twice"), ENOENT);
+    assert_eq!(link(&mut world, excluded.inode, "never"), ENOENT);
+    world.call(session, MdsRequest::CloseHandle { inode: excluded.inode }).unwrap();
+    assert_eq!(world.attr(excluded.inode), None);
+
+    let set = SetAttr { mode: Some(0o2777), gid: Some(9), ..SetAttr::default() };
+    world.call(session, MdsRequest::SetAttr { inode: root, set }).unwrap();
+    assert_eq!(unnamed(&mut world, root, true).unwrap().gid, 9);
+    world.call(session, MdsRequest::SessionClose).unwrap();
+    world.settle();
+    assert_eq!((world.attr(abandoned.inode), world.attr(relinked.inode)), (None, None));
+    assert_eq!(world.attr(kept.inode).unwrap().nlink, 1);
     world.meta.check();
 }
