@@ -25,6 +25,7 @@ mod metric_report;
 mod nbd;
 mod nfs;
 mod nvme;
+mod pack_record;
 mod raft_log;
 mod raft_message;
 mod repository;
@@ -77,5 +78,6 @@ pub static TARGETS: &[Target] = &[
     listings::TARGET,
     backup::TARGET,
     snapshot_stream::TARGET,
+    pack_record::TARGET,
     metric_report::TARGET,
 ];

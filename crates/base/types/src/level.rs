@@ -27,6 +27,8 @@ impl Level {
     pub const FORWARD_PORTS: Self = Self(4);
     /// Files can be created without a name.
     pub const UNNAMED_FILES: Self = Self(4);
+    /// Small files are stored in packs, and clients hold directory leases.
+    pub const PACKS: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

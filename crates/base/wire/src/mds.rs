@@ -17,6 +17,7 @@ pub mod layers;
 mod reply;
 mod request;
 pub mod services;
+pub mod small_files;
 pub mod stripes;
 mod types;
 
@@ -112,6 +113,13 @@ pub enum Push {
     TopologyChanged,
     /// A chunk server has orders waiting: send a heartbeat now.
     OrdersWaiting,
+    /// Another call waits for a directory lease: commit what was deferred, forget what was cached, and release it.
+    DirectoryRecall {
+        /// The inode that the lease is on.
+        inode: cairn_types::InodeId,
+        /// The id of the lease.
+        lease: u64,
+    },
 }
 
 /// A piece of a state image, streamed to a metadata server that lags behind the log.

@@ -124,7 +124,12 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
     let (notices, notices_received) = mpsc::channel();
     let (core_log, settings) =
         (log.clone(), Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) });
-    runner.start(Box::new(move |backend| install(id, Core::new(backend, core_log, settings, notices))));
+    let (async_metadata, fail_on_no_space) = (options.async_metadata, options.fail_on_no_space);
+    let small = cairn_vfs::small::Options { async_metadata, fail_on_no_space, is_stateless: false, log: log.clone() };
+    runner.start(Box::new(move |backend| {
+        let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
+        install(id, Core::new(backend, core_log, settings, notices));
+    }));
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
         start_notifier(id, Arc::clone(&runner), session.notifier(), notices_received)?;

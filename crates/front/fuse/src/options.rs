@@ -24,6 +24,8 @@ pub struct MountOptions {
     pub fsname: String,
     /// The kernel keeps written data and owns sizes and times until it writes back. Fast for small writes.
     pub writeback: bool,
+    /// Creates, closes and unlinks return before they commit.
+    pub async_metadata: bool,
     /// Files may be opened for writing while another mount has them open for writing.
     pub shared: bool,
     /// File locks apply only within this mount.
@@ -129,6 +131,7 @@ impl MountOptions {
             threads: std::thread::available_parallelism().map_or(1, |count| count.get()).min(4),
             fsname: format!("cairn://{cluster}"),
             writeback: false,
+            async_metadata: false,
             shared: false,
             local_locks: false,
             lease_wait_seconds: 12,
@@ -215,6 +218,7 @@ impl MountOptions {
             "noallow_other" => self.allow_other = false,
             "writeback" => self.writeback = true,
             "nowriteback" => self.writeback = false,
+            "async-metadata" | "async_metadata" => self.async_metadata = true,
             "shared" => self.shared = true,
             "local-locks" | "local_locks" => self.local_locks = true,
             "dev" => self.dev = true,

@@ -4,10 +4,11 @@
 //! A [`Runner`] is reachable from every kernel session thread and starts jobs on the client's own thread. The other two
 //! traits live on that thread only. Completions may come before the call that asked for them returns.
 
+use crate::core::Done;
 use cairn_client::CloseError;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::Store;
-use cairn_types::VolumeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
@@ -39,6 +40,28 @@ pub enum OpenFailure {
     Other(String),
 }
 
+/// Why a file may soon be overwritten in place, which must not depend on the metadata servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overwrites {
+    /// Its writer has asked for durability.
+    AfterSync,
+    /// It was opened for reading and writing, or for synchronous writes.
+    AfterOpen,
+    /// It is open for writing. This is said once a second.
+    WhileOpen,
+}
+
+/// What [`Backend::commit`] is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Commit {
+    /// Other mounts are to see the file as it is now.
+    Report,
+    /// The file is to be durable.
+    Data,
+    /// The inode is to be durable, with all that was changed before it.
+    All,
+}
+
 /// The content of one file under a lease.
 pub trait Volume {
     /// Size of the file when the lease was granted, or what [`Volume::set_size`] said since.
@@ -68,6 +91,19 @@ pub trait Volume {
     /// The lease was recalled, and stays for a writer. The recall may be a request to freeze the content.
     fn keep_despite_recall(&self) {}
 
+    /// A packed file moves to its own volume in time.
+    fn expect_overwrites(&self, _when: Overwrites) {}
+
+    /// True for a file that is read without a lease. It is not kept beyond its last close.
+    fn is_unleased(&self) -> bool {
+        false
+    }
+
+    /// True when a truncation to zero needs no discard before it.
+    fn is_emptied_by_size(&self) -> bool {
+        false
+    }
+
     /// Flushes and settles; the lease goes back when convenient, together with others.
     fn close(&self, done: CloseDone);
 
@@ -85,6 +121,16 @@ pub trait Backend {
 
     /// Takes over a lease that came with the answer to a create.
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume>;
+
+    /// Waits for changes that were answered before they committed, and reports those that failed.
+    fn commit(&self, _inode: InodeId, _what: Commit, done: Done<()>) {
+        done(Ok(()));
+    }
+
+    /// This backend with packs and directory leases, if it can have them.
+    fn with_small_files(self: Rc<Self>, _options: crate::small::Options) -> Option<Rc<dyn Backend>> {
+        None
+    }
 
     /// False while the metadata servers do not answer.
     fn is_served(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use crate::backend::{Backend, CallDone, Job, Listening, OpenDone, Runner, Volume};
 use crate::layered::{FileContent, Files};
+use crate::small::{Options, SmallFiles};
 use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
 use cairn_service::{Handle, Store};
 use cairn_target::Links;
@@ -73,11 +74,23 @@ impl ClientBackend {
     pub fn sharing(self, config: ClientConfig, ip: IpAddr) -> Self {
         Self { sharing: Some((config, ip)), ..self }
     }
+
+    pub(crate) fn client(&self) -> &LocalClient {
+        &self.client
+    }
+
+    pub(crate) fn cluster(&self) -> &cairn_export::Cluster {
+        self.files.cluster()
+    }
 }
 
 impl Backend for ClientBackend {
     fn call(&self, request: MdsRequest, done: CallDone) {
         self.client.call_until_answered(request, done);
+    }
+
+    fn with_small_files(self: Rc<Self>, options: Options) -> Option<Rc<dyn Backend>> {
+        Some(SmallFiles::over(self, options))
     }
 
     fn store(&self) -> Option<Store> {

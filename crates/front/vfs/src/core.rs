@@ -6,7 +6,7 @@
 //! completion, because both may come straight back.
 
 use crate::Errno;
-use crate::backend::Backend;
+use crate::backend::{Backend, Commit, Overwrites};
 use crate::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED, mds_errno};
 use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
@@ -478,6 +478,8 @@ impl Core {
                 self.report(&file, Box::new(|_| ()));
             }
         }
+        let written: Vec<Rc<Handle>> = self.handles.borrow().values().filter(|it| it.writer).cloned().collect();
+        written.iter().for_each(|handle| handle.file.expect_overwrites(Overwrites::WhileOpen));
         self.acls.clear();
         self.count_in_background(now);
         self.drop_forwarded_pages();
@@ -489,7 +491,9 @@ impl Core {
 
     /// Closes everything; `done` runs when nothing is left. The kernel's side must be gone already.
     pub fn close_all(self: &Rc<Self>, done: Box<dyn FnOnce()>) {
-        *self.closing.borrow_mut() = Some(done);
+        let backend = Rc::clone(&self.backend);
+        let commit = move || backend.commit(InodeId::ROOT, Commit::All, Box::new(|_| done()));
+        *self.closing.borrow_mut() = Some(Box::new(commit));
         self.give_up_on_room();
         self.end_all_retries();
         let numbers: Vec<u64> = self.handles.borrow().keys().copied().collect();

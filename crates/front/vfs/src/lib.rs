@@ -18,6 +18,7 @@ pub mod locks;
 pub mod log;
 pub mod ops;
 pub mod sharing;
+pub mod small;
 
 pub use nix::errno::Errno;
 

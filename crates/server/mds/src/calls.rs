@@ -2,6 +2,7 @@
 
 use crate::base::Base;
 use crate::core::MdsCore;
+use crate::directory_leases;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::FixedMap;
@@ -17,10 +18,10 @@ const CALLS_MAX: usize = 65_536;
 type Answer = Result<MdsReply, MdsError>;
 
 /// Where an answer goes.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Asked {
-    link: LinkId,
-    id: u64,
+    pub link: LinkId,
+    pub id: u64,
 }
 
 /// Calls under way and the links they came by.
@@ -88,16 +89,16 @@ impl Calls {
         self.servers.insert(cs, link);
     }
 
-    pub fn answer(&mut self, token: u64, answer: &Answer, effects: &mut Effects) {
-        if let Some(asked) = self.writes.remove(&token) {
-            if let Ok(MdsReply::Session { client, .. }) = answer {
-                self.bind_session(*client, asked.link);
-            }
-            if let Ok(MdsReply::CsRegistered { cs, .. }) = answer {
-                self.bind_server(*cs, asked.link);
-            }
-            send_answer(asked, answer, effects);
+    pub fn answer(&mut self, token: u64, answer: &Answer, effects: &mut Effects) -> Option<Asked> {
+        let asked = self.writes.remove(&token)?;
+        if let Ok(MdsReply::Session { client, .. }) = answer {
+            self.bind_session(*client, asked.link);
         }
+        if let Ok(MdsReply::CsRegistered { cs, .. }) = answer {
+            self.bind_server(*cs, asked.link);
+        }
+        send_answer(asked, answer, effects);
+        Some(asked)
     }
 
     pub fn read_ready(&mut self, token: u64, index: u64) {
@@ -167,13 +168,19 @@ impl<B: Base> MdsCore<B> {
             }
             return self.member_metrics(now, source, body);
         }
-        if self.calls.writes.len() + self.calls.reads.len() + self.calls.removals.len() >= CALLS_MAX {
+        let waiting = self.calls.removals.len() + self.directory_leases.parked();
+        if self.calls.writes.len() + self.calls.reads.len() + waiting >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
         if let Some(refused) = self.refuse_level(link, &call.request) {
             return send_answer(asked, &Err(refused), effects);
         }
+        directory_leases::admit(self, now, asked, call, effects);
+    }
+
+    /// Carries out a call that no directory lease holds back.
+    pub(crate) fn start_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
         match &call.request {
             MdsRequest::Levels => send_answer(asked, &self.levels(call.session), effects),
             MdsRequest::MdsStatus => send_answer(asked, &Ok(self.own_status()), effects),
@@ -273,7 +280,9 @@ impl<B: Base> MdsCore<B> {
         let session = call.session;
         self.calls.bind_session(session, asked.link);
         if let Some(why) = self.leading.then(|| self.refuse_to_log(&call.request)).flatten() {
-            return send_answer(asked, &Err(MdsError::Refused(why)), effects);
+            let refusal = Err(MdsError::Refused(why));
+            self.directory_leases.end(now.mono, asked, &refusal);
+            return send_answer(asked, &refusal, effects);
         }
         let missed = match &call.request {
             MdsRequest::ReplicaFailed { cs, chunks, .. } if chunks.is_empty() => Some(*cs),
@@ -296,7 +305,14 @@ impl<B: Base> MdsCore<B> {
             }
             Err(other) => MdsError::Unavailable(other.to_string()),
         };
-        self.calls.answer(token, &Err(error), effects);
+        self.answer_call(now, token, &Err(error), effects);
+    }
+
+    /// Answers a call that was proposed.
+    pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
+        if let Some(asked) = self.calls.answer(token, answer, effects) {
+            self.directory_leases.end(now.mono, asked, answer);
+        }
     }
 
     fn renew(&mut self, now: Now, link: LinkId, client: ClientId) -> Answer {
@@ -346,9 +362,10 @@ impl<B: Base> MdsCore<B> {
             if let Some((asked, call)) = self.calls.reads.remove(&token) {
                 let answer = match call.request {
                     MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
-                    request if let Some(why) = self.needs_finalize(&request) => Err(MdsError::Refused(why)),
-                    request => {
-                        let mut answer = self.meta.query(&request);
+                    ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
+                    ref request => {
+                        let mut answer = self.meta.query(request);
+                        directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
                         answer
                     }

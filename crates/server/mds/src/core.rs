@@ -2,8 +2,9 @@
 
 use crate::backup::Backups;
 use crate::base::{Base, BaseError};
-use crate::calls::Calls;
+use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
+use crate::directory_leases::{self, DirectoryLeases};
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
 use crate::group::Group;
@@ -68,6 +69,7 @@ pub struct MdsCore<B: Base> {
     pub(crate) rooms: FreeSpace,
     pub(crate) probes: Probes,
     pub(crate) feed: Feed,
+    pub(crate) directory_leases: DirectoryLeases,
     pub(crate) reports: Reports,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
@@ -97,6 +99,7 @@ impl<B: Base> MdsCore<B> {
             rooms: FreeSpace::default(),
             probes: Probes::default(),
             feed: Feed::starting_at(applied),
+            directory_leases: DirectoryLeases::default(),
             reports: Reports::default(),
             leading: false,
             state_lost: false,
@@ -195,7 +198,7 @@ impl<B: Base> MdsCore<B> {
         // After the answers to those whose commands were committed: they wait, the other servers do not.
         self.send_raft(&mut out, effects);
         for token in out.dropped.drain(..) {
-            self.calls.answer(token, &Err(MdsError::Unknown), effects);
+            self.answer_call(now, token, &Err(MdsError::Unknown), effects);
         }
         for (token, index) in out.read_ready.drain(..) {
             self.calls.read_ready(token, index);
@@ -326,7 +329,7 @@ impl<B: Base> MdsCore<B> {
                     self.refresh_group();
                 }
                 if let Some(token) = committed.token {
-                    self.calls.answer(token, &applied.reply, effects);
+                    self.answer_call(now, token, &applied.reply, effects);
                 }
                 for effect in applied.effects {
                     self.meta_effect(now, effect, effects);
@@ -378,10 +381,17 @@ impl<B: Base> MdsCore<B> {
                 .log
                 .push(format!("elected leader of the metadata servers in term {}", self.consensus.status().term));
             self.begin_duty(now);
+            let status = self.consensus.status();
+            // What is not applied yet may open a session.
+            let has_holders = self.meta.sessions().next().is_some() || status.last > self.applied + 1;
+            self.directory_leases = DirectoryLeases::new(now.mono, status.term, has_holders);
             self.rooms.begin_to_lead();
             self.stop_receiving(effects);
         } else {
             effects.log.push("no longer the leader of the metadata servers".to_owned());
+            for asked in self.directory_leases.abandon() {
+                send_answer(asked, &Err(self.not_leader()), effects);
+            }
             self.calls.lost_leadership(effects);
         }
     }
@@ -427,7 +437,9 @@ impl<B: Base> MdsCore<B> {
         if self.images.writing() {
             self.look_at_images(effects);
         }
+        directory_leases::look(self, now, effects);
         if self.leader_tasks.due(now.mono, DUTY_PERIOD) {
+            self.directory_leases.expire(now.mono);
             self.backups.look(now.mono);
             self.reports.expire(now.mono);
             self.probes.look(now.mono, effects);
@@ -469,6 +481,7 @@ impl<B: Base> Process for MdsCore<B> {
         }
         let duty = self.leader_tasks.next(DUTY_PERIOD).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
+        let duty = self.directory_leases.next_look(now.mono).map_or(duty, |look| look.min(duty));
         effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| tick.min(duty)));
     }
 }

@@ -15,6 +15,7 @@ pub mod base;
 mod calls;
 mod checkpoint;
 pub mod core;
+mod directory_leases;
 pub mod disaster;
 mod feed;
 mod free_space;

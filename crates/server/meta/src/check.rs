@@ -10,7 +10,7 @@ use cairn_wire::mds::{ChunkCounts, InodeKind, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<K: Kv> Meta<K> {
-    fn table(&self, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub(crate) fn table(&self, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
         self.kv.scan(&[table], &[table + 1], usize::MAX)
     }
 
@@ -29,6 +29,7 @@ impl<K: Kv> Meta<K> {
         self.check_chunks(&inodes);
         self.check_layers(&inodes);
         self.check_stripes();
+        crate::packs::check(self, &inodes);
     }
 
     fn check_tree(&self, inodes: &BTreeMap<InodeId, Inode>) {
@@ -62,6 +63,7 @@ impl<K: Kv> Meta<K> {
                     assert_eq!(inode.nlink, expected, "links of directory {id}");
                 }
                 InodeKind::Volume => {}
+                _ if cairn_wire::mds::small_files::is_pack(VolumeId::of_inode(*id)) => {}
                 _ => assert_eq!(inode.nlink, found, "links of {id}"),
             }
             assert!(inode.kind == InodeKind::Directory || all == 0, "{id} is no directory and has entries");

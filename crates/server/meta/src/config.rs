@@ -55,6 +55,13 @@ pub const PARAMETERS: &[Parameter] = &[
         doc: "Number of ports from gen.forward_port on; each gateway, mount and NFS server of a host takes one.",
     },
     Parameter {
+        key: crate::packs::ENABLED,
+        default: 1,
+        min: 0,
+        max: 1,
+        doc: "1: new files of up to 64 KiB are stored in packs; 0: each gets a chunk of its own.",
+    },
+    Parameter {
         key: "mds.alloc.fill_margin",
         default: 5,
         min: 0,
@@ -148,6 +155,7 @@ pub const PARAMETERS: &[Parameter] = &[
 fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
+        crate::packs::ENABLED => Level::PACKS,
         _ if key.starts_with("gen.") => Level::SERVICES,
         _ => Level(0),
     };

@@ -165,6 +165,8 @@ impl<K: Kv> Meta<K> {
                 vec![self.queue_seal(volume, effort, true)]
             }
             JobKind::Repair { data } => self.queue_repair(data).into_iter().collect(),
+            JobKind::Compact { pack } => crate::packs::retry_compaction(self, pack).into_iter().collect(),
+            JobKind::Index => vec![crate::packs::queue_index(self)],
         };
         reply(ids.into_iter().filter_map(|id| Some(self.job(id).ok()?.info)))
     }

@@ -28,6 +28,7 @@ mod level;
 mod monitor;
 mod namespace;
 mod nodes;
+mod packs;
 pub mod quota;
 pub mod recover;
 mod redundancy;

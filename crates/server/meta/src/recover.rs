@@ -16,6 +16,7 @@ mod files;
 mod freed;
 mod gone;
 mod layers;
+mod packs;
 mod plausible;
 mod report;
 mod stripes;
@@ -154,9 +155,12 @@ fn make(
         layered: BTreeSet::new(),
         heads: BTreeMap::new(),
         stripes: Default::default(),
+        directory: None,
+        with_data: BTreeSet::new(),
     };
     recovery.identify(cluster)?;
     recovery.forget_the_living();
+    recovery.mark_packs();
     recovery.read_stripes(headers);
     let servers = recovery.servers(listings)?;
     recovery.advance_ids(listings);
@@ -181,6 +185,12 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
         }
     }
     Ok(first.cluster)
+}
+
+/// A free name in the root, for the directory of what has no name.
+pub(crate) fn directory_name<K: Kv>(meta: &Meta<K>) -> String {
+    let mut names = std::iter::once("recovered".to_owned()).chain((2u64..).map(|n| format!("recovered-{n}")));
+    names.find(|name| meta.entry(InodeId::ROOT, name.as_bytes()).is_none()).expect("names do not end")
 }
 
 /// The chunk servers that a store names: its own, and those its copies mention.
@@ -211,6 +221,10 @@ struct Recovery<'a> {
     /// For each volume with layers its head, or the snapshot that gets a new one.
     heads: BTreeMap<VolumeId, LayerId>,
     stripes: stripes::Stripes,
+    /// The directory for what has no name, once it is made.
+    directory: Option<InodeId>,
+    /// Volumes of which a chunk server has data.
+    with_data: BTreeSet<VolumeId>,
 }
 
 impl Recovery<'_> {
@@ -377,7 +391,7 @@ impl Recovery<'_> {
         let copies = || listings.iter().flat_map(|listing| &listing.copies);
         let fenced = listings.iter().flat_map(|listing| &listing.epochs).map(|(volume, _)| volume.0);
         let chunk = copies().map(|copy| copy.chunk.0).max().unwrap_or(0);
-        let volume = copies().map(|copy| copy.volume.0).chain(fenced).max().unwrap_or(0);
+        let volume = copies().map(|copy| copy.volume.0).chain(fenced).map(packs::number_of).max().unwrap_or(0);
         let globals = &mut self.meta.globals;
         globals.next_chunk = globals.next_chunk.max(chunk.saturating_add(1)).saturating_add(CHUNK_MARGIN);
         globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN);
@@ -403,6 +417,7 @@ impl Recovery<'_> {
         }
         self.leave_out_freed(&old, &mut places);
         self.follow_chunk_sizes(&mut old, &places);
+        self.make_unknown_packs(&places);
         self.admit_headers(&places);
         self.make_nameless_volumes(&places);
         self.drop_odd_copies(&mut places);
@@ -534,9 +549,7 @@ impl Recovery<'_> {
 
     /// A new directory in the root, for what has no name.
     fn make_directory(&mut self) -> (InodeId, String) {
-        let names = std::iter::once("recovered".to_owned()).chain((2u64..).map(|n| format!("recovered-{n}")));
-        let mut free = names.filter(|name| self.meta.entry(InodeId::ROOT, name.as_bytes()).is_none());
-        let name = free.next().expect("names do not end");
+        let name = directory_name(&self.meta);
         let id = InodeId(self.meta.globals.next_inode);
         self.meta.globals.next_inode += 1;
         self.meta.globals.inodes += 1;
@@ -549,6 +562,7 @@ impl Recovery<'_> {
         root.size += 1;
         root.nlink += 1;
         self.meta.put_inode(InodeId::ROOT, &root);
+        self.directory = Some(id);
         (id, name)
     }
 
@@ -711,6 +725,7 @@ impl Recovery<'_> {
         if last == 0 {
             return;
         }
+        self.with_data.insert(volume);
         let end = index.saturating_mul(inode.policy.chunk_size()).saturating_add(u64::from(last) * BLOCK_SIZE_U64);
         if end <= inode.size.next_multiple_of(BLOCK_SIZE_U64) {
             return;
@@ -746,10 +761,12 @@ impl Recovery<'_> {
             }
         }
         self.finish_layers();
+        self.finish_packs();
         let globals = &mut self.meta.globals;
         globals.config.insert(HOLD.to_owned(), 1);
         globals.topology_revision += 1;
         (self.report.inodes, self.report.block_volumes) = (globals.inodes, globals.volumes);
+        self.report.inodes -= crate::packs::sums(&self.meta).packs;
         let text = format!(
             "the metadata was recovered from {} chunk servers; nothing is deleted until {HOLD} is set to 0",
             self.report.servers.len()

@@ -321,7 +321,9 @@ impl<K: Kv> Meta<K> {
             VolumeResize { volume, size, shrink } => self.volume_resize(client, volume, size, shrink, now_ns),
             VolumeDelete { volume } => self.volume_delete(volume).inspect(|_| self.note(Change::Volume(volume))),
             VolumeRename { volume, name } => self.volume_rename(volume, name, now_ns),
+            SmallFile(request) => crate::packs::call(self, client, request),
             LeaseAcquire { volume, mode } => {
+                crate::packs::refuse_if_packed(self, InodeId(volume.0))?;
                 self.refuse_if_layered(volume)?;
                 self.lease_acquire(client, volume, mode).inspect(|_| self.may_write(volume, mode))
             }
@@ -395,6 +397,7 @@ impl<K: Kv> Meta<K> {
             Job(request) => self.job_query(request),
             Stripe(request) => self.stripe_query(request),
             Service(request) => self.service_query(request),
+            SmallFile(request) => crate::packs::query(self, request),
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
             Topology => Ok(self.topology()),

@@ -56,7 +56,7 @@ impl From<MdsError> for Error {
             NotFound(_) => Code::NotFound,
             Exists(_) => Code::AlreadyExists,
             Invalid(_) => Code::InvalidArgument,
-            Refused(_) | Posix(_) | Held { .. } => Code::FailedPrecondition,
+            Refused(_) | Posix(_) | Held { .. } | Packed(_) => Code::FailedPrecondition,
             StaleEpoch { .. } => Code::Aborted,
             NoSpace(_) => Code::ResourceExhausted,
             NotLeader { .. } | Unavailable(_) | Unknown | SessionEnded(_) | SessionRevoked(_) | NotSent(_) => {

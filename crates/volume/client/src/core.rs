@@ -690,7 +690,7 @@ impl ClientCore {
                     self.with_volume(now, out, key, |volume, ctx| volume.on_map_changed(ctx));
                 }
             }
-            Push::OrdersWaiting => {}
+            Push::OrdersWaiting | Push::DirectoryRecall { .. } => {}
         }
         self.done.push(Completion::Notice(Notice::Push(push)));
     }

@@ -28,6 +28,7 @@ mod shell;
 mod stall;
 mod timers;
 mod unflushed;
+mod unpack;
 mod volume;
 
 pub use close_report::{CloseError, Left, LeftVolume};

@@ -474,8 +474,28 @@ impl LocalClient {
         answer.await.unwrap_or_else(|_| Err(MdsError::Unavailable("the client was closed".to_owned())))
     }
 
-    /// Opens a volume; `done` is called with it.
+    /// Opens a volume; `done` is called with it. A file that is stored in a pack is moved to its own volume first.
     pub fn open_with(
+        &self,
+        volume: VolumeId,
+        mode: LeaseMode,
+        rule: SizeRule,
+        done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
+    ) {
+        let (client, done) = (Rc::downgrade(&self.0), Box::new(done) as Box<dyn FnOnce(_)>);
+        self.open_unless_packed(volume, mode, rule, move |result| match (result, client.upgrade().map(Self)) {
+            (Err(OpenError::Mds(MdsError::Packed(file))), Some(client)) => runtime::spawn(async move {
+                match crate::unpack::unpack(&client, file).await {
+                    Ok(()) => client.open_unless_packed(volume, mode, rule, done),
+                    Err(error) => done(Err(error)),
+                }
+            }),
+            (result, _) => done(result),
+        });
+    }
+
+    /// As [`LocalClient::open_with`], but a file that is stored in a pack fails with [`MdsError::Packed`].
+    pub fn open_unless_packed(
         &self,
         volume: VolumeId,
         mode: LeaseMode,

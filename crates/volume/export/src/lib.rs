@@ -9,7 +9,7 @@
 
 pub mod keys;
 
-pub use cairn_layers::{Cluster, Error, FileHolder, Volume};
+pub use cairn_layers::{Cluster, Error, FileHolder, Volume, packs};
 
 use cairn_cipher::MasterKey;
 use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule};

@@ -17,6 +17,7 @@ mod error;
 mod geometry;
 pub mod jobs;
 mod open_layer;
+pub mod packs;
 mod read;
 pub mod stream;
 mod volume;

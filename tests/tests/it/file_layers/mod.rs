@@ -1,6 +1,7 @@
 //! Files with layers: clones, erasure coding and encryption.
 
 mod clones;
+mod packs;
 mod storage;
 mod unnamed;
 

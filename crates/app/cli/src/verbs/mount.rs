@@ -54,6 +54,9 @@ pub struct MountArgs {
     /// Uses the kernel's write-back cache, which makes small writes faster.
     #[arg(long)]
     writeback: bool,
+    /// Commits creates, closes and unlinks in batches, which makes small files faster. A crash can undo the last ones.
+    #[arg(long)]
+    async_metadata: bool,
     /// Comma-separated mount options, as for mount(8). After `mount`, `-o LIST` means the same.
     #[arg(long = "options", value_name = "LIST")]
     options: Vec<String>,
@@ -155,6 +158,7 @@ fn apply(args: &MountArgs, options: &mut MountOptions) -> Result<()> {
         (args.read_only, "ro"),
         (args.fail_on_nospace, "fail-on-nospace"),
         (args.writeback, "writeback"),
+        (args.async_metadata, "async-metadata"),
         (args.private, "noallow_other"),
         (args.foreground, "foreground"),
     ];

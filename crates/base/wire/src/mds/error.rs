@@ -65,6 +65,9 @@ pub enum MdsError {
     /// [`MdsRequest::takes_name`].
     #[error("session {0} ended before the call was sent")]
     NotSent(ClientId),
+    /// The content of the file is in a pack, not in the volume with its id.
+    #[error("{0} is stored in a pack")]
+    Packed(cairn_types::InodeId),
 }
 
 fn errno_text(errno: i32) -> String {

@@ -36,6 +36,13 @@ pub enum JobKind {
         /// The data volume of the layer.
         data: VolumeId,
     },
+    /// Copies the live records of a pack to other packs, so that it can be freed.
+    Compact {
+        /// The pack.
+        pack: VolumeId,
+    },
+    /// Finds the files in packs that recovered metadata do not know.
+    Index,
 }
 
 impl JobKind {
@@ -46,6 +53,8 @@ impl JobKind {
             Self::Flatten { .. } => "flatten",
             Self::Seal { .. } => "seal",
             Self::Repair { .. } => "repair",
+            Self::Compact { .. } => "compact",
+            Self::Index => "index",
         }
     }
 
@@ -53,7 +62,7 @@ impl JobKind {
     pub fn volume(self) -> Option<VolumeId> {
         match self {
             Self::Flatten { volume } | Self::Seal { volume, .. } => Some(volume),
-            Self::Merge { .. } | Self::Repair { .. } => None,
+            Self::Merge { .. } | Self::Repair { .. } | Self::Compact { .. } | Self::Index => None,
         }
     }
 }

@@ -204,4 +204,6 @@ pub enum MdsReply {
     Service(services::ServiceReply),
     /// About erasure coding.
     Stripe(super::stripes::StripeReply),
+    /// About packs, directory leases and batches.
+    SmallFile(super::small_files::SmallFileReply),
 }

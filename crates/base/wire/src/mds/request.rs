@@ -566,6 +566,8 @@ pub enum MdsRequest {
     /// Creates a file without a name, and does [`Self::OpenHandle`] on it; answered by [`MdsReply::Attr`]. Of
     /// [`Level::UNNAMED_FILES`].
     CreateUnnamed(UnnamedFile),
+    /// Packs, directory leases and batches. Of [`Level::PACKS`].
+    SmallFile(small_files::SmallFileRequest),
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -603,6 +605,7 @@ impl MdsRequest {
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
+            Self::SmallFile(_) => Level::PACKS,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -680,6 +683,7 @@ impl MdsRequest {
             // Under this lease the rest of the last chunk was trimmed. Somebody may have written there since.
             Self::VolumeResize { shrink, .. } => *shrink,
             Self::CloseHandle { .. } => true,
+            Self::SmallFile(request) => request.rests_on_session(),
             _ => false,
         }
     }
@@ -699,6 +703,7 @@ impl MdsRequest {
             Job(request) => return request.is_read(),
             Service(request) => return request.is_read(),
             Stripe(request) => return request.is_read(),
+            SmallFile(request) => return request.is_read(),
             _ => {}
         }
         matches!(

@@ -712,9 +712,9 @@ impl Filesystem for Kernel {
         self.run(move |core| core.release_directory(handle.0));
     }
 
-    // Changes of directories are durable when they are answered.
-    fn fsyncdir(&self, _request: &Request, _inode: INodeNo, _handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        reply.ok();
+    fn fsyncdir(&self, request: &Request, inode: INodeNo, _handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let caller = caller_of(request);
+        self.run(move |core| core.sync(id(inode), core.answer_to(caller, empty_reply(reply))));
     }
 
     fn statfs(&self, request: &Request, _inode: INodeNo, reply: ReplyStatfs) {

@@ -2,6 +2,7 @@
 //! [`crate::file::table`]).
 
 use crate::Errno;
+use crate::backend::Commit;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done, Later};
 use crate::file::table::{AttrAge, File};
@@ -35,6 +36,7 @@ impl Core {
     /// Tells the metadata servers size and times, if they do not know them. Fails when the lease under which they were
     /// changed was lost before they knew.
     pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
+        let done = self.then_commit(file, Commit::Report, done);
         if !file.is_dirty() && !file.attr_busy.get() {
             self.dirty.borrow_mut().remove(&file.inode);
             done(Ok(()));
@@ -67,8 +69,14 @@ impl Core {
     /// As [`Core::report`], as far as the data cannot be read back without it when `data_only` (`fdatasync(2)`): so
     /// overwriting goes on while no metadata server answers.
     pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
+        let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
         let is_size_known = !file.size_dirty.get() && !file.size_under_way.get();
         if data_only && is_size_known { done(Ok(())) } else { self.report(file, done) }
+    }
+
+    fn then_commit(&self, file: &File, what: Commit, done: Done<()>) -> Done<()> {
+        let (backend, inode) = (Rc::clone(&self.backend), file.inode);
+        Box::new(move |result| backend.commit(inode, what, Box::new(move |committed| done(result.and(committed)))))
     }
 
     /// What is to be reported; from here on it counts as reported. Call inside [`Core::enter_attr`].

@@ -34,7 +34,7 @@
 //!   tries again.
 
 use crate::Errno;
-use crate::backend::Volume;
+use crate::backend::{Overwrites, Volume};
 use crate::core::{Core, Later};
 use crate::sharing::Holder;
 use cairn_types::InodeId;
@@ -267,6 +267,10 @@ impl File {
         }
     }
 
+    pub(crate) fn expect_overwrites(&self, when: Overwrites) {
+        self.held(LeaseMode::Exclusive).iter().for_each(|volume| volume.expect_overwrites(when));
+    }
+
     pub(crate) fn is_held(&self) -> bool {
         matches!(&*self.lease.borrow(), Lease::Held { .. })
     }
@@ -478,7 +482,7 @@ impl Core {
             self.drop_if_unused(file);
             return;
         }
-        if self.is_closing() {
+        if self.is_closing() || file.held(LeaseMode::Shared).is_some_and(|volume| volume.is_unleased()) {
             self.depart(file, Departure::Idle);
             return;
         }

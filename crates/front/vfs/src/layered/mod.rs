@@ -96,7 +96,7 @@ impl Files {
 
     fn attempt(self: &Rc<Self>, file: VolumeId, mode: LeaseMode, attempts: usize, done: OpenDone) {
         let files = Rc::clone(self);
-        self.client.open_with(file, mode, SizeRule::File, move |result| match result {
+        self.client.open_unless_packed(file, mode, SizeRule::File, move |result| match result {
             Ok(volume) => done(Ok(FileContent::plain(&files, volume))),
             // It is in use while this client still has its inode as a layer.
             Err(refusal @ (OpenError::Mds(MdsError::Refused(_)) | OpenError::InUse(_))) => {

@@ -231,7 +231,8 @@ impl Core {
     fn cut_off(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
         // Zeroing waits for the writes under way there. Else they would end after the truncation.
         let old = file.coming_end();
-        if file.fences.get() != fences || size >= old || planted!("truncate_leaves_the_tail") {
+        let is_emptied = size == 0 && file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
+        if file.fences.get() != fences || size >= old || is_emptied || planted!("truncate_leaves_the_tail") {
             return self.set_size(fences, file, size, set, done);
         }
         let op = BlockOp::Discard { offset: size, len: old - size };

@@ -1,6 +1,7 @@
 //! Operations on open files: open, read, write, flush, fsync and release.
 
 use crate::Errno;
+use crate::backend::Overwrites;
 use crate::convert::{FILE_SIZE_MAX, of_inode};
 use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
@@ -105,6 +106,9 @@ impl Core {
         let handle = self.enter_handle(file, flags);
         let answer = Opened { handle, flags };
         self.prefetch_capabilities(file);
+        if flags & libc::O_ACCMODE == libc::O_RDWR || flags & libc::O_DSYNC != 0 {
+            file.expect_overwrites(Overwrites::AfterOpen);
+        }
         // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
         let outdated = self.told(file.inode).is_some_and(|told| told.size != file.size());
         if outdated {
@@ -326,6 +330,9 @@ impl Core {
         let done = if is_direct { self.past_the_cache(file, (offset, len), done) } else { done };
         let durable = write.flags & libc::O_DSYNC != 0;
         let data_only = write.flags & libc::O_SYNC != libc::O_SYNC;
+        if durable {
+            file.expect_overwrites(Overwrites::AfterSync);
+        }
         let op = BlockOp::Write { offset, data: write.data, fua: durable };
         let written = Rc::clone(file);
         self.io_with_room(file, op, write.caller, move |core, result| match result {
@@ -364,6 +371,9 @@ impl Core {
             Err(errno) => return done(Err(errno)),
         };
         let file = Rc::clone(&handle.file);
+        if handle.writer {
+            file.expect_overwrites(Overwrites::AfterSync);
+        }
         let told = move |result: Result<(), Errno>| {
             let losses = handle.file.losses.get();
             let is_news = handle.losses.replace(losses) != losses;

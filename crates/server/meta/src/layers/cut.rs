@@ -56,6 +56,7 @@ impl<K: Kv> Meta<K> {
             // Files have no snapshots.
             let inode = if name.is_some() { self.block_volume(*volume)? } else { self.layer_owner(*volume)? };
             if inode.kind == InodeKind::File {
+                crate::packs::refuse_if_packed(self, cairn_types::InodeId(volume.0))?;
                 if self.extras(*volume).head.is_none() {
                     self.file_layers(*volume)?;
                     self.plain_file_end(*volume, &inode)?;

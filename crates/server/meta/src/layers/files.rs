@@ -13,6 +13,7 @@ use cairn_types::{BLOCK_SIZE_U64, ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::file_layers::{FileLayerRequest, FileLayers, SEALED_FILE_SIZE_MIN};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerReply, LayerState, Marker};
+use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply};
 
 /// The capacity of a file is a multiple of this.
@@ -50,6 +51,11 @@ impl<K: Kv> Meta<K> {
         inode.ok_or_else(|| MdsError::NotFound(InodeId(file.0).to_string()))
     }
 
+    /// True for a regular file that can be opened.
+    pub fn is_file(&self, id: InodeId) -> bool {
+        !is_pack(VolumeId::of_inode(id)) && self.file_inode(VolumeId::of_inode(id)).is_ok()
+    }
+
     /// The inode of something that may have layers: a block volume or a file.
     pub(crate) fn layer_owner(&self, volume: VolumeId) -> Result<Inode, MdsError> {
         self.block_volume(volume).or_else(|error| self.file_inode(volume).map_err(|_| error))
@@ -58,6 +64,7 @@ impl<K: Kv> Meta<K> {
     /// The name of a block volume or file in jobs and events.
     pub(crate) fn owner_name(&self, volume: VolumeId) -> String {
         match self.layer_owner(volume) {
+            _ if is_pack(volume) => crate::packs::name(volume),
             Ok(inode) if inode.kind == InodeKind::File => format!("file {}", InodeId(volume.0)),
             Ok(inode) => String::from_utf8_lossy(&inode.text).into_owned(),
             Err(_) => volume.to_string(),

@@ -78,7 +78,7 @@ impl<K: Kv> Meta<K> {
         self.unfinished_jobs().filter(|job| job.info.owner == Some(client)).any(|job| match job.info.kind {
             JobKind::Merge { layer: target, .. } => target == id && self.merge_source(id, layer).is_some(),
             JobKind::Flatten { volume } => self.clone_root(volume).is_some_and(|(root, _)| root == id),
-            JobKind::Seal { .. } | JobKind::Repair { .. } => false,
+            JobKind::Seal { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
         })
     }
 

@@ -83,7 +83,7 @@ impl<K: Kv> Meta<K> {
             health: self.health(),
             capacity,
             used,
-            inodes: self.globals.inodes,
+            inodes: self.globals.inodes - crate::packs::sums(self).packs,
             volumes: self.globals.volumes,
             chunks: self.globals.counts,
             damaged: self.damaged.len() as u64,
@@ -120,6 +120,6 @@ impl<K: Kv> Meta<K> {
         let capacity = placement::allocatable(&capacity, copies).max(free);
         let limit = |(quota, left): (u64, u64)| (capacity.min(quota / copies), free.min(left / copies));
         let (capacity, free) = self.quota().map_or((capacity, free), limit);
-        MdsReply::StatFs { capacity, free, inodes: self.globals.inodes }
+        MdsReply::StatFs { capacity, free, inodes: self.globals.inodes - crate::packs::sums(self).packs }
     }
 }

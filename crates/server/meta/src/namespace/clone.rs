@@ -66,7 +66,9 @@ impl<K: Kv> Meta<K> {
         if self.entry(parent, name).is_some() {
             return Err(posix(errno::EEXIST));
         }
-        let is_file = from.kind == InodeKind::File;
+        // The clone of a packed file shares its record.
+        let pointer = crate::packs::pointer(self, source);
+        let is_file = from.kind == InodeKind::File && pointer.is_none();
         let content = is_file.then(|| self.content_of(VolumeId::of_inode(source), &from, basis)).flatten();
         if is_file && content.is_none() {
             return Ok(MdsReply::Layer(LayerReply::Busy));
@@ -93,7 +95,11 @@ impl<K: Kv> Meta<K> {
             (inode.size, inode.lease.remains) = (content.size, content.remains);
             inode.allocated = if content.size == from.size { from.allocated } else { whole_blocks(content.size) };
         }
+        if pointer.is_some() {
+            (inode.size, inode.allocated) = (from.size, from.allocated);
+        }
         self.put_inode(id, &inode);
+        crate::packs::set_pointer(self, id, pointer);
         if let Some(content) = content {
             self.replace_content(source, id, &inode, content.layer);
         }

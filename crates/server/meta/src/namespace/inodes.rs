@@ -6,12 +6,14 @@
 //! [`MdsRequest::OpenHandle`]: cairn_wire::mds::MdsRequest::OpenHandle
 
 use crate::command::{Answer, Recipient};
+use crate::packs;
 use crate::state::{Meta, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Push, SetAttr, XATTR_VALUE_MAX};
 
 /// Largest size of a file or volume: the client's address space.
@@ -35,11 +37,18 @@ impl<K: Kv> Meta<K> {
             return Err(posix(errno::EFBIG));
         }
         let volume = VolumeId::of_inode(inode);
+        let changes_size = set.size.is_some_and(|size| size != record.size) || set.grow_to > Some(record.size);
+        if changes_size && set.size != Some(0) {
+            packs::refuse_if_packed(self, inode)?;
+        }
         if let Some(size) = set.size {
             if size < record.size && !self.shrinks_in_layers(client, inode, &record)? {
                 // Chunks must not vanish under a holder that still writes to them.
                 self.refuse_if_held(Some(client), volume, &record.lease)?;
                 self.drop_past(volume, &mut record, size)?;
+            }
+            if size == 0 {
+                packs::set_pointer(self, inode, None);
             }
             self.resize(client, volume, &mut record, size);
             record.touch(now_ns);
@@ -216,6 +225,9 @@ impl<K: Kv> Meta<K> {
         if record.is_hidden() {
             self.free_file_of_head(VolumeId::of_inode(inode));
         }
+        if record.nlink > 0 && is_pack(VolumeId::of_inode(inode)) {
+            return packs::reconsider(self, VolumeId::of_inode(inode));
+        }
         if record.nlink > 0 || record.handles > 0 {
             return;
         }
@@ -234,6 +246,7 @@ impl<K: Kv> Meta<K> {
             InodeKind::Volume => self.globals.volumes -= u64::from(!record.is_hidden()),
             _ => self.globals.inodes -= 1,
         }
+        packs::set_pointer(self, inode, None);
         if record.chunks == 0 && record.xattr_bytes == 0 {
             self.delete(&keys::inode(inode));
         } else {

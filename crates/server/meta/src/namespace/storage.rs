@@ -14,7 +14,7 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
 
 impl<K: Kv> Meta<K> {
     /// The master key of an encrypted file or directory.
-    pub(super) fn key_of(&self, id: InodeId) -> Option<KeyId> {
+    pub(crate) fn key_of(&self, id: InodeId) -> Option<KeyId> {
         let extras = self.extras(VolumeId::of_inode(id));
         match extras.head {
             Some(head) => Some(Encryption::of_marker(&self.layer(head).ok()?.marker)?.key),

@@ -199,6 +199,18 @@ impl<K: Kv> Meta<K> {
         lease: bool,
         now_ns: u64,
     ) -> Answer {
+        self.create_as(client, (parent, name), (None, new), lease, now_ns)
+    }
+
+    /// As [`Meta::create`], under a number that was set aside if there is one.
+    pub(crate) fn create_as(
+        &mut self,
+        client: ClientId,
+        (parent, name): (InodeId, &[u8]),
+        (reserved, new): (Option<InodeId>, NewInode),
+        lease: bool,
+        now_ns: u64,
+    ) -> Answer {
         check_name(name)?;
         let mut directory = self.named_directory(parent)?;
         let (key, slot) = self.free_slot(parent, name)?;
@@ -215,8 +227,7 @@ impl<K: Kv> Meta<K> {
         {
             return Err(MdsError::Invalid("a lease is granted on files, to client sessions".into()));
         }
-        let inode = InodeId(self.globals.next_inode);
-        self.globals.next_inode += 1;
+        let inode = reserved.unwrap_or_else(|| InodeId(self.fresh_id()));
         let mut record = Inode::new(kind, new.mode, new.uid, new.gid, directory.policy, now_ns);
         record.rdev = new.rdev;
         record.size = new.text.len() as u64;

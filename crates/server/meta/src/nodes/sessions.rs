@@ -12,6 +12,7 @@ use crate::storage::record::{Session, SessionState};
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::services::Change;
+use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{CALL_WINDOW, Call, MdsError, MdsReply, MdsRequest, SESSION_TERM, SessionKind, Severity};
 use std::collections::BTreeMap;
 
@@ -80,7 +81,9 @@ impl<K: Kv> Meta<K> {
         }
         let forget_rename =
             planted!("rename_retry_executes_again") && matches!(call.request, MdsRequest::Rename { .. });
-        if let Some(reply) = session.replies.get(&call.sequence).filter(|_| !forget_rename) {
+        let forget_batch = planted!("batch_is_applied_twice")
+            && matches!(call.request, MdsRequest::SmallFile(SmallFileRequest::Batch(_)));
+        if let Some(reply) = session.replies.get(&call.sequence).filter(|_| !forget_rename && !forget_batch) {
             return cairn_wire::decode("remembered answer", reply).expect("encoded by ourselves");
         }
         if call.sequence == 0 {

@@ -59,7 +59,12 @@ impl Recovery<'_> {
         };
         self.headers.retain(|_, header| !is_plain(header.volume));
         self.layered = self.headers.iter().flat_map(|(data, header)| [*data, header.volume]).collect();
-        let highest = self.headers.values().map(|header| header.layer.0.max(header.volume.0)).max().unwrap_or(0);
+        let highest = self
+            .headers
+            .values()
+            .map(|header| header.layer.0.max(super::packs::number_of(header.volume.0)))
+            .max()
+            .unwrap_or(0);
         self.meta.globals.next_inode = self.meta.globals.next_inode.max(highest + 1);
         if !self.headers.is_empty() {
             self.meta.globals.version = self.meta.globals.version.max(Level::SERVICES.0);

@@ -422,6 +422,8 @@ pub struct Report {
     pub gone: Vec<(VolumeId, String, u64)>,
     /// What to look at.
     pub problems: Vec<Problem>,
+    /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
+    pub packs: u64,
 }
 
 impl Report {

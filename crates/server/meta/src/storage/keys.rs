@@ -119,6 +119,14 @@ pub const STRIPE_COUNTS: u8 = b'4';
 pub const PIN: u8 = b'8';
 /// Whether the content of a block volume has changed: volume.
 pub const CONTINUITY: u8 = b'9';
+/// Pack: pack; pack 0: sums over all packs.
+pub const PACK: u8 = b'!';
+/// Where the content of a packed file is: inode.
+pub const POINTER: u8 = b'#';
+/// File in a pack: pack, inode.
+pub const MEMBER: u8 = b'$';
+/// Pack that has space and no writer: key of its class, pack.
+pub const SPARE_PACK: u8 = b'%';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

@@ -4,11 +4,13 @@ use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Serve
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::nodes::{lineage::Known, removal::Survey};
+use crate::packs::{Pack, PackSums};
 use crate::redundancy::out_of_space::Usage;
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::layers::Continuity;
+use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
 use serde::{Serialize, de::DeserializeOwned};
@@ -76,6 +78,9 @@ records! {
     Job,
     Layer,
     LayerId,
+    Pack,
+    PackSums,
+    Pointer,
     Sealed,
     ServiceValue,
     Settings,

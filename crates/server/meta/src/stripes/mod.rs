@@ -43,7 +43,7 @@ pub(crate) fn group_id(key: &[u8]) -> GroupId {
 }
 
 /// The family of a job that waits for no other. A real marker does not begin with zeros.
-fn own_family(id: VolumeId) -> Marker {
+pub(crate) fn own_family(id: VolumeId) -> Marker {
     let mut family = Marker::default();
     family[24..].copy_from_slice(&id.0.to_le_bytes());
     family

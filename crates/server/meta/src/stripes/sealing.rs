@@ -74,6 +74,7 @@ impl<K: Kv> Meta<K> {
         }
         self.set_policy(InodeId(volume.0), inode, policy, now_ns)?;
         self.change_extras(volume, |old| *old = extras);
+        crate::packs::follow_class(self, InodeId(volume.0));
         if before != after && has_data {
             self.queue_seal(volume, if after.is_some() { SealEffort::Full } else { SealEffort::Frozen }, true);
         }

@@ -41,7 +41,7 @@ fn visible(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> Vec<Job> {
         JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
             volumes.get(volume).is_some_and(|it| it.is_in(scope))
         }
-        JobKind::Merge { .. } | JobKind::Repair { .. } => false,
+        JobKind::Merge { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
     };
     jobs.iter().filter(is_visible).map(Job::from).collect()
 }
@@ -55,7 +55,7 @@ async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<JobI
             JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
                 volumes::find(&local.cluster, scope, &volume.0.to_string()).await.map(|_| job)
             }
-            JobKind::Merge { .. } | JobKind::Repair { .. } => Err(hidden()),
+            JobKind::Merge { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => Err(hidden()),
         }
     };
     found.await.map_err(|error| if error.is_not_found() { hidden() } else { error })

@@ -5,7 +5,7 @@ use crate::{Cluster, Error};
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::file_layers::{CloneBasis, FileLayerRequest};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
-use cairn_wire::mds::{Attr, InodeKind, MdsReply, MdsRequest};
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
 
 impl Cluster {
     /// Creates `name` in the directory `parent` as a clone of `source`, whoever has that open. The clone of a directory
@@ -24,7 +24,11 @@ impl Cluster {
         let mut reply = self.call(request(basis)).await?;
         if reply == MdsReply::Layer(LayerReply::Busy) {
             let on_cut = |layer: LayerId| request(CloneBasis::Cut(layer));
-            reply = self.cut_and(vec![(file, None)], Some(&on_cut)).await?;
+            reply = match self.cut_and(vec![(file, None)], Some(&on_cut)).await {
+                // Its writer has closed it meanwhile.
+                Err(Error::Mds(MdsError::Packed(_))) => self.call(request(CloneBasis::Nothing)).await?,
+                reply => reply?,
+            };
         }
         match reply {
             MdsReply::Attr(attr) => Ok(attr),

@@ -3,6 +3,7 @@
 //! A job can be stopped at any point and started again from the beginning: it writes only blocks that no reader sees,
 //! or that read the same afterwards, and one commit ends it.
 
+mod compact;
 mod flatten;
 mod merge;
 mod output;
@@ -139,6 +140,8 @@ async fn run_job(cluster: &Cluster, job: &JobInfo) {
         JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
         JobKind::Seal { volume, effort } => Box::pin(seal::run(cluster, id, volume, effort, &progress)).await,
         JobKind::Repair { data } => Box::pin(repair::run(cluster, id, data, &progress)).await,
+        JobKind::Compact { pack } => Box::pin(compact::run(cluster, pack, &progress)).await,
+        JobKind::Index => Box::pin(crate::packs::index_packs(cluster)).await,
     };
     let work = async {
         loop {

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-pub(super) struct Cache<V> {
+pub(crate) struct Cache<V> {
     ready: RefCell<FixedMap<u64, Rc<V>>>,
     /// Keys and their costs, oldest first.
     order: RefCell<VecDeque<(u64, usize)>>,
@@ -17,7 +17,7 @@ pub(super) struct Cache<V> {
 }
 
 impl<V> Cache<V> {
-    pub(super) fn new(cost_max: usize) -> Self {
+    pub(crate) fn new(cost_max: usize) -> Self {
         Self {
             ready: RefCell::default(),
             order: RefCell::default(),
@@ -31,8 +31,18 @@ impl<V> Cache<V> {
         self.ready.borrow().get(&key).cloned()
     }
 
+    /// Forgets an entry that is out of date.
+    pub(crate) fn remove(&self, key: u64) {
+        let mut order = self.order.borrow_mut();
+        if self.ready.borrow_mut().remove(&key).is_some()
+            && let Some((_, freed)) = order.iter().position(|(other, _)| *other == key).and_then(|at| order.remove(at))
+        {
+            self.cost.set(self.cost.get() - freed);
+        }
+    }
+
     /// The entry of `key`; `load` returns it with its cost.
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &self,
         key: u64,
         load: impl AsyncFnOnce() -> Result<(V, usize), Error>,

@@ -7,6 +7,7 @@ mod sealed;
 mod shards;
 mod view;
 
+pub(crate) use cache::Cache;
 pub(crate) use frozen_layer::{Cancel, FrozenLayer};
 pub(crate) use frozen_stack::FrozenStack;
 pub(crate) use shards::{ShardReader, Unreachable};

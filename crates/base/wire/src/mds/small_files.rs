@@ -1,0 +1,240 @@
+//! Requests about packs, directory leases and batches of changes. Design: `docs/design/small-files.md`.
+
+use super::stripes::Encoding;
+use super::{Attr, DirEntry, InodeKind, LeaseGrant, LeaseMode, MdsError, SetAttr};
+use cairn_types::{Duration, Epoch, FailureDomain, InodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// Largest file that is stored in a pack, in bytes.
+pub const PACKED_SIZE_MAX: u64 = 64 << 10;
+/// Size of the header of a record, in bytes.
+pub const RECORD_HEADER_SIZE: u64 = 40;
+/// Most changes in one batch, and most records in one request or reply.
+pub const BATCH_MAX: usize = 256;
+/// Inode numbers that one [`SmallFileRequest::ReserveInodes`] sets aside.
+pub const RESERVED_INODES: u64 = 4096;
+/// How long the leader honors a directory lease after it has granted or renewed it.
+pub const DIRECTORY_LEASE_TERM: Duration = Duration::from_secs(1);
+/// Set in the id of every pack and of nothing else, so that no file can pass for a pack in a recovery.
+pub const PACK_BIT: u64 = 1 << 52;
+
+/// True for the id of a pack.
+pub fn is_pack(volume: VolumeId) -> bool {
+    volume.0 / PACK_BIT == 1
+}
+
+/// The bytes that a record with `len` bytes of content takes in its pack.
+pub fn record_size(len: u32) -> u64 {
+    RECORD_HEADER_SIZE + u64::from(len).next_multiple_of(8)
+}
+
+/// How files are stored. A pack holds files of one class.
+#[expect(missing_docs, reason = "the fields are the attributes of the same names")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageClass {
+    pub replicas: u8,
+    pub minimum: u8,
+    pub domain: FailureDomain,
+    pub tier: u8,
+    pub encoding: Option<Encoding>,
+}
+
+impl StorageClass {
+    /// A number that differs between classes.
+    pub fn key(self) -> u64 {
+        let (data, parity) = self.encoding.map_or((0, 0), |encoding| (encoding.data, encoding.parity));
+        u64::from_be_bytes([0, 0, self.replicas, self.minimum, self.domain as u8, self.tier, data, parity])
+    }
+}
+
+/// Where the content of a packed file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pointer {
+    /// The pack.
+    pub pack: VolumeId,
+    /// Byte offset of the record's header.
+    pub offset: u32,
+    /// Bytes of content.
+    pub len: u32,
+    /// CRC-32C of the content.
+    pub checksum: u32,
+    /// When the content was first packed, in nanoseconds since 1970. Compaction keeps it.
+    pub stamp_ns: u64,
+}
+
+impl Pointer {
+    /// Byte offset of the next record.
+    pub fn end(&self) -> u64 {
+        u64::from(self.offset) + record_size(self.len)
+    }
+
+    /// True for the same record, or a copy that compaction made of it.
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        (self.len, self.checksum, self.stamp_ns) == (other.len, other.checksum, other.stamp_ns)
+    }
+}
+
+/// A record that is durable, and that nothing points to yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Written {
+    /// Where it is.
+    pub pointer: Pointer,
+    /// The epoch of the pack's lease under which it was written.
+    pub epoch: Epoch,
+}
+
+/// What a reader without a lease can know of a file's content. New variants go at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Content {
+    /// Nothing: it takes a lease to read it.
+    Leased,
+    /// The file is empty, and nobody holds its lease.
+    Empty,
+    /// The file is packed.
+    Packed(Pointer),
+}
+
+/// An inode as a client caches it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// Its attributes.
+    pub attr: Attr,
+    /// The parent of a directory.
+    pub parent: InodeId,
+    /// Its content.
+    pub content: Content,
+    /// Whether it has extended attributes, which include ACLs and the flags of chattr(1).
+    pub has_xattrs: bool,
+    /// Whether the lease in the same reply is recalled before another client changes this inode.
+    pub is_covered: bool,
+}
+
+/// What a request for a directory lease asks for beside it. New variants go at the end.
+#[expect(missing_docs, reason = "the fields are those of `MdsRequest::ReadDir`")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Only the inode itself, which need not exist yet. It recalls no lease of another client.
+    Nothing,
+    /// The inode itself.
+    Attributes,
+    /// The inode itself, and its entry of this name.
+    Name(Vec<u8>),
+    /// The inode itself, and a page of its entries.
+    Entries { cookie: u64, limit: u32 },
+}
+
+/// A directory lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryLease {
+    /// Stays the same for as long as the lease is held without a break.
+    pub id: u64,
+    /// Other clients recall it even to read, so its holder may defer changes.
+    pub is_exclusive: bool,
+    /// Another client waits for it.
+    pub is_recalled: bool,
+}
+
+/// The answer to [`SmallFileRequest::Lease`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// Absent while other clients change the inode.
+    pub lease: Option<DirectoryLease>,
+    /// The inode itself.
+    pub own: Option<Node>,
+    /// The class of this file, or of new files in this directory. Absent where they are not to be packed.
+    pub class: Option<StorageClass>,
+    /// The entries that were asked for. Their attributes are in the nodes.
+    pub entries: Vec<(DirEntry, Node)>,
+    /// No more entries follow.
+    pub end: bool,
+}
+
+/// One step of a batch. New variants go at the end.
+#[expect(missing_docs, reason = "the fields are those of the requests of the same names")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Creates a directory, or a file with its lease, under a reserved number.
+    Create { parent: InodeId, name: Vec<u8>, inode: InodeId, kind: InodeKind, mode: u32, uid: u32, gid: u32 },
+    /// Changes attributes. With `record`, that becomes the content of the file, which the caller must hold exclusively.
+    SetAttr { inode: InodeId, set: SetAttr, record: Option<Written> },
+    /// Removes a name, if it still leads to `inode`.
+    Remove { parent: InodeId, name: Vec<u8>, inode: InodeId },
+}
+
+/// How a [`Step`] ended. New variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepDone {
+    /// The lease of a new file.
+    Created(Option<LeaseGrant>),
+    /// The attributes after the change.
+    Changed(Attr),
+    /// The name is gone.
+    Removed,
+    /// It changed nothing.
+    Refused(MdsError),
+}
+
+/// Requests about small files. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SmallFileRequest {
+    /// Asks the leader for a directory lease on an inode of any kind, or renews it. Nothing is logged. Answered by
+    /// [`SmallFileReply::Described`].
+    Lease { inode: InodeId, question: Question },
+    /// Gives a directory lease back. Nothing is logged.
+    Release { inode: InodeId, lease: u64 },
+    /// Answered by [`SmallFileReply::Described`], without a lease.
+    Describe { inode: InodeId },
+    /// The files in a pack, after this one; answered by [`SmallFileReply::Members`].
+    Members { pack: VolumeId, after: InodeId },
+    /// A pack after this one whose records a recovery has yet to index; answered by [`SmallFileReply::Unindexed`].
+    Unindexed { after: VolumeId },
+    /// As [`super::MdsRequest::LeaseAcquire`], for a packed or empty file; answered by [`SmallFileReply::Acquired`].
+    Acquire { file: InodeId, mode: LeaseMode },
+    /// The exclusive holder has made the content of a packed file durable in the file's own volume.
+    Unpack { file: InodeId },
+    /// Answered by [`SmallFileReply::Reserved`].
+    ReserveInodes,
+    /// Carries out steps in order, each at its own time in nanoseconds since 1970. One that is refused does not stop
+    /// the others. Answered by [`SmallFileReply::Batch`].
+    Batch(Vec<(u64, Step)>),
+    /// Gives the caller a pack to append to, with its lease; answered by [`SmallFileReply::Pack`].
+    TakePack { class: StorageClass },
+    /// Points each file to a copy of its record, unless it no longer points to the original.
+    Move(Vec<(InodeId, Pointer, Written)>),
+    /// Reports the records of a pack from offset `from` on. With `is_last`, no more follow.
+    Index { pack: VolumeId, from: u64, records: Vec<(InodeId, Pointer)>, is_last: bool },
+}
+
+impl SmallFileRequest {
+    /// True when the request changes nothing that is logged.
+    pub fn is_read(&self) -> bool {
+        use SmallFileRequest::*;
+        matches!(self, Lease { .. } | Release { .. } | Describe { .. } | Members { .. } | Unindexed { .. })
+    }
+
+    /// See [`super::MdsRequest::rests_on_session`].
+    pub fn rests_on_session(&self) -> bool {
+        matches!(self, Self::Unpack { .. } | Self::Batch(_) | Self::Move(_))
+    }
+}
+
+/// Replies about small files. New variants go at the end.
+#[expect(missing_docs, reason = "each variant describes its fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SmallFileReply {
+    /// An inode, and perhaps a lease on it.
+    Described(Box<Description>),
+    /// Files with the class that each should be stored in, and the bytes of all live records of the pack.
+    Members { files: Vec<(InodeId, Pointer, StorageClass)>, live_size: u64 },
+    /// A pack, and the offset from which its records are unknown.
+    Unindexed(Option<(VolumeId, u64)>),
+    /// The lease, and the content under it. Absent for a file that is neither packed nor empty.
+    Acquired(Option<(LeaseGrant, Option<Pointer>)>),
+    /// The first of [`RESERVED_INODES`] numbers that nobody else gets.
+    Reserved(InodeId),
+    /// The outcome of each step.
+    Batch(Vec<StepDone>),
+    /// A pack that has records up to `end`, and space up to `size`.
+    Pack { pack: VolumeId, epoch: Epoch, end: u64, size: u64 },
+}

@@ -1,0 +1,352 @@
+//! Changes of names and attributes: each is deferred if its outcome is certain, and otherwise sent and followed in the
+//! cache.
+
+use super::content::Content;
+use super::queries::{self, is_plain_name};
+use super::queue::{self, Change, Record, StepEnd};
+use super::{Shared, leases, unexpected};
+use crate::backend::{Backend, CallDone};
+use cairn_env_real::clock::monotonic;
+use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, VolumeId};
+use cairn_wire::mds::small_files::{
+    self, Node, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, Step, StepDone,
+};
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
+use std::ops::Range;
+use std::rc::Rc;
+
+/// The epoch in the grant for a file whose creation is deferred. No real grant has it.
+pub(super) const DEFERRED_EPOCH: Epoch = Epoch(0);
+
+/// The inode numbers that this session may give to new files.
+#[derive(Default)]
+pub(super) struct Reserved {
+    numbers: Range<u64>,
+    is_asked_for: bool,
+}
+
+pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    match request {
+        MdsRequest::SetAttr { inode, set } => match shared.content(inode) {
+            Some(content) => content.set_attributes(set, done),
+            None => set_attributes(shared, inode, set, None, done),
+        },
+        MdsRequest::OpenHandle { inode } | MdsRequest::CloseHandle { inode }
+            if !shared.queue.borrow().changes(inode) =>
+        {
+            shared.inner.call(request, done);
+        }
+        _ if shared.options.async_metadata => defer_or_send(shared, request, done),
+        // Only changes to files that are still open can be deferred here, and a new name has no bearing on those.
+        MdsRequest::Create { .. } => send(shared, request, done),
+        _ => send_in_order(shared, request, done),
+    }
+}
+
+fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    queue::after_commit(shared, move |shared| send(shared, request, done));
+}
+
+/// The directory and the name that a request creates or removes.
+fn name_of(request: &MdsRequest) -> Option<(InodeId, &Vec<u8>)> {
+    use MdsRequest::*;
+    match request {
+        Create { parent, name, .. } | Symlink { parent, name, .. } => Some((*parent, name)),
+        Unlink { parent, name } | UnlinkIn { parent, name } | Rmdir { parent, name } => Some((*parent, name)),
+        _ => None,
+    }
+}
+
+/// Sends a change. The leader recalls this client's leases for any that is not followed here.
+fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    let lease_of = |shared: &Shared, parent| shared.cache.borrow().leases.get(&parent).map(|held| held.id);
+    let name = name_of(&request).map(|(parent, name)| (parent, name.clone(), lease_of(shared, parent)));
+    let creates = matches!(request, MdsRequest::Create { .. } | MdsRequest::Symlink { .. });
+    let (owner, sets_attributes) = (Rc::clone(shared), matches!(request, MdsRequest::SetAttr { .. }));
+    let follow = move |answer: Result<MdsReply, MdsError>| {
+        match (&answer, name) {
+            (Ok(reply), Some((parent, name, lease))) => {
+                follow_name(&owner, (parent, name), creates, reply);
+                // A lease from after the call may have seen later changes than the reply.
+                if lease != lease_of(&owner, parent) {
+                    leases::surrender(&owner, parent);
+                }
+            }
+            (Ok(MdsReply::Attr(attr)), None) if sets_attributes => follow_attr(&owner, attr),
+            _ => {}
+        }
+        done(answer);
+    };
+    shared.inner.call(request, Box::new(follow));
+}
+
+fn follow_attr(shared: &Shared, attr: &Attr) {
+    match shared.queue.borrow().changes(attr.inode) {
+        true => shared.cache.borrow_mut().forget_node(attr.inode),
+        false => shared.cache.borrow_mut().update(attr),
+    }
+}
+
+fn new_node(attr: Attr, parent: InodeId) -> Node {
+    Node { attr, parent, content: small_files::Content::Leased, has_xattrs: false, is_covered: true }
+}
+
+fn follow_name(shared: &Rc<Shared>, (parent, name): (InodeId, Vec<u8>), creates: bool, reply: &MdsReply) {
+    let (new, directory) = match reply {
+        MdsReply::CreatedIn { attr, parent, .. } => (Some(attr), Some(parent)),
+        MdsReply::Attr(attr) if creates => (Some(attr), None),
+        MdsReply::Attr(attr) => (None, Some(attr).filter(|attr| attr.inode == parent)),
+        _ => (None, None),
+    };
+    match directory {
+        Some(attr) => follow_attr(shared, attr),
+        None => shared.cache.borrow_mut().forget_node(parent),
+    }
+    let mut cache = shared.cache.borrow_mut();
+    let Some(held) = cache.leases.get_mut(&parent) else { return };
+    let (old, class) = (held.entry(&name).flatten(), held.class);
+    held.set_entry(name, new.map(|attr| attr.inode));
+    old.into_iter().for_each(|inode| cache.forget_node(inode));
+    if let MdsReply::CreatedIn { attr, lease, .. } = reply {
+        cache.put_node(parent, new_node(attr.clone(), parent));
+        drop(cache);
+        if lease.is_some() {
+            shared.created.replace(Some(Content::created(shared, attr.inode, class)));
+        }
+    }
+}
+
+/// An inode whose changes may be deferred, with that of the lease that allows it.
+fn deferrable(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
+    let (under, node) = queries::node(shared, inode)?;
+    let is_exclusive = shared.cache.borrow().leases[&under].is_exclusive;
+    // Flags and ACLs are extended attributes.
+    (is_exclusive && !node.has_xattrs && node.attr.nlink > 0 && !shared.queue.borrow().is_full())
+        .then_some((under, node))
+}
+
+/// True when the change may be answered before it commits. By default that holds only for a file that was just created
+/// and is still open: its close commits all of them at once.
+pub(super) fn may_defer(shared: &Rc<Shared>, inode: InodeId) -> bool {
+    let is_new = || !shared.options.is_stateless && shared.content(inode).is_some_and(|content| content.is_new.get());
+    (shared.options.async_metadata || is_new()) && deferrable(shared, inode).is_some()
+}
+
+/// Changes attributes, and with `record` makes that the content of the file.
+pub(super) fn set_attributes(
+    shared: &Rc<Shared>,
+    inode: InodeId,
+    set: SetAttr,
+    record: Option<Record>,
+    done: CallDone,
+) {
+    let size = record.as_ref().map(|record| match record {
+        Record::New(_, record) => record.content.len() as u64,
+        Record::Placed(placed) => placed.written.pointer.len.into(),
+    });
+    let is_simple = |(_, node): &(InodeId, Node)| {
+        set.size.is_none() && !set.remains_zeroed && set.grow_to <= size.or(Some(node.attr.size))
+    };
+    let at_ns = shared.inner.wall_ns();
+    let deferred = may_defer(shared, inode).then(|| deferrable(shared, inode)).flatten().filter(is_simple);
+    let Some((under, Node { attr: old, .. })) = deferred.filter(|_| set != SetAttr::default()) else {
+        if record.is_none() {
+            return send_in_order(shared, MdsRequest::SetAttr { inode, set }, done);
+        }
+        let end = Box::new(move |shared: &Rc<Shared>, outcome| match outcome {
+            Ok(StepDone::Changed(attr)) => {
+                follow_attr(shared, &attr);
+                done(Ok(MdsReply::Attr(attr)));
+            }
+            other => done(other.and_then(|other| Err(unexpected(other)))),
+        });
+        return queue::push(
+            shared,
+            Change { at_ns, step: Step::SetAttr { inode, set, record: None }, record, lease: None, end },
+        );
+    };
+    let attr = Attr {
+        mode: set.mode.map_or(old.mode, |mode| mode & 0o7777),
+        uid: set.uid.unwrap_or(old.uid),
+        gid: set.gid.unwrap_or(old.gid),
+        size: size.unwrap_or(old.size),
+        allocated: set.allocated.unwrap_or(old.allocated),
+        atime_ns: set.atime_ns.unwrap_or(old.atime_ns),
+        mtime_ns: set.mtime_ns.unwrap_or(old.mtime_ns),
+        ctime_ns: at_ns,
+        ..old
+    };
+    shared.cache.borrow_mut().node_mut(inode).expect("just found").attr = attr.clone();
+    let end = if record.is_some() { lose_on_error(inode) } else { Box::new(|_: &Rc<Shared>, _| ()) };
+    queue::push(
+        shared,
+        Change { at_ns, step: Step::SetAttr { inode, set, record: None }, record, lease: Some(under), end },
+    );
+    done(Ok(MdsReply::Attr(attr)));
+}
+
+/// Gives a new file its lease. A file whose creation or content has failed is lost to those who have it open.
+fn lose_on_error(inode: InodeId) -> StepEnd {
+    Box::new(move |shared, outcome| match (outcome, shared.content(inode)) {
+        (Ok(StepDone::Created(Some(grant))), Some(content)) => content.attach(shared.inner.adopt(grant)),
+        (Ok(StepDone::Created(Some(grant))), None) => shared.inner.adopt(grant).release(Box::new(|| ())),
+        (Ok(StepDone::Created(None)) | Err(_), Some(content)) => content.lose(),
+        _ => {}
+    })
+}
+
+/// Looks the name up first if it is not known: that costs less than a commit.
+fn defer_or_send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    let is_deferrable = |(_, name): &(InodeId, &Vec<u8>)| {
+        is_plain_name(name) && !matches!(request, MdsRequest::Symlink { .. } | MdsRequest::Unlink { .. })
+    };
+    let Some((parent, name)) = name_of(&request).filter(is_deferrable) else {
+        return send_in_order(shared, request, done);
+    };
+    if shared.queue.borrow().is_full() {
+        return queue::after_commit(shared, move |shared| defer_or_send(shared, request, done));
+    }
+    let is_known = |entry: Option<InodeId>| entry.is_none_or(|inode| queries::node(shared, inode).is_some());
+    if queries::entry(shared, parent, name).is_some_and(is_known) && queries::node(shared, parent).is_some() {
+        return defer(shared, request, done);
+    }
+    let (owner, question) = (Rc::clone(shared), Question::Name(name.clone()));
+    leases::ask(shared, parent, question, move |_, _| defer(&owner, request, done));
+}
+
+fn defer(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    match request {
+        MdsRequest::Create { kind: InodeKind::File, lease: true, .. }
+        | MdsRequest::Create { kind: InodeKind::Directory, .. } => {
+            with_number(shared, request, done);
+        }
+        MdsRequest::UnlinkIn { .. } | MdsRequest::Rmdir { .. } => match remove(shared, &request) {
+            Some(attr) => done(Ok(MdsReply::Attr(attr))),
+            None => send_in_order(shared, request, done),
+        },
+        _ => send_in_order(shared, request, done),
+    }
+}
+
+/// Takes a reserved number, and for a directory the lease on it, and then defers the creation if that is possible.
+fn with_number(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    let finish = |shared: &Rc<Shared>, request, inode, done: CallDone| match create(shared, &request, inode) {
+        Some(reply) => done(Ok(reply)),
+        None => send_in_order(shared, request, done),
+    };
+    let mut reserved = shared.reserved.borrow_mut();
+    let Some(inode) = reserved.numbers.next().map(InodeId) else {
+        let is_asked_for = std::mem::replace(&mut reserved.is_asked_for, true);
+        drop(reserved);
+        if is_asked_for {
+            return send_in_order(shared, request, done);
+        }
+        let owner = Rc::clone(shared);
+        return shared.send(SmallFileRequest::ReserveInodes, move |answer| {
+            let Ok(SmallFileReply::Reserved(first)) = answer else {
+                owner.reserved.borrow_mut().is_asked_for = false;
+                return send_in_order(&owner, request, done);
+            };
+            owner.reserved.replace(Reserved { numbers: first.0..first.0 + RESERVED_INODES, is_asked_for: false });
+            with_number(&owner, request, done);
+        });
+    };
+    drop(reserved);
+    match request {
+        MdsRequest::Create { kind: InodeKind::Directory, .. } => {
+            leases::ask(shared, inode, Question::Nothing, move |shared, _| finish(shared, request, inode, done));
+        }
+        _ => finish(shared, request, inode, done),
+    }
+}
+
+/// Applies a change of the entries of a directory to its cached attributes, and returns them.
+fn change_directory(
+    shared: &Shared,
+    (parent, name): (InodeId, &[u8]),
+    entry: Option<InodeId>,
+    kind: InodeKind,
+    at_ns: u64,
+) -> Attr {
+    let (mut cache, step) = (shared.cache.borrow_mut(), if entry.is_some() { 1 } else { -1 });
+    cache.leases.get_mut(&parent).expect("the caller has found it").set_entry(name.to_vec(), entry);
+    let attr = &mut cache.node_mut(parent).expect("the caller has found it").attr;
+    attr.size = attr.size.saturating_add_signed(step.into());
+    attr.nlink = attr.nlink.saturating_add_signed(if kind == InodeKind::Directory { step } else { 0 });
+    (attr.mtime_ns, attr.ctime_ns) = (at_ns, at_ns);
+    attr.clone()
+}
+
+fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<MdsReply> {
+    let MdsRequest::Create { parent, ref name, kind, mode, uid, gid, .. } = *request else { return None };
+    let (_, directory) = deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
+    let (class, is_directory) = (shared.cache.borrow().leases[&parent].class?, kind == InodeKind::Directory);
+    let has_lease = || shared.cache.borrow().usable(inode, monotonic()).is_some_and(|held| held.is_exclusive);
+    if queries::entry(shared, parent, name) != Some(None) || (is_directory && !has_lease()) {
+        return None;
+    }
+    let (at_ns, inherits) = (shared.inner.wall_ns(), directory.attr.mode & libc::S_ISGID != 0);
+    let attr = Attr {
+        inode,
+        kind,
+        mode: mode & 0o7777 | if inherits && is_directory { libc::S_ISGID } else { 0 },
+        uid,
+        gid: if inherits { directory.attr.gid } else { gid },
+        nlink: 1 + u32::from(is_directory),
+        size: 0,
+        allocated: 0,
+        rdev: 0,
+        atime_ns: at_ns,
+        mtime_ns: at_ns,
+        ctime_ns: at_ns,
+    };
+    let directory = change_directory(shared, (parent, name), Some(inode), kind, at_ns);
+    let mut cache = shared.cache.borrow_mut();
+    cache.put_node(if is_directory { inode } else { parent }, new_node(attr.clone(), parent));
+    if let Some(held) = cache.leases.get_mut(&inode) {
+        held.class = Some(class);
+        held.set_empty();
+    }
+    drop(cache);
+    let step = Step::Create { parent, name: name.clone(), inode, kind, mode, uid, gid };
+    queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: lose_on_error(inode) });
+    shared.created.replace((!is_directory).then(|| Content::created(shared, inode, Some(class))));
+    Some(MdsReply::CreatedIn { attr, lease: (!is_directory).then(|| deferred_grant(inode)), parent: directory })
+}
+
+fn deferred_grant(inode: InodeId) -> LeaseGrant {
+    LeaseGrant {
+        volume: VolumeId::of_inode(inode),
+        epoch: DEFERRED_EPOCH,
+        mode: LeaseMode::Exclusive,
+        size: 0,
+        chunk_size: CHUNK_SIZE_DEFAULT,
+        redundancy: Redundancy::default(),
+        clean: true,
+        remains: false,
+        servers: Vec::new(),
+        boots: Vec::new(),
+    }
+}
+
+/// Defers an unlink or an rmdir, and returns the attributes that answer it.
+fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
+    let (parent, name) = name_of(request)?;
+    deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
+    let inode = queries::entry(shared, parent, name)??;
+    let (under, Node { attr, .. }) = deferrable(shared, inode)?;
+    let is_certain = match request {
+        // Only its own lease keeps others from creating in a directory.
+        MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && under == inode,
+        _ => attr.kind != InodeKind::Directory && under == parent,
+    };
+    if !is_certain {
+        return None;
+    }
+    let at_ns = shared.inner.wall_ns();
+    let directory = change_directory(shared, (parent, name), None, attr.kind, at_ns);
+    shared.cache.borrow_mut().forget_node(inode);
+    let step = Step::Remove { parent, name: name.clone(), inode };
+    queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
+    Some(if attr.kind == InodeKind::Directory { Attr { nlink: 0, ctime_ns: at_ns, ..attr } } else { directory })
+}

@@ -1,0 +1,167 @@
+//! Asks for directory leases, renews those in use, and gives them up.
+
+use super::cache::{Held, USE_TIME};
+use super::{Shared, queue, unexpected};
+use crate::backend::Backend;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime;
+use cairn_types::{Duration, InodeId, Instant};
+use cairn_wire::mds::small_files::{DIRECTORY_LEASE_TERM, Description, Question, SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{MdsError, MdsRequest};
+use std::rc::{Rc, Weak};
+
+/// A lease that is used at this age is renewed.
+const RENEW_AGE: Duration = Duration::from_millis(250);
+/// How long beyond [`USE_TIME`] a lease waits for its renewal.
+const RENEW_WAIT: Duration = Duration::from_millis(100);
+const SWEEP_EVERY: Duration = Duration::from_millis(50);
+/// An asynchronous mount renews a shared lease for this long. The next one may be exclusive.
+const SHARED_AGE_MAX: Duration = Duration::from_secs(3);
+/// Names and inodes in the cache. Beyond it, all leases are given up.
+const CACHED_MAX: usize = 1 << 19;
+
+/// Asks a question about an inode together with a lease on it, and caches what that covers.
+pub(super) fn ask(
+    shared: &Rc<Shared>,
+    inode: InodeId,
+    question: Question,
+    done: impl FnOnce(&Rc<Shared>, Result<Description, MdsError>) + 'static,
+) {
+    let (asked_at, owner) = (monotonic(), Rc::clone(shared));
+    let is_renewal = question == Question::Nothing && shared.cache.borrow().leases.contains_key(&inode);
+    shared.send(SmallFileRequest::Lease { inode, question: question.clone() }, move |answer| match answer {
+        Ok(SmallFileReply::Described(description)) => {
+            if !is_renewal || owner.cache.borrow().leases.contains_key(&inode) {
+                learn(&owner, inode, (&question, &description), asked_at);
+            }
+            done(&owner, Ok(*description));
+        }
+        Ok(other) => done(&owner, Err(unexpected(other))),
+        Err(error) => done(&owner, Err(error)),
+    });
+}
+
+fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Question, &Description), asked_at: Instant) {
+    let known = shared.cache.borrow().leases.get(&inode).map(|held| held.id);
+    if known.is_some() && known != description.lease.map(|lease| lease.id) {
+        surrender(shared, inode);
+    }
+    let Some(lease) = description.lease else { return };
+    let (mut cache, queue) = (shared.cache.borrow_mut(), shared.queue.borrow());
+    if !cache.leases.contains_key(&inode) && !cache.released.contains_key(&lease.id) && !queue.changes(inode) {
+        cache.leases.insert(inode, Held::new(lease, asked_at));
+        if !std::mem::replace(&mut cache.is_swept, true) {
+            runtime::spawn(sweep(Rc::downgrade(shared)));
+        }
+    }
+    if let Some(held) = cache.leases.get_mut(&inode).filter(|held| held.id == lease.id) {
+        held.asked_at = held.asked_at.max(asked_at);
+        // A directory that is not committed yet has the class of its parent.
+        if description.own.is_some() {
+            held.class = description.class;
+        }
+        if !held.is_leaving && !lease.is_recalled {
+            cache.learn(inode, (question, description), |inode| queue.changes(inode));
+        }
+    }
+    drop((cache, queue));
+    if lease.is_recalled {
+        recalled(shared, inode, lease.id);
+    }
+}
+
+/// Notes that the lease on an inode has answered something.
+pub(super) fn used(shared: &Rc<Shared>, inode: InodeId) {
+    let (now, mut cache) = (monotonic(), shared.cache.borrow_mut());
+    let Some(held) = cache.leases.get_mut(&inode) else { return };
+    let is_due = now.saturating_since(held.asked_at) >= RENEW_AGE && !held.is_renewing;
+    if !is_due || (wants_better(shared, held) && now.saturating_since(held.granted_at) >= SHARED_AGE_MAX) {
+        return;
+    }
+    held.is_renewing = true;
+    drop(cache);
+    ask(shared, inode, Question::Nothing, move |shared, _| {
+        shared.cache.borrow_mut().leases.entry(inode).and_modify(|held| held.is_renewing = false);
+    });
+}
+
+fn wants_better(shared: &Shared, held: &Held) -> bool {
+    shared.options.async_metadata && !held.is_exclusive
+}
+
+async fn sweep(shared: Weak<Shared>) {
+    loop {
+        runtime::sleep(SWEEP_EVERY).await;
+        let Some(shared) = shared.upgrade() else { return };
+        let (now, mut cache) = (monotonic(), shared.cache.borrow_mut());
+        cache.released.retain(|_, at| now.saturating_since(*at) < DIRECTORY_LEASE_TERM);
+        if cache.leases.is_empty() {
+            cache.is_swept = false;
+            return;
+        }
+        let is_full = cache.count() > CACHED_MAX;
+        let is_over = |held: &Held| {
+            is_full || now.saturating_since(held.asked_at) >= USE_TIME + RENEW_WAIT * u32::from(held.is_renewing)
+        };
+        let all: Vec<(InodeId, bool)> = cache.leases.iter().map(|(inode, held)| (*inode, is_over(held))).collect();
+        drop(cache);
+        for (inode, is_over) in all {
+            if shared.queue.borrow().rests_on(inode) {
+                used(&shared, inode);
+            }
+            if is_over {
+                surrender(&shared, inode);
+            }
+        }
+    }
+}
+
+pub(super) fn recalled(shared: &Rc<Shared>, inode: InodeId, lease: u64) {
+    let mut cache = shared.cache.borrow_mut();
+    let is_held = cache.leases.get_mut(&inode).filter(|held| held.id == lease).map(|held| held.is_recalled = true);
+    drop(cache);
+    match is_held {
+        Some(()) => surrender(shared, inode),
+        None => release(shared, inode, lease),
+    }
+}
+
+fn release(shared: &Shared, inode: InodeId, lease: u64) {
+    shared.cache.borrow_mut().released.insert(lease, monotonic());
+    shared.inner.call(MdsRequest::SmallFile(SmallFileRequest::Release { inode, lease }), Box::new(|_| ()));
+}
+
+pub(super) fn surrender_all(shared: &Rc<Shared>) {
+    let all: Vec<InodeId> = shared.cache.borrow().leases.keys().copied().collect();
+    all.into_iter().for_each(|inode| surrender(shared, inode));
+}
+
+/// Stops using a lease. It ends once its deferred changes have committed (S2) and its readers have their own (S4).
+pub(super) fn surrender(shared: &Rc<Shared>, inode: InodeId) {
+    let mut cache = shared.cache.borrow_mut();
+    let Some(held) = cache.leases.get_mut(&inode).filter(|held| !held.is_leaving) else { return };
+    held.is_leaving = true;
+    let readers: Vec<_> = held.readers.drain(..).filter_map(|reader| reader.upgrade()).collect();
+    drop(cache);
+    let has_changes = shared.queue.borrow().rests_on(inode);
+    if readers.is_empty() && !has_changes {
+        return end(shared, inode);
+    }
+    let (shared, leased): (_, Vec<_>) = (Rc::clone(shared), readers.iter().map(|reader| reader.take_lease()).collect());
+    runtime::spawn(async move {
+        if has_changes {
+            queue::committed(&shared).await;
+        }
+        for reader in leased {
+            let _ = reader.await;
+        }
+        end(&shared, inode);
+    });
+}
+
+fn end(shared: &Shared, inode: InodeId) {
+    let held = shared.cache.borrow_mut().remove(inode).expect("only this removes a lease that is leaving");
+    if held.is_recalled || wants_better(shared, &held) {
+        release(shared, inode, held.id);
+    }
+}

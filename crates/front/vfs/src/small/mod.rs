@@ -1,0 +1,234 @@
+//! Packs, directory leases and deferred changes, as a [`Backend`] over the client's. Design:
+//! `docs/design/small-files.md`.
+//!
+//! The file logic above it knows none of this: it sees calls that are answered and volumes that hold bytes.
+//!
+//! Invariants:
+//! - S1: what the cache has is current. Replies update it in the order in which they arrive, before their callers run.
+//! - S2: a change is deferred only under an exclusive lease, which is released only after the change has committed.
+//! - S3: deferred changes commit in order, and no change that is sent by itself overtakes them in an asynchronous
+//!   mount.
+//! - S4: a file that is read without a lease is covered by a directory lease, and gets its own before that one ends.
+
+mod cache;
+mod changes;
+mod content;
+mod leases;
+mod opening;
+mod queries;
+mod queue;
+
+use crate::backend::{Backend, CallDone, Commit, Listening, OpenDone, Volume};
+use crate::client::ClientBackend;
+use crate::core::Done;
+use crate::log::Log;
+use cache::Cache;
+use cairn_env_real::runtime;
+use cairn_export::Cluster;
+use cairn_export::packs::{PackReader, PackWriter, index_packs};
+use cairn_service::Store;
+use cairn_stdx::FixedMap;
+use cairn_types::{InodeId, Level, VolumeId};
+use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
+use changes::Reserved;
+use content::Content;
+use queue::Queue;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+/// How often a client asks whether the cluster has been upgraded.
+const LEVEL_POLL: Duration = Duration::from_secs(10);
+/// How long the first calls wait for the files that a recovery has left in packs.
+const INDEX_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How a front end wants small files to be handled.
+#[derive(Clone, Default)]
+pub struct Options {
+    /// Creates, closes and unlinks are answered before they commit.
+    pub async_metadata: bool,
+    /// The front end opens a file for each call, so no descriptor must outlast an outage of the metadata servers.
+    pub is_stateless: bool,
+    /// A close fails when the cluster is full, instead of waiting.
+    pub fail_on_no_space: bool,
+    /// Where late errors are logged.
+    pub log: Log,
+}
+
+/// See the module.
+pub struct SmallFiles(Rc<Shared>);
+
+type Later = Box<dyn FnOnce()>;
+
+struct Shared {
+    inner: Rc<ClientBackend>,
+    options: Options,
+    /// The cluster is at the level that has packs.
+    is_on: Cell<bool>,
+    /// Present until that is known for the first time.
+    early_calls: RefCell<Option<Vec<Later>>>,
+    cache: RefCell<Cache>,
+    queue: RefCell<Queue>,
+    reserved: RefCell<Reserved>,
+    reader: PackReader,
+    writer: PackWriter,
+    contents: RefCell<FixedMap<InodeId, Weak<Content>>>,
+    /// The file whose creation is being answered, until the file logic adopts it.
+    created: RefCell<Option<Rc<Content>>>,
+}
+
+/// Starts an operation and waits for its callback. None if that is dropped.
+async fn callback<T: 'static>(start: impl FnOnce(Box<dyn FnOnce(T)>)) -> Option<T> {
+    let (sender, outcome) = tokio::sync::oneshot::channel();
+    start(Box::new(move |value| drop(sender.send(value))));
+    outcome.await.ok()
+}
+
+fn unexpected(reply: impl std::fmt::Debug) -> MdsError {
+    MdsError::Unavailable(format!("unexpected reply: {reply:?}"))
+}
+
+impl SmallFiles {
+    /// Wraps a client. Call it on the client's thread.
+    pub fn over(inner: impl Into<Rc<ClientBackend>>, options: Options) -> Rc<Self> {
+        let inner: Rc<ClientBackend> = inner.into();
+        let shared = Rc::new(Shared {
+            reader: PackReader::new(inner.cluster()),
+            writer: PackWriter::new(inner.cluster()),
+            inner,
+            options,
+            is_on: Cell::new(false),
+            early_calls: RefCell::new(Some(Vec::new())),
+            cache: RefCell::default(),
+            queue: RefCell::default(),
+            reserved: RefCell::default(),
+            contents: RefCell::default(),
+            created: RefCell::default(),
+        });
+        let (pushed, ended) = (Rc::downgrade(&shared), Rc::downgrade(&shared));
+        shared.inner.client().on_push(move |push| {
+            if let (Push::DirectoryRecall { inode, lease }, Some(shared)) = (push, pushed.upgrade()) {
+                leases::recalled(&shared, *inode, *lease);
+            }
+        });
+        shared.inner.on_session_end(Box::new(move || ended.upgrade().iter().for_each(Shared::session_ended)));
+        runtime::spawn(start(Rc::downgrade(&shared), shared.inner.cluster().clone()));
+        Rc::new(Self(shared))
+    }
+}
+
+/// Waits for the cluster to have packs.
+async fn start(shared: Weak<Shared>, cluster: Cluster) {
+    while let Some(inner) = shared.upgrade().map(|shared| Rc::clone(&shared.inner)) {
+        let levels = callback(|done| inner.call(MdsRequest::Levels, done)).await;
+        drop(inner);
+        let is_on = matches!(levels, Some(Ok(MdsReply::Levels { cluster, .. })) if cluster >= Level::PACKS);
+        if is_on {
+            let (cluster, (indexing, indexed)) = (cluster.clone(), tokio::sync::oneshot::channel());
+            // An agent tries again, and reports what fails.
+            runtime::spawn(async move { drop(indexing.send(index_packs(&cluster).await)) });
+            let _ = runtime::timeout(INDEX_WAIT_MAX, indexed).await;
+        }
+        if let Some(shared) = shared.upgrade() {
+            shared.is_on.set(shared.is_on.get() || is_on);
+            shared.early_calls.take().into_iter().flatten().for_each(|call| call());
+        }
+        if is_on {
+            return;
+        }
+        runtime::sleep(LEVEL_POLL).await;
+    }
+}
+
+impl Shared {
+    fn when_started(self: &Rc<Self>, then: impl FnOnce(&Rc<Self>) + 'static) {
+        if let Some(early) = &mut *self.early_calls.borrow_mut() {
+            let shared = Rc::clone(self);
+            return early.push(Box::new(move || then(&shared)));
+        }
+        then(self);
+    }
+
+    fn content(&self, inode: InodeId) -> Option<Rc<Content>> {
+        self.contents.borrow().get(&inode)?.upgrade()
+    }
+
+    fn send(&self, request: SmallFileRequest, done: impl FnOnce(Result<SmallFileReply, MdsError>) + 'static) {
+        let unwrap = move |answer: Result<MdsReply, MdsError>| match answer {
+            Ok(MdsReply::SmallFile(reply)) => done(Ok(reply)),
+            Ok(other) => done(Err(unexpected(other))),
+            Err(error) => done(Err(error)),
+        };
+        self.inner.call(MdsRequest::SmallFile(request), Box::new(unwrap));
+    }
+
+    async fn ask(&self, request: SmallFileRequest) -> Result<SmallFileReply, MdsError> {
+        callback(|done| self.send(request, done)).await.unwrap_or(Err(MdsError::Unknown))
+    }
+
+    fn session_ended(self: &Rc<Self>) {
+        *self.reserved.borrow_mut() = Reserved::default();
+        queue::discard(self);
+        leases::surrender_all(self);
+    }
+}
+
+impl Backend for SmallFiles {
+    fn call(&self, request: MdsRequest, done: CallDone) {
+        self.0.when_started(move |shared| match shared.is_on.get() {
+            false => shared.inner.call(request, done),
+            true if request.is_read() => queries::answer(shared, request, done),
+            true => changes::make(shared, request, done),
+        });
+    }
+
+    fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
+        self.0.when_started(move |shared| opening::open(shared, InodeId(volume.0), mode, done));
+    }
+
+    fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {
+        let (shared, inode) = (&self.0, InodeId(grant.volume.0));
+        let content = match shared.created.take().filter(|content| content.inode == inode) {
+            Some(content) => content,
+            None if shared.is_on.get() => Content::empty(shared, inode, None),
+            None => return shared.inner.adopt(grant),
+        };
+        if grant.epoch != changes::DEFERRED_EPOCH {
+            content.attach(shared.inner.adopt(grant));
+        }
+        content.into_volume()
+    }
+
+    fn commit(&self, inode: InodeId, what: Commit, done: Done<()>) {
+        queue::commit(&self.0, inode, what, done);
+    }
+
+    fn is_served(&self) -> bool {
+        self.0.inner.is_served()
+    }
+
+    fn is_doubtful(&self, volume: VolumeId) -> bool {
+        self.0.inner.is_doubtful(volume)
+    }
+
+    fn on_session_end(&self, notify: Box<dyn Fn()>) {
+        self.0.inner.on_session_end(notify);
+    }
+
+    fn store(&self) -> Option<Store> {
+        self.0.inner.store()
+    }
+
+    fn can_listen(&self) -> bool {
+        self.0.inner.can_listen()
+    }
+
+    fn may_forward(&self, volume: VolumeId, done: Box<dyn FnOnce(bool)>) {
+        self.0.inner.may_forward(volume, done);
+    }
+
+    fn listen(&self, mount: u64) -> Listening<'_> {
+        self.0.inner.listen(mount)
+    }
+}

@@ -1,0 +1,117 @@
+//! Opens a file: without a lease if it is small and only read, and otherwise with one.
+
+use super::content::Content;
+use super::{Shared, callback, leases, queries, queue};
+use crate::backend::{Backend, OpenDone, OpenFailure, Volume};
+use cairn_env::Buf;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::small_files::{self, Pointer, Question, SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{LeaseMode, MdsError};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long the lease of a packed file is asked for while another client holds it, as for any other file.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+pub(super) fn open(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode, done: OpenDone) {
+    let shared = Rc::clone(shared);
+    runtime::spawn(async move {
+        if shared.queue.borrow().changes(inode) {
+            queue::committed(&shared).await;
+        }
+        // Only a lease tells what became of writes that are in doubt.
+        let unleased =
+            mode == LeaseMode::Shared && shared.is_on.get() && !shared.inner.is_doubtful(VolumeId::of_inode(inode));
+        match if unleased { without_lease(&shared, inode).await } else { None } {
+            Some(volume) => done(Ok(volume)),
+            None => done(with_lease(&shared, inode, mode).await),
+        }
+    });
+}
+
+/// Reads the whole file at once, so that nothing that becomes of it later can fail a read.
+async fn without_lease(shared: &Rc<Shared>, inode: InodeId) -> Option<Rc<dyn Volume>> {
+    if queries::node(shared, inode).is_none() {
+        callback(|done| leases::ask(shared, inode, Question::Attributes, |_, _| done(()))).await;
+    }
+    let content = queries::node(shared, inode)?.1.content;
+    let (pointer, data) = match content {
+        small_files::Content::Leased => return None,
+        small_files::Content::Empty => (None, Buf::default()),
+        small_files::Content::Packed(pointer) => (Some(pointer), shared.reader.read(inode, pointer).await.ok()?),
+    };
+    // The lease may have ended during the read.
+    if queries::node(shared, inode).is_none() {
+        callback(|done| leases::ask(shared, inode, Question::Attributes, |_, _| done(()))).await;
+    }
+    let (under, node) = queries::node(shared, inode).filter(|(_, node)| node.content == content)?;
+    let reader = Content::unleased(shared, node.attr, pointer, data);
+    let mut cache = shared.cache.borrow_mut();
+    let readers = &mut cache.leases.get_mut(&under).expect("just found").readers;
+    readers.retain(|reader| reader.strong_count() > 0);
+    readers.push(Rc::downgrade(&reader));
+    Some(reader.into_volume())
+}
+
+/// The lease of a packed or empty file, with its pointer. None for any other file.
+pub(super) async fn acquire(
+    shared: &Shared,
+    file: InodeId,
+    mode: LeaseMode,
+) -> Result<Option<(Rc<dyn Volume>, Option<Pointer>)>, MdsError> {
+    let inner = Rc::clone(&shared.inner);
+    // The lease is adopted before a recall that follows its grant is heard.
+    let adopt = move |answer| match answer? {
+        SmallFileReply::Acquired(found) => Ok(found.map(|(grant, pointer)| (inner.adopt(grant), pointer))),
+        other => Err(super::unexpected(other)),
+    };
+    let request = SmallFileRequest::Acquire { file, mode };
+    callback(|done| shared.send(request, move |answer| done(adopt(answer)))).await.unwrap_or(Err(MdsError::Unknown))
+}
+
+async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Result<Rc<dyn Volume>, OpenFailure> {
+    let is_pointer = |(_, node): (InodeId, small_files::Node)| matches!(node.content, small_files::Content::Packed(_));
+    let (mut is_packed, mut pause) = (queries::node(shared, inode).is_some_and(is_pointer), Duration::from_millis(1));
+    let begun = monotonic();
+    loop {
+        let opened = match is_packed {
+            true => acquire(shared, inode, mode).await.map_err(OpenFailure::Mds),
+            false => {
+                let opened = callback(|done| shared.inner.open(VolumeId::of_inode(inode), mode, done)).await;
+                opened.unwrap_or(Err(MdsError::Unknown.into())).map(|volume| Some((volume, None)))
+            }
+        };
+        match opened {
+            Ok(Some((volume, pointer))) => return Ok(wrap(shared, inode, volume, pointer)),
+            Ok(None) => is_packed = false,
+            Err(OpenFailure::Mds(MdsError::Packed(_))) => {
+                shared.is_on.set(true);
+                is_packed = true;
+                continue;
+            }
+            Err(OpenFailure::Mds(MdsError::Held { .. } | MdsError::SessionEnded(_)))
+                if runtime::since(begun) < WAIT_MAX => {}
+            Err(OpenFailure::Mds(held @ MdsError::Held { .. })) => return Err(OpenFailure::Held(held.to_string())),
+            Err(error) => return Err(error),
+        }
+        runtime::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// A file that has content of its own stays as it is.
+fn wrap(shared: &Rc<Shared>, inode: InodeId, volume: Rc<dyn Volume>, pointer: Option<Pointer>) -> Rc<dyn Volume> {
+    let is_exclusive = volume.mode() == LeaseMode::Exclusive;
+    if is_exclusive {
+        shared.cache.borrow_mut().forget_node(inode);
+    }
+    if pointer.is_none() && !(is_exclusive && volume.size() == 0 && shared.is_on.get()) {
+        return volume;
+    }
+    let content = Content::empty(shared, inode, Some((&*volume, pointer)));
+    content.attach(volume);
+    content.into_volume()
+}

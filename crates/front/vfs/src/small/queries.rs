@@ -1,0 +1,109 @@
+//! Answers lookups and attributes from the cache, and fills it with what it has to ask.
+
+use super::{Shared, leases, queue};
+use crate::backend::{Backend, CallDone};
+use cairn_env_real::clock::monotonic;
+use cairn_types::InodeId;
+use cairn_wire::mds::small_files::{Description, Node, Question};
+use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
+use std::rc::Rc;
+
+/// An inode as a usable lease covers it.
+pub(super) fn node(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
+    let (under, node) = shared.cache.borrow().node(inode, monotonic()).map(|(under, node)| (under, node.clone()))?;
+    leases::used(shared, under);
+    Some((under, node))
+}
+
+/// What a name leads to, if a usable lease knows.
+pub(super) fn entry(shared: &Rc<Shared>, parent: InodeId, name: &[u8]) -> Option<Option<InodeId>> {
+    let entry = shared.cache.borrow().usable(parent, monotonic())?.entry(name)?;
+    leases::used(shared, parent);
+    Some(entry)
+}
+
+fn cached(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Result<MdsReply, MdsError>> {
+    let attr = |inode| node(shared, inode).map(|(_, node)| Ok(MdsReply::Attr(node.attr)));
+    let without_xattrs = |inode| node(shared, inode).filter(|(_, node)| !node.has_xattrs);
+    match *request {
+        MdsRequest::Lookup { parent, ref name } => {
+            entry(shared, parent, name)?.map_or(Some(Err(MdsError::Posix(libc::ENOENT))), attr)
+        }
+        MdsRequest::GetAttr { inode } => {
+            attr(inode).or_else(|| Some(Ok(MdsReply::Attr(shared.content(inode)?.attr_if_deleted()?))))
+        }
+        MdsRequest::Parent { inode } => attr(node(shared, inode)?.1.parent),
+        MdsRequest::GetXattr { inode, .. } => without_xattrs(inode).map(|_| Err(MdsError::Posix(libc::ENODATA))),
+        MdsRequest::ListXattr { inode } => without_xattrs(inode).map(|_| Ok(MdsReply::Bytes(Vec::new()))),
+        _ => None,
+    }
+}
+
+/// True when the metadata servers would answer without a change that this client has already acknowledged.
+fn is_behind(shared: &Shared, request: &MdsRequest) -> bool {
+    let queue = shared.queue.borrow();
+    match *request {
+        // Every name with a deferred change is in the cache.
+        MdsRequest::Lookup { parent, ref name } => match shared.cache.borrow().usable(parent, monotonic()) {
+            Some(held) => held.entry(name).flatten().is_some_and(|inode| queue.changes(inode)),
+            None => queue.changes(parent) || queue.rests_on(parent),
+        },
+        MdsRequest::ReadDir { inode, .. } => queue.changes(inode) || queue.rests_on(inode),
+        MdsRequest::Parent { .. } => !queue.is_empty(),
+        MdsRequest::GetAttr { inode } | MdsRequest::GetXattr { inode, .. } | MdsRequest::ListXattr { inode } => {
+            queue.changes(inode)
+        }
+        _ => false,
+    }
+}
+
+/// Answers a call that changes nothing.
+pub(super) fn answer(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    if let MdsRequest::Lookup { name, .. } = &request
+        && !is_plain_name(name)
+    {
+        return queue::after_commit(shared, move |shared| shared.inner.call(request, done));
+    }
+    match cached(shared, &request) {
+        Some(answer) => done(answer),
+        None if is_behind(shared, &request) => queue::after_commit(shared, move |shared| send(shared, request, done)),
+        None => send(shared, request, done),
+    }
+}
+
+/// True for a name that a directory can have an entry of.
+pub(super) fn is_plain_name(name: &[u8]) -> bool {
+    let is_forbidden = |byte: &u8| matches!(byte, b'/' | 0);
+    !matches!(name, b"" | b"." | b"..") && name.len() <= cairn_wire::mds::NAME_MAX && !name.iter().any(is_forbidden)
+}
+
+/// A directory that was listed may have deferred changes under its own lease.
+fn current(shared: &Shared, node: Node) -> Attr {
+    let is_deferred = shared.queue.borrow().changes(node.attr.inode);
+    let mut cache = shared.cache.borrow_mut();
+    cache.node_mut(node.attr.inode).filter(|_| is_deferred).map_or(node.attr, |cached| cached.attr.clone())
+}
+
+fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    let (inode, question, attributes) = match request {
+        MdsRequest::Lookup { parent, name } => (parent, Question::Name(name), true),
+        MdsRequest::GetAttr { inode } => (inode, Question::Attributes, true),
+        MdsRequest::ReadDir { inode, cookie, limit, attributes } => {
+            (inode, Question::Entries { cookie, limit }, attributes)
+        }
+        request => return shared.inner.call(request, done),
+    };
+    let asked = question.clone();
+    let reply = move |shared: &Shared, Description { own, mut entries, end, .. }| {
+        let found = match asked {
+            Question::Entries { .. } => {
+                let entry = |(entry, node)| DirEntry { attr: attributes.then(|| current(shared, node)), ..entry };
+                return Ok(MdsReply::Entries { entries: entries.into_iter().map(entry).collect(), end });
+            }
+            Question::Name(_) => entries.pop().map(|(_, node)| node),
+            Question::Attributes | Question::Nothing => own,
+        };
+        found.map(|node| MdsReply::Attr(current(shared, node))).ok_or(MdsError::Posix(libc::ENOENT))
+    };
+    leases::ask(shared, inode, question, move |shared, answer| done(answer.and_then(|found| reply(shared, found))));
+}

@@ -1,0 +1,262 @@
+//! The changes that wait to commit, and the task that sends them in batches.
+
+use super::{Shared, callback, unexpected};
+use crate::Errno;
+use crate::backend::Commit;
+use crate::convert::mds_errno;
+use crate::core::Done;
+use cairn_env::block::BlockError;
+use cairn_env_real::runtime;
+use cairn_export::packs::{NewRecord, Placed};
+use cairn_stdx::FixedMap;
+use cairn_types::{ClientId, Duration, InodeId};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::small_files::{BATCH_MAX, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+/// How long a deferred change waits for others.
+const DELAY: Duration = Duration::from_millis(100);
+/// Changes that may wait. Beyond it, their callers wait too.
+const WAITING_MAX: usize = 4 * BATCH_MAX;
+/// Late errors that are kept for `fsync`.
+const ERRORS_MAX: usize = 65_536;
+
+/// The content that a step gives its file.
+pub(super) enum Record {
+    /// It is appended together with those of the whole batch.
+    New(StorageClass, NewRecord),
+    Placed(Placed),
+}
+
+/// Called with the outcome of a step, as soon as its reply arrives.
+pub(super) type StepEnd = Box<dyn FnOnce(&Rc<Shared>, Result<StepDone, MdsError>)>;
+
+pub(super) struct Change {
+    pub at_ns: u64,
+    pub step: Step,
+    pub record: Option<Record>,
+    /// The lease under which it was answered. Without one, its caller waits.
+    pub lease: Option<InodeId>,
+    pub end: StepEnd,
+}
+
+/// What is kept of a change while its step is on its way.
+struct Sent {
+    inodes: Vec<InodeId>,
+    lease: Option<InodeId>,
+    end: StepEnd,
+}
+
+type Waiter = Box<dyn FnOnce(&Rc<Shared>)>;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Queue {
+    waiting: VecDeque<Change>,
+    /// How many changes were queued and have ended. They end in order.
+    queued: u64,
+    ended: u64,
+    /// Who waits until so many have ended.
+    waiters: VecDeque<(u64, Waiter)>,
+    /// How many changes there are of each inode, and under each lease.
+    of_inode: FixedMap<InodeId, u32>,
+    of_lease: FixedMap<InodeId, u32>,
+    errors: BTreeMap<InodeId, Errno>,
+    /// The changes up to this number were made in a session that has ended.
+    void_to: u64,
+    is_sending: bool,
+    is_timed: bool,
+}
+
+fn inodes_of(step: &Step) -> Vec<InodeId> {
+    match *step {
+        Step::Create { parent, inode, .. } | Step::Remove { parent, inode, .. } => vec![inode, parent],
+        Step::SetAttr { inode, .. } => vec![inode],
+    }
+}
+
+fn count_down(counts: &mut FixedMap<InodeId, u32>, inode: InodeId) {
+    let count = counts.get_mut(&inode).expect("counted when it was queued");
+    *count -= 1;
+    if *count == 0 {
+        counts.remove(&inode);
+    }
+}
+
+impl Queue {
+    pub fn is_empty(&self) -> bool {
+        self.ended == self.queued
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.waiting.len() >= WAITING_MAX
+    }
+
+    /// True while a change of this inode has not committed.
+    pub fn changes(&self, inode: InodeId) -> bool {
+        self.of_inode.contains_key(&inode)
+    }
+
+    /// True while a change that was deferred under the lease on this inode has not committed.
+    pub fn rests_on(&self, inode: InodeId) -> bool {
+        self.of_lease.contains_key(&inode)
+    }
+
+    fn is_due(&self) -> bool {
+        self.waiting.len() >= BATCH_MAX || (!self.waiting.is_empty() && !self.waiters.is_empty())
+    }
+}
+
+pub(super) fn push(shared: &Rc<Shared>, change: Change) {
+    let mut queue = shared.queue.borrow_mut();
+    inodes_of(&change.step).into_iter().for_each(|inode| *queue.of_inode.entry(inode).or_default() += 1);
+    change.lease.into_iter().for_each(|inode| *queue.of_lease.entry(inode).or_default() += 1);
+    let is_awaited = change.lease.is_none();
+    queue.waiting.push_back(change);
+    queue.queued += 1;
+    drop(queue);
+    if is_awaited { after_commit(shared, |_| ()) } else { go_on(shared) }
+}
+
+/// Runs `then` when all changes that are queued now have ended.
+pub(super) fn after_commit(shared: &Rc<Shared>, then: impl FnOnce(&Rc<Shared>) + 'static) {
+    let mut queue = shared.queue.borrow_mut();
+    if queue.is_empty() {
+        drop(queue);
+        return then(shared);
+    }
+    let upto = queue.queued;
+    queue.waiters.push_back((upto, Box::new(then)));
+    drop(queue);
+    go_on(shared);
+}
+
+pub(super) async fn committed(shared: &Rc<Shared>) {
+    callback(|done| after_commit(shared, |_| done(()))).await;
+}
+
+/// See [`crate::backend::Backend::commit`].
+pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Done<()>) {
+    let is_async = shared.options.async_metadata;
+    if what == Commit::Report {
+        shared.content(inode).iter().for_each(|content| content.is_new.set(false));
+        if is_async {
+            return done(Ok(()));
+        }
+    }
+    let tell = move |shared: &Rc<Shared>| {
+        let error = shared.queue.borrow_mut().errors.remove(&inode);
+        done(error.map_or(Ok(()), Err));
+    };
+    let waits = shared.queue.borrow().changes(inode) || (is_async && what == Commit::All);
+    if waits { after_commit(shared, tell) } else { tell(shared) }
+}
+
+/// The session has ended, and with it the leases under which changes were deferred.
+pub(super) fn discard(shared: &Rc<Shared>) {
+    let mut queue = shared.queue.borrow_mut();
+    queue.void_to = queue.queued;
+    drop(queue);
+    after_commit(shared, |_| ());
+}
+
+/// Sends a batch if one is due, and otherwise sees to it that one is in time.
+fn go_on(shared: &Rc<Shared>) {
+    let (mut queue, owner) = (shared.queue.borrow_mut(), Rc::clone(shared));
+    if queue.is_sending || queue.waiting.is_empty() {
+        return;
+    }
+    if queue.is_due() {
+        queue.is_sending = true;
+        runtime::spawn(async move {
+            send_batch(&owner).await;
+            owner.queue.borrow_mut().is_sending = false;
+            go_on(&owner);
+        });
+    } else if !std::mem::replace(&mut queue.is_timed, true) {
+        runtime::spawn(async move {
+            runtime::sleep(DELAY).await;
+            owner.queue.borrow_mut().is_timed = false;
+            after_commit(&owner, |_| ());
+        });
+    }
+}
+
+async fn send_batch(shared: &Rc<Shared>) {
+    let (first, mut changes) = {
+        let mut queue = shared.queue.borrow_mut();
+        let count = queue.waiting.len().min(BATCH_MAX);
+        (queue.ended, queue.waiting.drain(..count).collect::<Vec<Change>>())
+    };
+    let mut appends = Vec::new();
+    for change in &mut changes {
+        appends.push(match change.record.take() {
+            Some(Record::New(class, record)) => Some(shared.writer.append(class, record)),
+            Some(Record::Placed(placed)) => Some(Box::pin(std::future::ready(Ok(placed))) as _),
+            None => None,
+        });
+    }
+    let mut records = Vec::new();
+    for append in appends {
+        records.push(if let Some(append) = append { Some(append.await) } else { None });
+    }
+    let void = shared.queue.borrow().void_to.saturating_sub(first);
+    let (mut steps, mut sent) = (Vec::new(), Vec::new());
+    for (at, (Change { at_ns, mut step, lease, end, .. }, placed)) in changes.into_iter().zip(&records).enumerate() {
+        let refusal = match (placed, &mut step) {
+            _ if (at as u64) < void => Some(MdsError::SessionEnded(ClientId(0))),
+            (Some(Err(BlockError::NoSpace)), _) => Some(MdsError::NoSpace("for a pack".into())),
+            (Some(Err(error)), _) => Some(MdsError::Unavailable(format!("a pack cannot be written: {error}"))),
+            (Some(Ok(placed)), Step::SetAttr { record, .. }) => record.replace(placed.written).and(None),
+            _ => None,
+        };
+        sent.push((Sent { inodes: inodes_of(&step), lease, end }, refusal.clone()));
+        steps.extend(refusal.is_none().then_some((at_ns, step)));
+    }
+    if steps.is_empty() {
+        return finish(shared, sent, Ok(SmallFileReply::Batch(Vec::new())));
+    }
+    let owner = Rc::clone(shared);
+    callback(|done| shared.send(SmallFileRequest::Batch(steps), move |answer| done(finish(&owner, sent, answer))))
+        .await;
+}
+
+/// Ends each change of a batch, with its refusal or else with the next outcome of the answer.
+fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Result<SmallFileReply, MdsError>) {
+    let (mut outcomes, failure) = match answer {
+        Ok(SmallFileReply::Batch(outcomes)) => (outcomes.into_iter(), MdsError::Unknown),
+        Ok(other) => (Vec::new().into_iter(), unexpected(other)),
+        Err(error) => (Vec::new().into_iter(), error),
+    };
+    for (Sent { inodes, lease, end }, refusal) in sent {
+        let outcome = match refusal.map(StepDone::Refused).or_else(|| outcomes.next()) {
+            Some(StepDone::Refused(error)) => Err(error),
+            done => done.ok_or_else(|| failure.clone()),
+        };
+        let mut queue = shared.queue.borrow_mut();
+        inodes.iter().for_each(|inode| count_down(&mut queue.of_inode, *inode));
+        lease.into_iter().for_each(|inode| count_down(&mut queue.of_lease, inode));
+        queue.ended += 1;
+        if let (Err(error), Some(lease)) = (&outcome, lease) {
+            shared.options.log.line(format_args!("{}: a deferred change is lost: {error}", inodes[0]));
+            let errno = if mds_errno(error) == Errno::ENOSPC { Errno::ENOSPC } else { Errno::EIO };
+            queue.errors.extend(inodes.iter().chain([&lease]).map(|inode| (*inode, errno)));
+            while queue.errors.len() > ERRORS_MAX {
+                queue.errors.pop_first();
+            }
+            drop(queue);
+            super::leases::surrender_all(shared);
+        } else {
+            drop(queue);
+        }
+        end(shared, outcome);
+    }
+    loop {
+        let mut queue = shared.queue.borrow_mut();
+        let ended = queue.ended;
+        let Some((_, waiter)) = queue.waiters.pop_front_if(|(upto, _)| *upto <= ended) else { return };
+        drop(queue);
+        waiter(shared);
+    }
+}

@@ -1,0 +1,112 @@
+//! Which inodes a call reads and changes.
+
+use cairn_meta::{Kv, Meta};
+use cairn_types::{ClientId, InodeId};
+use cairn_wire::mds::file_layers::FileLayerRequest;
+use cairn_wire::mds::layers::LayerRequest;
+use cairn_wire::mds::small_files::{Question, SmallFileRequest, Step};
+use cairn_wire::mds::{Call, LeaseMode, MdsReply, MdsRequest};
+
+/// The directories of a path that are looked at for leases.
+const PATH_DEPTH_MAX: usize = 64;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Access {
+    pub session: ClientId,
+    pub reads: Vec<InodeId>,
+    pub writes: Vec<InodeId>,
+    /// The caller updates its own cache, so its leases stay.
+    pub is_followed: bool,
+    /// It loses a name. The caller knows only the name, so its lease on this inode goes too.
+    pub removed: Option<InodeId>,
+    /// The directories in which it creates, each with the new inode if the caller has chosen that.
+    pub created: Vec<(InodeId, Option<InodeId>)>,
+}
+
+impl Access {
+    pub fn of<K: Kv>(call: &Call, meta: &Meta<K>) -> Self {
+        use MdsRequest::*;
+        let find = |request: MdsRequest| match meta.query(&request) {
+            Ok(MdsReply::Attr(attr)) => Some(attr.inode),
+            _ => None,
+        };
+        let child = |parent: InodeId, name: &Vec<u8>| find(Lookup { parent, name: name.clone() });
+        let mut access = Self { session: call.session, ..Self::default() };
+        match call.request {
+            Resolve { ref path } => {
+                let ends = (0..=path.len()).filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/'));
+                access.reads.push(InodeId::ROOT);
+                access
+                    .reads
+                    .extend(ends.take(PATH_DEPTH_MAX).filter_map(|end| find(Resolve { path: path[..end].to_vec() })));
+            }
+            Lookup { parent: inode, .. }
+            | GetAttr { inode }
+            | ReadDir { inode, .. }
+            | SmallFile(SmallFileRequest::Describe { inode }) => access.reads.push(inode),
+            SmallFile(SmallFileRequest::Lease { inode, ref question }) if *question != Question::Nothing => {
+                access.reads.push(inode);
+            }
+            Create { parent, .. } | Symlink { parent, .. } => {
+                access.follow([parent]);
+                access.created.push((parent, None));
+            }
+            Unlink { parent, ref name } | UnlinkIn { parent, ref name } | Rmdir { parent, ref name } => {
+                access.removed = child(parent, name);
+                access.follow([parent].into_iter().chain(access.removed));
+            }
+            SetAttr { inode, .. } | SmallFile(SmallFileRequest::Unpack { file: inode }) => access.follow([inode]),
+            LeaseAcquire { volume, mode } => access.acquire(InodeId(volume.0), mode, meta),
+            SmallFile(SmallFileRequest::Acquire { file, mode }) => access.acquire(file, mode, meta),
+            SmallFile(SmallFileRequest::Batch(ref steps)) => steps.iter().for_each(|(_, step)| access.step(step)),
+            SmallFile(SmallFileRequest::Index { ref records, .. }) => {
+                let recovered = child(InodeId::ROOT, &b"recovered".to_vec());
+                access.writes.extend(records.iter().map(|(file, _)| *file).chain([InodeId::ROOT]).chain(recovered));
+            }
+            Link { inode, parent, .. } => access.writes.extend([inode, parent]),
+            Rename { parent, ref name, new_parent, ref new_name, .. } => {
+                let children = [child(parent, name), child(new_parent, new_name)];
+                access.writes.extend([parent, new_parent].into_iter().chain(children.into_iter().flatten()));
+            }
+            SetXattr { inode, .. } | RemoveXattr { inode, .. } | AttributesSet { inode, .. } => {
+                access.writes.push(inode)
+            }
+            Layer(LayerRequest::File(FileLayerRequest::Clone { source, parent, .. })) => {
+                access.reads.push(source);
+                access.writes.push(parent);
+            }
+            Layer(LayerRequest::CutBegin { ref members, .. }) => {
+                let files = members.iter().map(|(volume, _)| InodeId(volume.0)).filter(|id| meta.is_file(*id));
+                access.writes.extend(files);
+            }
+            _ => {}
+        }
+        access
+    }
+
+    fn follow(&mut self, inodes: impl IntoIterator<Item = InodeId>) {
+        self.is_followed = true;
+        self.writes.extend(inodes);
+    }
+
+    /// Readers without a lease must hear of a writer. Block volumes are none of their business.
+    fn acquire<K: Kv>(&mut self, inode: InodeId, mode: LeaseMode, meta: &Meta<K>) {
+        match mode {
+            _ if !meta.is_file(inode) => {}
+            LeaseMode::Shared => self.reads.push(inode),
+            LeaseMode::Exclusive => self.follow([inode]),
+        }
+    }
+
+    fn step(&mut self, step: &Step) {
+        match *step {
+            Step::Create { parent, inode, .. } => {
+                self.follow([parent]);
+                self.created.push((parent, Some(inode)));
+            }
+            Step::SetAttr { inode, .. } => self.follow([inode]),
+            Step::Remove { parent, inode, .. } => self.follow([parent, inode]),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Directory leases, which only the leader's memory knows. Design: `docs/design/small-files.md`.
+//!
+//! Invariants:
+//! - D1: a call that changes an inode is proposed only while no lease covers that inode, except one whose holder makes
+//!   the call and follows it in its cache.
+//! - D2: a call that reads an inode starts only while no exclusive lease of another session covers it.
+//! - D3: a new leader holds such calls back for one term, because it does not know the leases of the old one.
+
+mod access;
+mod table;
+
+pub(crate) use table::DirectoryLeases;
+
+use crate::base::Base;
+use crate::calls::{Asked, send_answer};
+use crate::core::MdsCore;
+use access::Access;
+use cairn_meta::{Answer, Recipient};
+use cairn_types::Level;
+use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{Call, MdsReply, MdsRequest};
+use cairn_wire::{Effects, Now};
+
+/// Takes a call that may start now, or keeps it until the leases in its way are gone.
+pub(crate) fn admit<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    match call.request {
+        MdsRequest::SmallFile(SmallFileRequest::Lease { .. } | SmallFileRequest::Release { .. }) if !core.leading => {
+            return send_answer(asked, &Err(core.not_leader()), effects);
+        }
+        MdsRequest::SmallFile(SmallFileRequest::Release { lease, .. }) => {
+            core.directory_leases.release(call.session, lease);
+            send_answer(asked, &Ok(MdsReply::Done), effects);
+            return look(core, now, effects);
+        }
+        _ if !core.leading || core.meta.level() < Level::PACKS => return core.start_call(now, asked, call, effects),
+        _ => {}
+    }
+    let access = Access::of(&call, &core.meta);
+    match core.directory_leases.obstacles(now.mono, &access) {
+        None => {
+            // The answer may come before `start_call` returns.
+            core.directory_leases.begin(asked, access);
+            core.start_call(now, asked, call, effects);
+        }
+        Some(recalls) => {
+            for (session, push) in recalls {
+                core.calls.push(Recipient::Session(session), &push, effects);
+            }
+            core.directory_leases.park(asked, call, access);
+        }
+    }
+}
+
+/// Ends the leases whose term is over, and looks at the calls that wait.
+pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effects) {
+    for (asked, call) in core.directory_leases.unpark(now.mono) {
+        admit(core, now, asked, call, effects);
+    }
+}
+
+/// Adds a lease to the answer of a call that asked for one.
+pub(crate) fn grant<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call: &Call, answer: &mut Answer) {
+    if let MdsRequest::SmallFile(SmallFileRequest::Lease { inode, .. }) = call.request
+        && let Ok(MdsReply::SmallFile(SmallFileReply::Described(description))) = answer
+        && core.leading
+        && core.meta.session_alive(call.session)
+    {
+        core.calls.bind_session(call.session, asked.link);
+        core.directory_leases.grant(now.mono, call.session, inode, description);
+    }
+}

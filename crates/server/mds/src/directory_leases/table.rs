@@ -1,0 +1,254 @@
+//! The table of directory leases, and the calls that wait for them or are under way.
+
+use super::access::Access;
+use crate::calls::Asked;
+use cairn_meta::Answer;
+use cairn_stdx::planted;
+use cairn_types::{ClientId, Duration, InodeId, Instant};
+use cairn_wire::mds::small_files::{DIRECTORY_LEASE_TERM, Description, DirectoryLease, SmallFileRequest};
+use cairn_wire::mds::{Call, InodeKind, MdsReply, MdsRequest, Push};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Inodes that all leases together cover. Beyond it, clients get no lease and ask each time.
+const COVERED_MAX: usize = 1 << 20;
+/// How long the holder of a recalled lease may renew it, while it commits what it has deferred.
+const RECALL_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long after a recall the inode is left to the session that caused it.
+const CONTENTION_TIME: Duration = Duration::from_secs(2);
+/// How often waiting calls are looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+struct Lease {
+    session: ClientId,
+    inode: InodeId,
+    is_exclusive: bool,
+    until: Instant,
+    recalled_at: Option<Instant>,
+    /// Its own inode, and the entries that its holder may cache.
+    covered: Vec<InodeId>,
+}
+
+/// Why a lease was recalled lately.
+struct Contention {
+    until: Instant,
+    /// The session that changed the inode. Without one it was read.
+    writer: Option<ClientId>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct DirectoryLeases {
+    leases: BTreeMap<u64, Lease>,
+    /// Inodes, each with the id of a lease that covers it.
+    covers: BTreeSet<(InodeId, u64)>,
+    contended: BTreeMap<InodeId, Contention>,
+    /// For each inode that calls are about to change, the session of each that needs no recall.
+    changing: BTreeMap<InodeId, Vec<Option<ClientId>>>,
+    under_way: BTreeMap<Asked, Access>,
+    parked: Vec<(Asked, Call, Access)>,
+    /// The end of the leases of the previous leader.
+    inherited_until: Option<Instant>,
+    last_id: u64,
+}
+
+impl DirectoryLeases {
+    /// The table of a leader that was elected in `term`. Without `has_holders`, nobody can have had a lease.
+    pub fn new(now: Instant, term: u64, has_holders: bool) -> Self {
+        let inherited_until = has_holders.then_some(now + DIRECTORY_LEASE_TERM);
+        Self { inherited_until, last_id: term << 40, ..Self::default() }
+    }
+
+    /// The number of calls that wait.
+    pub fn parked(&self) -> usize {
+        self.parked.len()
+    }
+
+    /// When the calls that wait are to be looked at.
+    pub fn next_look(&self, now: Instant) -> Option<Instant> {
+        (!self.parked.is_empty()).then_some(now + LOOK_EVERY)
+    }
+
+    fn covering(&self, inode: InodeId, now: Instant) -> impl Iterator<Item = (u64, &Lease)> {
+        let ids = self.covers.range((inode, 0)..=(inode, u64::MAX)).map(|(_, id)| *id);
+        ids.map(|id| (id, &self.leases[&id])).filter(move |(_, lease)| lease.until > now)
+    }
+
+    fn held(&self, session: ClientId, inode: InodeId, now: Instant) -> Option<u64> {
+        self.covering(inode, now).find(|(_, it)| it.session == session && it.inode == inode).map(|(id, _)| id)
+    }
+
+    /// None when a call may start. Otherwise it must wait, and these recalls are to be sent.
+    pub(super) fn obstacles(&mut self, now: Instant, access: &Access) -> Option<Vec<(ClientId, Push)>> {
+        if self.inherited_until.is_some_and(|until| now < until) {
+            return (access.reads.len() + access.writes.len() > 0).then(Vec::new);
+        }
+        let mut found = Vec::new();
+        let (reads, writes) = (access.reads.iter().map(|it| (*it, false)), access.writes.iter().map(|it| (*it, true)));
+        for (inode, is_write) in reads.chain(writes) {
+            let is_in_the_way = |lease: &Lease| match lease.session == access.session {
+                true => is_write && (!access.is_followed || access.removed == Some(lease.inode)),
+                false => (is_write || lease.is_exclusive) && !planted!("directory_recall_is_missed"),
+            };
+            found.extend(
+                self.covering(inode, now).filter(|(_, it)| is_in_the_way(it)).map(|(id, _)| (id, inode, is_write)),
+            );
+        }
+        let mut recalls = Vec::new();
+        for &(id, inode, is_write) in &found {
+            let lease = self.leases.get_mut(&id).expect("just found");
+            if lease.recalled_at.is_none() {
+                lease.recalled_at = Some(now);
+                recalls.push((lease.session, Push::DirectoryRecall { inode: lease.inode, lease: id }));
+            }
+            if lease.session != access.session {
+                let contention =
+                    Contention { until: now + CONTENTION_TIME, writer: is_write.then_some(access.session) };
+                self.contended.insert(if is_write { inode } else { lease.inode }, contention);
+            }
+        }
+        (!found.is_empty()).then_some(recalls)
+    }
+
+    fn mark(&mut self, access: &Access) {
+        for inode in &access.writes {
+            self.changing.entry(*inode).or_default().push(access.exempt(*inode));
+        }
+    }
+
+    fn unmark(&mut self, access: &Access) {
+        for inode in &access.writes {
+            let marks = self.changing.get_mut(inode).expect("marked when it began");
+            let at = marks.iter().position(|mark| *mark == access.exempt(*inode)).expect("marked when it began");
+            marks.swap_remove(at);
+            if marks.is_empty() {
+                self.changing.remove(inode);
+            }
+        }
+    }
+
+    pub(super) fn park(&mut self, asked: Asked, call: Call, access: Access) {
+        self.mark(&access);
+        self.parked.push((asked, call, access));
+    }
+
+    /// Takes out all calls that wait. Batches come first: they are what a recalled holder had deferred.
+    pub(super) fn unpark(&mut self, now: Instant) -> Vec<(Asked, Call)> {
+        if self.inherited_until.is_some_and(|until| now < until) {
+            return Vec::new();
+        }
+        let mut parked = std::mem::take(&mut self.parked);
+        parked.sort_by_key(|(_, call, _)| !matches!(call.request, MdsRequest::SmallFile(SmallFileRequest::Batch(_))));
+        parked.iter().for_each(|(.., access)| self.unmark(access));
+        parked.into_iter().map(|(asked, call, _)| (asked, call)).collect()
+    }
+
+    /// Until [`DirectoryLeases::end`], no lease comes to cover what the call changes (D1).
+    pub(super) fn begin(&mut self, asked: Asked, access: Access) {
+        if !access.writes.is_empty() {
+            self.mark(&access);
+            self.under_way.insert(asked, access).inspect(|earlier| self.unmark(earlier));
+        }
+    }
+
+    /// A call was answered. What it has created is covered by its caller's lease on the directory.
+    pub fn end(&mut self, now: Instant, asked: Asked, answer: &Answer) {
+        let Some(access) = self.under_way.remove(&asked) else { return };
+        self.unmark(&access);
+        let answered = if let Ok(MdsReply::CreatedIn { attr, .. }) = answer { Some(attr.inode) } else { None };
+        for (parent, inode) in access.created {
+            if let Some((id, inode)) = self.held(access.session, parent, now).zip(inode.or(answered)) {
+                self.cover(id, inode);
+            }
+        }
+    }
+
+    fn cover(&mut self, id: u64, inode: InodeId) {
+        if self.covers.insert((inode, id)) {
+            self.leases.get_mut(&id).expect("the caller has found it").covered.push(inode);
+        }
+    }
+
+    /// Whether a lease of this session may come to cover an inode.
+    fn may_cover(&self, now: Instant, session: ClientId, inode: InodeId) -> bool {
+        let is_contended = |it: &Contention| it.until > now && it.writer.is_some_and(|writer| writer != session);
+        self.covers.len() < COVERED_MAX
+            && !self.contended.get(&inode).is_some_and(is_contended)
+            && self.changing.get(&inode).is_none_or(|marks| marks.iter().all(|mark| *mark == Some(session)))
+            && self.covering(inode, now).all(|(_, other)| other.session == session || !other.is_exclusive)
+    }
+
+    fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
+        let is_alone = self.covering(inode, now).all(|(_, other)| other.session == session || other.inode != inode);
+        let is_contended = self.contended.get(&inode).is_some_and(|it| it.until > now && it.writer != Some(session));
+        let is_exclusive = is_directory && is_alone && !is_contended;
+        self.last_id += 1;
+        let lease = Lease { session, inode, is_exclusive, until: now, recalled_at: None, covered: Vec::new() };
+        self.leases.insert(self.last_id, lease);
+        self.cover(self.last_id, inode);
+        self.last_id
+    }
+
+    /// Grants or renews a lease if that is possible, and decides which of the described inodes it covers.
+    pub(super) fn grant(&mut self, now: Instant, session: ClientId, inode: InodeId, description: &mut Description) {
+        let own = description.own.as_ref();
+        let is_free = own.is_none_or(|own| own.is_covered)
+            && self.inherited_until.is_none_or(|until| now >= until)
+            && self.may_cover(now, session, inode);
+        let is_directory = own.is_none_or(|own| own.attr.kind == InodeKind::Directory);
+        let held = self.held(session, inode, now);
+        let Some(id) = held.or_else(|| is_free.then(|| self.create(now, session, inode, is_directory))) else { return };
+        let lease = self.leases.get_mut(&id).expect("just found");
+        if lease.recalled_at.is_some_and(|at| now.saturating_since(at) >= RECALL_WAIT_MAX) {
+            return;
+        }
+        lease.until = now + DIRECTORY_LEASE_TERM;
+        let (is_exclusive, is_recalled) = (lease.is_exclusive, lease.recalled_at.is_some());
+        description.lease = Some(DirectoryLease { id, is_exclusive, is_recalled });
+        description.own.iter_mut().for_each(|own| own.is_covered = !is_recalled);
+        for (entry, node) in &mut description.entries {
+            // A further name could be removed by way of another directory.
+            let has_one_name = entry.kind == InodeKind::Directory || node.attr.nlink == 1;
+            let is_alone = || self.covering(entry.inode, now).all(|(_, other)| other.session == session);
+            node.is_covered &= !is_recalled
+                && has_one_name
+                && self.may_cover(now, session, entry.inode)
+                && (!is_exclusive || is_alone());
+            if node.is_covered {
+                self.cover(id, entry.inode);
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self, session: ClientId, id: u64) {
+        if self.leases.get(&id).is_some_and(|lease| lease.session == session) {
+            let lease = self.leases.remove(&id).expect("just found");
+            for inode in lease.covered {
+                self.covers.remove(&(inode, id));
+            }
+        }
+    }
+
+    /// Forgets what is over.
+    pub fn expire(&mut self, now: Instant) {
+        let over = self.leases.iter().filter(|(_, lease)| lease.until <= now);
+        for (session, id) in over.map(|(id, lease)| (lease.session, *id)).collect::<Vec<_>>() {
+            self.release(session, id);
+        }
+        self.contended.retain(|_, contention| contention.until > now);
+    }
+
+    /// Gives up all leases, and returns the calls that were waiting.
+    pub fn abandon(&mut self) -> Vec<Asked> {
+        std::mem::take(self).parked.into_iter().map(|(asked, ..)| asked).collect()
+    }
+}
+
+impl Access {
+    /// The session whose leases may cover an inode that the call changes.
+    fn exempt(&self, inode: InodeId) -> Option<ClientId> {
+        (self.is_followed && self.removed != Some(inode)).then_some(self.session)
+    }
+}
+
+#[cfg(test)]
+mod tests;

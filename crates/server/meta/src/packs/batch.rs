@@ -1,0 +1,79 @@
+//! The steps of a batch. Each has the checks of the request that it stands for.
+
+use super::{check_written, set_pointer};
+use crate::namespace::tree::NewInode;
+use crate::state::{Meta, errno, posix};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::Inode;
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::small_files::{Step, StepDone, Written};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
+
+pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step: Step) -> Result<StepDone, MdsError> {
+    let reply = match step {
+        Step::Create { parent, name, inode, kind, mode, uid, gid } => {
+            let is_new = inode.0 > InodeId::ROOT.0 && meta.kv.get(&keys::inode(inode)).is_none();
+            if !is_new || inode.0 >= meta.globals.next_inode {
+                return Err(MdsError::Invalid(format!("{inode} is not reserved")));
+            }
+            let lease = kind == InodeKind::File;
+            let request = MdsRequest::Create { parent, name: name.clone(), kind, mode, uid, gid, rdev: 0, lease };
+            meta.refuse_without_room(&request).map_or(Ok(()), Err)?;
+            meta.refuse_if_protected(&request)?;
+            let new = NewInode { kind, mode, uid, gid, rdev: 0, text: Vec::new() };
+            meta.create_as(client, (parent, &name), (Some(inode), new), lease, now_ns)?
+        }
+        Step::SetAttr { inode, set, record: None } => {
+            meta.execute(client, now_ns, MdsRequest::SetAttr { inode, set })?
+        }
+        Step::SetAttr { inode, set, record: Some(record) } => store(meta, client, (inode, record), set, now_ns)?,
+        Step::Remove { parent, name, inode } => {
+            let entry = meta.entry(parent, &name).filter(|entry| entry.inode == inode).ok_or(posix(errno::ENOENT))?;
+            let request = match entry.kind {
+                InodeKind::Directory => MdsRequest::Rmdir { parent, name },
+                _ => MdsRequest::Unlink { parent, name },
+            };
+            return meta.execute(client, now_ns, request).map(|_| StepDone::Removed);
+        }
+    };
+    match reply {
+        MdsReply::CreatedIn { lease, .. } => Ok(StepDone::Created(lease)),
+        MdsReply::Attr(attr) => Ok(StepDone::Changed(attr)),
+        other => unreachable!("a step is answered by {other:?}"),
+    }
+}
+
+/// The inode of a file whose exclusive lease the caller holds.
+pub(super) fn check_holder<K: Kv>(meta: &Meta<K>, client: ClientId, file: InodeId) -> Result<Inode, MdsError> {
+    let volume = VolumeId::of_inode(file);
+    meta.held_inode(client, volume, meta.file_inode(volume)?.lease.epoch, true)
+}
+
+/// Makes a record the content of a file. Whatever the file has in its own volume is dropped.
+fn store<K: Kv>(
+    meta: &mut Meta<K>,
+    client: ClientId,
+    (file, record): (InodeId, Written),
+    set: SetAttr,
+    now_ns: u64,
+) -> Result<MdsReply, MdsError> {
+    let (volume, size) = (VolumeId::of_inode(file), u64::from(record.pointer.len));
+    let mut inode = check_holder(meta, client, file)?;
+    check_written(meta, client, &record)?;
+    meta.refuse_if_layered(volume)?;
+    if set.size.is_some() || set.grow_to > Some(size) || inode.size > size {
+        return Err(MdsError::Invalid(format!("the record does not cover {file}")));
+    }
+    meta.refuse_if_protected(&MdsRequest::SetAttr { inode: file, set: set.clone() })?;
+    meta.drop_chunks(volume, &mut inode, 0..u64::MAX)?;
+    inode.size = size;
+    meta.put_inode(file, &inode);
+    set_pointer(meta, file, Some(record.pointer));
+    // A file that only moves into a pack keeps its change time.
+    if set == SetAttr::default() {
+        Ok(MdsReply::Attr(inode.attr(file)))
+    } else {
+        meta.set_attr(client, file, &set, now_ns)
+    }
+}

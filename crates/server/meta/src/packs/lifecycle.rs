@@ -1,0 +1,126 @@
+//! What becomes of a pack: it gets a writer, waits for the next one, is sealed, compacted or freed.
+
+use super::describe::class_of;
+use super::{Pack, change_sums, name, pack, pointer, put_pack, reply};
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Inode, Policy};
+use crate::stripes::own_family;
+use cairn_stdx::limit;
+use cairn_types::{ClientId, InodeId, Redundancy, VolumeId};
+use cairn_wire::mds::jobs::JobKind;
+use cairn_wire::mds::small_files::{PACK_BIT, PACKED_SIZE_MAX, SmallFileReply, StorageClass, record_size};
+use cairn_wire::mds::stripes::{Encoding, SealEffort};
+use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, SessionKind};
+
+/// A pack is compacted when at least this percentage of it is garbage.
+const GARBAGE_PERCENT: u64 = 15;
+
+/// Less garbage than this is not worth a job, in bytes.
+fn garbage_size_min() -> u64 {
+    limit!(32 << 10, 1)
+}
+
+/// The size of a pack, in bytes. It fits into one chunk.
+fn pack_size() -> u64 {
+    limit!(32 << 20, 256 << 10)
+}
+
+/// The inode of an empty pack.
+pub(crate) fn new_inode(class: StorageClass, now_ns: u64) -> Inode {
+    let StorageClass { replicas, minimum, domain, tier, .. } = class;
+    let policy = Policy { replicas, minimum, domain, tier, ..Policy::default() };
+    let mut inode = Inode::new(InodeKind::File, 0, 0, 0, policy, now_ns);
+    inode.size = pack_size();
+    inode
+}
+
+pub(super) fn spare_key(id: VolumeId, pack: &Pack) -> [u8; 17] {
+    keys::two(keys::SPARE_PACK, pack.class.key(), id.0)
+}
+
+pub(super) fn take<K: Kv>(meta: &mut Meta<K>, client: ClientId, class: StorageClass) -> Answer {
+    let is_encoding = |encoding: Encoding| encoding.to_string().parse::<Encoding>().is_ok();
+    if Redundancy::new(class.replicas, class.minimum).is_err() || !class.encoding.is_none_or(is_encoding) {
+        return Err(MdsError::Invalid(format!("there is no such class: {class:?}")));
+    }
+    if meta.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
+        return Err(MdsError::Refused("only client sessions hold leases".into()));
+    }
+    let (id, mut row, mut inode) = match meta.index_of(keys::SPARE_PACK, class.key(), 0, 1).pop().map(VolumeId) {
+        Some(id) => {
+            let row = pack(meta, id).expect("the index names packs that exist");
+            meta.delete(&spare_key(id, &row));
+            (id, row, meta.data_inode(id))
+        }
+        None => {
+            meta.globals.inodes += 1;
+            change_sums(meta, |sums| sums.packs += 1);
+            let row =
+                Pack { class, end: 0, live_size: 0, writer: None, is_mixed: false, is_unindexed: false, job: None };
+            (VolumeId(PACK_BIT | meta.fresh_id()), row, new_inode(class, meta.globals.wall_ns))
+        }
+    };
+    row.writer = Some(client);
+    let epoch = meta.lease_grant(client, id, &mut inode, LeaseMode::Exclusive).epoch;
+    meta.put_inode(InodeId(id.0), &inode);
+    put_pack(meta, id, &row);
+    reply(SmallFileReply::Pack { pack: id, epoch, end: row.end, size: inode.size })
+}
+
+/// Has a packed file moved to another pack if its class is not that of its own.
+pub(crate) fn follow_class<K: Kv>(meta: &mut Meta<K>, file: InodeId) {
+    let Some(id) = pointer(meta, file).map(|pointer| pointer.pack) else { return };
+    let mut row = pack(meta, id).expect("P3: a pointer leads into a pack");
+    if !row.is_mixed && class_of(meta, file).is_some_and(|class| class != row.class) {
+        row.is_mixed = true;
+        put_pack(meta, id, &row);
+        reconsider(meta, id);
+    }
+}
+
+pub(crate) fn retry_compaction<K: Kv>(meta: &mut Meta<K>, id: VolumeId) -> Option<u64> {
+    reconsider(meta, id);
+    pack(meta, id)?.job.filter(|job| meta.is_unfinished(*job))
+}
+
+/// Decides what comes next for a pack whose lease or live size has changed.
+pub(crate) fn reconsider<K: Kv>(meta: &mut Meta<K>, id: VolumeId) {
+    let Some(old) = pack(meta, id) else { return };
+    let (mut row, mut inode) = (old.clone(), meta.data_inode(id));
+    row.writer.take_if(|writer| inode.lease.exclusive != Some(*writer));
+    if row.writer.is_some() || row.is_unindexed {
+        return;
+    }
+    let spare = spare_key(id, &row);
+    let was_spare = meta.kv.get(&spare).is_some();
+    if row.live_size == 0 {
+        meta.delete(&spare);
+        meta.delete(&keys::one(keys::PACK, id.0));
+        change_sums(meta, |sums| sums.packs -= 1);
+        inode.nlink = 0;
+        meta.put_inode(InodeId(id.0), &inode);
+        return meta.free_if_orphan(InodeId(id.0), inode);
+    }
+    let garbage = row.end.saturating_sub(row.live_size);
+    let is_wasteful = row.is_mixed || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
+    let is_full = row.end + record_size(PACKED_SIZE_MAX as u32) > inode.size;
+    let has_job = row.job.is_some_and(|job| meta.is_unfinished(job));
+    if is_wasteful && !has_job && !meta.on_hold() {
+        row.job = Some(meta.queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
+    } else if is_full && !is_wasteful && meta.extras(id).encoding != row.class.encoding {
+        meta.change_extras(id, |extras| extras.encoding = row.class.encoding);
+        meta.queue_seal(id, SealEffort::Head, true);
+    }
+    let is_plain = meta.extras(id).encoding.is_none() && meta.refuse_if_layered(id).is_ok();
+    match (was_spare, !is_wasteful && !is_full && !has_job && is_plain && inode.lease.is_free()) {
+        (false, true) => meta.put(&spare, Vec::new()),
+        (true, false) => meta.delete(&spare),
+        _ => {}
+    }
+    if row != old {
+        put_pack(meta, id, &row);
+    }
+}

@@ -1,0 +1,195 @@
+//! Packs: volumes that hold the contents of many small files. Design: `docs/design/small-files.md`.
+//!
+//! A pack is a file without a name, so repair, sealing and recovery treat it as any other.
+//!
+//! Invariants:
+//! - P1: a file that has a pointer has exactly the content of that record, whatever is in its own volume.
+//! - P2: a pointer commits only under the lease with which its record was written.
+//! - P3: a pack is freed only when no file points into it and nobody appends to it.
+
+mod batch;
+mod check;
+mod describe;
+mod index;
+mod lifecycle;
+
+pub(crate) use check::check;
+pub(crate) use index::queue_index;
+pub(crate) use lifecycle::{follow_class, new_inode, reconsider, retry_compaction};
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::small_files::{
+    BATCH_MAX, PACK_BIT, Pointer, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, StepDone, StorageClass,
+    Written, record_size,
+};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
+use serde::{Deserialize, Serialize};
+
+/// The parameter that lets clients pack new files.
+pub(crate) const ENABLED: &str = "gen.pack_small_files";
+
+/// The record of a pack.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pack {
+    pub class: StorageClass,
+    /// Byte offset behind the last record that a file ever pointed to.
+    pub end: u64,
+    /// Bytes of the records that files point to. A record that clones share counts for each.
+    pub live_size: u64,
+    /// The session that appends to it.
+    pub writer: Option<ClientId>,
+    /// It holds a file of another class.
+    pub is_mixed: bool,
+    /// It may have records from `end` on that a recovery has yet to find.
+    pub is_unindexed: bool,
+    /// Its last compaction.
+    pub job: Option<u64>,
+}
+
+/// What is kept of all packs together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PackSums {
+    pub packs: u64,
+    /// When the metadata were last recovered, in nanoseconds since 1970.
+    pub recovered_ns: u64,
+    /// The directory for files that the recovery did not know.
+    pub recovered_into: Option<InodeId>,
+}
+
+fn reply(reply: SmallFileReply) -> Answer {
+    Ok(MdsReply::SmallFile(reply))
+}
+
+/// The name of a pack in jobs and events.
+pub(crate) fn name(pack: VolumeId) -> String {
+    format!("pack {}", pack.0 % PACK_BIT)
+}
+
+pub(crate) fn sums<K: Kv>(meta: &Meta<K>) -> PackSums {
+    meta.row(&keys::one(keys::PACK, 0)).unwrap_or_default()
+}
+
+pub(crate) fn change_sums<K: Kv>(meta: &mut Meta<K>, change: impl FnOnce(&mut PackSums)) {
+    let mut sums = sums(meta);
+    change(&mut sums);
+    meta.put_row(&keys::one(keys::PACK, 0), &sums);
+}
+
+pub(crate) fn pack<K: Kv>(meta: &Meta<K>, id: VolumeId) -> Option<Pack> {
+    (id.0 != 0).then(|| meta.row(&keys::one(keys::PACK, id.0))).flatten()
+}
+
+pub(crate) fn put_pack<K: Kv>(meta: &mut Meta<K>, id: VolumeId, pack: &Pack) {
+    meta.put_row(&keys::one(keys::PACK, id.0), pack);
+}
+
+pub(crate) fn pointer<K: Kv>(meta: &Meta<K>, file: InodeId) -> Option<Pointer> {
+    meta.row(&keys::one(keys::POINTER, file.0))
+}
+
+/// Refuses a caller that would take the volume of a packed file for its content.
+pub(crate) fn refuse_if_packed<K: Kv>(meta: &Meta<K>, file: InodeId) -> Result<(), MdsError> {
+    pointer(meta, file).map_or(Ok(()), |_| Err(MdsError::Packed(file)))
+}
+
+/// Replaces or removes the pointer of a file, and updates the packs on both sides.
+pub(crate) fn set_pointer<K: Kv>(meta: &mut Meta<K>, file: InodeId, new: Option<Pointer>) {
+    let old = pointer(meta, file);
+    if let Some(old) = old {
+        let mut row = pack(meta, old.pack).expect("P3: a pointer leads into a pack");
+        row.live_size -= record_size(old.len);
+        put_pack(meta, old.pack, &row);
+        meta.delete(&keys::two(keys::MEMBER, old.pack.0, file.0));
+        meta.delete(&keys::one(keys::POINTER, file.0));
+    }
+    if let Some(new) = new {
+        let mut row = pack(meta, new.pack).expect("P3: a pointer leads into a pack");
+        (row.live_size, row.end) = (row.live_size + record_size(new.len), row.end.max(new.end()));
+        put_pack(meta, new.pack, &row);
+        meta.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());
+        meta.put_row(&keys::one(keys::POINTER, file.0), &new);
+        follow_class(meta, file);
+    }
+    if let Some(old) = old {
+        reconsider(meta, old.pack);
+    }
+}
+
+/// Refuses a record that was not written under the caller's present lease of its pack (P2).
+fn check_written<K: Kv>(meta: &Meta<K>, client: ClientId, written: &Written) -> Result<(), MdsError> {
+    let inode = meta.held_inode(client, written.pointer.pack, written.epoch, true)?;
+    let is_writer = pack(meta, written.pointer.pack).is_some_and(|pack| pack.writer == Some(client));
+    if !is_writer || written.pointer.len == 0 || written.pointer.end() > inode.size {
+        return Err(MdsError::Invalid("the record is not in a pack that this session appends to".into()));
+    }
+    Ok(())
+}
+
+fn check_count(count: usize) -> Result<(), MdsError> {
+    if count > BATCH_MAX { Err(MdsError::Invalid(format!("a batch has at most {BATCH_MAX} steps"))) } else { Ok(()) }
+}
+
+pub(crate) fn query<K: Kv>(meta: &Meta<K>, request: &SmallFileRequest) -> Answer {
+    match *request {
+        SmallFileRequest::Lease { inode, ref question } => describe::describe(meta, inode, question),
+        SmallFileRequest::Describe { inode } => describe::describe(meta, inode, &Question::Attributes),
+        SmallFileRequest::Members { pack, after } => describe::members(meta, pack, after),
+        SmallFileRequest::Unindexed { after } => reply(SmallFileReply::Unindexed(index::next(meta, after))),
+        _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
+    }
+}
+
+pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: SmallFileRequest) -> Answer {
+    match request {
+        SmallFileRequest::Acquire { file, mode } => acquire(meta, client, file, mode),
+        SmallFileRequest::Unpack { file } => {
+            batch::check_holder(meta, client, file)?;
+            set_pointer(meta, file, None);
+            Ok(MdsReply::Done)
+        }
+        SmallFileRequest::ReserveInodes => {
+            let first = meta.fresh_id();
+            meta.globals.next_inode = first + RESERVED_INODES;
+            reply(SmallFileReply::Reserved(InodeId(first)))
+        }
+        SmallFileRequest::Batch(steps) => {
+            check_count(steps.len())?;
+            let done = steps
+                .into_iter()
+                .map(|(now_ns, step)| batch::run(meta, client, now_ns, step).unwrap_or_else(StepDone::Refused));
+            reply(SmallFileReply::Batch(done.collect()))
+        }
+        SmallFileRequest::TakePack { class } => lifecycle::take(meta, client, class),
+        SmallFileRequest::Move(moves) => {
+            check_count(moves.len())?;
+            moves.iter().try_for_each(|(.., copy)| check_written(meta, client, copy))?;
+            for (file, original, copy) in moves {
+                if pointer(meta, file) == Some(original) && original.has_content_of(&copy.pointer) {
+                    set_pointer(meta, file, Some(copy.pointer));
+                }
+            }
+            Ok(MdsReply::Done)
+        }
+        SmallFileRequest::Index { pack, from, records, is_last } => {
+            check_count(records.len())?;
+            index::add(meta, (pack, from), &records, is_last)
+        }
+        request => query(meta, &request),
+    }
+}
+
+fn acquire<K: Kv>(meta: &mut Meta<K>, client: ClientId, file: InodeId, mode: LeaseMode) -> Answer {
+    let (volume, pointer) = (VolumeId::of_inode(file), pointer(meta, file));
+    let inode = meta.file_inode(volume)?;
+    if pointer.is_none() && (inode.size > 0 || meta.refuse_if_layered(volume).is_err()) {
+        return reply(SmallFileReply::Acquired(None));
+    }
+    match meta.lease_acquire(client, volume, mode)? {
+        MdsReply::Lease(grant) => reply(SmallFileReply::Acquired(Some((grant, pointer)))),
+        other => unreachable!("a request for a lease is answered by {other:?}"),
+    }
+}

@@ -1,0 +1,61 @@
+//! The compaction of a pack: its files move to other packs, and it is freed with the last of them.
+
+use super::Progress;
+use crate::packs::{NewRecord, PackReader, PackWriter, ask};
+use crate::{Cluster, Error};
+use cairn_types::{Duration, InodeId, VolumeId};
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, record_size};
+use futures::future::try_join_all;
+
+/// The job waits until no file has left the pack for this long, since a whole tree may be on its way out.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+const WAITS_MAX: usize = 30;
+
+type Member = (InodeId, Pointer, StorageClass);
+
+async fn members(cluster: &Cluster, pack: VolumeId, after: InodeId) -> Result<(Vec<Member>, u64), Error> {
+    let pick = |reply| match reply {
+        SmallFileReply::Members { files, live_size } => Ok((files, live_size)),
+        other => Err(other),
+    };
+    ask(cluster, SmallFileRequest::Members { pack, after }, pick).await
+}
+
+pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) -> Result<(), Error> {
+    let mut live_size = members(cluster, pack, InodeId(u64::MAX)).await?.1;
+    for _ in 0..WAITS_MAX {
+        if live_size == 0 {
+            return Ok(());
+        }
+        cluster.backend().sleep(QUIET_TIME).await;
+        let before = std::mem::replace(&mut live_size, members(cluster, pack, InodeId(u64::MAX)).await?.1);
+        if before == live_size {
+            break;
+        }
+    }
+    progress.begin(live_size);
+    let (reader, writer) = (PackReader::new(cluster), PackWriter::new(cluster));
+    let (mut after, mut outcome) = (InodeId(0), Ok(()));
+    loop {
+        let (files, _) = members(cluster, pack, after).await?;
+        let Some((last, ..)) = files.last() else { return outcome };
+        after = *last;
+        let (mut originals, mut copies) = (Vec::new(), Vec::new());
+        for (file, pointer, class) in files {
+            progress.add(record_size(pointer.len));
+            match reader.read(file, pointer).await {
+                Ok(content) => {
+                    originals.push((file, pointer));
+                    copies.push(writer.append(class, NewRecord { file, stamp_ns: pointer.stamp_ns, content }));
+                }
+                Err(Error::Stale) => {}
+                // It keeps its pointer, and so its error.
+                Err(error) => outcome = Err(Error::Failed(format!("file {file}: {error}"))),
+            }
+        }
+        let copies = try_join_all(copies).await?;
+        let moves = originals.into_iter().zip(&copies).map(|((file, pointer), copy)| (file, pointer, copy.written));
+        cluster.call(MdsRequest::SmallFile(SmallFileRequest::Move(moves.collect()))).await?;
+    }
+}

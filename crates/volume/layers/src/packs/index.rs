@@ -1,0 +1,57 @@
+//! Finds the records that recovered metadata do not know, and reports them.
+
+use super::{PackReader, ask, record};
+use crate::{Cluster, Error};
+use cairn_stdx::checksum::crc32c;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::small_files::{
+    BATCH_MAX, PACK_BIT, PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE, SmallFileReply, SmallFileRequest,
+};
+
+/// Bytes that are read at once. Any record fits.
+const READ_SIZE: u64 = 256 << 10;
+const _: () = assert!(READ_SIZE >= RECORD_HEADER_SIZE + PACKED_SIZE_MAX);
+
+/// Indexes every pack that a recovery has left unindexed. Several clients may do that at once.
+///
+/// # Errors
+/// The last one that a pack had. The other packs are indexed all the same.
+pub async fn index_packs(cluster: &Cluster) -> Result<(), Error> {
+    let (reader, mut after, mut outcome) = (PackReader::new(cluster), VolumeId(0), Ok(()));
+    let pick = |reply| if let SmallFileReply::Unindexed(next) = reply { Ok(next) } else { Err(reply) };
+    while let Some((pack, from)) = ask(cluster, SmallFileRequest::Unindexed { after }, pick).await? {
+        let step = async {
+            let (records, is_last) = next_records(&reader, pack, from).await?;
+            cluster.call(MdsRequest::SmallFile(SmallFileRequest::Index { pack, from, records, is_last })).await
+        };
+        if let Err(error) = step.await {
+            outcome = Err(Error::Failed(format!("pack {} at offset {from}: {error}", pack.0 % PACK_BIT)));
+            after = pack;
+        }
+    }
+    outcome
+}
+
+/// Some records from `from` on, and whether they are the last. A torn record ends the pack: nothing pointed to it.
+async fn next_records(
+    reader: &PackReader,
+    pack: VolumeId,
+    from: u64,
+) -> Result<(Vec<(InodeId, Pointer)>, bool), Error> {
+    let bytes = reader.read_bytes(pack, from..from + READ_SIZE).await?;
+    let (mut records, mut at) = (Vec::new(), 0);
+    while records.len() < BATCH_MAX && at + RECORD_HEADER_SIZE as usize <= bytes.len() {
+        let Some((file, pointer)) = record::decode_header(&bytes[at..], pack, (from + at as u64) as u32) else {
+            return Ok((records, true));
+        };
+        let start = at + RECORD_HEADER_SIZE as usize;
+        let Some(content) = bytes.get(start..start + pointer.len as usize) else { break };
+        if crc32c(content) != pointer.checksum {
+            return Ok((records, true));
+        }
+        records.push((file, pointer));
+        at = (pointer.end() - from) as usize;
+    }
+    Ok((records, false))
+}

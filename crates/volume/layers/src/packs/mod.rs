@@ -1,0 +1,32 @@
+//! Packs: append-only volumes that hold the contents of small files. Design: `docs/design/small-files.md`. Format:
+//! `docs/formats/packs.md`.
+//!
+//! Invariants:
+//! - P4: [`PackWriter`] hands out a pointer only to a record that is durable on every replica.
+//! - P5: the records of a pack follow each other without a gap, so that no content is ever parsed as a header.
+//! - P6: [`PackReader`] returns only content that has the checksum of its pointer. So it needs no lease.
+
+mod index;
+mod reader;
+pub mod record;
+mod writer;
+
+pub use index::index_packs;
+pub use reader::PackReader;
+pub use writer::{NewRecord, PackWriter, Placed};
+
+use crate::{Cluster, Error};
+use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{MdsReply, MdsRequest};
+
+/// Makes a request, and picks its answer from the reply.
+pub(crate) async fn ask<T>(
+    cluster: &Cluster,
+    request: SmallFileRequest,
+    pick: impl FnOnce(SmallFileReply) -> Result<T, SmallFileReply>,
+) -> Result<T, Error> {
+    match cluster.call(MdsRequest::SmallFile(request)).await? {
+        MdsReply::SmallFile(reply) => pick(reply).map_err(|reply| Error::unexpected(&MdsReply::SmallFile(reply))),
+        other => Err(Error::unexpected(&other)),
+    }
+}

@@ -1,0 +1,152 @@
+//! Reads records without a lease.
+
+use super::ask;
+use crate::blocks::{self, Blocks, marker_block};
+use crate::cluster::Backoff;
+use crate::read::{Cache, Cancel, FrozenStack, View};
+use crate::{Cluster, Error};
+use cairn_env::Buf;
+use cairn_env::block::BlockError;
+use cairn_stdx::checksum::crc32c;
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE_U64, Duration, InodeId, VolumeId};
+use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::small_files::{Content, PACK_BIT, Pointer, RECORD_HEADER_SIZE, SmallFileReply, SmallFileRequest};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+
+/// Files that were written together are often read together, so a pack is read ahead in pieces of this size.
+const PIECE_SIZE: u64 = 256 << 10;
+/// Bytes of cached pieces.
+const CACHE_SIZE_MAX: usize = 128 << 20;
+/// Packs whose layers are cached, and pieces that are remembered to have been asked for.
+const PACKS_MAX: usize = 1024;
+const TOUCHED_MAX: usize = 4096;
+/// How often a read starts over because the pack has changed.
+const ATTEMPTS_MAX: usize = 16;
+
+/// See the module.
+pub struct PackReader {
+    cluster: Cluster,
+    cancel: Cancel,
+    views: Cache<View>,
+    pieces: Cache<Buf>,
+    /// A piece is read whole from the second time on, so that a single file costs only its own blocks.
+    touched: RefCell<BTreeSet<u64>>,
+}
+
+fn piece_key(pack: VolumeId, piece: u64) -> u64 {
+    (pack.0 % PACK_BIT) << 12 | piece
+}
+
+fn pieces_of(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / PIECE_SIZE..bytes.end.div_ceil(PIECE_SIZE)
+}
+
+fn content_range(pointer: &Pointer) -> Range<u64> {
+    let start = u64::from(pointer.offset) + RECORD_HEADER_SIZE;
+    start..start + u64::from(pointer.len)
+}
+
+impl PackReader {
+    /// A reader with empty caches.
+    pub fn new(cluster: &Cluster) -> Self {
+        let (views, pieces) = (Cache::new(PACKS_MAX), Cache::new(CACHE_SIZE_MAX));
+        Self { cluster: cluster.clone(), cancel: Cancel::default(), views, pieces, touched: RefCell::default() }
+    }
+
+    /// The content of a file that had this pointer. Compaction may have moved it since.
+    ///
+    /// # Errors
+    /// [`Error::Stale`] when the file has other content by now, [`BlockError::Damaged`] when the record is lost.
+    pub async fn read(&self, file: InodeId, mut pointer: Pointer) -> Result<Buf, Error> {
+        let (mut backoff, mut mismatches) = (Backoff::up_to(Duration::from_secs(1)), 0);
+        for attempt in 0..ATTEMPTS_MAX {
+            let range = content_range(&pointer);
+            let outcome = match attempt {
+                0 => self.read_ahead(pointer.pack, range.clone()).await,
+                _ => self.read_bytes(pointer.pack, range.clone()).await,
+            };
+            match outcome {
+                Ok(content) if crc32c(&content) == pointer.checksum => return Ok(content),
+                Err(_) if planted!("compaction_under_a_reader") => return Ok(Buf::zeroed(pointer.len as usize)),
+                Ok(content) if planted!("compaction_under_a_reader") => return Ok(content),
+                Ok(_) => mismatches += 1,
+                Err(error) if error.is_damaged() && attempt > 0 => return Err(error),
+                Err(Error::Block(BlockError::Closed)) => return Err(BlockError::Closed.into()),
+                Err(_) => {}
+            }
+            self.views.remove(pointer.pack.0);
+            pieces_of(&range).for_each(|piece| self.pieces.remove(piece_key(pointer.pack, piece)));
+            // A piece that was cached before the record was appended is the usual cause.
+            if attempt == 0 {
+                continue;
+            }
+            match self.locate(file).await?.filter(|now| now.has_content_of(&pointer)).ok_or(Error::Stale)? {
+                now if now != pointer => (pointer, mismatches) = (now, 0),
+                _ if mismatches > 2 => break,
+                _ => backoff.pause(&self.cluster).await,
+            }
+        }
+        let detail = format!("its record at {} of pack {} is lost", pointer.offset, pointer.pack.0 % PACK_BIT);
+        Err(BlockError::Damaged { offset: 0, detail }.into())
+    }
+
+    async fn locate(&self, inode: InodeId) -> Result<Option<Pointer>, Error> {
+        let pick = |reply| if let SmallFileReply::Described(it) = reply { Ok(it.own) } else { Err(reply) };
+        loop {
+            return match ask(&self.cluster, SmallFileRequest::Describe { inode }, pick).await {
+                Ok(Some(node)) if let Content::Packed(pointer) = node.content => Ok(Some(pointer)),
+                Err(error) if error.is_unavailable() => {
+                    self.cluster.backend().sleep(Duration::from_secs(1)).await;
+                    continue;
+                }
+                _ => Ok(None),
+            };
+        }
+    }
+
+    async fn read_ahead(&self, pack: VolumeId, bytes: Range<u64>) -> Result<Buf, Error> {
+        let first = piece_key(pack, bytes.start / PIECE_SIZE);
+        if !self.note(first) && !self.touched.borrow().contains(&(first - 1)) {
+            return self.read_bytes(pack, bytes).await;
+        }
+        let mut parts = Vec::new();
+        for piece in pieces_of(&bytes) {
+            let whole = piece * PIECE_SIZE..(piece + 1) * PIECE_SIZE;
+            let load = async || Ok((self.read_bytes(pack, whole.clone()).await?, PIECE_SIZE as usize));
+            let (start, end) = (bytes.start.max(whole.start), bytes.end.min(whole.end));
+            let cached = self.pieces.get(piece_key(pack, piece), load).await?;
+            parts.push(cached.slice((start - whole.start) as usize, (end - start) as usize));
+        }
+        // A copy, so that an open file does not keep a whole piece in memory.
+        Ok(blocks::concat(&parts).freeze())
+    }
+
+    /// Remembers a piece, and returns whether it was asked for before.
+    fn note(&self, key: u64) -> bool {
+        let mut touched = self.touched.borrow_mut();
+        if touched.len() >= TOUCHED_MAX {
+            touched.clear();
+        }
+        !touched.insert(key)
+    }
+
+    /// Bytes of a pack as one replica has them now.
+    pub(super) async fn read_bytes(&self, pack: VolumeId, bytes: Range<u64>) -> Result<Buf, Error> {
+        let load = async || {
+            let chain = self.cluster.chain(ChainOf::Volume(pack)).await?;
+            let frozen = FrozenStack::empty().updated(&self.cluster, &chain.layers, chain.chunk_size, &self.cancel);
+            Ok((View { open: Vec::new(), frozen, marker: chain.marker.as_ref().map(marker_block) }, 1))
+        };
+        let view: Rc<View> = self.views.get(pack.0, load).await?;
+        let blocks: Blocks = bytes.start / BLOCK_SIZE_U64..bytes.end.div_ceil(BLOCK_SIZE_U64);
+        let data = match &view.read(blocks).await.inspect_err(|_| self.views.remove(pack.0))?[..] {
+            [only] => only.clone(),
+            pieces => blocks::concat(pieces).freeze(),
+        };
+        Ok(data.slice((bytes.start % BLOCK_SIZE_U64) as usize, (bytes.end - bytes.start) as usize))
+    }
+}

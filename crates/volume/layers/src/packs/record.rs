@@ -1,0 +1,83 @@
+//! The records of a pack. Layout: `docs/formats/packs.md`.
+
+use cairn_stdx::checksum::crc32c;
+use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::small_files::{PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE};
+
+/// Kind and format version.
+const MAGIC: [u8; 8] = *b"CAIRNPK\x01";
+const HEADER_SIZE: usize = RECORD_HEADER_SIZE as usize;
+/// The bytes of a header before its own checksum.
+const FIELDS_SIZE: usize = HEADER_SIZE - 4;
+
+/// It covers the place of the record too, so a header counts only where it was written.
+fn header_checksum(fields: &[u8], pack: VolumeId, offset: u32) -> [u8; 4] {
+    crc32c(&[fields, &pack.0.to_le_bytes(), &offset.to_le_bytes()].concat()).to_le_bytes()
+}
+
+/// Appends the record that `pointer` describes to `out`.
+pub fn encode(file: InodeId, pointer: &Pointer, content: &[u8], out: &mut Vec<u8>) {
+    assert_eq!(content.len(), pointer.len as usize, "a pointer has the length of its content");
+    let start = out.len();
+    out.extend(MAGIC);
+    out.extend(file.0.to_le_bytes());
+    out.extend(pointer.stamp_ns.to_le_bytes());
+    out.extend(pointer.len.to_le_bytes());
+    out.extend(pointer.checksum.to_le_bytes());
+    out.extend([0; 4]);
+    let checksum = header_checksum(&out[start..], pointer.pack, pointer.offset);
+    out.extend(checksum);
+    out.extend(content);
+    out.resize(start + (pointer.end() - u64::from(pointer.offset)) as usize, 0);
+}
+
+/// Reads the header at the start of `bytes`, which are at `offset` of `pack`. None if there is no valid one.
+pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(InodeId, Pointer)> {
+    let (fields, checksum) = bytes.get(..HEADER_SIZE)?.split_at(FIELDS_SIZE);
+    let (file, rest) = fields.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    let (stamp_ns, rest) = rest.split_first_chunk()?;
+    let (len, rest) = rest.split_first_chunk()?;
+    let (content_checksum, reserved) = rest.split_first_chunk()?;
+    let (len, stamp_ns) = (u32::from_le_bytes(*len), u64::from_le_bytes(*stamp_ns));
+    let is_valid = checksum == header_checksum(fields, pack, offset)
+        && reserved == [0; 4]
+        && (1..=PACKED_SIZE_MAX).contains(&len.into());
+    let pointer = Pointer { pack, offset, len, checksum: u32::from_le_bytes(*content_checksum), stamp_ns };
+    is_valid.then_some((InodeId(u64::from_le_bytes(*file)), pointer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_wire::mds::small_files::PACK_BIT;
+
+    const PACK: VolumeId = VolumeId(PACK_BIT | 9);
+    const FIXTURE: &[u8] = include_bytes!("../../tests/data/pack-record-1.bin");
+
+    fn sample() -> (Pointer, Vec<u8>) {
+        let pointer = Pointer { pack: PACK, offset: 48, len: 5, checksum: crc32c(b"hello"), stamp_ns: 1 << 60 };
+        let mut bytes = Vec::new();
+        encode(InodeId(7), &pointer, b"hello", &mut bytes);
+        (pointer, bytes)
+    }
+
+    #[test]
+    fn a_record_of_version_1_is_written_and_read_as_stored() {
+        let (pointer, bytes) = sample();
+        assert_eq!(bytes, FIXTURE);
+        assert_eq!(decode_header(FIXTURE, PACK, 48), Some((InodeId(7), pointer)));
+    }
+
+    #[test]
+    fn a_header_counts_only_whole_and_in_its_place() {
+        let (_, bytes) = sample();
+        assert_eq!(decode_header(&bytes, PACK, 56), None);
+        assert_eq!(decode_header(&bytes, VolumeId(PACK.0 + 1), 48), None);
+        assert_eq!(decode_header(&bytes[..HEADER_SIZE - 1], PACK, 48), None);
+        for bit in 0..HEADER_SIZE * 8 {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode_header(&damaged, PACK, 48), None, "bit {bit}");
+        }
+    }
+}

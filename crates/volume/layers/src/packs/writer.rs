@@ -1,0 +1,191 @@
+//! Appends records. Each class has one open pack, and the records that wait for it go out in one durable write.
+
+use super::{ask, record};
+use crate::cluster::callback;
+use crate::{Cluster, Error, Lease};
+use cairn_env::Buf;
+use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
+use cairn_stdx::checksum::crc32c;
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, VolumeId};
+use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, Written, record_size};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
+use futures::channel::{mpsc, oneshot};
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt, StreamExt};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+/// A pack is given back after this time without a record, so that it can be compacted.
+const IDLE_TIME: Duration = Duration::from_secs(3);
+/// Bytes of one write, unless a single record has more.
+const WRITE_SIZE_MAX: usize = 4 << 20;
+/// Packs in a row whose lease may be lost before a record fails.
+const ATTEMPTS_MAX: usize = 4;
+
+/// The content of a file, to be appended.
+pub struct NewRecord {
+    /// The file.
+    pub file: InodeId,
+    /// See [`Pointer::stamp_ns`].
+    pub stamp_ns: u64,
+    /// 1 to [`cairn_wire::mds::small_files::PACKED_SIZE_MAX`] bytes.
+    pub content: Buf,
+}
+
+/// A durable record. It keeps the lease of its pack, so it must live until its pointer is committed or given up.
+pub struct Placed {
+    /// What the commit names.
+    pub written: Written,
+    _pack: Rc<HeldPack>,
+}
+
+struct HeldPack(Box<dyn Lease>);
+
+impl Drop for HeldPack {
+    fn drop(&mut self) {
+        self.0.release(Box::new(|| ()));
+    }
+}
+
+impl HeldPack {
+    async fn run(&self, op: BlockOp) -> BlockResult {
+        callback(|done| self.0.submit(op, done)).await.unwrap_or(Err(BlockError::Closed))
+    }
+}
+
+struct OpenPack {
+    id: VolumeId,
+    held: Rc<HeldPack>,
+    end: u64,
+    size: u64,
+    /// The bytes of the last block, if that is not full. The next write repeats them.
+    tail: Vec<u8>,
+}
+
+type Request = (NewRecord, oneshot::Sender<Result<Placed, BlockError>>);
+
+/// See the module. Its packs are given back when it is dropped.
+pub struct PackWriter {
+    cluster: Cluster,
+    classes: RefCell<BTreeMap<u64, mpsc::UnboundedSender<Request>>>,
+}
+
+impl PackWriter {
+    /// A writer without packs.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self { cluster: cluster.clone(), classes: RefCell::default() }
+    }
+
+    /// Queues a record at once. The caller bounds how many it has waiting.
+    pub fn append(
+        &self,
+        class: StorageClass,
+        record: NewRecord,
+    ) -> LocalBoxFuture<'static, Result<Placed, BlockError>> {
+        let (sender, placed) = oneshot::channel();
+        let start = || {
+            let (requests, received) = mpsc::unbounded();
+            self.cluster.backend().spawn(Box::pin(serve(self.cluster.clone(), class, received)));
+            requests
+        };
+        // A request that is not taken drops its sender.
+        let _ = self.classes.borrow_mut().entry(class.key()).or_insert_with(start).unbounded_send((record, sender));
+        placed.map(|outcome| outcome.unwrap_or(Err(BlockError::Closed))).boxed_local()
+    }
+}
+
+async fn serve(cluster: Cluster, class: StorageClass, mut requests: mpsc::UnboundedReceiver<Request>) {
+    let (mut open, mut waiting, mut failures): (Option<OpenPack>, VecDeque<Request>, _) = (None, VecDeque::new(), 0);
+    loop {
+        if waiting.is_empty() {
+            let next = match open {
+                Some(_) => cluster.within(IDLE_TIME, requests.next()).await,
+                None => Some(requests.next().await),
+            };
+            match next {
+                Some(Some(request)) => waiting.push_back(request),
+                Some(None) => return,
+                None => open = None,
+            }
+            continue;
+        }
+        waiting.extend(std::iter::from_fn(|| requests.next().now_or_never().flatten()));
+        let outcome = match open.take().filter(|pack| !pack.held.0.is_fenced()) {
+            Some(pack) => pack.append(&mut waiting).await,
+            None => OpenPack::take(&cluster, class).await.map(Some),
+        };
+        match outcome {
+            Ok(pack) => (open, failures) = (pack, if waiting.is_empty() { 0 } else { failures }),
+            Err(BlockError::Fenced | BlockError::LostWrites) if failures < ATTEMPTS_MAX => failures += 1,
+            Err(error) => {
+                waiting.drain(..).for_each(|(_, done)| drop(done.send(Err(error.clone()))));
+                failures = 0;
+            }
+        }
+    }
+}
+
+impl OpenPack {
+    async fn take(cluster: &Cluster, class: StorageClass) -> Result<Self, BlockError> {
+        let pick = |reply| match reply {
+            SmallFileReply::Pack { pack, epoch, end, size } => Ok((pack, epoch, end, size)),
+            other => Err(other),
+        };
+        let (id, epoch, end, size) = match ask(cluster, SmallFileRequest::TakePack { class }, pick).await {
+            Err(Error::Mds(MdsError::SessionEnded(_))) => return Err(BlockError::Fenced),
+            taken => taken?,
+        };
+        let lease = callback(|done| cluster.backend().open(id, LeaseMode::Exclusive, false, done)).await?;
+        let held = Rc::new(HeldPack(lease.map_err(|error| {
+            cluster.backend().call(MdsRequest::LeaseRelease { leases: vec![(id, epoch)] }, Box::new(|_| ()));
+            Error::from(error)
+        })?));
+        let (mut tail, used) = (Vec::new(), end % BLOCK_SIZE_U64);
+        if used > 0
+            && let BlockReply::Data(pieces) = held.run(BlockOp::Read { offset: end - used, len: used as u32 }).await?
+        {
+            pieces.iter().for_each(|piece| tail.extend_from_slice(piece));
+        }
+        if end > 0 {
+            // An earlier writer may have left records that nothing points to (P5).
+            let offset = end.next_multiple_of(BLOCK_SIZE_U64);
+            held.run(BlockOp::WriteZeroes { offset, len: size - offset, fua: true }).await?;
+        }
+        Ok(Self { id, held, end, size, tail })
+    }
+
+    /// Writes as many of the waiting records as fit. None when the pack is full. After an error it is not used again.
+    async fn append(mut self, waiting: &mut VecDeque<Request>) -> Result<Option<Self>, BlockError> {
+        let offset = self.end - self.tail.len() as u64;
+        let (mut bytes, mut pointers) = (std::mem::take(&mut self.tail), Vec::new());
+        for (NewRecord { file, stamp_ns, content }, _) in waiting.iter() {
+            let len = content.len() as u32;
+            if self.end + record_size(len) > self.size || bytes.len() >= WRITE_SIZE_MAX {
+                break;
+            }
+            let (pack, offset, checksum) = (self.id, self.end as u32, crc32c(content));
+            let pointer = Pointer { pack, offset, len, checksum, stamp_ns: *stamp_ns };
+            record::encode(*file, &pointer, content, &mut bytes);
+            self.end = pointer.end();
+            pointers.push(pointer);
+        }
+        if pointers.is_empty() {
+            return Ok(None);
+        }
+        self.tail = bytes[bytes.len() / BLOCK_SIZE * BLOCK_SIZE..].to_vec();
+        bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
+        let write = BlockOp::Write { offset, data: Buf::copy_from(&bytes), fua: true };
+        match planted!("pack_pointer_commits_before_its_data") {
+            true => self.held.0.submit(write, Box::new(|_| ())),
+            false => drop(self.held.run(write).await?),
+        }
+        let count = pointers.len();
+        for (pointer, (_, done)) in pointers.into_iter().zip(waiting.drain(..count)) {
+            let written = Written { pointer, epoch: self.held.0.epoch() };
+            let _ = done.send(Ok(Placed { written, _pack: Rc::clone(&self.held) }));
+        }
+        Ok(Some(self))
+    }
+}
