@@ -100,7 +100,9 @@ impl World {
         let groups = named.chunks(if self.is_witness_old { 1 } else { named.len() });
         let judged: Vec<_> = groups.flat_map(|group| self.witness.judge(Instant(self.now), group)).collect();
         let is_promotion = judged.iter().any(|(_, news)| news.is_some_and(|it| it.ends_with("may take over")));
-        if is_promotion && self.now > self.clusters[1 - reports[0].0 % 2].failed_until + AFTERMATH {
+        // A cluster that has handed its disks over no longer reports them, and the promotion completes its switchover.
+        let is_given_up = reports.iter().all(|(site, it)| self.sites[site ^ 1].side().generation > it.generation);
+        if is_promotion && !is_given_up && self.now > self.clusters[1 - reports[0].0 % 2].failed_until + AFTERMATH {
             self.checkers[0].fail("the witness takes a disk from a cluster that can write".to_owned());
         }
         judged.into_iter().map(|it| it.0).collect()

@@ -21,6 +21,13 @@ fn a_pair_never_has_two_primaries_and_loses_no_acknowledged_write() {
 }
 
 #[test]
+fn the_seeds_that_broke_a_pair_once_hold() {
+    for seed in pair::REGRESSIONS {
+        assert_eq!(pair::run(seed).broken, None, "cairn sim --pair --seed {seed}");
+    }
+}
+
+#[test]
 #[ignore = "soak"]
 fn many_pairs_hold_the_invariant() {
     run_seeds(100..10_000);
