@@ -146,6 +146,28 @@ impl Cluster {
         Ok(callback(|done| self.backend().call(request, done)).await??)
     }
 
+    /// Begins something that must be ended, by the request that `end` makes of the reply. That is also sent if the
+    /// caller is dropped before the reply arrives.
+    pub(crate) async fn begin(
+        &self,
+        request: LayerRequest,
+        end: fn(&LayerReply) -> Option<LayerRequest>,
+    ) -> Result<(LayerReply, CallOnDrop), Error> {
+        if !self.has_layers().await? {
+            return Err(Error::NeedsUpgrade);
+        }
+        let cluster = Rc::downgrade(&self.0);
+        let guard = move |reply| match (reply, cluster.upgrade()) {
+            (MdsReply::Layer(reply), Some(cluster)) => {
+                let guard = CallOnDrop(Self(cluster), end(&reply));
+                Ok((reply, guard))
+            }
+            (other, _) => Err(Error::unexpected(&other)),
+        };
+        let request = MdsRequest::Layer(request);
+        callback(|done| self.backend().call(request, Box::new(move |result| done(result.map(guard))))).await??
+    }
+
     pub(crate) async fn change(&self, request: LayerRequest) -> Result<(), Error> {
         self.call(MdsRequest::Layer(request)).await.map(drop)
     }

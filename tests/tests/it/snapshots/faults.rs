@@ -9,6 +9,28 @@ use serde_json::Value;
 const CHUNK_SERVERS: [&str; 4] = ["cs1", "cs2", "cs3", "cs4"];
 
 #[test]
+fn a_snapshot_that_is_dropped_as_it_begins_keeps_no_other_waiting() {
+    let cluster = Cluster::shared();
+    done(&cluster, "volume create dropped-cut 1M");
+    let test = async {
+        let client = cairn_client::LocalClient::connect(cluster.client_config()).await.expect("connect");
+        let layers = cairn_export::attach(&client);
+        let volume = [layers.volume("dropped-cut").await.expect("the volume").volume];
+        // With the level known, the first poll sends the request that begins the cut.
+        assert!(layers.has_layers().await.expect("the level"));
+        tokio::select! {
+            biased;
+            _ = layers.create_snapshots(&volume, "first") => unreachable!("nothing has been answered"),
+            () = std::future::ready(()) => {}
+        }
+        layers.create_snapshots(&volume, "second").await.expect("the next snapshot");
+        client.close().await.expect("close");
+    };
+    cairn_env_real::block_on_local(test).expect("a runtime");
+    assert_eq!(snapshot_names(&cluster, "dropped-cut"), ["second"]);
+}
+
+#[test]
 fn a_merge_survives_the_death_of_its_agent() {
     let mut cluster = Cluster::start(HANGS);
     let mut disk = Disk::create(&mut cluster, "merged", 8 * MIB);

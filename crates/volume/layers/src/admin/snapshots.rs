@@ -96,8 +96,7 @@ impl Cluster {
         let (mut stand_ins, mut waiting, mut refusal) = (StandIns::default(), Vec::new(), String::new());
         let attempts = async {
             for _ in 0..CUT_ATTEMPTS_MAX {
-                let cut = self.begin_cut(&members).await?;
-                let end = CallOnDrop(self.clone(), Some(LayerRequest::CutEnd { cut }));
+                let (cut, end) = self.begin_cut(&members).await?;
                 let frozen = self.await_cut(cut, &mut stand_ins, &mut waiting).await?;
                 let reply = match then.zip(frozen.as_ref().ok().and_then(|layers| layers.first())) {
                     Some((request, layer)) => self.call(request(*layer)).await,
@@ -129,18 +128,18 @@ impl Cluster {
         )))
     }
 
-    async fn begin_cut(&self, members: &[(VolumeId, Option<String>)]) -> Result<u64, Error> {
+    async fn begin_cut(&self, members: &[(VolumeId, Option<String>)]) -> Result<(u64, CallOnDrop), Error> {
         let mut backoff = Backoff::up_to(Duration::from_millis(200));
         loop {
             let request = LayerRequest::CutBegin { members: members.to_vec(), marker: self.backend().random_marker() };
-            let pick = |reply| match reply {
-                LayerReply::CutBegun(cut) => Ok(Some(cut)),
-                LayerReply::Busy => Ok(None),
-                other => Err(other),
+            let end = |reply: &LayerReply| match reply {
+                LayerReply::CutBegun(cut) => Some(LayerRequest::CutEnd { cut: *cut }),
+                _ => None,
             };
-            match self.ask(request, pick).await? {
-                Some(cut) => return Ok(cut),
-                None => backoff.pause(self).await,
+            match self.begin(request, end).await? {
+                (LayerReply::CutBegun(cut), end) => return Ok((cut, end)),
+                (LayerReply::Busy, _) => backoff.pause(self).await,
+                (other, _) => return Err(Error::unexpected(&MdsReply::Layer(other))),
             }
         }
     }

@@ -2,13 +2,12 @@
 
 use super::format::{Begin, Reader, Record};
 use crate::admin::Diff;
-use crate::cluster::CallOnDrop;
 use crate::{Cluster, Error, Volume};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_types::{Epoch, LayerId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::catalog::check_name;
-use cairn_wire::mds::layers::{ChainOf, LayerRequest, SnapshotInfo};
+use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest, SnapshotInfo};
 use cairn_wire::mds::{MdsError, MdsRequest};
 use futures::{AsyncRead, TryStreamExt};
 
@@ -47,9 +46,15 @@ impl Cluster {
         let (base, size) = (destination.as_ref().map(|destination| destination.base), begin.size);
         let marker = reader.encryption().map_or_else(|| self.backend().random_marker(), |it| it.marker());
         let request = LayerRequest::ReceiveBegin { base, size, marker };
-        let layer = self.layers(request).await?.pop().ok_or(Error::Stale)?;
         // It has no effect after the commit.
-        let abort = CallOnDrop(self.clone(), Some(LayerRequest::ReceiveAbort { layer: layer.layer }));
+        let abort = |reply: &LayerReply| match reply {
+            LayerReply::Layers(layers) => Some(LayerRequest::ReceiveAbort { layer: layers.last()?.layer }),
+            _ => None,
+        };
+        let (LayerReply::Layers(mut layers), abort) = self.begin(request, abort).await? else {
+            return Err(Error::Stale);
+        };
+        let layer = layers.pop().ok_or(Error::Stale)?;
         let received = async {
             let target = self.open_receiving(layer.layer).await?;
             let filled = async {
