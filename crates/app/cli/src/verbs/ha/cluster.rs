@@ -145,8 +145,17 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
     }
     let (inventory, obedient) = context.with_local(async |local| {
         patience.pass(local, Stage::StopResources, "stopping the HA resources", None).await?;
-        patience.keep_mirrors(local).await?;
-        patience.pass(local, Stage::StopClients, "stopping the clients", Some(Task::StopClients)).await?;
+        let stopped = async {
+            patience.keep_mirrors(local).await?;
+            patience.pass(local, Stage::StopClients, "stopping the clients", Some(Task::StopClients)).await
+        };
+        if let Err(error) = stopped.await {
+            // The servers go on, so their mirrors must be able to fail over.
+            if let Err(why) = resume_witness(local).await {
+                eprintln!("warning: the witness may be disabled until `cairn cluster start`: {why}");
+            }
+            return Err(error);
+        }
         let inventory = Inventory::read(local).await?;
         let has_units = inventory.members().flat_map(|host| &host.agents).any(|agent| agent.has_units);
         eprintln!("stopping the servers");
@@ -173,6 +182,13 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
         );
     }
     eprintln!("all hosts can be powered off; afterwards run `cairn cluster start` on a host with a metadata server");
+    Ok(())
+}
+
+async fn resume_witness(local: &Local) -> Result<()> {
+    if manager::resume_witness(&Site::new(local)).await? {
+        eprintln!("the witness is enabled again");
+    }
     Ok(())
 }
 
@@ -207,9 +223,7 @@ fn start(context: &Context, patience: &Patience) -> Result<()> {
         // Agents run a hook when its stage begins, so a second attempt must leave that stage first.
         patience.pass(local, Stage::StopResources, "checking the agents", None).await?;
         patience.pass(local, Stage::StartClients, "starting the clients", Some(Task::Start)).await?;
-        if manager::resume_witness(&Site::new(local)).await? {
-            eprintln!("the witness is enabled again");
-        }
+        resume_witness(local).await?;
         enter(local, None).await?;
         eprintln!("the HA resources are starting; `cairn ha status` shows them");
         Ok(())

@@ -201,8 +201,13 @@ impl Rollout<'_> {
             bail!("{why}");
         }
         self.wait_for_health(self.seconds).await.with_context(|| format!("after the restart of {unit}"))?;
+        let mut has_told = false;
         let have_caught_up = async || {
-            Ok(self.mirrors().await?.iter().all(|it| it.is_in_sync || !in_sync.contains(&it.volume_id)).then_some(()))
+            let behind = self.mirrors().await?.into_iter().find(|it| !it.is_in_sync && in_sync.contains(&it.volume_id));
+            if let Some(it) = behind.as_ref().filter(|_| !std::mem::replace(&mut has_told, true)) {
+                eprintln!("  waiting: the mirror of {} is {}", crate::quote::escape(&it.volume), it.state);
+            }
+            Ok(behind.is_none().then_some(()))
         };
         let caught_up = poll(self.seconds, have_caught_up).await?;
         caught_up.with_context(|| format!("a mirror is not in sync after the restart of {unit}; see `cairn explain`"))
