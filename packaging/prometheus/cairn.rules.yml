@@ -287,6 +287,12 @@ groups:
         annotations:
           summary: "A volume is writable in two clusters after a forced failover."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # machine-split
+      - alert: CairnMachineSplit
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="machine-split"})
+        annotations:
+          summary: "Some disks of a virtual machine are writable in this cluster, and others in a peer."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # mirror-degraded
       - alert: CairnMirrorDegraded
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="mirror-degraded"})

@@ -738,6 +738,24 @@ tests:
             exp_annotations:
               summary: "A volume is writable in two clusters after a forced failover."
               command: "cairn -c bad explain replication-diverged"
+  - name: CairnMachineSplit
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="machine-split",rule="machine-split",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="machine-split",rule="machine-split",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMachineSplit, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMachineSplit
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "machine-split"}
+            exp_annotations:
+              summary: "Some disks of a virtual machine are writable in this cluster, and others in a peer."
+              command: "cairn -c bad explain machine-split"
   - name: CairnMirrorDegraded
     interval: 1m
     input_series:

@@ -37,6 +37,7 @@ try {
   await shows("From quickstart");
 
   await visit("bank");
+  await act(page, "Test");
   await act(page, "Fail over");
   await shows("To quickstart");
   await act(page, "Fail back");

@@ -19,9 +19,14 @@ fn count_on_both_disks(site: &Site<'_>, is_over: impl Fn() -> bool) {
 
 /// The number that a point has. Its two disks must be of one instant.
 fn number_at(site: &Site<'_>, point: &str) -> u64 {
+    number_in(site, &format!("@{point}"))
+}
+
+/// The same for the clones or snapshots with a suffix.
+fn number_in(site: &Site<'_>, point: &str) -> u64 {
     let [root, data] = ["root", "data"].map(|name| {
         let mut bytes = [0; 8];
-        site.attach(&format!("{name}@{point}")).nbd.read_at(&mut bytes, 0).expect("read");
+        site.attach(&format!("{name}{point}")).nbd.read_at(&mut bytes, 0).expect("read");
         u64::from_le_bytes(bytes)
     });
     assert!(root == data || root == data + 1, "{point} has {root} and {data}");
@@ -67,6 +72,50 @@ fn timed_points_and_policy_snapshots_keep_arriving_consistent_and_as_differences
 }
 
 #[test]
+#[ignore = "soak"]
+fn mirrors_are_tested_at_one_instant_under_a_writer_and_only_if_the_primary_confirms_it() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    for disk in ["root", "data"] {
+        a.done(&format!("volume create {disk} 1M --tag vm=web"));
+        a.done(&format!("replication create {disk} --to {B} --mode sync"));
+    }
+    a.refused("replication test root", "is the primary");
+    b.run("replication test root --point old").must_fail("a point", 2, "no recovery points");
+    std::thread::scope(|scope| {
+        let tester = scope.spawn(|| {
+            let mut attempts = 0;
+            poll("a test has the writes", HANGS, || {
+                attempts += 1;
+                assert_eq!(b.test_mirrors(&format!("data --suffix _{attempts}")).matches("@test-").count(), 2);
+                (number_in(&b, &format!("_{attempts}")) > 1).then_some(())
+            });
+        });
+        count_on_both_disks(&a, || tester.is_finished());
+    });
+    b.refused("replication test --vm web --suffix _1", "exists");
+    let tested = b.json("replication show web")["last_test"].clone();
+    assert!(tested.is_object() && a.json("replication show web")["last_test"] == tested, "{tested}");
+
+    // Neither side sees what is written to a clone, and the clone does not follow the mirror.
+    let mut content = vec![0; MIB];
+    a.attach("root").write(&mut content, 0..MIB);
+    b.test_mirrors("root --alone");
+    b.assert_content("root-test", &content);
+    b.attach("root-test").write(&mut content.clone(), 0..MIB);
+    b.run_in_sync("replication switchover --vm web").must_succeed("the switchover");
+    b.assert_content("root", &content);
+    assert!(b.snapshots("root").iter().all(|name| !name.starts_with("test-")));
+
+    // Only the primary's cluster can confirm that the secondaries were current.
+    let _holder = b.attach("root");
+    b.signal("bridge", libc::SIGTERM);
+    a.run_in_sync("replication test root --alone").must_fail("a test without the primary", 1, "unreachable");
+    assert!(!a.column("volume list", "name").contains(&"root-test".to_owned()));
+    assert!(a.snapshots("root").iter().all(|name| !name.starts_with("test-")));
+}
+
+#[test]
 fn a_group_is_shown_tested_and_switched_in_the_api_and_the_console() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -103,4 +152,5 @@ fn a_group_is_shown_tested_and_switched_in_the_api_and_the_console() {
     process::die_with_test(&mut node, libc::SIGTERM);
     process::run(&mut node, HANGS).must_succeed("recovery.js");
     assert_eq!(a.column("replication list", "role"), ["primary"; 3]);
+    assert!(b.column("volume list", "name").contains(&"ledger-test".to_owned()));
 }

@@ -6,6 +6,7 @@ use super::{Daemon, MIB, Site, Sites};
 use crate::ha::site::{install, wait};
 use cairn_tests::process::{self, HANGS};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 fn source(name: &str) -> PathBuf {
@@ -56,7 +57,8 @@ impl Site<'_> {
         install(&self.node_dir().join("virsh"), &text(source("clusters/machines/virsh.sh")));
         let agent = self.start_node(&format!("--libvirt={}{options}", self.node_dir().display()));
         install(&self.ha_file("scripts/service"), &text(source("ha/service.sh")));
-        install(&self.ha_file("hooks/failover"), "#!/bin/sh\necho \"$*\" >>\"$0.calls\"\n[ ! -e \"$0.$1.fails\" ]\n");
+        let note = "echo \"$CAIRN_HOME_PEER,$CAIRN_PEERS\" >\"$0.peers\"\necho \"$*\" >>\"$0.calls\"";
+        install(&self.ha_file("hooks/failover"), &format!("#!/bin/sh\n{note}\n[ ! -e \"$0.$1.fails\" ]\n"));
         agent
     }
 
@@ -149,6 +151,8 @@ fn an_accepted_machine_is_copied_tested_and_follows_a_planned_failover_in_order(
     assert!(text(b.node_dir().join("web.xml")).contains("<interface"));
     a.wait_for_hook(&["stop", "standby"]);
     b.wait_for_hook(&["start"]);
+    let peers = [&a, &b].map(|site| text(site.ha_file("hooks/failover.peers")));
+    assert_eq!(peers, [",quickstart2\n", "quickstart,quickstart\n"]);
     a.done("replication failback root");
     assert_eq!(take_history(&sites, 4), BACK);
     a.wait_for_copy();
@@ -212,6 +216,53 @@ fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
 }
 
 #[test]
+fn the_machine_of_an_accepted_peer_takes_no_group_of_the_same_name_away() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("ha accept quickstart");
+    b.done("ha join --name node1");
+    b.done("ha add web --domain web --stopped");
+    a.done("volume create root 1M --tag vm=web");
+    a.done("replication create root --to quickstart2 --every 1h");
+    wait("the name is noticed", || b.done("get-event").contains("web has the name of a machine").then_some(()));
+    a.done("replication failover root");
+    a.done("replication failback root");
+    assert_eq!(b.ha_group("web")["state"], "stopped");
+}
+
+#[test]
+fn the_later_of_two_forced_failovers_keeps_the_machine_and_nothing_is_deleted() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("ha accept quickstart");
+    let _agents = mock_machine(&sites, "--every 1h", " --define-domains");
+    a.wait_for_state("root", "quickstart2", "ok");
+    a.wait_for_copy();
+    let history = b.snapshots("root");
+    let sorted = |count| BTreeSet::from_iter(take_history(&sites, count));
+    b.done("replication failover root --force");
+    assert_eq!(sorted(4), THERE.map(str::to_owned).into());
+    let mut only_there = vec![0; MIB];
+    b.attach("root --shared").write(&mut only_there, 0..MIB);
+
+    // No recovery point is due, so both sides fork at the same one.
+    a.done("replication failback root --prepare");
+    b.signal("bridge", libc::SIGTERM);
+    a.done("replication failover root --force");
+    assert_eq!(take_history(&sites, 2), BACK[2..]);
+    let _bridge = b.start_bridge();
+    assert_eq!(take_history(&sites, 2), BACK[..2]);
+    a.wait_for_state("root", "quickstart2", "diverged");
+    a.refused("replication failback root", "took over here by force");
+    let kept = b.json("replication failback root")[0]["diverged"].as_str().expect("a snapshot").to_owned();
+    a.done("replication sync root");
+    b.assert_content(&format!("root@{kept}"), &only_there);
+    assert!(b.snapshots("root").starts_with(&history));
+    a.wait_for_ha("web", "running");
+    b.wait_for_ha("web", "standby");
+}
+
+#[test]
 fn a_mirrored_machine_follows_a_switchover() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -220,6 +271,20 @@ fn a_mirrored_machine_follows_a_switchover() {
     a.wait_for_copy();
     b.done("replication switchover --vm web");
     assert_eq!(take_history(&sites, 4), THERE);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_mirrored_machine_starts_on_clones_for_a_test() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    b.done("ha accept quickstart");
+    let _agents = mock_machine(&sites, "--mode sync", " --define-domains");
+    a.wait_for_copy();
+    b.test_mirrors("--vm web --start");
+    b.wait_for_ha("web-test", "running");
+    b.done("ha remove web-test --wait");
+    assert_eq!(take_history(&sites, 2), ["start web-test b", "stop web-test b"]);
 }
 
 #[test]

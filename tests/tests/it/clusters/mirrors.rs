@@ -1,6 +1,7 @@
 //! Synchronous replication, the witness and the multi-system manager.
 
 mod groups;
+mod maintenance;
 mod paths;
 mod slow_witness;
 
@@ -27,6 +28,16 @@ impl Site<'_> {
             |it: &Value| it["role"] == role && it["state"] == state && it["automatic_failover"] == is_automatic;
         let what = format!("{} is the {role} and {state}, automatic: {is_automatic}", self.name);
         poll(&what, HANGS, || Some(self.mirror()).filter(is_met))
+    }
+
+    /// Runs a command as soon as the mirrors are in sync for it. A stalled machine breaks their links at any time.
+    pub(super) fn run_in_sync(&self, line: &str) -> Outcome {
+        poll(line, HANGS, || Some(self.run(line)).filter(|it| it.code == 0 || !it.stderr.contains(" in sync")))
+    }
+
+    #[track_caller]
+    pub(super) fn test_mirrors(&self, arguments: &str) -> String {
+        self.run_in_sync(&format!("replication test {arguments}")).must_succeed(arguments)
     }
 
     /// Stops or continues the servers, the bridge and the services of this cluster, but not its manager.

@@ -82,6 +82,65 @@ fn history_settings_and_names_survive_routine_changes_and_failovers() {
 }
 
 #[test]
+fn neither_a_second_failover_nor_the_interval_of_one_disk_takes_points_from_the_replica() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.done("volume create root 1M --tag vm=web");
+    a.done(&format!("replication create root --to {B} --every 1h --keep 20"));
+    let mut history = Vec::new();
+    for _ in 0..2 {
+        a.done("replication failover root");
+        // It returns after the new primary has pruned.
+        b.done("replication sync root");
+        assert!(b.snapshots("root").starts_with(&history), "{history:?} has become {:?}", b.snapshots("root"));
+        b.done("replication failback root");
+        history = b.snapshots("root");
+    }
+
+    a.done("volume create log 1M --tag vm=web");
+    let created = a.run(&format!("replication create log --to {B} --every 10m --keep 20"));
+    assert!(created.code == 0 && created.stderr.contains("have different intervals"), "{}", created.text());
+    a.done(&format!("replication create root --to {B} --keep {}", history.len() + 1));
+    // These stand for the points that are due for the other disk.
+    for _ in 0..3 {
+        a.done("replication sync log");
+    }
+    history.extend(b.snapshots("log").pop());
+    assert_eq!(b.snapshots("root"), history);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_split_machine_raises_an_alert_and_the_command_that_explain_names_joins_it() {
+    let sites = Sites::start(2);
+    let (a, b) = (sites.site(1), sites.site(2));
+    a.done("witness disable");
+    for (disk, mode) in [("root", "async"), ("data", "async"), ("log", "sync")] {
+        a.done(&format!("volume create {disk} 1M --tag vm=web"));
+        a.done(&format!("replication create {disk} --to {B} --mode {mode}"));
+    }
+    let commands = |site: &Site<'_>| -> Vec<String> {
+        let text = site.run("explain machine-split").stdout;
+        let prefix = format!("  cairn -c {} ", site.name);
+        text.lines().filter_map(|line| line.strip_prefix(&prefix)).map(str::to_owned).collect()
+    };
+    for (site, part, command) in [
+        (&a, "failover data --alone", "failback --alone data"),
+        (&b, "failover data --alone", "failback --alone data"),
+        (&b, "switchover log", "switchover log"),
+    ] {
+        a.done(&format!("replication {part}"));
+        let command = [format!("replication {command}")];
+        poll("both sides name the command", HANGS, || {
+            (commands(&a) == command && commands(&b) == command).then_some(())
+        });
+        site.done(&command[0]);
+        assert_eq!(a.column("replication list", "role"), ["primary"; 3]);
+        poll("the alert ends", HANGS, || (commands(&a).is_empty() && commands(&b).is_empty()).then_some(()));
+    }
+}
+
+#[test]
 fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

@@ -150,9 +150,11 @@ function Actions({ group, points }: Schemas["GroupDetails"]) {
   const peers = distinct(rows.filter((it) => it.volume_id === row.volume_id).map(({ peer }) => peer));
   const isAtHome = row.is_home === (row.role === "primary") && rows.every(({ state }) => state !== "diverged");
   const untestable =
-    (!replicated && "A mirror has no recovery point to clone.") ||
-    (row.role === "primary" && `Run the test in ${peers.join(" or ")}, which has the replicas.`) ||
-    (points.length === 0 && "There is no recovery point yet.");
+    (row.role === "primary" &&
+      `Run the test in ${peers.join(" or ")}, which has the ${replicated ? "replicas" : "secondaries"}.`) ||
+    (replicated
+      ? points.length === 0 && "There is no recovery point yet."
+      : group.state !== "in-sync" && "A mirror is tested while it is in sync.");
   return (
     <>
       <Action needs="operator" blocked={untestable} dialog={<Test row={row} points={points} />}>

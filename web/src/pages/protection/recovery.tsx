@@ -46,7 +46,10 @@ export function Test({ row, points = [] }: { row: Row; points?: Point[] }) {
         return `Created ${clones.map(({ volume }) => volume).join(", ")}.`;
       }}
     >
-      <p>This clones a recovery point. Replication goes on.</p>
+      <p>
+        This clones {row.role === "secondary" ? "the present state of the mirror" : "a recovery point"}. Replication
+        goes on.
+      </p>
       <Group row={row} />
       <PointField points={points} {...point} />
       <TextField label="Suffix of the clones' names" {...suffix} />

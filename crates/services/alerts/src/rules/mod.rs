@@ -247,6 +247,8 @@ pub static RULES: &[Rule] = &[
         "The newest recovery point of a volume is older than twice its interval and 10 seconds."),
     rule("replication-diverged", &[Warning], 5, Check::State(protection::diverged),
         "A volume is writable in two clusters after a forced failover."),
+    rule("machine-split", &[Warning], 15, Check::State(protection::split),
+        "Some disks of a virtual machine are writable in this cluster, and others in a peer."),
     rule("mirror-degraded", &[Warning], 15, Check::State(mirrors::degraded),
         "The two sides of a synchronously replicated volume are not connected."),
     rule("failover-unavailable", &[Warning], 15, Check::State(mirrors::witness),

@@ -5,8 +5,10 @@ use crate::Severity::Warning;
 use crate::finding::count;
 use crate::timeline::SECOND_NS;
 use crate::{Finding, View};
-use cairn_bridge::replication::Replication;
+use cairn_bridge::replication::{Replication, SplitMachine, split_machines};
 use cairn_service::{Changes, Store};
+use cairn_types::text::shell_quote;
+use std::collections::BTreeSet;
 
 const NAMED_MAX: usize = 3;
 
@@ -17,6 +19,8 @@ pub struct Protection {
     pub replications: Vec<Replication>,
     /// The synchronously replicated volumes.
     pub mirrors: Vec<cairn_bridge::mirror::Mirror>,
+    /// The machines whose disks are writable in different clusters.
+    pub split_machines: Vec<SplitMachine>,
     /// The name of each peer that the bridge cannot reach, and why.
     pub unreachable_peers: Vec<(String, String)>,
     /// The name of each policy whose last run failed, and why.
@@ -31,12 +35,14 @@ impl Protection {
     pub(crate) async fn read(store: &Store) -> Result<Self, cairn_service::Error> {
         let (replications, peers) = (cairn_bridge::replication::list(store), cairn_bridge::peers::last_seen(store));
         let mirrors = cairn_bridge::mirror::list(store);
+        let convert = |error| match error {
+            cairn_admin::Error::Service(error) => error,
+            other => cairn_export::Error::Failed(other.to_string()).into(),
+        };
         let (replications, mirrors, peers, policies) =
-            tokio::try_join!(replications, mirrors, peers, cairn_policy::list(store)).map_err(|error| match error {
-                cairn_admin::Error::Service(error) => error,
-                other => cairn_export::Error::Failed(other.to_string()).into(),
-            })?;
+            tokio::try_join!(replications, mirrors, peers, cairn_policy::list(store)).map_err(convert)?;
         Ok(Self {
+            split_machines: split_machines(store, &replications, &mirrors).await.map_err(convert)?,
             replications,
             mirrors,
             unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),
@@ -92,10 +98,34 @@ pub(super) fn diverged(view: &View) -> Vec<Condition> {
             let effect = "The two sides drift apart, and neither protects the other.";
             Finding::new(Warning, format!("A failover was forced, and the original is still writable: {list}."), effect).run(
             "cairn replication failback VOLUME --prepare",
-            "In the original cluster, stop the volume's clients and make it a replica. A snapshot keeps its data",
+            "In the cluster that had it before, stop its clients and make it a replica. A snapshot keeps its data",
         )
         },
     )
+}
+
+pub(super) fn split(view: &View) -> Vec<Condition> {
+    let machines = &view.protection.split_machines;
+    let describe = |it: &SplitMachine| {
+        let here = it.here.iter().map(|volume| format!("{volume} here"));
+        let elsewhere = it.elsewhere.iter().map(|(volume, peer)| format!("{volume} in {peer}"));
+        format!("{} has {}", it.name, Vec::from_iter(here.chain(elsewhere)).join(", "))
+    };
+    let words = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(shell_quote)).join(" ");
+    raise(machines.iter().map(describe).collect(), "machine", "The disks are in different clusters for", |list| {
+        let effect = "No cluster can write to all disks of the machine, so its HA group runs in none.";
+        let mut finding = Finding::new(Warning, format!("{list}."), effect);
+        for it in machines.iter().take(NAMED_MAX) {
+            let purpose = format!("Stop their clients, and return these disks to the rest of {}", it.name);
+            for (verb, disks) in [("failback --alone", &it.failed_over), ("switchover", &it.switched_over)] {
+                if !disks.is_empty() {
+                    let command = format!("cairn replication {verb} {}", words(disks));
+                    finding = finding.run(command.as_str(), purpose.as_str());
+                }
+            }
+        }
+        finding
+    })
 }
 
 pub(super) fn peers(view: &View) -> Vec<Condition> {

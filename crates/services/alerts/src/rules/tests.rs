@@ -67,6 +67,7 @@ const CASES: &[Case] = &[
     (|v| mirror(v, "stalled", None), "mirror-degraded WARNING"),
     (|v| mirror(v, "blocked", Some("no witness")), "mirror-degraded WARNING"),
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
+    (|v| v.protection.split_machines.push(Default::default()), "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
     (|v| v.unserved.s3 = true, "s3-gateway-missing CRITICAL"),

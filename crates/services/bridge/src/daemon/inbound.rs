@@ -245,6 +245,7 @@ impl Bridge {
             unsent: Vec::new(),
             last_test: None,
             name: None,
+            generation: tracked.generation.filter(|_| is_primary),
         })
     }
 

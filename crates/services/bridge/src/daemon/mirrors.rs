@@ -343,7 +343,7 @@ impl Bridge {
             }
             Action::Inspect => {
                 self.describe_now(&pair.peer).await;
-                return Ok(Reply::Mirror(MirrorReply::Inspected { is_stalled: site.is_stalled(&pair).await? }));
+                return site.inspected(&pair).await.map(Reply::Mirror);
             }
             Action::Revoke(round) => self.secondary(volume).revoke(site, &pair, round).await?,
             Action::End => self.end_secondary(volume).await?,

@@ -73,7 +73,7 @@ impl Bridge {
         outcome
     }
 
-    /// It yields while it waits for the peer, but not in a snapshot: one that is dropped as it begins stays open.
+    /// It yields while it waits for the peer, but not in a snapshot, which is short.
     async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
         let (site, volume, points) = (&self.site, tracked.id(), self.site.point_names(peer).await?);
         let mut link = claim.yielding(site.connect(peer)).await?;

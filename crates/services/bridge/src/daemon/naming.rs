@@ -1,4 +1,4 @@
-//! The names of incoming volumes. A replica has the name of its source, and gives it up when its source does.
+//! The names of incoming volumes. Each has the name of its source, and gives it up when its source does.
 
 use super::Bridge;
 use crate::net::message::{Description, Purpose};
@@ -82,15 +82,32 @@ impl Bridge {
         if is_makeshift || replica.name == source.name {
             return Ok(());
         }
-        let _placing = self.placing.lock().await;
-        let name = match self.choose_name(peer, source, Purpose::Replica(replica.schedule)).await {
-            Ok(name) if name.retired != Some(replica.id()) => self.vacate(name).await?,
+        match self.rename_after(replica, peer, source).await {
+            Ok(name) => replica.name = name,
             // A name that it cannot have here does not stop the replication.
-            Ok(_) | Err(Error::Exists(_) | Error::Refused(_)) => return Ok(()),
+            Err(Error::Exists(_) | Error::Refused(_)) => {}
             Err(error) => return Err(error),
-        };
-        volumes::rename(&self.site.cluster, replica.id(), name.clone()).await?;
-        replica.name = name;
+        }
         Ok(())
+    }
+
+    /// Renames the secondary of a mirror. While the name is not free, the error has the primary try again.
+    pub(super) async fn follow_primary_name(&self, own: &Tracked, peer: &Peer, source: &Description) -> Result<()> {
+        if own.name == source.name || self.rename_after(own, peer, source).await? == source.name {
+            return Ok(());
+        }
+        Err(Error::Exists(format!("another volume is named {}", source.name)))
+    }
+
+    /// Gives a volume the name that [`Bridge::choose_name`] finds for its source, and returns that.
+    async fn rename_after(&self, own: &Tracked, peer: &Peer, source: &Description) -> Result<String> {
+        let _placing = self.placing.lock().await;
+        let name = self.choose_name(peer, source, Purpose::Replica(own.schedule)).await?;
+        if name.retired == Some(own.id()) {
+            return Ok(name.text);
+        }
+        let name = self.vacate(name).await?;
+        volumes::rename(&self.site.cluster, own.id(), name.clone()).await?;
+        Ok(name)
     }
 }

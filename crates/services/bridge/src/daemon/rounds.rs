@@ -5,7 +5,9 @@ use super::sender::Sender;
 use crate::net::link::Link;
 use crate::net::message::{Label, Purpose};
 use crate::peers::Peer;
-use crate::replication::{Outgoing, PointNames, is_point_of_any_pair, outgoing, outgoing_key, with_groups};
+use crate::replication::{
+    Outgoing, PointNames, is_point_of_any_pair, mixed_intervals, outgoing, outgoing_key, retained, with_groups,
+};
 use crate::site::{SECOND_NS, Site, optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::{Error, Result};
@@ -14,7 +16,7 @@ use cairn_policy::{Hold, hold_key};
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use futures::StreamExt;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Groups that one order of an operator works on at a time.
 pub(super) const GROUPS_AT_ONCE_MAX: usize = 16;
@@ -60,9 +62,10 @@ impl<'a> Round<'a> {
             volume.succession = Some(Box::new(bridge.succession(&tracked, &out).await?));
             let mut sender = Sender::prepare_as(site, &mut round.link, tracked, volume, purpose).await?;
             sender.bandwidth_limit = out.schedule.bandwidth_limit;
-            let found = (sender.remote.is_primary, !sender.remote.knows_succession);
-            if found != (out.is_diverged, out.is_pinned) {
-                bridge.update(&key, |out| (out.is_diverged, out.is_pinned) = found).await?;
+            let is_outranked = bridge.is_outranked(&sender.tracked, peer, &sender.remote);
+            let found = (sender.remote.is_primary, is_outranked, !sender.remote.knows_succession);
+            if found != (out.is_diverged, out.is_outranked, out.is_pinned) {
+                bridge.update(&key, |out| (out.is_diverged, out.is_outranked, out.is_pinned) = found).await?;
             }
             round.members.push((out, sender));
         }
@@ -113,13 +116,17 @@ impl<'a> Round<'a> {
     /// Only after the whole group has arrived, so that its replicas always have a recovery point in common.
     async fn prune(&mut self) -> Result<()> {
         let site = &self.bridge.site;
+        let spacing = mixed_intervals(self.members.iter().map(|(out, _)| out.schedule)).map_or(0, |it| it.1);
         for (out, sender) in &mut self.members {
             let of = |test: &dyn Fn(&str) -> bool| -> Vec<Label> {
                 sender.remote.snapshots.iter().filter(|it| test(&it.name)).cloned().collect()
             };
-            let (mut expired, keep) = (of(&is_point_of_any_pair), usize::from(out.schedule.keep.max(1)));
-            let mut history: BTreeSet<u64> = expired.iter().map(|it| it.created_ns).collect();
-            expired.truncate(expired.len().saturating_sub(keep));
+            let mut expired = of(&is_point_of_any_pair);
+            let theirs: Vec<u64> = expired.iter().map(|it| it.created_ns).collect();
+            let kept = retained(theirs.iter().copied(), out.schedule.keep, spacing);
+            // The point that has arrived last is the base of the next, even if a clock was set back.
+            expired.pop();
+            expired.retain(|it| !kept.contains(&it.created_ns));
             if let Some(policy) = &out.policy {
                 expired.extend(
                     policy.keep.expired(of(&|name| cairn_policy::owns(&policy.name, name)), |it| it.created_ns),
@@ -127,13 +134,15 @@ impl<'a> Round<'a> {
             }
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;
+            // What this side had when it became the primary stays until the retention ends it, whoever took it.
+            let inherited = sender.promoted_at(&ours).map_or(0, |at| at + 1);
+            let inherited: Vec<_> = ours[..inherited].iter().map(|it| it.layer).collect();
             ours.retain(|it| self.points.is_point(&it.label.name));
-            history.extend(ours.iter().map(|it| it.label.created_ns));
-            let oldest_kept_ns = history.iter().rev().nth(keep - 1).copied().unwrap_or(0);
+            let history = theirs.into_iter().chain(ours.iter().map(|it| it.label.created_ns));
+            let kept = retained(history, out.schedule.keep, spacing);
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
-                // What this side has received as a replica stays until the retention ends it.
-                let is_delivered = old.label.id.cluster == site.id() && sender.has(old);
-                if is_delivered || old.label.created_ns < oldest_kept_ns {
+                let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
+                if (is_new && sender.has(old)) || !kept.contains(&old.label.created_ns) {
                     optional(site.cluster.delete_snapshot(old.layer).await)?;
                 }
             }
@@ -170,7 +179,7 @@ impl Bridge {
                 .any(|(out, sender)| out.newest.is_none() && is_due(out) && sender.tracked.generation.is_some());
             claim.yielding(Box::pin(round.send())).await?;
             if is_new_source || round.members.iter().any(|(out, _)| force || is_due(out)) {
-                // A cut that is dropped as it begins stays open, and refuses the command that interrupted it.
+                // A cut is short, and one that is interrupted would hold up the command that interrupted it.
                 round.cut().await?;
                 claim.yielding(Box::pin(round.send())).await?;
             }

@@ -48,6 +48,12 @@ impl<'a> Sender<'a> {
         self.remote.snapshots.iter().any(|it| it.id == id)
     }
 
+    /// The position of the snapshot at which this side last became the primary.
+    pub(super) fn promoted_at(&self, ours: &[SnapshotInfo]) -> Option<usize> {
+        let id = self.tracked.taken_at.as_ref().or(self.tracked.forked_at.as_ref())?;
+        ours.iter().position(|it| it.label.id.to_string() == *id)
+    }
+
     /// Sends the wanted snapshots that are newer than the newest one that both sides have. Returns the newest then.
     pub(super) async fn send_newer(
         &mut self,
@@ -58,8 +64,7 @@ impl<'a> Sender<'a> {
         let common = ours.iter().rposition(|it| self.has(it));
         let mut base = common.map(|position| &ours[position]);
         // What is older than the last failover would become the peer's newest recovery point.
-        let promoted_at = self.tracked.taken_at.as_ref().or(self.tracked.forked_at.as_ref());
-        let first = ours.iter().position(|it| Some(&it.label.id.to_string()) == promoted_at).unwrap_or(0);
+        let first = self.promoted_at(&ours).unwrap_or(0);
         for snapshot in
             ours[common.map_or(0, |position| position + 1).max(first)..].iter().filter(|it| is_wanted(&it.label.name))
         {

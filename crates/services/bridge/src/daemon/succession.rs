@@ -1,7 +1,7 @@
 //! What passes from a source to the replica that takes its place: its settings, its rules and its other replicas.
 
 use super::Bridge;
-use crate::net::message::{Description, Label, Reply, Request};
+use crate::net::message::{Description, Label, Reply, Request, VolumeState};
 use crate::peers::{self, Peer};
 use crate::replication::{Origin, Outgoing, Rule, outgoing, outgoing_key};
 use crate::tracked::Tracked;
@@ -37,6 +37,14 @@ pub(super) fn forget_ended(old: &Tracked, new: &Tracked) -> Batch {
 }
 
 impl Bridge {
+    /// If both sides are primaries that were promoted by force, whether the peer was the later one. Both sides come to
+    /// the same answer, or both to none.
+    pub(super) fn is_outranked(&self, own: &Tracked, peer: &Peer, theirs: &VolumeState) -> Option<bool> {
+        let are_forced = theirs.is_primary && own.forked_at.is_some() && theirs.forked_at.is_some();
+        let (own, theirs) = own.generation.zip(theirs.generation).filter(|_| are_forced)?;
+        Some((theirs, &peer.cluster_id) > (own, &self.site.id().to_string()))
+    }
+
     /// What the peer of `out` is told in each round.
     pub(super) async fn succession(&self, tracked: &Tracked, out: &Outgoing) -> Result<Succession> {
         let store = &self.site.store;

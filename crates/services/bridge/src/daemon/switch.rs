@@ -299,7 +299,9 @@ impl Bridge {
         };
         // The home cluster has taken the volumes back by force, so this side is the stale one.
         let has_forced = |state: &VolumeState| state.is_primary && state.forked_at.is_some();
-        if group.iter().all(|it| it.forked_at.is_none()) && states.iter().any(has_forced) {
+        let is_outranked =
+            known.iter().zip(&states).any(|(it, state)| self.is_outranked(it, home, state) == Some(true));
+        if is_outranked || (group.iter().all(|it| it.forked_at.is_none()) && states.iter().any(has_forced)) {
             return self.demote(group, true, Scope::Partial).await;
         }
         if home.is_member && states.iter().any(|state| state.is_primary) {
@@ -330,7 +332,10 @@ impl Bridge {
             }
         }
         let (peer, states, out) = found?;
-        if group.iter().any(|it| it.forked_at.is_some()) && states.iter().all(|state| state.forked_at.is_none()) {
+        let is_later = group.iter().zip(&states).all(|(it, state)| self.is_outranked(it, &peer, state) == Some(false));
+        let is_only_forced =
+            group.iter().any(|it| it.forked_at.is_some()) && states.iter().all(|state| state.forked_at.is_none());
+        if is_later || is_only_forced {
             let how = format!("run `cairn replication failback` in cluster {}", peer.name);
             return Err(Error::Refused(format!("{} took over here by force; {how}", names(group))));
         }
@@ -349,8 +354,10 @@ impl Bridge {
         let demoted = async {
             self.begin_switch(&mut group, false, RELEASE_WAIT).await?;
             let (diverged, mut batch) = (self.keep_diverged(&group, &states).await?, Batch::new());
-            for it in &mut group {
+            for (it, state) in group.iter_mut().zip(&states) {
                 it.role = Role::Replica { peer: peer.fingerprint.clone() };
+                // The next failover here is then the later one, whatever the clocks say.
+                it.generation = it.generation.max(state.generation);
                 (it.newest, it.since_ns, it.schedule, it.group) = (None, wall_ns(), out.effective(), out.group.clone());
                 batch = batch.delete(progress_key(it.id()));
             }

@@ -87,6 +87,8 @@ impl Receiver<'_> {
         }
         (group.resources, group.recovery.volumes) = (offer.resources.clone(), volumes);
         group.recovery.standby = Some(Standby { starts: offer.starts, is_abrupt: true });
+        // The peer runs it, so it gives way to a forced failover there even if no offer gets back before that.
+        group.recovery.was_accepted = true;
         groups
             .put_copy(name, group.clone(), &definitions, &format!("was copied from cluster {}", self.peer.name))
             .await?;

@@ -1,6 +1,7 @@
 //! The hook `failover`, through which platforms other than HA stop and start their machines.
 
 use super::survey::{Place, Survey};
+use crate::peers;
 use crate::site::Site;
 use cairn_admin::{Error, Result};
 use cairn_ha::host::Host;
@@ -42,22 +43,34 @@ pub(super) async fn note(site: &Site, volumes: &[u64], step: Option<Step>) -> Re
     Ok(())
 }
 
-/// Trusted volumes by their tag `vm`. One without the tag is a machine of its own name.
-pub(super) fn by_machine(survey: &Survey, is_meant: impl Fn(u64) -> bool) -> BTreeMap<&str, Vec<u64>> {
-    let mut machines: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+/// Trusted volumes by their tag `vm`. One without the tag is a machine of its own name. Volumes that belong in
+/// different clusters are listed apart, because each cluster chooses its own names.
+pub(super) fn by_machine(survey: &Survey, is_meant: impl Fn(u64) -> bool) -> Vec<(&str, Vec<u64>)> {
+    let mut machines: BTreeMap<_, Vec<u64>> = BTreeMap::new();
     for (id, volume) in survey.volumes.iter().filter(|(id, it)| it.is_trusted && is_meant(**id)) {
-        machines.entry(volume.machine.as_deref().unwrap_or(&volume.name)).or_default().push(*id);
+        machines.entry((volume.machine.as_deref().unwrap_or(&volume.name), &volume.home)).or_default().push(*id);
     }
-    machines
+    machines.into_iter().map(|((name, _), volumes)| (name, volumes)).collect()
 }
 
 /// Returns whether the hook is installed.
-pub(super) async fn call(host: &Host, survey: &Survey, step: Step, machine: &str, volumes: &[u64]) -> Result<bool> {
-    let step = format!("{step:?}").to_lowercase();
-    let names = volumes.iter().map(|id| survey.volumes[id].name.as_str());
-    host.run_hook(NAME, &Vec::from_iter([step.as_str(), machine].into_iter().chain(names)))
-        .await
-        .map_err(Error::Refused)
+pub(super) async fn call(
+    (site, host): (&Site, &Host),
+    survey: &Survey,
+    step: Step,
+    (machine, volumes): (&str, &[u64]),
+) -> Result<bool> {
+    let (step, known) = (format!("{step:?}").to_lowercase(), peers::all(&site.store).await?);
+    let volumes = Vec::from_iter(volumes.iter().map(|id| &survey.volumes[id]));
+    let names = |fingerprints: BTreeSet<&String>| {
+        Vec::from_iter(fingerprints.into_iter().map(|it| peers::name_of(&known, it))).join(" ")
+    };
+    let variables = [
+        ("CAIRN_HOME_PEER", names(volumes.iter().flat_map(|it| &it.home).collect())),
+        ("CAIRN_PEERS", names(volumes.iter().flat_map(|it| &it.peers).collect())),
+    ];
+    let args = Vec::from_iter([step.as_str(), machine].into_iter().chain(volumes.iter().map(|it| it.name.as_str())));
+    host.run_hook_with(NAME, &args, &variables).await.map_err(Error::Refused)
 }
 
 /// Calls the hook at least once for each change of sides, until it succeeds.
@@ -84,7 +97,7 @@ impl Hook {
             calls.extend(changed.into_iter().map(|(machine, volumes)| (step, machine, volumes)));
         }
         let calls = futures::stream::iter(calls).map(|(step, machine, volumes)| async move {
-            let outcome = match call(host, survey, step, machine, &volumes).await {
+            let outcome = match call((site, host), survey, step, (machine, &volumes)).await {
                 Ok(_) => note(site, &volumes, Some(step)).await,
                 Err(error) => Err(error),
             };

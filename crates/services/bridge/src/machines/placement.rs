@@ -23,6 +23,10 @@ impl Placement {
         let stands_by = |name: &String| groups.get(name).is_some_and(|it| it.recovery.standby.is_some());
         for (name, mut group) in groups.clone() {
             group.recovery.volumes = survey.volumes_of(&group);
+            let namesakes = survey.namesakes_of(&group);
+            let namesake = (!namesakes.is_subset(&group.recovery.namesakes))
+                .then_some("has the name of a machine of a peer, and does not follow the volumes of that");
+            group.recovery.namesakes = namesakes;
             let news = match (survey.place(&group.recovery.volumes), group.recovery.standby) {
                 (Some(Place::Away), standby) => {
                     group.stand_by(true);
@@ -51,7 +55,7 @@ impl Placement {
                 }
                 _ => None,
             };
-            outcome = outcome.and(survey.groups.put(&name, group, news).await);
+            outcome = outcome.and(survey.groups.put(&name, group, news.or(namesake)).await);
         }
         outcome
     }

@@ -34,6 +34,8 @@ pub(super) struct Volume {
     pub place: Place,
     /// The fingerprints of the peers that it is sent to, or of the one that it comes from.
     pub peers: BTreeSet<String>,
+    /// The fingerprint of the peer in which it belongs.
+    pub home: Option<String>,
     /// The peer to which it belongs, unless that is accepted.
     stranger: Option<String>,
 }
@@ -67,7 +69,7 @@ impl Survey {
             let targets = || sent().map(|it| it.peer.clone()).collect::<BTreeSet<_>>();
             let home = record.as_ref().and_then(|it| it.home.clone());
             let is_trusted = home.as_ref().is_none_or(|it| accepted.contains(it));
-            // A forced failover here no longer counts once the peer has followed it, and has got a later point.
+            // Where the generations do not tell, a forced failover here counts until the peer has got a later point.
             let fork = record.as_ref().and_then(|it| it.forked_at.clone());
             let has_forced =
                 |out: &Outgoing| fork.as_ref().is_some_and(|fork| out.newest.as_ref().is_none_or(|it| it.id == *fork));
@@ -79,19 +81,21 @@ impl Survey {
                     Some(pair) => (Place::Here, [pair.peer.clone()].into()),
                     None => (Place::Leaving, BTreeSet::new()),
                 },
-                _ if sent().any(|it| it.is_diverged && !has_forced(it)) => (Place::Superseded, targets()),
+                _ if sent().any(|it| it.is_diverged && it.is_outranked.unwrap_or(!has_forced(it))) => {
+                    (Place::Superseded, targets())
+                }
                 Some(Role::Switching { is_move: false }) => (Place::Leaving, targets()),
                 _ => (Place::Here, targets()),
             };
             if holds.iter().any(|it| it.value.volumes.contains(&id)) {
                 place = place.max(Place::Leaving);
             }
-            let stranger = home.filter(|it| peers.contains(it) && !accepted.contains(it));
+            let stranger = home.clone().filter(|it| peers.contains(it) && !accepted.contains(it));
             let global_id = record.map_or_else(|| GlobalId { cluster: site.id(), id }.to_string(), |it| it.global_id);
             let (machine, resource) = (details.tags.remove(VM_TAG), details.tags.remove(HA_RESOURCE_TAG));
             volumes.insert(
                 id,
-                Volume { name: info.name, global_id, machine, resource, is_trusted, place, peers, stranger },
+                Volume { name: info.name, global_id, machine, resource, is_trusted, place, peers, home, stranger },
             );
         }
         Ok(Self { groups, told, volumes })
@@ -105,21 +109,37 @@ impl Survey {
         self.tied_to(group, &sites)
     }
 
-    fn tied_to(&self, group: &Group, sites: &BTreeSet<String>) -> BTreeSet<u64> {
-        let may_tie = |it: &Volume| {
-            let is_trusted = it.stranger.as_ref().is_none_or(|peer| sites.contains(peer));
-            is_trusted && it.place != Place::Away && !it.peers.is_empty()
-        };
-        let candidates: Vec<(&u64, &Volume)> = self.volumes.iter().filter(|(_, it)| may_tie(it)).collect();
+    /// The volumes of another machine with the name of this group. They stay that after they have failed over to here.
+    pub(super) fn namesakes_of(&self, group: &Group) -> BTreeSet<u64> {
+        let recovery = &group.recovery;
+        let is_own = !recovery.is_copy && recovery.standby.is_none();
+        let is_foreign = |id: &u64, it: &Volume| it.home.is_some() && !recovery.volumes.contains(id);
+        let is_seen = |id: &u64, it: &Volume| (is_own && it.place == Place::Away) || recovery.namesakes.contains(id);
+        let mut found = self.tagged_for(group, |id, it| !it.peers.is_empty() || recovery.namesakes.contains(id));
+        found.retain(|id| is_foreign(id, &self.volumes[id]) && is_seen(id, &self.volumes[id]));
+        found
+    }
+
+    /// The candidates whose tags name a resource or a domain of the group, and the other disks of their machines.
+    fn tagged_for(&self, group: &Group, is_candidate: impl Fn(&u64, &Volume) -> bool) -> BTreeSet<u64> {
+        let candidates: Vec<(&u64, &Volume)> = self.volumes.iter().filter(|(id, it)| is_candidate(id, it)).collect();
         let protected = || candidates.iter().copied();
         let is_named = |volume: &Volume| group.resources.iter().any(|it| Some(&it.name) == volume.resource.as_ref());
         let named = protected().filter(|(_, it)| is_named(it)).filter_map(|(_, it)| it.machine.as_ref());
         let machines: BTreeSet<&String> = named.chain(group.domains()).collect();
         let tagged =
             protected().filter(|(_, it)| is_named(it) || it.machine.as_ref().is_some_and(|it| machines.contains(it)));
+        tagged.map(|(id, _)| *id).collect()
+    }
+
+    fn tied_to(&self, group: &Group, sites: &BTreeSet<String>) -> BTreeSet<u64> {
+        let tagged = self.tagged_for(group, |id, it| {
+            let is_trusted = it.stranger.as_ref().is_none_or(|peer| sites.contains(peer));
+            is_trusted && it.place != Place::Away && !it.peers.is_empty() && !group.recovery.namesakes.contains(id)
+        });
         let keeps_all = group.recovery.is_copy || group.recovery.standby.is_some();
         let stays = |id: &&u64| self.volumes.get(*id).is_some_and(|it| keeps_all || it.place != Place::Here);
-        tagged.map(|(id, _)| id).chain(group.recovery.volumes.iter().filter(stays)).copied().collect()
+        tagged.iter().chain(group.recovery.volumes.iter().filter(stays)).copied().collect()
     }
 
     pub(super) fn place(&self, volumes: &BTreeSet<u64>) -> Option<Place> {

@@ -3,6 +3,7 @@
 //! Both sides are locked. The front end that holds the primary writes to both, and the bridge does so while none does.
 
 mod plan;
+mod point;
 mod switch;
 
 pub(crate) use cairn_peer::mirror::{message, records};

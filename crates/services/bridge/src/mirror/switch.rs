@@ -69,12 +69,16 @@ impl Site {
             async { self.connect(&self.peer(&pair.peer).await?).await?.call(&pair.request(Action::Inspect)).await };
         matches!(
             timeout(ANSWER_TIME_MAX, reply).await,
-            Ok(Ok(Reply::Mirror(MirrorReply::Inspected { is_stalled: true })))
+            Ok(Ok(Reply::Mirror(MirrorReply::Inspected { is_stalled: true, .. })))
         )
     }
 
     /// Waits for mirrors that are about to be in sync.
     async fn await_sync(&self, group: &[Pair]) -> Result<()> {
+        self.await_sync_for(group, "a switchover").await
+    }
+
+    pub(super) async fn await_sync_for(&self, group: &[Pair], purpose: &str) -> Result<()> {
         let begun = monotonic();
         loop {
             let behind =
@@ -89,7 +93,7 @@ impl Site {
             };
             if since(begun) >= wait {
                 return Err(Error::Refused(format!(
-                    "volume {volume} is {state}, and a switchover needs both sides in sync; {how}"
+                    "volume {volume} is {state}, and {purpose} needs both sides in sync; {how}"
                 )));
             }
             sleep(2 * POLL).await;

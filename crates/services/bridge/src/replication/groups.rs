@@ -166,6 +166,9 @@ pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
     };
     let mut disks = group.active_disks();
     let mut details = GroupDetails { group, points: Vec::new(), last_test: None, notes: Vec::new() };
+    if let Some(mirror) = disks.iter().find(|it| it.schedule.is_none()) {
+        details.add_test_of_mirror(site, mirror).await?;
+    }
     disks.retain(|it| it.schedule.is_some());
     let mut lists = Vec::new();
     for disk in &disks {
@@ -202,6 +205,20 @@ async fn inspect(site: &Site, peer: &str, disks: &[GroupDisk]) -> Result<Vec<Vol
 impl GroupDetails {
     fn add_test(&mut self, test: Option<LastTest>) {
         self.last_test = self.last_test.take().into_iter().chain(test).max_by_key(|it| it.tested_ns);
+    }
+
+    /// A test takes all mirrors of a machine, so one of them tells.
+    async fn add_test_of_mirror(&mut self, site: &Site, disk: &GroupDisk) -> Result<()> {
+        let pair = site.pair(VolumeId(disk.volume_id)).await?;
+        self.add_test(site.store.get::<LastTest>(&test_key(pair.volume())).await?.map(|it| it.value));
+        if pair.side.is_primary() {
+            let asked = timeout(PEER_TIME_MAX, site.ask_round_and_test(&pair)).await;
+            match asked.unwrap_or_else(|_| Err(unavailable("it did not answer"))) {
+                Ok((_, test)) => self.add_test(test),
+                Err(error) => self.notes.push(format!("the tests of cluster {} are not shown: {error}", disk.peer)),
+            }
+        }
+        Ok(())
     }
 
     /// `lists` has the snapshots of each disk in one cluster.

@@ -3,6 +3,8 @@
 mod groups;
 mod records;
 mod recovery;
+mod retention;
+mod splits;
 
 pub use cairn_peer::recovery::{Failback, Failover, LastTest, Schedule, Switched};
 pub use groups::{GroupDetails, GroupDisk, GroupPoint, ProtectedGroup, group, groups};
@@ -10,6 +12,8 @@ pub(crate) use records::{OUTGOING, Origin, Outgoing, RULES, Rule, outgoing, outg
 pub use records::{Replication, list};
 pub use recovery::{RecoveryTest, TestClone, failback, failover, left_behind, test};
 pub(crate) use recovery::{common_point, refuse_to_split, with_groups};
+pub(crate) use retention::{mixed_intervals, retained};
+pub use splits::{SplitMachine, split_machines};
 
 use crate::net::link::IfBusy;
 use crate::net::message::{Order, Purpose, Reply, Request};
@@ -178,11 +182,30 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         };
         site.store.update(&outgoing_key(tracked.id(), &peer.fingerprint), change).await?;
     }
-    let mut all = list(&site.store).await?;
+    with_warnings(site, &peer, &chosen, kept).await
+}
+
+/// The replications of `chosen` after a change, with what that does to their history. `kept` is the former retention.
+async fn with_warnings(
+    site: &Site,
+    peer: &Peer,
+    chosen: &[Tracked],
+    kept: impl Fn(u64) -> Option<u16>,
+) -> Result<Vec<Replication>> {
+    let (mut all, mut sent) = (list(&site.store).await?, outgoing(&site.store, None).await?);
     all.retain(|it| it.peer == peer.name && chosen.iter().any(|tracked| tracked.volume == it.volume_id));
+    sent.retain(|out| out.peer == peer.fingerprint);
     for it in &mut all {
         if let count @ 1.. = kept(it.volume_id).unwrap_or(0).saturating_sub(it.schedule.keep) {
             it.warnings.push(format!("cluster {} deletes up to {count} recovery point(s) of {}", it.peer, it.volume));
+        }
+        // Each machine is named once.
+        let group = sent.extract_if(.., |out| out.group.is_some() && out.group == it.group).map(|out| out.schedule);
+        if let Some(((shortest, longest), machine)) = mixed_intervals(group).zip(it.group.as_ref()) {
+            it.warnings.push(format!(
+                "the disks of machine {machine} have different intervals: all get a recovery point every {shortest} s, \
+                 and keep the older ones {longest} s apart"
+            ));
         }
     }
     Ok(all)

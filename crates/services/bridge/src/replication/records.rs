@@ -61,6 +61,9 @@ pub(crate) struct Outgoing {
     pub error: Option<String>,
     /// The peer has a primary of it too.
     pub is_diverged: bool,
+    /// If both were promoted by force, whether the peer was the later one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_outranked: Option<bool>,
     /// The peer runs release 0.2.0, and so accepts no other source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
@@ -104,6 +107,7 @@ impl Outgoing {
             total_bytes: 0,
             error: None,
             is_diverged: false,
+            is_outranked: None,
             is_pinned: false,
             tags_digest: String::new(),
             unsent: Vec::new(),
@@ -196,7 +200,7 @@ pub struct Replication {
     pub total_bytes: u64,
     /// Why the last attempt failed.
     pub error: Option<String>,
-    /// In the response to a change: how many recovery points it deletes.
+    /// In the response to a change: what it does to the recovery points.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<String>,

@@ -7,10 +7,11 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Error, Result, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::Batch;
+use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 /// Ends the refusal to split a group. It crosses links as text, and is recognized by this.
@@ -20,7 +21,7 @@ const SPLIT_ADVICE: &str = "; replicate that too, or agree to leave it";
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecoveryTest {
-    /// The replicas. Each brings the other volumes of its virtual machine along.
+    /// The replicas, or the secondaries of mirrors. Each brings the other volumes of its virtual machine along.
     pub volumes: Vec<String>,
     /// Leaves the other volumes of the virtual machine out.
     pub alone: bool,
@@ -77,7 +78,7 @@ pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> R
     }
     for (ids, group) in &mut groups {
         for id in ids {
-            group.extend(optional(site.tracked_by_id(cairn_types::VolumeId(*id)).await)?);
+            group.extend(optional(site.tracked_by_id(VolumeId(*id)).await)?);
         }
     }
     Ok(groups.into_values().filter(|group| !group.is_empty()).collect())
@@ -120,32 +121,57 @@ pub(crate) async fn common_point(site: &Site, group: &[Tracked], wanted: Option<
     })
 }
 
-/// Clones a recovery point of each replica. Replication goes on, and the clones are ordinary volumes.
+/// Clones a recovery point of each replica, and the present state of each secondary. Replication goes on, and the
+/// clones are ordinary volumes.
 pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
-    let mut plan = Vec::new();
-    for group in with_groups(site, &test.volumes, test.alone).await? {
-        for point in common_point(site, &group, test.point.as_deref()).await? {
-            let name = format!("{}{}", point.volume_name, test.suffix.as_deref().unwrap_or("-test"));
-            cairn_wire::mds::catalog::check_name(&name)?;
-            if optional(site.cluster.volume(&name).await)?.is_some() {
-                return Err(Error::Exists(format!("volume {name} exists; delete it, or choose another suffix")));
-            }
-            plan.push((name, point));
+    let (mut replicated, mut mirrored) = (Vec::new(), Vec::new());
+    for name in &test.volumes {
+        if crate::mirror::exists(site, name).await? { &mut mirrored } else { &mut replicated }.push(name.clone());
+    }
+    if test.point.is_some() && !mirrored.is_empty() {
+        return Err(Error::Invalid("a mirror has no recovery points to choose from".to_owned()));
+    }
+    let (mirrors, mut points) = (site.secondaries(&mirrored, test.alone).await?, Vec::new());
+    if mirrored.is_empty() || !replicated.is_empty() {
+        for group in with_groups(site, &replicated, test.alone).await? {
+            points.extend(common_point(site, &group, test.point.as_deref()).await?);
         }
     }
-    let (replicas, suffix) = (plan.iter().map(|it| it.1.volume.0).collect(), test.suffix.as_deref().unwrap_or("-test"));
+    let suffix = test.suffix.as_deref().unwrap_or("-test");
+    let secondaries = mirrors.iter().flatten().map(|it| it.volume);
+    let volumes: BTreeSet<u64> = points.iter().map(|it| it.volume.0).chain(secondaries).collect();
+    for id in &volumes {
+        let name = format!("{}{suffix}", site.info(VolumeId(*id)).await?.name);
+        cairn_wire::mds::catalog::check_name(&name)?;
+        if optional(site.cluster.volume(&name).await)?.is_some() {
+            return Err(Error::Exists(format!("volume {name} exists; delete it, or choose another suffix")));
+        }
+    }
     let rehearsal =
-        if test.start { Some(crate::machines::Rehearsal::plan(site, &replicas, suffix).await?) } else { None };
+        if test.start { Some(crate::machines::Rehearsal::plan(site, &volumes, suffix).await?) } else { None };
     let mut clones = Vec::new();
-    for (volume, point) in plan {
-        volumes::clone(&site.cluster, Some(volume.clone()), &point, VolumeChange::default()).await?;
+    for group in &mirrors {
+        let point = Box::pin(site.take_point(group)).await?;
+        let cloned = clone_all(site, &point, suffix).await;
+        site.drop_point(&point).await?;
+        clones.extend(cloned?);
+    }
+    clones.extend(clone_all(site, &points, suffix).await?);
+    if let Some(rehearsal) = rehearsal {
+        Box::pin(rehearsal.start(site, suffix)).await?;
+    }
+    Ok(clones)
+}
+
+async fn clone_all(site: &Site, points: &[SnapshotInfo], suffix: &str) -> Result<Vec<TestClone>> {
+    let mut clones = Vec::new();
+    for point in points {
+        let volume = format!("{}{suffix}", point.volume_name);
+        volumes::clone(&site.cluster, Some(volume.clone()), point, VolumeChange::default()).await?;
         let tested = LastTest { tested_ns: wall_ns(), point: point.label.name.clone() };
         site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
         let (point_ns, point) = (point.label.created_ns, format!("{}@{}", point.volume_name, point.label.name));
         clones.push(TestClone { volume, point, point_ns });
-    }
-    if let Some(rehearsal) = rehearsal {
-        Box::pin(rehearsal.start(site, suffix)).await?;
     }
     Ok(clones)
 }

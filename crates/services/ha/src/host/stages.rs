@@ -19,8 +19,17 @@ impl Host {
     /// # Errors
     /// Why it was refused or has failed.
     pub async fn run_hook(&self, name: &str, args: &[&str]) -> Result<bool, String> {
+        self.run_hook_with(name, args, &[]).await
+    }
+
+    /// The same with further environment variables.
+    ///
+    /// # Errors
+    /// As [`Host::run_hook`].
+    pub async fn run_hook_with(&self, name: &str, args: &[&str], variables: &[(&str, String)]) -> Result<bool, String> {
         let Some(hook) = self.hook(name)? else { return Ok(false) };
         let (mut command, log) = (self.command(hook), self.path(&format!("run/{name}.log")));
+        command.envs(variables.iter().cloned());
         let outcome = Runner::within(HOOK_TIME_MAX, async |runner| runner.run(command.args(args), &log).await).await;
         outcome.map(|()| true).map_err(|error| format!("the hook `{name} {}`: {error}", args.join(" ")))
     }

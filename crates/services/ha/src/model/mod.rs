@@ -157,6 +157,9 @@ pub struct Recovery {
     pub peers: BTreeMap<String, Option<String>>,
     /// A peer has been ready to start it.
     pub was_accepted: bool,
+    /// Volumes of a peer whose tags name it, although they were replicas while it was this cluster's own.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub namesakes: BTreeSet<u64>,
 }
 
 impl Recovery {

@@ -1,6 +1,7 @@
 //! What bridges and front ends say to the other side of a mirror.
 
 use crate::net::message::Description;
+use crate::recovery::LastTest;
 use cairn_mirror::DirtyMap;
 use serde::{Deserialize, Serialize};
 
@@ -62,5 +63,10 @@ pub enum MirrorReply {
     },
     Inspected {
         is_stalled: bool,
+        /// Of a primary: the round in which it still acknowledges no write that the secondary lacks.
+        #[serde(default)]
+        round: Option<u64>,
+        #[serde(default)]
+        last_test: Option<LastTest>,
     },
 }

@@ -91,6 +91,9 @@ pub struct VolumeState {
     /// In the reply to `Inspect`: the name of a primary.
     #[serde(default)]
     pub name: Option<String>,
+    /// The generation of a primary. None from release 0.2.0.
+    #[serde(default)]
+    pub generation: Option<u64>,
 }
 
 /// A volume that changes sides.

@@ -49,6 +49,7 @@ fn mirror(site: &Site<'_>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_stop_that_fails_leaves_the_witness_enabled() {
     let sites = Sites::start(2);
     let a = sites.site(1);
@@ -59,6 +60,7 @@ fn a_stop_that_fails_leaves_the_witness_enabled() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_rolling_upgrade_restarts_no_further_unit_until_its_mirrors_are_in_sync_again() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

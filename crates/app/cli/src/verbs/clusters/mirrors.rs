@@ -46,6 +46,12 @@ pub(super) fn are_all_mirrored(context: &Context, volumes: &[String], machines: 
     are_mirrored(context, &with_machines(context, volumes, machines)?.unwrap_or_else(|| volumes.to_vec()))
 }
 
+/// The named volumes and the mirrors of the named machines, if all those are mirrored.
+pub(super) fn named(context: &Context, volumes: &[String], machines: &[String]) -> Result<Option<Vec<String>>> {
+    let are_mirrored = !machines.is_empty() && are_all_mirrored(context, &[], machines)?;
+    if are_mirrored { with_machines(context, volumes, machines) } else { Ok(None) }
+}
+
 /// A switchover or a forced failover. Before it splits a machine it warns, and on a terminal it asks.
 pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<()> {
     let unknown = || cairn_admin::Error::NotFound("no mirrored volume has that tag vm".to_owned());

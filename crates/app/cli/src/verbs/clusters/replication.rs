@@ -63,7 +63,7 @@ pub enum ReplicationCommand {
         #[arg(long, value_name = "CLUSTER")]
         to: Option<String>,
     },
-    /// In the cluster of the replicas: clones a recovery point. Replication goes on.
+    /// In the cluster of the replicas: clones a recovery point, or a mirror's present state. Replication goes on.
     Test {
         /// The replicas.
         #[command(flatten)]
@@ -209,8 +209,9 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
         }
         C::Test { group, point, suffix, start } => {
             let (alone, point, suffix) = (group.alone, point.clone(), Some(suffix.clone()));
+            let mirrored = mirrors::named(context, &group.volumes, &group.vm)?;
             let clones = with_site(context, async |site| {
-                let volumes = group.names(site).await?;
+                let volumes = if let Some(names) = mirrored { names } else { group.names(site).await? };
                 replication::test(site, RecoveryTest { volumes, alone, point, suffix, start: *start }).await
             })?;
             let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];

@@ -70,6 +70,11 @@ fn troubled() -> View {
                     ..Default::default()
                 })
                 .to_vec(),
+            split_machines: vec![cairn_bridge::replication::SplitMachine {
+                failed_over: ["vm 1".into(), DIRECTORY.into()].into(),
+                switched_over: ["vm 2".into()].into(),
+                ..Default::default()
+            }],
             unreachable_peers: vec![("b".into(), "why".into())],
             failing_policies: vec![("gold".into(), "why".into())],
         },

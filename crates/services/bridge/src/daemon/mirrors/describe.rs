@@ -6,13 +6,11 @@ use crate::mirror::records::Pair;
 use crate::mirror::unmirrored;
 use crate::net::message::Description;
 use crate::peers::Peer;
-use crate::site::optional;
-use crate::tracked::Tracked;
 use cairn_admin::{Error, Result, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
 use cairn_service::Change;
-use cairn_types::{GlobalId, Instant};
+use cairn_types::Instant;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -147,26 +145,6 @@ impl Bridge {
         }
         let tracked = self.site.tracked_by_id(pair.volume()).await?;
         self.follow(&tracked, source, false).await?;
-        self.rename_secondary(peer, &tracked, &source.name).await
-    }
-
-    /// While the name is not free, the secondary gives up its old one, and the error has the primary try again.
-    async fn rename_secondary(&self, peer: &Peer, tracked: &Tracked, name: &str) -> Result<()> {
-        let (cluster, qualified) = (&self.site.cluster, format!("{name}.{}", peer.name));
-        if tracked.name == name {
-            return Ok(());
-        }
-        // Such names would hide a volume or a snapshot of this cluster.
-        if name.starts_with('.') || name.contains('@') || GlobalId::parse(name).is_some() {
-            return Err(Error::Refused(format!("the name `{name}` is reserved")));
-        }
-        let renamed = match optional(cluster.volume(name).await)? {
-            Some(_) => Err(Error::Exists(format!("another volume is named {name}"))),
-            None => volumes::rename(cluster, tracked.id(), name.to_owned()).await,
-        };
-        if renamed.is_err() && tracked.name != qualified {
-            volumes::rename(cluster, tracked.id(), qualified).await?;
-        }
-        renamed
+        self.follow_primary_name(&tracked, peer, source).await
     }
 }

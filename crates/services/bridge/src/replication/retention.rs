@@ -1,0 +1,61 @@
+//! Which recovery points of a volume outlive its retention.
+
+use super::Schedule;
+use crate::site::SECOND_NS;
+use std::collections::BTreeSet;
+
+/// The shortest and the longest interval of a group, in seconds, if they differ.
+pub(crate) fn mixed_intervals(group: impl IntoIterator<Item = Schedule>) -> Option<(u64, u64)> {
+    let intervals: BTreeSet<u64> = group.into_iter().map(|it| it.every_seconds).filter(|it| *it > 0).collect();
+    Some((*intervals.first()?, *intervals.last()?)).filter(|(shortest, longest)| shortest != longest)
+}
+
+/// The times of the `keep` points that stay, among `times_ns`. The newest always does.
+///
+/// The oldest points go first, but before them those that are less than `spacing_seconds` after their predecessor. A
+/// group gets its points at its shortest interval, and these would otherwise push out the history of all its disks.
+pub(crate) fn retained(times_ns: impl IntoIterator<Item = u64>, keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
+    let mut times = Vec::from_iter(BTreeSet::from_iter(times_ns));
+    let spacing_ns = spacing_seconds.saturating_mul(SECOND_NS);
+    while times.len() > usize::from(keep.max(1)) {
+        let crowded = (1..times.len() - 1).rfind(|at| times[*at] - times[at - 1] < spacing_ns);
+        times.remove(crowded.unwrap_or(0));
+    }
+    BTreeSet::from_iter(times)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of the points that are left after each of `new` has arrived in turn.
+    fn after(old: &[u64], new: impl Iterator<Item = u64>, keep: u16, spacing_seconds: u64) -> Vec<u64> {
+        let arrive = |times: BTreeSet<u64>, second: u64| {
+            retained(times.into_iter().chain([second * SECOND_NS]), keep, spacing_seconds)
+        };
+        let left = new.fold(old.iter().map(|it| it * SECOND_NS).collect(), arrive);
+        left.into_iter().map(|it| it / SECOND_NS).collect()
+    }
+
+    #[test]
+    fn a_group_with_one_interval_keeps_its_newest_points() {
+        assert_eq!(after(&[0, 3600, 7200], 7201..7203, 3, 0), [7200, 7201, 7202]);
+        assert_eq!(after(&[0, 3600], 7200..7201, 0, 0), [7200]);
+    }
+
+    #[test]
+    fn frequent_points_end_the_history_no_sooner_than_the_longest_interval_would() {
+        let minutes = |last: u64| (121..=last).map(|it| it * 60);
+        assert_eq!(after(&[0, 3600, 7200], minutes(180), 4, 3600), [0, 3600, 7200, 10_800]);
+        assert_eq!(after(&[0, 3600, 7200], minutes(250), 4, 3600), [7200, 10_800, 14_400, 15_000]);
+        assert_eq!(after(&[0, 1, 2], minutes(130), 4, 3600), [0, 1, 7260, 7800]);
+        assert_eq!(after(&[0], minutes(130), 1, 3600), [7800]);
+    }
+
+    #[test]
+    fn a_disk_without_a_schedule_has_no_interval() {
+        let of =
+            |all: &[u64]| mixed_intervals(all.iter().map(|it| Schedule { every_seconds: *it, ..Default::default() }));
+        assert_eq!([of(&[]), of(&[0, 60, 60]), of(&[900, 0, 60, 10])], [None, None, Some((10, 900))]);
+    }
+}
