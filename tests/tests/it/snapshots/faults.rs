@@ -9,6 +9,7 @@ use serde_json::Value;
 const CHUNK_SERVERS: [&str; 4] = ["cs1", "cs2", "cs3", "cs4"];
 
 #[test]
+#[ignore = "soak"]
 fn a_snapshot_that_is_dropped_as_it_begins_keeps_no_other_waiting() {
     let cluster = Cluster::shared();
     done(&cluster, "volume create dropped-cut 1M");

@@ -33,8 +33,10 @@ fn request(site: &Site<'_>, field: &str, value: &str) -> Option<String> {
 
 /// Answers in the place of `cairn-upgrade@`, which needs systemd. The first host has these units, and the others none.
 fn answer(site: &Site<'_>, request: &str, mut units: &[&str]) {
-    let mut batch = Batch::new();
-    for (number, host) in site.column("node list", "id").iter().enumerate() {
+    let (mut batch, stat) = (Batch::new(), site.json("stat"));
+    let own = client_config(&site.root.join("etc"), &site.name).host.to_string();
+    let servers = stat["cs"].as_array().expect("a list").iter().map(|it| it["host_id"].as_str().expect("an id"));
+    for (number, host) in std::collections::BTreeSet::from_iter(servers.chain([own.as_str()])).iter().enumerate() {
         let (units, release) = (std::mem::take(&mut units), env!("CARGO_PKG_VERSION"));
         let reply = Json(json!({"host_id": host, "name": host, "release": release, "units": units}));
         batch = batch.put(format!("hosts/replies/{request}/{number}"), &reply);
