@@ -371,6 +371,11 @@ impl<P: Process + 'static> Reactor<P> {
         self.0.state.borrow_mut().disk_meter.as_mut().map(|disks| f(&mut disks.meter))
     }
 
+    /// Admits requests up to `size` on a disk that has grown.
+    pub fn grow_disk(&self, disk: DiskIndex, size: u64) {
+        self.0.state.borrow_mut().ring.iter_mut().for_each(|ring| ring.grow_disk(disk, size));
+    }
+
     /// Runs `tick` at each whole second of the wall clock until the reactor stops, unless metrics are off.
     pub fn report_each_second(&self, mut tick: impl FnMut(&Reactor<P>) + 'static) {
         if crate::metrics::is_enabled() && !self.0.state.borrow().is_stopped() {

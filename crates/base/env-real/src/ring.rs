@@ -193,6 +193,12 @@ impl Ring {
         Ok(unsafe { AsyncFd::register_with_interest(watched, Interest::READABLE) }?)
     }
 
+    /// Admits requests up to `size` on a disk that has grown.
+    pub fn grow_disk(&mut self, disk: DiskIndex, size: u64) {
+        let disk = &mut self.disks[usize::from(disk.0)].disk;
+        disk.size = disk.size.max(size);
+    }
+
     /// Takes a request. An unaligned one is a broken core and stops the process.
     pub fn enqueue(&mut self, now: Instant, disk: DiskIndex, request: DiskRequest) {
         let index = usize::from(disk.0);

@@ -196,6 +196,12 @@ impl SimDisk {
         self.size
     }
 
+    /// Adds zero bytes up to `size`, a multiple of 4096.
+    pub fn grow(&mut self, size: u64) {
+        assert!(size >= self.size && size.is_multiple_of(PAGE as u64), "a disk grows by whole pages");
+        self.size = size;
+    }
+
     /// From now on a write to a page never written before fails with "no space" once `bytes` are in use: the store file
     /// lies on a file system that ran full.
     pub fn set_capacity(&mut self, bytes: u64) {

@@ -26,6 +26,12 @@ pub mod gauge {
     pub const DIRECT_IO: &str = "direct_io";
     /// Bytes in a chunk server's journal that are not on its main disk yet; absent without a journal.
     pub const JOURNAL_BYTES: &str = "journal_bytes";
+    /// The memory that a chunk server keeps to.
+    pub const MEMORY_LIMIT_BYTES: &str = "memory_limit_bytes";
+    /// Seconds within which a chunk server is to scrub all its replicas; absent without a period.
+    pub const SCRUB_PERIOD_SECONDS: &str = "scrub_period_seconds";
+    /// Seconds that its present pass will have taken if it goes on at full rate; absent while it does not scrub.
+    pub const SCRUB_PASS_SECONDS: &str = "scrub_pass_seconds";
     /// Milliseconds since this metadata server was elected; absent on a follower.
     pub const LEADER_MS: &str = "leader_ms";
 }

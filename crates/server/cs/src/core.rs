@@ -28,12 +28,13 @@ use crate::tag::{ChunkTag, CopyState};
 use cairn_stdx::planted;
 use cairn_stdx::{FixedMap, Rng, Slab};
 use cairn_store::{Notice, OpenError, OpenReport, Store, StoreError, StoreOutput, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, ClusterId, CsId, Duration, Epoch, Instant, Level, Sequence, VolumeId};
+use cairn_types::{ChunkId, ClusterId, CsId, Duration, Epoch, Instant, Level, Sequence, VolumeId, format_size};
 use cairn_wire::data::LINK_WINDOW;
 use cairn_wire::mds::{CsFlags, CsStats, Location};
 use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use data::DataCall;
 use flush::{FlushWaiter, Flushes};
+pub use scrub::SCRUB_RATE_DEFAULT;
 use stall::Stall;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -119,6 +120,8 @@ enum Pending {
     List(calls::Listing),
     /// The checkpoint before a planned stop.
     Stop,
+    /// The store takes the rest of a disk that has grown.
+    Grow,
     /// The label of the store: a start begins, or was acknowledged.
     Label { acknowledged: bool },
     /// A step of the scrub.
@@ -348,6 +351,18 @@ impl CsCore {
         self.repair_bytes
     }
 
+    /// Sets the memory of the store.
+    pub fn set_store_memory(&mut self, bytes: u64) {
+        self.store.set_memory(bytes);
+    }
+
+    /// Has the store take the rest of a disk that has this size now, durably. Only an admitted server may.
+    pub fn grow(&mut self, now: Now, device_size: u64, out: &mut Effects) {
+        assert!(self.admitted, "nothing is written before the start is admitted");
+        self.submit(Pending::Grow, StoreRequest::Grow { device_size });
+        self.turn(now, out);
+    }
+
     /// Begins a planned stop: leaves a checkpoint behind, so that the next start has nothing to replay.
     pub fn prepare_stop(&mut self, now: Now, out: &mut Effects) {
         if self.opened.is_none() || self.failed.is_some() {
@@ -545,6 +560,10 @@ impl CsCore {
         match pending {
             Pending::Nothing => {}
             Pending::Stop => self.stop_ready = true,
+            Pending::Grow => out.log.push(match result {
+                Ok(_) => format!("the chunk store has grown to {}", format_size(self.store.stats().size_bytes)),
+                Err(error) => format!("the chunk store cannot grow: {error}"),
+            }),
             Pending::Label { acknowledged } => self.on_label(now, acknowledged, &result, out),
             Pending::Write(write) => self.on_written(now, write, result, out),
             Pending::Read(read) => self.on_read(now, read, result, out),

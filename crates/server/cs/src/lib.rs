@@ -9,6 +9,7 @@
 mod blocks;
 pub mod core;
 pub mod device;
+pub mod growth;
 pub mod journal;
 mod lineage;
 mod links;
@@ -16,6 +17,7 @@ mod marks;
 pub mod repository;
 pub mod scan;
 mod server;
+pub mod settings;
 pub mod shell;
 mod signature;
 pub mod tag;

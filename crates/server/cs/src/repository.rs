@@ -6,6 +6,7 @@
 //!                 them last: `SERVER NUMBER` lines, replaced as a whole; read when all metadata are lost
 //! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `make-cs`
 //! DIR/options.json  how it is to run, for whoever runs it
+//! DIR/settings.conf  its memory and scrub period, if an operator has set them
 //! DIR/store     the chunk store: a preallocated file, or a link to a raw block device
 //! DIR/lock      locked while a process uses the directory
 //! DIR/journal   a link to the journal, if `cs.conf` names one

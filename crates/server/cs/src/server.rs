@@ -50,6 +50,12 @@ impl CsServer {
         }
     }
 
+    /// Has the store take the rest of the main disk, which has this size now, durably.
+    pub fn grow(&mut self, now: Now, size: u64, out: &mut Effects) {
+        self.journal.iter_mut().for_each(|journal| journal.grow_main(size));
+        self.with_core(now, out, |core, out| core.grow(now, size, out));
+    }
+
     /// Calls the core, and carries on with the disk requests that it makes.
     pub fn with_core(&mut self, now: Now, out: &mut Effects, call: impl FnOnce(&mut CsCore, &mut Effects)) {
         let mut routed = out.disk.len();

@@ -1,9 +1,11 @@
 //! The daemon: opens the directory, listens, and drives a [`CsCore`] with the real reactor.
 
-use crate::core::{CsConfig, CsCore};
+use crate::core::{CsConfig, CsCore, SCRUB_RATE_DEFAULT};
+use crate::growth;
 use crate::journal::{self, JournalFileError};
 use crate::repository::{Repository, RepositoryError};
 use crate::server::CsServer;
+use crate::settings::{self, PROGRAM_BYTES, Settings};
 use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     Disk, DiskOptions, Identity, InBackground, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
@@ -12,10 +14,12 @@ use cairn_journal::Journal;
 use cairn_metrics::{Counter, Source, gauge};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreOptions};
-use cairn_types::{CsId, Duration, HostId, NodeId};
+use cairn_types::{CsId, Duration, HostId, NodeId, format_size};
+use cairn_wire::DiskIndex;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::Location;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -32,9 +36,8 @@ const PAUSE_POLL: Duration = Duration::from_millis(500);
 const RESUME_POLL: Duration = Duration::from_millis(20);
 /// How long the server goes on serving while it empties its journal before a pause.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(60);
-
-/// Chunks the scrub verifies a minute, until the metadata servers say otherwise.
-const SCRUB_CHUNKS_PER_MINUTE: u32 = 2;
+/// How often to look whether the settings have changed or the disk has grown.
+const SETTINGS_POLL: Duration = Duration::from_secs(2);
 
 /// What the daemon is told.
 #[derive(Clone, Debug)]
@@ -114,6 +117,10 @@ pub struct RunningCs {
     pub reactor: Reactor<CsServer>,
     /// Where it listens, as told to the cluster.
     pub addr: SocketAddr,
+    /// The file or device of the store, whatever it is called later.
+    store: Arc<File>,
+    /// The memory that the process keeps to.
+    memory_bytes: Rc<Cell<u64>>,
 }
 
 /// Starts the server of a directory on this thread, inside a `LocalSet`.
@@ -131,6 +138,8 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
         return Err(CsRunError::NoMds(config.cluster_name.clone()));
     }
     let disk = open_disk(&repository.store_path()).await?;
+    let path = repository.store_path();
+    let store_file = Arc::new(File::open(&path).map_err(crate::repository::system("open", &path))?);
     let log = match identity.journal {
         Some(_) => match open_disk(&config.dir.join(journal::LINK)).await {
             Ok(log) => Some(log),
@@ -161,7 +170,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
         mds: config.mds.clone(),
         mds_known,
         durable_always: config.durable_always,
-        scrub_chunks_per_minute: SCRUB_CHUNKS_PER_MINUTE,
+        scrub_chunks_per_minute: SCRUB_RATE_DEFAULT,
     };
     let seed = u64::from_le_bytes(cairn_env_real::random_bytes());
     let core = CsServer::new(CsCore::new(core, store, Rng::new(seed)), journal);
@@ -178,11 +187,14 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     };
     let reactor = Reactor::start(reactor_config, core).map_err(CsRunError::Reactor)?;
     keep_what_is_told(&reactor, repository);
-    report_metrics(&reactor, is_direct);
-    Ok(RunningCs { reactor, addr })
+    let running = RunningCs { reactor, addr, store: store_file, memory_bytes: Rc::default() };
+    // What is wrong with the file is logged when it is read again.
+    running.apply(Settings::read(&config.dir).unwrap_or_default());
+    report_metrics(&running.reactor, is_direct, Rc::clone(&running.memory_bytes));
+    Ok(running)
 }
 
-fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool) {
+fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool, memory_bytes: Rc<Cell<u64>>) {
     let reporter = Reporter::start();
     reactor.report_each_second(move |reactor| {
         let (cs, (read, written)) = reactor.peek(|core| (core.id(), core.repair_bytes()));
@@ -195,6 +207,11 @@ fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool) {
             report.gauges.insert(gauge::DIRECT_IO.to_owned(), is_direct.into());
             let journal_bytes = reactor.peek(|server| server.journal().map(Journal::used_bytes));
             report.gauges.extend(journal_bytes.map(|bytes| (gauge::JOURNAL_BYTES.to_owned(), bytes)));
+            report.gauges.insert(gauge::MEMORY_LIMIT_BYTES.to_owned(), memory_bytes.get());
+            let scrub = reactor.peek(|core| [core.scrub_period(), core.scrub_pass(cairn_env_real::clock::monotonic())]);
+            for (name, time) in [gauge::SCRUB_PERIOD_SECONDS, gauge::SCRUB_PASS_SECONDS].into_iter().zip(scrub) {
+                report.gauges.extend(time.map(|time| (name.to_owned(), time.as_secs())));
+            }
             let (source, body) = (Source::Cs(cs).to_string(), report.encode());
             reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.send_metrics(now, source, body, out)));
         }
@@ -314,6 +331,55 @@ impl RunningCs {
         self.reactor.stop();
     }
 
+    fn apply(&self, settings: Settings) {
+        let memory = settings.memory(settings::host_memory());
+        self.memory_bytes.set(memory);
+        self.reactor.with(|server, now, out| {
+            server.with_core(now, out, |core, _| {
+                core.set_store_memory(memory - PROGRAM_BYTES);
+                core.set_scrub_period(Some(settings.scrub_period()));
+            });
+        });
+    }
+
+    /// Follows the settings in `dir`, and has the store grow with its disk. It never ends.
+    async fn follow(&self, dir: &Path) -> std::convert::Infallible {
+        let (mut applied, mut asked_size, mut warned) = (None, 0, None);
+        loop {
+            tokio::time::sleep(SETTINGS_POLL).await;
+            let (stats, serves) =
+                self.reactor.peek(|it| (it.store().stats(), it.is_admitted() && it.failed().is_none()));
+            let (dir, file, size) = (dir.to_owned(), Arc::clone(&self.store), stats.size_bytes.max(asked_size));
+            // On another thread, because the directory may be on a disk that hangs.
+            let look = move || (Settings::read(&dir), serves.then(|| growth::larger_size(&file, size)));
+            let Ok((settings, larger)) = tokio::task::spawn_blocking(look).await else { continue };
+            if let Some(Ok(Some(size))) = larger {
+                asked_size = size;
+                self.reactor.grow_disk(DiskIndex(0), size);
+                self.reactor.with(|server, now, out| server.grow(now, size, out));
+            }
+            let (needed, limit) = (stats.memory_bytes_min + PROGRAM_BYTES, self.memory_bytes.get());
+            let warning = match settings {
+                Ok(settings) if applied.replace(settings) != Some(settings) => {
+                    self.apply(settings);
+                    None
+                }
+                Ok(_) => (needed > limit).then(|| {
+                    format!(
+                        "this store needs more memory than its limit of {}, and takes it; raise the limit with `cairn \
+                         cs set --memory`",
+                        format_size(limit)
+                    )
+                }),
+                Err(error) => Some(format!("the settings stay as they are: {error}")),
+            };
+            if warning != warned {
+                warning.iter().for_each(|line| cairn_env_real::log::write_line(line));
+                warned = warning;
+            }
+        }
+    }
+
     /// Copies what the journal holds now to the main disk, for at most `patience`.
     async fn drain_journal(&self, patience: Duration) {
         self.reactor.with(|server, _, _| server.write_back());
@@ -386,6 +452,7 @@ pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
                 },
                 () = &mut asked_to_stop => false,
                 () = running.asked_to_pause(&config.dir) => true,
+                never = running.follow(&config.dir) => match never {},
             };
             running.stop().await;
             if !pauses {

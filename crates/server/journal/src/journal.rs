@@ -136,6 +136,11 @@ impl Journal {
         self.is_open
     }
 
+    /// Admits writes up to `size` on a main disk that has grown durably.
+    pub fn grow_main(&mut self, size: u64) {
+        self.config.main_size = self.config.main_size.max(size);
+    }
+
     /// Why the journal has stopped, if it has. Every request fails from then on.
     pub fn failure(&self) -> Option<&JournalError> {
         self.failure.as_ref()

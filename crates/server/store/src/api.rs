@@ -26,6 +26,10 @@ pub struct StoreOptions {
     /// Memory for index leaves, changed ones and those of a running checkpoint included; 3/4 GiB per TiB stored are
     /// added. Changes wait for a checkpoint when it is full of what is not on the disk yet.
     pub cache_bytes: u64,
+    /// Memory of the whole store. Leaves get what the bitmaps and the chunk table leave, and at least `cache_bytes`.
+    pub memory_bytes_max: u64,
+    /// Chunks whose leaf pointers stay in memory when they are not in use.
+    pub open_chunks_max: u64,
     /// Changed leaves that start a checkpoint; twice as many make writes wait for it.
     pub dirty_leaves_max: u64,
     /// Groups since the last checkpoint that start one; twice as many make writes wait for it. Bounds recovery.
@@ -42,6 +46,8 @@ impl Default for StoreOptions {
             cluster: None,
             store_uuid: None,
             cache_bytes: 28 << 20,
+            memory_bytes_max: u64::MAX,
+            open_chunks_max: 8192,
             dirty_leaves_max: 8192,
             chain_groups_max: 8192,
             chain_blocks_max: 65_536,
@@ -223,6 +229,44 @@ pub enum StoreRequest {
     },
     /// Writes a checkpoint now: before a planned stop, so that the next start has nothing to replay.
     Checkpoint,
+    /// Takes the rest of a device that has grown into use. Durable when answered.
+    Grow {
+        /// The size that the device has durably, at least [`GROWTH_BYTES_MIN`](crate::GROWTH_BYTES_MIN) above the
+        /// store's.
+        device_size: u64,
+    },
+}
+
+impl StoreRequest {
+    /// The chunk that it concerns.
+    pub(crate) fn chunk(&self) -> Option<ChunkId> {
+        match self {
+            Self::CreateChunk { chunk, .. }
+            | Self::DeleteChunk { chunk }
+            | Self::SetVersion { chunk, .. }
+            | Self::SetTag { chunk, .. }
+            | Self::ForgetTail { chunk }
+            | Self::Write { chunk, .. }
+            | Self::Unmap { chunk, .. }
+            | Self::GiveUp { chunk, .. }
+            | Self::Read { chunk, .. }
+            | Self::ReadLabelled { chunk, .. }
+            | Self::ChangedSince { chunk, .. }
+            | Self::Verify { chunk, .. } => Some(*chunk),
+            Self::Fence { .. }
+            | Self::ForgetVolume { .. }
+            | Self::Flush
+            | Self::Settle { .. }
+            | Self::SetLabel { .. }
+            | Self::Checkpoint
+            | Self::Grow { .. } => None,
+        }
+    }
+
+    /// False for the changes that need no leaf. Their callers count on it that they fail only with the whole store.
+    pub(crate) fn may_fail_alone(&self) -> bool {
+        !matches!(self, Self::CreateChunk { .. } | Self::SetTag { .. } | Self::ForgetTail { .. })
+    }
 }
 
 /// Answer to a request.
@@ -515,4 +559,10 @@ pub struct StoreStats {
     pub leaf_bytes_max: u64,
     /// Newest durable checkpoint.
     pub generation: u64,
+    /// Bytes of the device that the store spans.
+    pub size_bytes: u64,
+    /// Chunks whose leaf pointers are in memory.
+    pub open_chunks: u64,
+    /// The least [`StoreOptions::memory_bytes_max`] that it can keep to.
+    pub memory_bytes_min: u64,
 }

@@ -34,6 +34,13 @@ impl LiveMap {
         }
     }
 
+    pub(crate) fn grow(&mut self, slot_count: u64) {
+        let count = slot_count.div_ceil(SLOTS_PER_PAGE) as usize;
+        self.pages.resize(count, Arc::new([0; WORDS_PER_PAGE]));
+        self.dirty.resize(count, false);
+        self.slot_count = slot_count;
+    }
+
     /// Slots set.
     pub(crate) fn ones(&self) -> u64 {
         self.ones
@@ -152,6 +159,21 @@ impl BusyMap {
             map.set(slot);
         }
         map
+    }
+
+    /// Adds free slots up to `slot_count`.
+    pub(crate) fn grow(&mut self, slot_count: u64) {
+        let (old_count, old_end) = (self.slot_count, self.zone_free.len() as u64 * ZONE_SLOTS);
+        let zones = slot_count.div_ceil(ZONE_SLOTS) as usize;
+        let end = zones as u64 * ZONE_SLOTS;
+        self.words.reserve_exact(zones * ZONE_WORDS - self.words.len());
+        self.words.resize(zones * ZONE_WORDS, 0);
+        self.zone_free.resize(zones, ZONE_SLOTS as u32);
+        self.free += end - old_end;
+        self.slot_count = slot_count;
+        // The last zone is padded with busy slots.
+        (old_count..old_end.min(slot_count)).for_each(|slot| self.clear(slot));
+        (slot_count.max(old_end)..end).for_each(|slot| assert!(self.set(slot), "new slots are free"));
     }
 
     pub(crate) fn free(&self) -> u64 {

@@ -31,6 +31,10 @@ impl Cached {
         self.dirty
     }
 
+    pub(crate) fn is_evictable(&self) -> bool {
+        !self.is_held() && self.pins == 0
+    }
+
     fn is_held(&self) -> bool {
         self.dirty || self.in_checkpoint
     }
@@ -42,6 +46,8 @@ pub(crate) struct Cache {
     vacant: Vec<u32>,
     hand: usize,
     base_bytes: u64,
+    /// The bound does not grow beyond this with what is stored.
+    pub(crate) ceiling_bytes: u64,
     len: usize,
     bytes: u64,
     held_len: usize,
@@ -58,6 +64,7 @@ impl Cache {
             vacant: Vec::new(),
             hand: 0,
             base_bytes,
+            ceiling_bytes: u64::MAX,
             len: 0,
             bytes: 0,
             held_len: 0,
@@ -78,7 +85,7 @@ impl Cache {
 
     /// The bound while `occupied` slots hold data and index.
     pub(crate) fn bytes_max(&self, occupied: u64) -> u64 {
-        self.base_bytes + BYTES_PER_SLOT * occupied
+        (self.base_bytes + BYTES_PER_SLOT * occupied).min(self.ceiling_bytes.max(self.base_bytes))
     }
 
     /// True when a checkpoint should begin, so that changes need not wait for it. As late as that, because each leaf
@@ -213,7 +220,7 @@ impl Cache {
         for _ in 0..STEPS_MAX {
             self.hand = if self.hand + 1 >= self.slab.len() { 0 } else { self.hand + 1 };
             let Some(cached) = &mut self.slab[self.hand] else { continue };
-            if cached.is_held() || cached.pins > 0 {
+            if !cached.is_evictable() {
                 continue;
             }
             if cached.recently_used {

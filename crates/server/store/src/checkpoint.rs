@@ -5,6 +5,9 @@
 //! the background, a bounded number of writes at a time, while groups go on. Then: flush, first superblock copy,
 //! flush, second copy. Only after the second flush may the slots of the previous checkpoint be used again. The cost
 //! of a snapshot is about 0.3 µs for each changed leaf.
+//!
+//! A store grows with a checkpoint whose superblock names more slots. They are used only when that has ended, so no
+//! root that recovery may choose is followed by a group outside of it.
 
 use crate::api::StoreOutput;
 use crate::bitmap::map_page_bytes;
@@ -58,6 +61,8 @@ pub(crate) struct Checkpoint {
     in_flight: u32,
     superblock: Buf,
     generation: u64,
+    /// What its superblock says.
+    slot_count: u64,
     /// Requests to answer when done.
     pub(crate) tokens: Vec<u64>,
 }
@@ -90,6 +95,7 @@ impl Engine {
             || self.superblocks_bad > 0
             || !self.checkpoint_waiters.is_empty()
             || state.dirty_leaf_count >= options.dirty_leaves_max
+            || state.chunks.dirty_count() > options.dirty_leaves_max.max(options.open_chunks_max)
             || state.cache.is_nearly_held(state.occupied())
             || state.replay_leaves >= options.dirty_leaves_max
             || self.chain_groups >= options.chain_groups_max
@@ -166,7 +172,7 @@ impl Engine {
         let checkpoint = self.checkpoint.as_mut().expect("checkpoint writes belong to a checkpoint");
         for SnapshotLeaf { chunk, number, .. } in &checkpoint.leaves[leaves] {
             let handle =
-                self.state.chunks.get(*chunk).map_or(NOT_CACHED, |owner| owner.leaves[*number as usize].cached);
+                self.state.chunks.get(*chunk).map_or(NOT_CACHED, |owner| owner.open().leaves[*number as usize].cached);
             if handle != NOT_CACHED {
                 self.state.cache.written(handle);
             }
@@ -226,10 +232,14 @@ impl Engine {
         // Whatever lost its last reference up to here belongs to this checkpoint.
         space.snapshot();
         let generation = self.generation + 1;
+        let slot_count = state.slot_count.max(self.slots_wanted);
+        if slot_count > state.slot_count && planted!("store_grows_before_checkpoint") {
+            state.grow(slot_count);
+        }
         let superblock = Superblock {
             cluster: self.cluster,
             store_uuid: self.store_uuid,
-            slot_count: state.slot_count,
+            slot_count,
             generation,
             chain: if planted!("store_checkpoint_drops_last") { self.formed } else { self.applied },
             trees: [0, 1, 2, 3].map(|i| self.trees[i].root()),
@@ -246,6 +256,7 @@ impl Engine {
             in_flight: 0,
             superblock: Buf::copy_from(&superblock.encode()),
             generation,
+            slot_count,
             tokens: std::mem::take(&mut self.checkpoint_waiters),
         });
     }
@@ -255,7 +266,8 @@ impl Engine {
         let state = &mut self.state;
         let mut leaves = std::mem::take(&mut state.dirty_leaves);
         leaves.retain(|(chunk, number)| {
-            let cached = state.chunks.get(*chunk).map_or(NOT_CACHED, |owner| owner.leaves[*number as usize].cached);
+            let cached =
+                state.chunks.get(*chunk).map_or(NOT_CACHED, |owner| owner.open().leaves[*number as usize].cached);
             cached != NOT_CACHED && state.cache.get(cached).is_dirty()
         });
         leaves.sort_unstable();
@@ -265,7 +277,7 @@ impl Engine {
         let mut bytes = [0; SLOT];
         let snapshot = leaves.into_iter().zip(slots).map(|((chunk, number), slot)| {
             let owner = state.chunks.get_mut(chunk).expect("only leaves of living chunks are kept");
-            let reference = &mut owner.leaves[number as usize];
+            let reference = &mut owner.open_mut().leaves[number as usize];
             let leaf = state.cache.snapshot(reference.cached);
             assert!(state.live.set(slot), "a free slot is not live");
             // A slot that is not live here belongs to two leaves on a forged disk: it is left alone.
@@ -288,6 +300,10 @@ impl Engine {
         let state = &mut self.state;
         self.generation = checkpoint.generation;
         state.space.checkpoint_durable();
+        state.chunks.written();
+        if checkpoint.slot_count > state.slot_count {
+            state.grow(checkpoint.slot_count);
+        }
         self.free_mark = state.space.free();
         out.done.extend(checkpoint.tokens.into_iter().map(|token| (token, Ok(crate::api::StoreReply::Done))));
         // Each one writes two of the four copies.

@@ -2,13 +2,16 @@
 //!
 //! A page starts with the count of its records. A record holds what the chunk is, its tag, and a pointer to each leaf
 //! of its index up to the last one in use. Small chunks share a page; a chunk that outgrows its page moves to another.
+//!
+//! A page is *open* while the leaf pointers of its chunks are in memory. Only the chunks of an open page can be read or
+//! changed, and only an open page is written. See `paging`.
 
 use crate::layout::bytes::{Put, Take};
 use crate::layout::{CHUNK_BLOCKS_MAX, LEAF_BLOCKS, SLOT, TAG_BYTES_MAX, VERSION_MAX};
 use crate::tail::TailMap;
-use cairn_stdx::FixedMap;
+use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ChunkId, ChunkVersion, LayerId, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 const RECORD_BYTES: usize = 52;
 const POINTER_BYTES: usize = 13;
@@ -17,6 +20,10 @@ const PAGE_ROOM: u32 = (SLOT - PAGE_HEADER_BYTES) as u32;
 /// No leaf in memory.
 pub(crate) const NOT_CACHED: u32 = u32::MAX;
 const NO_HOME: u32 = u32::MAX;
+/// Memory of a chunk of 64 MiB with three replicas while its page is closed; `tests/memory` counts it.
+pub const IDLE_CHUNK_BYTES: u64 = 300;
+/// Memory that such a chunk takes in addition while its page is open.
+pub const OPEN_CHUNK_BYTES: u64 = 1664;
 const _: () = assert!(
     RECORD_BYTES + TAG_BYTES_MAX + POINTER_BYTES * (CHUNK_BLOCKS_MAX / LEAF_BLOCKS) as usize <= PAGE_ROOM as usize,
     "the largest record fits one page"
@@ -53,9 +60,17 @@ pub(crate) struct LeafRef {
 
 pub(crate) struct Chunk {
     pub info: ChunkInfo,
-    pub leaves: Vec<LeafRef>,
     /// Version of every block in a leaf that was never changed: that of the last unmap there, zero without one.
     pub blank_version: ChunkVersion,
+    open: Option<Box<OpenChunk>>,
+    dirty: bool,
+    home: u32,
+    home_bytes: u16,
+}
+
+/// What a chunk has in memory only while its page is open.
+pub(crate) struct OpenChunk {
+    pub leaves: Box<[LeafRef]>,
     pub tail: TailMap,
     /// Entries of this chunk in the tail of its volume.
     pub tail_entries: u32,
@@ -63,18 +78,35 @@ pub(crate) struct Chunk {
     pub inflight: u32,
     /// A change that must be alone (delete, new version) is queued or under way.
     pub exclusive: bool,
-    dirty: bool,
-    home: u32,
-    home_bytes: u32,
+}
+
+impl OpenChunk {
+    fn blank(block_count: u32) -> Box<Self> {
+        let leaf = LeafRef { slot: 0, checksum: 0, cached: NOT_CACHED };
+        let leaves = vec![leaf; block_count.div_ceil(LEAF_BLOCKS) as usize].into();
+        Box::new(Self { leaves, tail: TailMap::default(), tail_entries: 0, inflight: 0, exclusive: false })
+    }
 }
 
 impl Chunk {
+    pub(crate) fn if_open(&self) -> Option<&OpenChunk> {
+        self.open.as_deref()
+    }
+
+    pub(crate) fn open(&self) -> &OpenChunk {
+        self.open.as_deref().expect("a page is opened before its chunks are used")
+    }
+
+    pub(crate) fn open_mut(&mut self) -> &mut OpenChunk {
+        self.open.as_deref_mut().expect("a page is opened before its chunks are changed")
+    }
+
     fn record_bytes(&self) -> u32 {
         (RECORD_BYTES + self.info.tag.len() + POINTER_BYTES * self.pointer_count()) as u32
     }
 
     fn pointer_count(&self) -> usize {
-        self.leaves.iter().rposition(|leaf| leaf.slot != 0).map_or(0, |last| last + 1)
+        self.open().leaves.iter().rposition(|leaf| leaf.slot != 0).map_or(0, |last| last + 1)
     }
 }
 
@@ -82,26 +114,37 @@ impl Chunk {
 struct HomePage {
     members: Vec<ChunkId>,
     bytes: u32,
+    /// It has a turn in [`ChunkTable::clock`].
+    is_listed: bool,
+    recently_used: bool,
+    /// The running checkpoint writes it: its slot cannot be read yet.
+    in_checkpoint: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct ChunkTable {
-    map: FixedMap<ChunkId, Chunk>,
+    /// Boxed, because half of a hash table may be vacant.
+    map: FixedMap<ChunkId, Box<Chunk>>,
     by_volume: BTreeSet<(VolumeId, ChunkId)>,
     pages: Vec<HomePage>,
-    /// Free bytes of each page, for best fit.
+    /// Free bytes of each open page, for best fit.
     room: BTreeSet<(u32, u32)>,
     dirty_chunks: Vec<ChunkId>,
     dirty_pages: BTreeSet<u32>,
+    /// Open pages, in the order in which they are considered for closing.
+    clock: VecDeque<u32>,
+    /// The pages that the running checkpoint writes.
+    in_checkpoint: Vec<u32>,
+    open_count: u64,
 }
 
 impl ChunkTable {
     pub(crate) fn get(&self, chunk: ChunkId) -> Option<&Chunk> {
-        self.map.get(&chunk)
+        self.map.get(&chunk).map(Box::as_ref)
     }
 
     pub(crate) fn get_mut(&mut self, chunk: ChunkId) -> Option<&mut Chunk> {
-        self.map.get_mut(&chunk)
+        self.map.get_mut(&chunk).map(Box::as_mut)
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -119,7 +162,7 @@ impl ChunkTable {
 
     /// Chunks in the order of their volumes.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ChunkId, &Chunk)> + '_ {
-        self.by_volume.iter().map(|(_, chunk)| (*chunk, &self.map[chunk]))
+        self.by_volume.iter().map(|(_, chunk)| (*chunk, &*self.map[chunk]))
     }
 
     pub(crate) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = ChunkId> + '_ {
@@ -133,28 +176,20 @@ impl ChunkTable {
             return false;
         }
         self.by_volume.insert((info.volume, id));
-        let leaf = LeafRef { slot: 0, checksum: 0, cached: NOT_CACHED };
-        let chunk = Chunk {
-            leaves: vec![leaf; info.block_count.div_ceil(LEAF_BLOCKS) as usize],
-            info,
-            blank_version: ChunkVersion(0),
-            tail: TailMap::default(),
-            tail_entries: 0,
-            inflight: 0,
-            exclusive: false,
-            dirty: false,
-            home: NO_HOME,
-            home_bytes: 0,
-        };
-        self.map.insert(id, chunk);
+        let open = Some(OpenChunk::blank(info.block_count));
+        let chunk = Chunk { info, blank_version: ChunkVersion(0), open, dirty: false, home: NO_HOME, home_bytes: 0 };
+        self.map.insert(id, Box::new(chunk));
+        self.open_count += 1;
         self.mark_dirty(id);
         true
     }
 
-    pub(crate) fn remove(&mut self, id: ChunkId) -> Option<Chunk> {
+    pub(crate) fn remove(&mut self, id: ChunkId) -> Option<Box<Chunk>> {
         let chunk = self.map.remove(&id)?;
+        assert!(chunk.open.is_some(), "{id} is deleted from a closed page");
+        self.open_count -= 1;
         self.by_volume.remove(&(chunk.info.volume, id));
-        self.leave_home(id, chunk.home, chunk.home_bytes);
+        self.leave_home(id, chunk.home, chunk.home_bytes.into());
         Some(chunk)
     }
 
@@ -162,6 +197,7 @@ impl ChunkTable {
         if let Some(chunk) = self.map.get_mut(&id)
             && !chunk.dirty
         {
+            assert!(chunk.open.is_some(), "{id} is changed in a closed page");
             chunk.dirty = true;
             self.dirty_chunks.push(id);
         }
@@ -198,6 +234,7 @@ impl ChunkTable {
         page.bytes += bytes;
         self.room.insert((PAGE_ROOM - page.bytes, home));
         self.dirty_pages.insert(home);
+        self.list(home);
     }
 
     /// Places every changed chunk and returns the pages to write, in order. Pages at the end that became empty are
@@ -208,7 +245,7 @@ impl ChunkTable {
             if !std::mem::take(&mut chunk.dirty) {
                 continue;
             }
-            let (bytes, old_bytes, home) = (chunk.record_bytes(), chunk.home_bytes, chunk.home);
+            let (bytes, old_bytes, home) = (chunk.record_bytes(), u32::from(chunk.home_bytes), chunk.home);
             let home = if home == NO_HOME {
                 self.enter_home(id, bytes)
             } else if self.pages[home as usize].bytes - old_bytes + bytes > PAGE_ROOM {
@@ -223,15 +260,104 @@ impl ChunkTable {
                 home
             };
             let chunk = self.map.get_mut(&id).expect("looked up above");
-            (chunk.home, chunk.home_bytes) = (home, bytes);
+            (chunk.home, chunk.home_bytes) = (home, bytes as u16);
         }
         while self.pages.last().is_some_and(|page| page.members.is_empty()) {
             self.pages.pop();
             self.room.remove(&(PAGE_ROOM, self.pages.len() as u32));
         }
         let count = self.pages.len() as u32;
-        let dirty = std::mem::take(&mut self.dirty_pages);
-        dirty.into_iter().filter(|page| *page < count).map(|page| (u64::from(page), self.encode_page(page))).collect()
+        self.clock.retain(|page| *page < count);
+        self.in_checkpoint = std::mem::take(&mut self.dirty_pages).into_iter().filter(|page| *page < count).collect();
+        self.in_checkpoint.iter().for_each(|page| self.pages[*page as usize].in_checkpoint = true);
+        self.in_checkpoint.iter().map(|page| (u64::from(*page), self.encode_page(*page))).collect()
+    }
+
+    /// The pages of the last snapshot can be read from their slots.
+    pub(crate) fn written(&mut self) {
+        std::mem::take(&mut self.in_checkpoint)
+            .iter()
+            .for_each(|page| self.pages[*page as usize].in_checkpoint = false);
+    }
+
+    /// Chunks whose page is open, or that have none yet.
+    pub(crate) fn open_count(&self) -> u64 {
+        self.open_count
+    }
+
+    /// Chunks changed since the last snapshot.
+    pub(crate) fn dirty_count(&self) -> u64 {
+        self.dirty_chunks.len() as u64
+    }
+
+    /// Notes that a chunk is wanted. Returns its page if that has to be opened first.
+    pub(crate) fn want(&mut self, id: ChunkId) -> Option<u32> {
+        let chunk = self.map.get(&id)?;
+        self.pages.get_mut(chunk.home as usize)?.recently_used = true;
+        chunk.open.is_none().then_some(chunk.home)
+    }
+
+    pub(crate) fn members(&self, page: u32) -> &[ChunkId] {
+        &self.pages[page as usize].members
+    }
+
+    fn list(&mut self, page: u32) {
+        if !std::mem::replace(&mut self.pages[page as usize].is_listed, true) {
+            self.clock.push_back(page);
+        }
+    }
+
+    /// Gives the next open page its turn. Returns it if it was not used since its last one, and is on the disk as it is
+    /// here.
+    pub(crate) fn next_unused(&mut self) -> Option<u32> {
+        let number = self.clock.pop_front()?;
+        let page = &mut self.pages[number as usize];
+        // An empty page stays open, for the next new chunks.
+        if page.members.first().is_none_or(|first| self.map[first].open.is_none()) {
+            page.is_listed = false;
+            return None;
+        }
+        self.clock.push_back(number);
+        let is_busy = std::mem::take(&mut page.recently_used)
+            || page.in_checkpoint
+            || self.dirty_pages.contains(&number)
+            || (page.members.iter().any(|id| self.map[id].dirty) && !planted!("store_closes_changed_page"));
+        (!is_busy).then_some(number)
+    }
+
+    /// Forgets the leaf pointers of a page. The caller has made sure that nothing refers to them.
+    pub(crate) fn close_page(&mut self, number: u32) {
+        let page = &mut self.pages[number as usize];
+        if page.members.is_empty() {
+            return;
+        }
+        for id in &page.members {
+            let open = self.map.get_mut(id).and_then(|chunk| chunk.open.take()).expect("a page is closed once");
+            assert!(open.inflight == 0 && open.tail_entries == 0, "{id} is closed while in use");
+        }
+        page.members.shrink_to_fit();
+        self.open_count -= page.members.len() as u64;
+        self.room.remove(&(PAGE_ROOM - page.bytes, number));
+        if self.clock.pop_back_if(|last| *last == number).is_some() {
+            page.is_listed = false;
+        }
+    }
+
+    /// Takes the leaf pointers of a closed page from its bytes, whose checksum the caller has verified.
+    pub(crate) fn open_page(&mut self, number: u32, bytes: &[u8], slot_count: u64) -> Result<(), &'static str> {
+        let records = parse_page(bytes, slot_count)?;
+        let page = &self.pages[number as usize];
+        if !records.iter().map(|record| record.id).eq(page.members.iter().copied()) {
+            return Err("a page lists other chunks than before");
+        }
+        self.room.insert((PAGE_ROOM - page.bytes, number));
+        for Parsed { id, open, .. } in records {
+            let chunk = self.map.get_mut(&id).expect("members exist");
+            assert!(chunk.open.replace(open).is_none(), "a page is opened once");
+            self.open_count += 1;
+        }
+        self.list(number);
+        Ok(())
     }
 
     fn encode_page(&self, page: u32) -> Vec<u8> {
@@ -253,7 +379,7 @@ impl ChunkTable {
             put.u16(chunk.pointer_count() as u16);
             put.u32(chunk.blank_version.0 as u32);
             put.bytes(&info.tag);
-            for leaf in &chunk.leaves[..chunk.pointer_count()] {
+            for leaf in &chunk.open().leaves[..chunk.pointer_count()] {
                 put.u40(leaf.slot);
                 put.u64(leaf.checksum);
             }
@@ -266,54 +392,74 @@ impl ChunkTable {
         assert_eq!(number, self.pages.len() as u64, "pages are loaded in order");
         self.pages.push(HomePage::default());
         self.room.insert((PAGE_ROOM, number as u32));
-        let mut take = Take::new(bytes);
-        let count = if bytes.is_empty() { 0 } else { take.u16().ok_or("empty page")? };
-        take.bytes(if bytes.is_empty() { 0 } else { PAGE_HEADER_BYTES - 2 }).ok_or("page header")?;
-        for _ in 0..count {
-            self.load_record(&mut take, number as u32, slot_count).ok_or("chunk record out of range")??;
+        let home = number as u32;
+        for Parsed { id, info, blank_version, open } in parse_page(bytes, slot_count)? {
+            if self.map.contains_key(&id) {
+                return Err("chunk listed twice");
+            }
+            let mut chunk = Chunk { info, blank_version, open: Some(open), dirty: false, home, home_bytes: 0 };
+            let bytes = chunk.record_bytes();
+            if self.pages[home as usize].bytes + bytes > PAGE_ROOM {
+                return Err("chunk record out of range");
+            }
+            chunk.home_bytes = bytes as u16;
+            self.by_volume.insert((chunk.info.volume, id));
+            self.map.insert(id, Box::new(chunk));
+            self.open_count += 1;
+            self.join_home(id, home, bytes);
         }
         self.dirty_pages.clear();
-        self.dirty_chunks.clear();
         Ok(())
     }
 
-    fn load_record(&mut self, take: &mut Take<'_>, home: u32, slot_count: u64) -> Option<Result<(), &'static str>> {
-        let id = ChunkId(take.u64()?);
-        let (volume, layer, index) = (VolumeId(take.u64()?), LayerId(take.u64()?), take.u64()?);
-        let version = ChunkVersion(u64::from(take.u32()?));
-        let (block_count, mapped_blocks) = (take.u32()?, take.u32()?);
-        let (tag_len, pointers) = (usize::from(take.u16()?), usize::from(take.u16()?));
-        let blank_version = ChunkVersion(u64::from(take.u32()?));
-        if version.max(blank_version).0 > VERSION_MAX
-            || block_count == 0
-            || block_count > CHUNK_BLOCKS_MAX
-            || tag_len > TAG_BYTES_MAX
-        {
-            return None;
-        }
-        let tag = take.bytes(tag_len)?.to_vec();
-        let info = ChunkInfo { volume, layer, index, version, block_count, mapped_blocks, tag };
-        if !self.create(id, info) {
-            return Some(Err("chunk listed twice"));
-        }
-        let chunk = self.map.get_mut(&id).expect("created above");
-        chunk.blank_version = blank_version;
-        for leaf in 0..pointers {
-            let (slot, checksum) = (take.u40()?, take.u64()?);
-            let leaf = chunk.leaves.get_mut(leaf)?;
-            if slot >= slot_count {
-                return None;
-            }
-            (leaf.slot, leaf.checksum) = (slot, checksum);
-        }
-        chunk.dirty = false;
-        chunk.home = home;
-        chunk.home_bytes = chunk.record_bytes();
-        let bytes = chunk.home_bytes;
-        if self.pages[home as usize].bytes + bytes > PAGE_ROOM {
-            return None;
-        }
-        self.join_home(id, home, bytes);
-        Some(Ok(()))
+    /// All pages are loaded.
+    pub(crate) fn loaded(&mut self) {
+        self.pages.shrink_to_fit();
     }
+}
+
+/// A record as it was read.
+struct Parsed {
+    id: ChunkId,
+    info: ChunkInfo,
+    blank_version: ChunkVersion,
+    open: Box<OpenChunk>,
+}
+
+fn parse_page(bytes: &[u8], slot_count: u64) -> Result<Vec<Parsed>, &'static str> {
+    if bytes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut take = Take::new(bytes);
+    let count = take.u16().ok_or("empty page")?;
+    take.bytes(PAGE_HEADER_BYTES - 2).ok_or("page header")?;
+    (0..count).map(|_| parse_record(&mut take, slot_count).ok_or("chunk record out of range")).collect()
+}
+
+fn parse_record(take: &mut Take<'_>, slot_count: u64) -> Option<Parsed> {
+    let id = ChunkId(take.u64()?);
+    let (volume, layer, index) = (VolumeId(take.u64()?), LayerId(take.u64()?), take.u64()?);
+    let version = ChunkVersion(u64::from(take.u32()?));
+    let (block_count, mapped_blocks) = (take.u32()?, take.u32()?);
+    let (tag_len, pointers) = (usize::from(take.u16()?), usize::from(take.u16()?));
+    let blank_version = ChunkVersion(u64::from(take.u32()?));
+    if version.max(blank_version).0 > VERSION_MAX
+        || block_count == 0
+        || block_count > CHUNK_BLOCKS_MAX
+        || tag_len > TAG_BYTES_MAX
+    {
+        return None;
+    }
+    let tag = take.bytes(tag_len)?.to_vec();
+    let info = ChunkInfo { volume, layer, index, version, block_count, mapped_blocks, tag };
+    let mut open = OpenChunk::blank(block_count);
+    for leaf in 0..pointers {
+        let (slot, checksum) = (take.u40()?, take.u64()?);
+        let leaf = open.leaves.get_mut(leaf)?;
+        if slot >= slot_count {
+            return None;
+        }
+        (leaf.slot, leaf.checksum) = (slot, checksum);
+    }
+    Some(Parsed { id, info, blank_version, open })
 }

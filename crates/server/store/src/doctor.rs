@@ -265,7 +265,7 @@ impl Doctor<'_, '_> {
 
     fn leaves(&mut self, state: &State, metadata: &BusyMap, owners: &mut BusyMap) {
         for (id, chunk) in state.chunks.iter() {
-            for (number, reference) in chunk.leaves.iter().enumerate().filter(|(_, leaf)| leaf.slot != 0) {
+            for (number, reference) in chunk.open().leaves.iter().enumerate().filter(|(_, leaf)| leaf.slot != 0) {
                 self.report.leaves += 1;
                 if metadata.get(reference.slot) || !owners.set(reference.slot) {
                     let detail = format!("leaf {number} of {id} shares its slot with something else");

@@ -1,13 +1,14 @@
 //! The running store: one engine holds the state, the queues and everything in flight. This file has the frame: device
 //! requests, flushes, leaf loads, failing for good. The pipelines are in `stage`, `write`, `read` and `checkpoint`.
 
-use crate::api::{Notice, OpenReport, StoreError, StoreOptions, StoreOutput, StoreReply};
+use crate::api::{Notice, OpenReport, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use crate::checkpoint::Checkpoint;
 use crate::chunks::NOT_CACHED;
 use crate::layout::group::RecordWriter;
 use crate::layout::superblock::ChainPosition;
-use crate::layout::{SLOT, SLOT_U64, SUPERBLOCK_SLOTS};
-use crate::read::ReadOp;
+use crate::layout::{GROWTH_BYTES_MIN, SLOT, SLOT_U64, SLOTS_MAX, SUPERBLOCK_SLOTS};
+use crate::paging::PageLoad;
+use crate::read::{ReadKind, ReadOp};
 use crate::stage::Mutation;
 use crate::state::State;
 use crate::tree::Tree;
@@ -31,6 +32,10 @@ pub(crate) enum Io {
     /// Whether the disk reads anything, when it does not read this leaf.
     Witness {
         chunk: ChunkId,
+        number: u32,
+    },
+    /// A page of the chunk table.
+    Page {
         number: u32,
     },
     Read {
@@ -141,6 +146,10 @@ pub(crate) struct Engine {
     /// Free slots after the last checkpoint.
     pub(crate) free_mark: u64,
 
+    /// The size that the next checkpoint gives the store, if that is larger.
+    pub(crate) slots_wanted: u64,
+
+    pub(crate) page_loads: BTreeMap<u32, PageLoad>,
     loads: BTreeMap<(ChunkId, u32), Load>,
     /// Loads for deletes that the disk was not asked for yet.
     put_off: VecDeque<(ChunkId, u32)>,
@@ -189,6 +198,8 @@ impl Engine {
             superblocks_bad: seed.superblocks_bad,
             checkpoint_waiters: Vec::new(),
             free_mark,
+            slots_wanted: 0,
+            page_loads: BTreeMap::new(),
             loads: BTreeMap::new(),
             put_off: VecDeque::new(),
             unhurried: 0,
@@ -211,6 +222,43 @@ impl Engine {
         out.disk.push(DiskRequest { io: IoId(id), op });
     }
 
+    /// Starts a request whose chunk, if it has one here, is open.
+    pub(crate) fn dispatch(&mut self, token: u64, request: StoreRequest, out: &mut StoreOutput) {
+        match request {
+            StoreRequest::Read { chunk, first_block, block_count } => {
+                self.submit_read(token, chunk, first_block, block_count, ReadKind::Data { labelled: false }, out);
+            }
+            StoreRequest::ReadLabelled { chunk, first_block, block_count } => {
+                self.submit_read(token, chunk, first_block, block_count, ReadKind::Data { labelled: true }, out);
+            }
+            StoreRequest::Verify { chunk, from_block, limit } => {
+                self.submit_read(token, chunk, from_block, limit.max(1), ReadKind::Verify, out);
+            }
+            StoreRequest::ChangedSince { chunk, version, from_block, limit } => {
+                let kind = ReadKind::Changed { since: version, limit };
+                self.submit_read(token, chunk, from_block, u32::MAX, kind, out);
+            }
+            StoreRequest::Flush => self.request_flush(token, out),
+            StoreRequest::Settle { volume, epoch, sequence } => {
+                self.state.settle(volume, (epoch, sequence));
+                self.settles.insert(volume);
+                out.done.push((token, Ok(StoreReply::Done)));
+            }
+            StoreRequest::Grow { device_size } if device_size / SLOT_U64 > SLOTS_MAX => {
+                out.done.push((token, Err(StoreError::Invalid { what: "a store has at most 4 PiB" })));
+            }
+            StoreRequest::Grow { device_size } if device_size < self.state.slot_count * SLOT_U64 + GROWTH_BYTES_MIN => {
+                out.done.push((token, Err(StoreError::Invalid { what: "a store grows by at least 1 MiB" })));
+            }
+            StoreRequest::Grow { device_size } => {
+                self.slots_wanted = self.slots_wanted.max(device_size / SLOT_U64);
+                self.checkpoint_waiters.push(token);
+            }
+            StoreRequest::Checkpoint => self.checkpoint_waiters.push(token),
+            change => self.submit_change(token, change, out),
+        }
+    }
+
     /// End of a reactor turn: forms groups, starts checkpoints and flushes.
     pub(crate) fn turn(&mut self, out: &mut StoreOutput) {
         if self.failed.is_some() {
@@ -223,7 +271,14 @@ impl Engine {
             self.form_groups(out);
         }
         self.issue_flush(out);
+        self.keep_to_memory();
         self.state.trim_cache();
+        self.close_pages();
+    }
+
+    /// True while a request waits for a leaf of this chunk, or for another request of it.
+    pub(crate) fn is_awaited(&self, chunk: ChunkId) -> bool {
+        self.staged.contains_key(&chunk) || self.loads.range((chunk, 0)..=(chunk, u32::MAX)).next().is_some()
     }
 
     fn issue_flush(&mut self, out: &mut StoreOutput) {
@@ -282,6 +337,7 @@ impl Engine {
             }
             (Io::Group { .. } | Io::Flush | Io::Checkpoint { .. }, Err(error)) => self.stop(error.to_string(), out),
             (Io::Leaf { chunk, number }, result) => self.leaf_loaded(chunk, number, result, out),
+            (Io::Page { number }, result) => self.page_read(number, result, out),
             (Io::Witness { chunk, number }, result) => self.witness_read(chunk, number, result, out),
             (Io::Read { read, piece }, result) => self.read_done(read, piece, result, out),
         }
@@ -302,6 +358,7 @@ impl Engine {
         tokens.extend(self.fifo.drain(..).map(|mutation| mutation.token));
         tokens.extend(std::mem::take(&mut self.staged).into_values().flatten().map(|mutation| mutation.token));
         tokens.extend(std::mem::take(&mut self.reads).into_values().map(|read| read.token));
+        tokens.extend(std::mem::take(&mut self.page_loads).into_values().flat_map(PageLoad::into_tokens));
         tokens.append(&mut self.checkpoint_waiters);
         tokens.extend(self.checkpoint.take().into_iter().flat_map(|checkpoint| checkpoint.tokens));
         out.done.extend(tokens.into_iter().map(|token| (token, Err(error.clone()))));
@@ -329,7 +386,7 @@ impl Engine {
         hurried: bool,
         out: &mut StoreOutput,
     ) -> bool {
-        let reference = self.state.chunks.get(chunk).expect("caller checked").leaves[number as usize];
+        let reference = self.state.chunks.get(chunk).expect("caller checked").open().leaves[number as usize];
         if reference.cached != NOT_CACHED {
             self.state.cache.pin(reference.cached, 1);
             return false;
@@ -358,7 +415,7 @@ impl Engine {
 
     fn read_leaf(&mut self, chunk: ChunkId, number: u32, out: &mut StoreOutput) {
         // It stays where it is on the disk until it was changed, and for that it has to be read.
-        let slot = self.state.chunks.get(chunk).expect("a load keeps its chunk").leaves[number as usize].slot;
+        let slot = self.state.chunks.get(chunk).expect("a load keeps its chunk").open().leaves[number as usize].slot;
         self.issue(Io::Leaf { chunk, number }, DiskOp::Read { offset: slot * SLOT_U64, len: SLOT as u32 }, out);
     }
 
@@ -373,7 +430,7 @@ impl Engine {
     /// Undoes one pin, when the leaf exists.
     pub(crate) fn release_leaf(&mut self, chunk: ChunkId, number: u32) {
         let Some(owner) = self.state.chunks.get(chunk) else { return };
-        let handle = owner.leaves[number as usize].cached;
+        let handle = owner.open().leaves[number as usize].cached;
         if handle != NOT_CACHED {
             self.state.cache.unpin(handle);
         }
@@ -437,7 +494,7 @@ impl Engine {
         self.ask_put_off(out);
         if let Ok(bytes) = &found {
             out.notices.extend(self.state.install_leaf(chunk, number, bytes.as_deref()));
-            let handle = self.state.chunks.get(chunk).expect("installed above").leaves[number as usize].cached;
+            let handle = self.state.chunks.get(chunk).expect("installed above").open().leaves[number as usize].cached;
             self.state.cache.pin(handle, waiters.len() as u32);
         }
         let error = found.err();

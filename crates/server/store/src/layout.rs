@@ -29,6 +29,8 @@ pub(crate) const FIRST_SLOT: u64 = 2;
 pub const SLOTS_MIN: u64 = 4096;
 /// Largest device: slot numbers have 40 bits and the highest value means "damaged".
 pub const SLOTS_MAX: u64 = (1 << 40) - 2;
+/// Least growth of a store. With less, its reserve could grow by more than its size.
+pub const GROWTH_BYTES_MIN: u64 = 1 << 20;
 /// Highest version a chunk may have: index entries keep 24 bits.
 pub const VERSION_MAX: u64 = (1 << 24) - 1;
 /// Blocks a leaf of the index covers.

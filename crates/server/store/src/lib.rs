@@ -24,6 +24,7 @@ mod engine;
 mod format;
 mod layout;
 mod leaf;
+mod paging;
 mod read;
 mod reader;
 mod recovery;
@@ -41,10 +42,12 @@ pub use api::{
     ChangedRange, FormatError, Notice, OpenError, OpenReport, REQUEST_BLOCKS_MAX, ReadData, StoreConfig, StoreError,
     StoreOptions, StoreOutput, StoreReply, StoreRequest, StoreStats,
 };
-pub use chunks::ChunkInfo;
+pub use chunks::{ChunkInfo, IDLE_CHUNK_BYTES};
 pub use format::{cluster_of, format, identity_of};
 pub use layout::superblock::{LABEL_BYTES, SuperblockError};
-pub use layout::{CHUNK_BLOCKS_MAX, FORMAT_VERSION, LEAF_BLOCKS, SLOTS_MAX, SLOTS_MIN, TAG_BYTES_MAX, VERSION_MAX};
+pub use layout::{
+    CHUNK_BLOCKS_MAX, FORMAT_VERSION, GROWTH_BYTES_MIN, LEAF_BLOCKS, SLOTS_MAX, SLOTS_MIN, TAG_BYTES_MAX, VERSION_MAX,
+};
 pub use read::ZERO_BLOCK_CHECKSUM;
 pub use store::Store;
 pub use volumes::TailEntry;

@@ -99,7 +99,7 @@ impl Engine {
         for number in leaves_of(first, count) {
             if self.acquire_leaf(chunk, number, Waiter::Read(id), true, out) {
                 read.waiting += 1;
-            } else if self.state.chunks.get(chunk).expect("looked up above").leaves[number as usize].cached
+            } else if self.state.chunks.get(chunk).expect("looked up above").open().leaves[number as usize].cached
                 == NOT_CACHED
             {
                 // Nothing was pinned: a write may make this leaf before the others are here, and that one is its own.
@@ -169,7 +169,7 @@ impl Engine {
     fn acquire_late_leaves(&mut self, id: u64, read: &mut ReadOp, out: &mut StoreOutput) {
         let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
         let is_late = |number: &mut u32| {
-            let leaf = &owner.leaves[*number as usize];
+            let leaf = &owner.open().leaves[*number as usize];
             leaf.slot != 0 && leaf.cached == NOT_CACHED
         };
         let late: Vec<u32> = read.unpinned.extract_if(.., is_late).collect();
@@ -184,7 +184,7 @@ impl Engine {
         let end = read.first + read.count;
         read.entries.reserve(read.count as usize);
         for (number, places) in segments(read.first, end) {
-            let reference = &owner.leaves[number as usize];
+            let reference = &owner.open().leaves[number as usize];
             if self.state.is_blank(reference) {
                 read.entries.extend(places.map(|_| Entry::unmapped(owner.blank_version)));
             } else {
@@ -192,7 +192,7 @@ impl Engine {
             }
         }
         if read.kind == (ReadKind::Data { labelled: true }) {
-            read.labels = owner.tail.labels(read.first, end);
+            read.labels = owner.open().tail.labels(read.first, end);
         }
     }
 

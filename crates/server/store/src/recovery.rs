@@ -27,7 +27,7 @@ use crate::layout::{SLOT, SLOT_U64, SLOTS_MIN, SUPERBLOCK_SLOTS, leaves_of};
 use crate::reader::Reader;
 use crate::rewriter::Rewriter;
 use crate::state::State;
-use crate::tree::{Tree, TreeLoad};
+use crate::tree::{CHUNK_TREE, TAIL_TREE, Tree, TreeLoad};
 use crate::volumes::parse_tail_page;
 use cairn_env::{Buf, BufMut, DiskDone, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
@@ -41,6 +41,8 @@ const WALK_SLOTS: u64 = 16;
 const VERIFY_SLOTS_MAX: usize = 2048;
 /// Leaves read at once: 4 MiB.
 const LEAVES_AT_ONCE_MAX: usize = 1024;
+/// Chunks whose pages stay open although the chain does not touch them.
+pub(crate) const OPEN_AT_START_MAX: u64 = 1024;
 
 enum Phase {
     Superblocks,
@@ -80,6 +82,8 @@ pub(crate) struct Recovery {
     root: Option<Superblock>,
     state: State,
     trees: Vec<Tree>,
+    /// The pages of the chunk tree, until it is known which of them the chain touches.
+    chunk_pages: Vec<Option<Buf>>,
     groups: Vec<WalkedGroup>,
     position: ChainPosition,
     flushed_through: u64,
@@ -117,6 +121,7 @@ impl Recovery {
             root: None,
             state: State::new(SLOTS_MIN, 0),
             trees: Vec::new(),
+            chunk_pages: Vec::new(),
             groups: Vec::new(),
             position: ChainPosition::default(),
             flushed_through: 0,
@@ -262,12 +267,19 @@ impl Recovery {
         for (page_number, page) in pages.iter().enumerate() {
             let slot = load.wanted()[page_number].slot;
             let bytes = page.as_deref().unwrap_or(&[]);
+            if number == TAIL_TREE && !bytes.is_empty() {
+                parse_tail_page(bytes).iter().flatten().for_each(|entry| self.open_page_of(entry.chunk));
+            }
             let outcome = load_tree_page(&mut self.state, number, page_number as u64, bytes);
             outcome.map_err(|detail| damaged(name, slot, detail))?;
+            if number == CHUNK_TREE {
+                self.chunk_page_loaded(page_number as u32)?;
+            }
         }
         self.trees.push(load.finish());
-        if number == 1 {
-            self.check_leaf_pointers()?;
+        if number == CHUNK_TREE {
+            self.state.chunks.loaded();
+            self.chunk_pages = pages;
         }
         if self.trees.len() < 4 {
             let next = self.trees.len();
@@ -280,16 +292,35 @@ impl Recovery {
         Ok(())
     }
 
-    fn check_leaf_pointers(&mut self) -> Result<(), OpenError> {
-        let mut mapped = 0;
-        for (id, chunk) in self.state.chunks.iter() {
-            mapped += u64::from(chunk.info.mapped_blocks);
-            if let Some(leaf) = chunk.leaves.iter().find(|leaf| leaf.slot != 0 && !self.state.live.get(leaf.slot)) {
+    /// Checks the leaf pointers of a page, and closes it if enough others are open.
+    fn chunk_page_loaded(&mut self, page: u32) -> Result<(), OpenError> {
+        let State { chunks, live, mapped_blocks, .. } = &mut self.state;
+        for id in chunks.members(page) {
+            let chunk = chunks.get(*id).expect("members exist");
+            *mapped_blocks += u64::from(chunk.info.mapped_blocks);
+            if let Some(leaf) = chunk.open().leaves.iter().find(|leaf| leaf.slot != 0 && !live.get(leaf.slot)) {
                 return Err(damaged("chunk tree", leaf.slot, format!("{id} points to a free slot")));
             }
         }
-        self.state.mapped_blocks = mapped;
+        if chunks.open_count() > self.options.open_chunks_max.min(OPEN_AT_START_MAX) {
+            chunks.close_page(page);
+        }
         Ok(())
+    }
+
+    fn open_page_of(&mut self, chunk: ChunkId) {
+        if let Some(page) = self.state.chunks.want(chunk) {
+            let bytes = self.chunk_pages[page as usize].as_deref().expect("a page with chunks was read");
+            self.state.chunks.open_page(page, bytes, self.state.slot_count).expect("these bytes were loaded before");
+        }
+    }
+
+    /// Opens the pages of all chunks that the chain changes.
+    fn open_touched_pages(&mut self) {
+        let all = self.groups.iter().flat_map(|group| records(&group.bytes)).flatten();
+        let touched: BTreeSet<ChunkId> = all.filter_map(|record| chunk_of(&record)).collect();
+        touched.into_iter().for_each(|chunk| self.open_page_of(chunk));
+        self.chunk_pages = Vec::new();
     }
 
     /// Marks every live slot as busy.
@@ -326,14 +357,14 @@ impl Recovery {
             }
             Phase::Leaves(from) => {
                 let slot = |(chunk, number): &(ChunkId, u32)| {
-                    self.state.chunks.get(*chunk).expect("touched chunks exist").leaves[*number as usize].slot
+                    self.state.chunks.get(*chunk).expect("touched chunks exist").open().leaves[*number as usize].slot
                 };
                 self.leaves[*from..].iter().take(LEAVES_AT_ONCE_MAX).map(slot).collect()
             }
             Phase::LeavesAlone(from, pages) => {
                 let missing = self.leaves[*from..].iter().zip(pages).filter(|(_, page)| page.is_none());
                 let slot = |(chunk, number): &(ChunkId, u32)| {
-                    self.state.chunks.get(*chunk).expect("touched chunks exist").leaves[*number as usize].slot
+                    self.state.chunks.get(*chunk).expect("touched chunks exist").open().leaves[*number as usize].slot
                 };
                 // The superblocks last: they show whether the disk reads anything.
                 missing.map(|(leaf, _)| slot(leaf)).chain(SUPERBLOCK_SLOTS.into_iter().flatten()).collect()
@@ -415,6 +446,7 @@ impl Recovery {
         let unflushed = self.groups.partition_point(|group| group.header.group <= self.flushed_through);
         let from = from.max(unflushed);
         if from >= self.groups.len() || planted!("store_trust_tail") {
+            self.open_touched_pages();
             self.leaves = self.touched_leaves();
             self.phase = Phase::Leaves(0);
             return;
@@ -465,8 +497,8 @@ impl Recovery {
         let chunks = &self.state.chunks;
         let mut touch = |chunk: ChunkId, leaves: std::ops::Range<u32>| {
             let Some(owner) = chunks.get(chunk) else { return };
-            for number in leaves.start..leaves.end.min(owner.leaves.len() as u32) {
-                if owner.leaves[number as usize].slot != 0 {
+            for number in leaves.start..leaves.end.min(owner.open().leaves.len() as u32) {
+                if owner.open().leaves[number as usize].slot != 0 {
                     touched.insert((chunk, number));
                 }
             }
@@ -479,7 +511,7 @@ impl Recovery {
                 Record::Delete { chunk } => touch(chunk, 0..u32::MAX),
                 Record::SetVersion { chunk, .. } => {
                     let Some(owner) = chunks.get(chunk) else { continue };
-                    owner.tail.spans().for_each(|(first, end, _)| touch(chunk, leaves_of(first, end - first)));
+                    owner.open().tail.spans().for_each(|(first, end, _)| touch(chunk, leaves_of(first, end - first)));
                 }
                 _ => {}
             }
@@ -575,6 +607,20 @@ impl Recovery {
                 self.state.ensure_new_leaf(chunk, number);
             }
         }
+    }
+}
+
+fn chunk_of(record: &Record<'_>) -> Option<ChunkId> {
+    match record {
+        Record::Write { chunk, .. }
+        | Record::Unmap { chunk, .. }
+        | Record::GiveUp { chunk, .. }
+        | Record::Create { chunk, .. }
+        | Record::Delete { chunk }
+        | Record::SetVersion { chunk, .. }
+        | Record::SetTag { chunk, .. }
+        | Record::ForgetTail { chunk } => Some(*chunk),
+        Record::Fence { .. } | Record::Settle { .. } | Record::Forget { .. } | Record::SetLabel { .. } => None,
     }
 }
 

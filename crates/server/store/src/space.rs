@@ -59,6 +59,11 @@ impl Space {
         }
     }
 
+    pub(crate) fn grow(&mut self, slot_count: u64) {
+        self.busy.grow(slot_count);
+        self.slot_count = slot_count;
+    }
+
     /// Free slots, not counting the two reserved runs.
     pub(crate) fn free(&self) -> u64 {
         self.busy.free()

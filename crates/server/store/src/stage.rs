@@ -123,11 +123,11 @@ impl Engine {
     fn queue_at_once(&mut self, mut mutation: Mutation) -> Option<Mutation> {
         let Some(owner) = self.state.chunks.get_mut(mutation.chunk) else { return Some(mutation) };
         let end = mutation.first.checked_add(mutation.count);
-        if mutation.is_exclusive() || owner.exclusive || end.is_none_or(|end| end > owner.info.block_count) {
+        if mutation.is_exclusive() || owner.open().exclusive || end.is_none_or(|end| end > owner.info.block_count) {
             return Some(mutation);
         }
         let range = leaves_of(mutation.first, mutation.count);
-        let leaves = &owner.leaves[range.start as usize..range.end as usize];
+        let leaves = &owner.open().leaves[range.start as usize..range.end as usize];
         if leaves.iter().any(|leaf| leaf.cached == NOT_CACHED) {
             return Some(mutation);
         }
@@ -135,7 +135,7 @@ impl Engine {
             self.state.cache.pin(leaf.cached, 1);
         }
         mutation.leaves = range;
-        owner.inflight += 1;
+        owner.open_mut().inflight += 1;
         mutation.acquired = true;
         self.fifo.push_back(mutation);
         None
@@ -277,27 +277,27 @@ impl Engine {
                 mutation.error = Some(StoreError::NoChunk { chunk });
                 continue;
             };
-            let leaf_count = owner.leaves.len() as u32;
+            let leaf_count = owner.open().leaves.len() as u32;
             match &mutation.change {
                 Change::Create(_) => {
                     mutation.error = Some(StoreError::Exists { chunk });
                     continue;
                 }
                 Change::Delete | Change::SetVersion(_) => {
-                    if i > 0 || owner.inflight > 0 || owner.exclusive {
+                    if i > 0 || owner.open().inflight > 0 || owner.open().exclusive {
                         return;
                     }
-                    owner.exclusive = true;
+                    owner.open_mut().exclusive = true;
                     mutation.leaves = if mutation.is_delete() {
                         0..leaf_count
                     } else {
-                        let first = owner.tail.spans().next().map_or(0, |(first, _, _)| first / LEAF_BLOCKS);
-                        let last = owner.tail.spans().last().map_or(0, |(_, end, _)| end.div_ceil(LEAF_BLOCKS));
+                        let first = owner.open().tail.spans().next().map_or(0, |(first, _, _)| first / LEAF_BLOCKS);
+                        let last = owner.open().tail.spans().last().map_or(0, |(_, end, _)| end.div_ceil(LEAF_BLOCKS));
                         first..last
                     };
                 }
                 _ => {
-                    if owner.exclusive {
+                    if owner.open().exclusive {
                         return;
                     }
                     if mutation.first.checked_add(mutation.count).is_none_or(|end| end > owner.info.block_count) {
@@ -307,11 +307,11 @@ impl Engine {
                     mutation.leaves = leaves_of(mutation.first, mutation.count);
                 }
             }
-            owner.inflight += 1;
+            owner.open_mut().inflight += 1;
             mutation.acquired = true;
             // A version change concerns unsettled blocks only, and these may lie far apart.
             let unsettled: Option<BTreeSet<u32>> = matches!(mutation.change, Change::SetVersion(_)).then(|| {
-                let spans = owner.tail.spans();
+                let spans = owner.open().tail.spans();
                 spans.flat_map(|(first, end, _)| leaves_of(first, end - first)).collect()
             });
             self.acquire_leaves(mutation, unsettled.as_ref(), out);
@@ -360,8 +360,8 @@ impl Engine {
                 }
             }
             if let Some(owner) = self.state.chunks.get_mut(chunk) {
-                owner.inflight -= 1;
-                owner.exclusive &= !mutation.is_exclusive();
+                owner.open_mut().inflight -= 1;
+                owner.open_mut().exclusive &= !mutation.is_exclusive();
             }
         }
         if matches!(mutation.change, Change::Create(_)) && !matches!(mutation.error, Some(StoreError::Exists { .. })) {

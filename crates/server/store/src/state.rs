@@ -53,7 +53,7 @@ impl State {
 
     /// True when these bytes are the leaf as the index knows it.
     pub(crate) fn is_leaf(&self, chunk: ChunkId, number: u32, bytes: &[u8]) -> bool {
-        let wanted = self.chunks.get(chunk).map(|owner| owner.leaves[number as usize].checksum);
+        let wanted = self.chunks.get(chunk).map(|owner| owner.open().leaves[number as usize].checksum);
         wanted == Some(bound_checksum(bytes, PageKind::Leaf, chunk.0, u64::from(number)))
     }
 
@@ -63,14 +63,13 @@ impl State {
     pub(crate) fn install_leaf(&mut self, chunk: ChunkId, number: u32, bytes: Option<&[u8]>) -> Option<Notice> {
         let whole = bytes.filter(|bytes| self.is_leaf(chunk, number, bytes));
         let owner = self.chunks.get_mut(chunk)?;
-        let reference = &mut owner.leaves[number as usize];
         let good = whole
             .map(parse_leaf)
             .filter(|leaf| leaf.iter().filter_map(|entry| entry.slot()).all(|slot| self.live.get(slot)));
         let first = number * LEAF_BLOCKS;
         let lost = good.is_none().then(|| (first..owner.info.block_count.min(first + LEAF_BLOCKS)).collect());
         let leaf = good.unwrap_or([Entry::damaged(owner.info.version); LEAF_ENTRIES]);
-        reference.cached = self.cache.insert(chunk, number, Leaf::pack(&leaf));
+        owner.open_mut().leaves[number as usize].cached = self.cache.insert(chunk, number, Leaf::pack(&leaf));
         lost.map(|blocks| Notice::Corrupt { chunk, blocks })
     }
 
@@ -82,13 +81,13 @@ impl State {
 
     /// True when there is a leaf, in memory or on disk.
     pub(crate) fn has_leaf(&self, chunk: ChunkId, number: u32) -> bool {
-        let reference = &self.chunks.get(chunk).expect("caller checked").leaves[number as usize];
+        let reference = &self.chunks.get(chunk).expect("caller checked").open().leaves[number as usize];
         reference.slot != 0 || reference.cached != NOT_CACHED
     }
 
     /// Makes sure that a leaf exists in memory if it was never written to disk. The caller pins it.
     pub(crate) fn ensure_new_leaf(&mut self, chunk: ChunkId, number: u32) {
-        let reference = &mut self.chunks.get_mut(chunk).expect("caller checked").leaves[number as usize];
+        let reference = &mut self.chunks.get_mut(chunk).expect("caller checked").open_mut().leaves[number as usize];
         if reference.slot == 0 && reference.cached == NOT_CACHED {
             reference.cached = self.cache.insert(chunk, number, Leaf::default());
         }
@@ -97,14 +96,37 @@ impl State {
     /// Lets the cache shrink back to its bound.
     pub(crate) fn trim_cache(&mut self) {
         while let Some((chunk, number)) = self.cache.evict(self.occupied()) {
-            self.chunks.get_mut(chunk).expect("cached leaves have a chunk").leaves[number as usize].cached = NOT_CACHED;
+            self.chunks.get_mut(chunk).expect("cached leaves have a chunk").open_mut().leaves[number as usize].cached =
+                NOT_CACHED;
         }
+    }
+
+    /// Closes a page of the chunk table and drops the leaves of its chunks, unless something refers to one of them.
+    pub(crate) fn close_if_unused(&mut self, page: u32) {
+        let members = || self.chunks.members(page).iter().map(|id| self.chunks.get(*id).expect("members exist").open());
+        if members().any(|open| open.inflight > 0 || open.tail_entries > 0 || open.tail.spans().next().is_some()) {
+            return;
+        }
+        let handles = members().flat_map(|open| &open.leaves).map(|leaf| leaf.cached);
+        let handles: Vec<u32> = handles.filter(|handle| *handle != NOT_CACHED).collect();
+        if handles.iter().all(|handle| self.cache.get(*handle).is_evictable()) {
+            handles.into_iter().for_each(|handle| drop(self.cache.remove(handle)));
+            self.chunks.close_page(page);
+        }
+    }
+
+    /// Takes slots up to `slot_count` into use.
+    pub(crate) fn grow(&mut self, slot_count: u64) {
+        assert!(slot_count > self.slot_count, "a store never shrinks");
+        self.slot_count = slot_count;
+        self.live.grow(slot_count);
+        self.space.grow(slot_count);
     }
 
     /// Marks a leaf as changed and returns its handle; none when it is not in memory.
     fn dirty_leaf(&mut self, chunk: ChunkId, number: u32) -> Option<u32> {
         let owner = self.chunks.get(chunk)?;
-        let (reference, blank_version) = (*owner.leaves.get(number as usize)?, owner.blank_version);
+        let (reference, blank_version) = (*owner.open().leaves.get(number as usize)?, owner.blank_version);
         if reference.cached == NOT_CACHED {
             return None;
         }
@@ -127,7 +149,7 @@ impl State {
     /// Gives all blocks of a leaf a version when it is blank; false when it is not. Other blank leaves of the chunk
     /// get it, too, so a copy that is brought up to date hears of more holes than are new: holes they are all the same.
     fn stamp_if_blank(&mut self, chunk: ChunkId, number: u32, version: ChunkVersion) -> bool {
-        let leaf = self.chunks.get(chunk).and_then(|owner| owner.leaves.get(number as usize));
+        let leaf = self.chunks.get(chunk).and_then(|owner| owner.open().leaves.get(number as usize));
         let is_blank = leaf.is_some_and(|leaf| self.is_blank(leaf));
         if is_blank
             && let Some(owner) = self.chunks.get_mut(chunk)
@@ -187,8 +209,8 @@ impl State {
                 Record::SetLabel { label } => self.label = label,
                 Record::ForgetTail { chunk } => {
                     let owner = self.chunks.get_mut(chunk).ok_or("a tail of a chunk that does not exist")?;
-                    owner.tail = crate::tail::TailMap::default();
-                    owner.tail_entries = 0;
+                    owner.open_mut().tail = crate::tail::TailMap::default();
+                    owner.open_mut().tail_entries = 0;
                     self.volumes.tail_drop_chunk(owner.info.volume, chunk);
                 }
             }
@@ -292,9 +314,9 @@ impl State {
         }
         let owner = self.chunks.get_mut(entry.chunk).expect("replace() checked it");
         let end = entry.first_block + entry.block_count;
-        owner.tail.cover(entry.first_block, end, (entry.epoch, entry.sequence));
+        owner.open_mut().tail.cover(entry.first_block, end, (entry.epoch, entry.sequence));
         if self.volumes.tail_add(owner.info.volume, entry) {
-            owner.tail_entries += 1;
+            owner.open_mut().tail_entries += 1;
         }
     }
 
@@ -302,8 +324,8 @@ impl State {
     pub(crate) fn settle(&mut self, volume: VolumeId, mark: crate::tail::Mark) {
         for gone in self.volumes.settle(volume, mark) {
             if let Some(owner) = self.chunks.get_mut(gone.chunk) {
-                owner.tail.uncover(gone.first_block, gone.first_block + gone.block_count, mark);
-                owner.tail_entries -= 1;
+                owner.open_mut().tail.uncover(gone.first_block, gone.first_block + gone.block_count, mark);
+                owner.open_mut().tail_entries -= 1;
             }
         }
     }
@@ -315,9 +337,9 @@ impl State {
         if end > owner.info.block_count {
             return Err("a tail entry out of range");
         }
-        owner.tail.cover(entry.first_block, end, (entry.epoch, entry.sequence));
+        owner.open_mut().tail.cover(entry.first_block, end, (entry.epoch, entry.sequence));
         if self.volumes.tail_add(owner.info.volume, entry) {
-            owner.tail_entries += 1;
+            owner.open_mut().tail_entries += 1;
         }
         Ok(())
     }
@@ -325,10 +347,10 @@ impl State {
     fn delete(&mut self, chunk: ChunkId) -> Result<(), &'static str> {
         let owner = self.chunks.remove(chunk).ok_or("a delete of a chunk that does not exist")?;
         self.mapped_blocks = self.mapped_blocks.saturating_sub(u64::from(owner.info.mapped_blocks));
-        if owner.tail_entries > 0 {
+        if owner.open().tail_entries > 0 {
             self.volumes.tail_drop_chunk(owner.info.volume, chunk);
         }
-        for reference in &owner.leaves {
+        for reference in &owner.open().leaves {
             if reference.cached == NOT_CACHED {
                 if reference.slot != 0 {
                     return Err("a delete with a leaf that is not loaded");
@@ -362,7 +384,7 @@ impl State {
     fn set_version(&mut self, chunk: ChunkId, version: ChunkVersion) -> Result<(), &'static str> {
         let owner = self.chunks.get_mut(chunk).ok_or("a version for a chunk that does not exist")?;
         owner.info.version = version;
-        let spans: Vec<(u32, u32)> = owner.tail.spans().map(|(first, end, _)| (first, end)).collect();
+        let spans: Vec<(u32, u32)> = owner.open().tail.spans().map(|(first, end, _)| (first, end)).collect();
         self.chunks.mark_dirty(chunk);
         for (number, places) in spans.into_iter().flat_map(|(first, end)| segments(first, end)) {
             if self.stamp_if_blank(chunk, number, version) {

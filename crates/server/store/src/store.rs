@@ -1,12 +1,11 @@
 //! The public face of the store: opening, requests, completions, and getters that answer from memory.
 
-use crate::api::{OpenError, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest, StoreStats};
-use crate::chunks::{ChunkInfo, NOT_CACHED};
+use crate::api::{OpenError, StoreError, StoreOptions, StoreOutput, StoreRequest, StoreStats};
+use crate::chunks::{ChunkInfo, NOT_CACHED, OPEN_CHUNK_BYTES};
 use crate::engine::Engine;
 use crate::layout::{LEAF_BLOCKS, SLOT_U64};
 use crate::leaf::Entry;
-use crate::read::ReadKind;
-use crate::recovery::{Progress, Recovery};
+use crate::recovery::{OPEN_AT_START_MAX, Progress, Recovery};
 use crate::volumes::TailEntry;
 use cairn_env::DiskDone;
 use cairn_types::{ChunkId, Epoch, Sequence, VolumeId};
@@ -68,28 +67,15 @@ impl Store {
             out.done.push((token, Err(StoreError::NotOpen)));
             return;
         }
-        match request {
-            StoreRequest::Read { chunk, first_block, block_count } => {
-                engine.submit_read(token, chunk, first_block, block_count, ReadKind::Data { labelled: false }, out);
-            }
-            StoreRequest::ReadLabelled { chunk, first_block, block_count } => {
-                engine.submit_read(token, chunk, first_block, block_count, ReadKind::Data { labelled: true }, out);
-            }
-            StoreRequest::Verify { chunk, from_block, limit } => {
-                engine.submit_read(token, chunk, from_block, limit.max(1), ReadKind::Verify, out);
-            }
-            StoreRequest::ChangedSince { chunk, version, from_block, limit } => {
-                let kind = ReadKind::Changed { since: version, limit };
-                engine.submit_read(token, chunk, from_block, u32::MAX, kind, out);
-            }
-            StoreRequest::Flush => engine.request_flush(token, out),
-            StoreRequest::Settle { volume, epoch, sequence } => {
-                engine.state.settle(volume, (epoch, sequence));
-                engine.settles.insert(volume);
-                out.done.push((token, Ok(StoreReply::Done)));
-            }
-            StoreRequest::Checkpoint => engine.checkpoint_waiters.push(token),
-            change => engine.submit_change(token, change, out),
+        engine.submit(token, request, out);
+    }
+
+    /// Changes [`StoreOptions::memory_bytes_max`], and gives an eighth of it to the leaf pointers of chunks in use.
+    pub fn set_memory(&mut self, bytes: u64) {
+        self.options.memory_bytes_max = bytes;
+        self.options.open_chunks_max = (bytes / 8 / OPEN_CHUNK_BYTES).max(OPEN_AT_START_MAX);
+        if let Phase::Running(engine) = &mut self.phase {
+            engine.options.clone_from(&self.options);
         }
     }
 
@@ -106,7 +92,11 @@ impl Store {
         match &mut self.phase {
             Phase::Opening(recovery) => match recovery.disk_done(done, out) {
                 Ok(Progress::Going) => {}
-                Ok(Progress::Open(engine)) => self.phase = Phase::Running(engine),
+                Ok(Progress::Open(mut engine)) => {
+                    // The memory may have been set meanwhile.
+                    engine.options.clone_from(&self.options);
+                    self.phase = Phase::Running(engine);
+                }
                 Err(error) => self.refuse(error, out),
             },
             Phase::Running(engine) => engine.disk_done(done, out),
@@ -156,12 +146,15 @@ impl Store {
 
     /// Runs of blocks of a chunk that have the same highest unsettled write, ascending: first block, end, that write.
     pub fn tail_runs(&self, chunk: ChunkId) -> impl Iterator<Item = (u32, u32, (Epoch, Sequence))> + '_ {
-        self.engine().and_then(|engine| engine.state.chunks.get(chunk)).into_iter().flat_map(|chunk| chunk.tail.spans())
+        self.engine()
+            .and_then(|engine| engine.state.chunks.get(chunk)?.if_open())
+            .into_iter()
+            .flat_map(|chunk| chunk.tail.spans())
     }
 
     /// Epoch and sequence of the highest unsettled write of a block.
     pub fn tail_latest(&self, chunk: ChunkId, block: u32) -> Option<(Epoch, Sequence)> {
-        self.engine()?.state.chunks.get(chunk)?.tail.latest(block)
+        self.engine()?.state.chunks.get(chunk)?.if_open()?.tail.latest(block)
     }
 
     /// CRC-64 that the content of a block has, or had before it was damaged. None when nobody knows it, and while that
@@ -183,7 +176,7 @@ impl Store {
 
     fn entry(&self, chunk: ChunkId, block: u32) -> Option<Entry> {
         let state = &self.engine()?.state;
-        let leaf = state.chunks.get(chunk)?.leaves.get((block / LEAF_BLOCKS) as usize)?;
+        let leaf = state.chunks.get(chunk)?.if_open()?.leaves.get((block / LEAF_BLOCKS) as usize)?;
         (leaf.cached != NOT_CACHED).then(|| state.cache.get(leaf.cached).leaf.get((block % LEAF_BLOCKS) as usize))
     }
 
@@ -219,6 +212,9 @@ impl Store {
             leaf_bytes: state.cache.bytes(),
             leaf_bytes_max: state.cache.bytes_max(state.occupied()),
             generation: engine.generation,
+            size_bytes: state.slot_count * SLOT_U64,
+            open_chunks: state.chunks.open_count(),
+            memory_bytes_min: engine.fixed_bytes() + engine.options.cache_bytes,
         }
     }
 }

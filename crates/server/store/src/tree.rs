@@ -10,6 +10,10 @@ use std::collections::BTreeSet;
 
 /// Pointers a pointer page holds.
 pub(crate) const FANOUT: usize = 256;
+/// Number of the tree of chunks.
+pub(crate) const CHUNK_TREE: usize = 1;
+/// Number of the tree of tails.
+pub(crate) const TAIL_TREE: usize = 3;
 
 /// One tree. `levels[0]` points to the pages, `levels[n]` to the pointer pages of `levels[n - 1]`; the last level has
 /// one pointer, or none when the tree is empty.
@@ -39,6 +43,11 @@ impl Tree {
     /// Upper bound of the pages an update of `dirty` pages writes when the tree has `pages` pages.
     pub(crate) fn update_cost(dirty: u64, pages: u64) -> u64 {
         dirty + pages / FANOUT as u64 + pages / (FANOUT * FANOUT) as u64 + 4
+    }
+
+    /// True when these bytes are page `index` as the tree knows it.
+    pub(crate) fn is_page(&self, index: usize, bytes: &[u8]) -> bool {
+        bound_checksum(bytes, PageKind::Tree, self.number, page_number(0, index)) == self.levels[0][index].checksum
     }
 
     pub(crate) fn root(&self) -> TreeRoot {

@@ -206,7 +206,7 @@ impl Engine {
                 let owner = self.state.chunks.get(mutation.chunk).expect("acquired mutations keep their chunk");
                 let mut fresh = 0;
                 for (number, places) in segments(first, first + blocks) {
-                    let reference = &owner.leaves[number as usize];
+                    let reference = &owner.open().leaves[number as usize];
                     let cached = self.state.cache.get(reference.cached);
                     fresh += u64::from(reference.slot == 0 && !cached.is_dirty());
                     fresh += places.filter(|place| cached.leaf.get(*place).slot().is_none()).count() as u64;
@@ -273,7 +273,7 @@ impl Engine {
     fn has_data(&self, mutation: &Mutation) -> bool {
         let owner = self.state.chunks.get(mutation.chunk).expect("acquired mutations keep their chunk");
         segments(mutation.first, mutation.first + mutation.count).any(|(number, mut places)| {
-            let reference = &owner.leaves[number as usize];
+            let reference = &owner.open().leaves[number as usize];
             if self.state.is_blank(reference) {
                 return false;
             }

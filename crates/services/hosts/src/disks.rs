@@ -14,7 +14,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The files in the directory of a chunk server, besides its identity and its lock.
-const SERVER_FILES: [&str; 7] = ["store", "journal", "mds.list", "disks.list", "options.json", "pause", "replaced"];
+const SERVER_FILES: [&str; 8] =
+    ["store", "journal", "mds.list", "disks.list", "options.json", "settings.conf", "pause", "replaced"];
 
 /// What is on a disk.
 #[derive(Clone, Debug, PartialEq)]

@@ -107,6 +107,9 @@ impl Collector {
             direct_io: value(gauge::DIRECT_IO) != 0,
             journal_bytes: gauges.get(gauge::JOURNAL_BYTES).copied(),
             leader_ms: gauges.get(gauge::LEADER_MS).copied(),
+            memory_limit_bytes: gauges.get(gauge::MEMORY_LIMIT_BYTES).copied(),
+            scrub_period_seconds: gauges.get(gauge::SCRUB_PERIOD_SECONDS).copied(),
+            scrub_pass_seconds: gauges.get(gauge::SCRUB_PASS_SECONDS).copied(),
         };
         let volumes = volumes.into_iter().map(|(id, figures)| Volume {
             id,

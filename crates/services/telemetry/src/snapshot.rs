@@ -43,6 +43,19 @@ pub struct Process {
     pub journal_bytes: Option<u64>,
     /// Time since a metadata server was elected, if it leads.
     pub leader_ms: Option<u64>,
+    /// The memory that a chunk server keeps to.
+    pub memory_limit_bytes: Option<u64>,
+    /// Time within which a chunk server is to scrub all its replicas.
+    pub scrub_period_seconds: Option<u64>,
+    /// Time that its present pass will have taken if it goes on at full rate; none while it does not scrub.
+    pub scrub_pass_seconds: Option<u64>,
+}
+
+impl Process {
+    /// True for a chunk server whose scrub cannot end within its period.
+    pub fn is_scrub_behind(&self) -> bool {
+        self.scrub_pass_seconds.zip(self.scrub_period_seconds).is_some_and(|(pass, period)| pass > period)
+    }
 }
 
 /// The figures of one thing.

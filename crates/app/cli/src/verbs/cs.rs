@@ -199,6 +199,12 @@ pub enum CsVerb {
         #[command(flatten)]
         place: PlaceArgs,
     },
+    /// Sets the memory and the scrub period of a chunk server, and shows them. It takes effect within seconds.
+    Set(super::cs_settings::SetArgs),
+    /// Enlarges the store file of a chunk server after its file system has grown. The server keeps running.
+    ///
+    /// A store on a block device needs no command: it grows with the device.
+    Grow(super::cs_settings::GrowArgs),
     /// Writes the replicas of stopped chunk servers on this host to a file, for `recover-metadata` on another host.
     Scan(super::recover::ScanArgs),
 }
@@ -482,6 +488,8 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
             }
             served
         }
+        CsVerb::Set(args) => super::cs_settings::set(context, args),
+        CsVerb::Grow(args) => super::cs_settings::grow(args),
         CsVerb::Scan(args) => super::recover::scan(context, args),
         CsVerb::SetLocation { repository, place } => set_location(repository, place),
     }

@@ -8,6 +8,7 @@ pub mod clone;
 pub mod cluster;
 pub mod clusters;
 pub mod cs;
+pub mod cs_settings;
 pub mod csi;
 pub mod diagnose;
 pub mod discover;

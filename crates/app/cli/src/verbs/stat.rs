@@ -77,6 +77,7 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
     if let Some(line) = full_line(stat) {
         println!("{line}");
     }
+    scrub_line(&figures.disks).iter().for_each(|line| println!("{line}"));
     println!("{}", cairn_admin::license::License::new(stat, details.quota).summary());
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
     println!("{}", chunks_line(stat));
@@ -150,6 +151,21 @@ fn full_line(stat: &ClusterStat) -> Option<String> {
     }
 }
 
+/// A line about servers whose scrub cannot end within its period.
+fn scrub_line(disks: &[Item]) -> Option<String> {
+    let processes = disks.iter().filter_map(|item| Some((&item.id, item.process.as_deref()?)));
+    let behind: Vec<_> = processes.filter(|(_, process)| process.is_scrub_behind()).collect();
+    let (id, slowest) = behind.iter().max_by_key(|(_, process)| process.scrub_pass_seconds)?;
+    Some(format!(
+        "Scrubbing is behind on {} of {} chunk servers: CS#{id} needs {} days for a pass, and its period is {}; \
+         check its load and mds.wd.verify_chunks",
+        behind.len(),
+        disks.len(),
+        slowest.scrub_pass_seconds?.div_ceil(86_400),
+        slowest.scrub_period_seconds? / 86_400
+    ))
+}
+
 fn chunks_line(stat: &ClusterStat) -> String {
     let total = stat.chunks.total;
     let shown = |(name, count, verdict): (&str, u64, &str)| match (name, per_cent(count, total)) {
@@ -181,6 +197,14 @@ fn add_figures(list: &mut Value, items: &[Item]) {
                 "memory_bytes": process.memory_bytes, "cpu": (item.window.cpu * 1000.0).round() / 1000.0,
             }))
         }));
+        if let Some(process) = item.and_then(|item| item.process.as_ref()).filter(|it| it.memory_limit_bytes.is_some())
+        {
+            value["process"]["memory_limit_bytes"] = json!(process.memory_limit_bytes);
+            value["scrub"] = json!({
+                "period_seconds": process.scrub_period_seconds, "pass_seconds": process.scrub_pass_seconds,
+                "behind": process.is_scrub_behind(),
+            });
+        }
     }
 }
 
@@ -249,6 +273,19 @@ mod tests {
     use super::*;
     use crate::verbs::fixtures::{cluster, cs};
     use cairn_types::HostId;
+
+    #[test]
+    fn a_scrub_that_cannot_end_within_its_period_is_named() {
+        let disk = |id: &str, pass_days: Option<u64>| {
+            let (scrub_period_seconds, scrub_pass_seconds) = (Some(30 * 86_400), pass_days.map(|days| days * 86_400));
+            let process = cairn_telemetry::Process { scrub_period_seconds, scrub_pass_seconds, ..Default::default() };
+            Item { id: id.to_owned(), process: Some(Box::new(process)), ..Item::default() }
+        };
+        let disks = [disk("1025", Some(30)), disk("1026", None), disk("1027", Some(55)), disk("1028", Some(31))];
+        assert_eq!(scrub_line(&disks[..2]), None);
+        let line = scrub_line(&disks).unwrap();
+        assert!(line.starts_with("Scrubbing is behind on 2 of 4 chunk servers: CS#1027 needs 55 days"), "{line}");
+    }
 
     #[test]
     fn a_cluster_is_not_called_healthy_without_servers_or_healthy_chunks() {

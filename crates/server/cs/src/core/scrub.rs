@@ -18,6 +18,13 @@ const CHECKS_MAX: usize = 1024;
 const CHECK_PAUSE: Duration = Duration::from_millis(20);
 /// Pause when there is nothing to verify.
 const IDLE: Duration = Duration::from_secs(60);
+/// The default of `mds.wd.verify_chunks`. With it the period sets the rate, and this is the least. Any other value is
+/// the rate itself.
+pub const SCRUB_RATE_DEFAULT: u32 = 2;
+/// Most chunks a minute.
+const RATE_MAX: u64 = 10_000;
+/// A pass is planned for this share of the period. The rest is for the steps that clients put off.
+const PLANNED_PERCENT: u64 = 80;
 
 /// Where the scrub stands.
 #[derive(Debug, Default)]
@@ -43,11 +50,21 @@ pub(super) struct Scrub {
     check_yields: u32,
     /// Rounds completed since start.
     rounds: u64,
+    round_began: Option<Instant>,
+    /// Within this time all copies are to be verified.
+    period: Option<Duration>,
 }
 
 impl Scrub {
     pub(super) fn begin(&mut self, now: Now) {
         self.next_at = Some(now.mono + IDLE);
+    }
+
+    /// Chunks a minute, on a server with `chunks` copies that was told `ordered`.
+    fn rate(&self, ordered: u32, chunks: u64) -> u32 {
+        let Some(period) = self.period.filter(|_| ordered == SCRUB_RATE_DEFAULT) else { return ordered };
+        let minutes = (period.as_secs() / 60 * PLANNED_PERCENT / 100).max(1);
+        chunks.div_ceil(minutes).clamp(ordered.into(), RATE_MAX) as u32
     }
 
     /// Blocks of the next piece of a copy that is read through.
@@ -67,6 +84,30 @@ impl CsCore {
         self.scrub.rounds
     }
 
+    /// Sets the time within which all copies are to be verified.
+    pub fn set_scrub_period(&mut self, period: Option<Duration>) {
+        self.scrub.period = period;
+    }
+
+    /// The time within which all copies are to be verified.
+    pub fn scrub_period(&self) -> Option<Duration> {
+        self.scrub.period
+    }
+
+    /// How long the present round will have taken if it goes on at full rate; none while the scrub is off.
+    pub fn scrub_pass(&self, now: Instant) -> Option<Duration> {
+        let chunks = self.store.stats().chunks;
+        let (spent, left) = match self.scrub.round_began {
+            Some(began) => (now.saturating_since(began), chunks.min(self.scrub.round.len() as u64)),
+            None => (Duration::ZERO, chunks),
+        };
+        Some(spent + Duration::from_secs((left * 60).checked_div(self.scrub_rate().into())?))
+    }
+
+    fn scrub_rate(&self) -> u32 {
+        self.scrub.rate(self.config.scrub_chunks_per_minute, self.store.stats().chunks)
+    }
+
     /// The cluster says how fast to verify.
     pub(super) fn set_scrub_rate(&mut self, now: Now, chunks_per_minute: u32) {
         let before = std::mem::replace(&mut self.config.scrub_chunks_per_minute, chunks_per_minute);
@@ -77,8 +118,7 @@ impl CsCore {
 
     pub(super) fn scrub_turn(&mut self, now: Now) {
         self.check_turn(now);
-        let rate = self.config.scrub_chunks_per_minute;
-        if rate == 0 || self.failed.is_some() {
+        if self.config.scrub_chunks_per_minute == 0 || self.failed.is_some() {
             self.scrub.next_at = None;
             return;
         }
@@ -91,12 +131,12 @@ impl CsCore {
             return;
         }
         self.scrub.yields = 0;
-        let Some((chunk, from_block)) = self.scrub_position() else {
+        let Some((chunk, from_block)) = self.scrub_position(now.mono) else {
             self.scrub.next_at = Some(now.mono + IDLE);
             return;
         };
         let block_count = self.store.chunk(chunk).map_or(1, |info| info.block_count);
-        let steps = u64::from(block_count.div_ceil(REQUEST_BLOCKS_MAX)) * u64::from(rate);
+        let steps = u64::from(block_count.div_ceil(REQUEST_BLOCKS_MAX)) * u64::from(self.scrub_rate());
         self.scrub.next_at = Some(now.mono + Duration::from_nanos(60_000_000_000 / steps.max(1)));
         self.scrub.running = true;
         let request = StoreRequest::Verify { chunk, from_block, limit: REQUEST_BLOCKS_MAX };
@@ -104,7 +144,7 @@ impl CsCore {
     }
 
     /// The next blocks to verify, on a copy that still exists.
-    fn scrub_position(&mut self) -> Option<(ChunkId, u32)> {
+    fn scrub_position(&mut self, now: Instant) -> Option<(ChunkId, u32)> {
         if let Some((chunk, block)) = self.scrub.at.filter(|(chunk, _)| self.store.chunk(*chunk).is_some()) {
             return Some((chunk, block));
         }
@@ -118,6 +158,7 @@ impl CsCore {
                 }
             }
             self.scrub.round = self.store.chunks().map(|(chunk, _)| chunk).collect();
+            self.scrub.round.shrink_to_fit();
             self.scrub.round.sort_unstable_by(|a, b| b.cmp(a));
             if self.scrub.rounds == 0 {
                 // A round over a large disk may take longer than its server runs: it must not always begin at one end.
@@ -125,6 +166,7 @@ impl CsCore {
                 self.scrub.round.rotate_left(first as usize);
             }
             self.scrub.rounds += 1;
+            self.scrub.round_began = Some(now);
         }
         None
     }
@@ -241,5 +283,21 @@ impl CsCore {
     fn next_check(&mut self) {
         self.scrub.checks.pop_front();
         (self.scrub.check_from, self.scrub.check_halved) = (0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_period_sets_the_rate_unless_an_operator_has() {
+        let scrub = Scrub { period: Some(Duration::from_secs(30 * 86_400)), ..Scrub::default() };
+        let full_disk = 20_000_000_000_000 / (64 << 20);
+        let days = |rate: u32| full_disk / u64::from(rate) / (24 * 60);
+        assert_eq!(days(scrub.rate(SCRUB_RATE_DEFAULT, full_disk)), 22);
+        assert_eq!(scrub.rate(SCRUB_RATE_DEFAULT, 100), SCRUB_RATE_DEFAULT);
+        assert_eq!([0, 1, 600].map(|ordered| scrub.rate(ordered, full_disk)), [0, 1, 600]);
+        assert_eq!(Scrub::default().rate(SCRUB_RATE_DEFAULT, full_disk), SCRUB_RATE_DEFAULT);
     }
 }

@@ -40,6 +40,11 @@ fn random_request(checked: &mut Checked, rng: &mut Rng, next: &mut u64) -> Store
 
 /// One seed: rounds of chaos, each ended by a kill, a power cut or nothing.
 pub fn crash_loop(seed: u64, rounds: u32) {
+    crash_loop_on(seed, rounds, false);
+}
+
+/// The same, on a disk that `grows` now and then.
+pub fn crash_loop_on(seed: u64, rounds: u32, grows: bool) {
     let mut rng = Rng::new(seed);
     let options = if rng.chance(3, 4) { tight_options() } else { options() };
     let options = StoreOptions { groups_in_flight_max: 1 + rng.below(7) as usize, ..options };
@@ -60,6 +65,11 @@ pub fn crash_loop(seed: u64, rounds: u32) {
         for _ in 0..rng.below(120) {
             let request = random_request(&mut checked, &mut rng, &mut next);
             checked.submit(request);
+            if grows && rng.chance(1, 100) {
+                let device_size = checked.world.disk.size() + GROWTH_BYTES_MIN + (rng.below(20_000) << 12);
+                checked.world.disk.grow(device_size);
+                checked.submit(StoreRequest::Grow { device_size });
+            }
             if rng.chance(1, burst) {
                 checked.turn();
                 for _ in 0..rng.below(6) {

@@ -45,15 +45,19 @@ fn workloads() -> Vec<Vec<usize>> {
 }
 
 /// Walks over the crash states of one moment; only wanted ones are made.
-struct Explorer {
+pub struct Explorer {
     rng: Rng,
-    visited: u64,
+    pub visited: u64,
     /// Visit one state in this many.
     stride: u64,
     seen: u64,
 }
 
 impl Explorer {
+    pub fn of_every_state() -> Self {
+        Self { rng: Rng::new(5), visited: 0, stride: 1, seen: 0 }
+    }
+
     fn wanted(&mut self) -> bool {
         self.seen += 1;
         let wanted = self.seen.is_multiple_of(self.stride);
@@ -75,7 +79,7 @@ impl Explorer {
         checked.model.clone().check_after(&mut world, crash);
     }
 
-    fn explore(&mut self, checked: &Checked) {
+    pub fn explore(&mut self, checked: &Checked) {
         let pages = checked.world.disk.unflushed_pages();
         let index_of = |page: u64| pages.iter().position(|p| *p == page).unwrap();
         for subset in 0..1u64 << pages.len().min(10) {

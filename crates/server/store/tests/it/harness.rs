@@ -48,7 +48,14 @@ pub fn options() -> StoreOptions {
 
 /// Options that make everything happen often.
 pub fn tight_options() -> StoreOptions {
-    StoreOptions { cache_bytes: 1, dirty_leaves_max: 12, chain_groups_max: 24, chain_blocks_max: 200, ..options() }
+    StoreOptions {
+        cache_bytes: 1,
+        open_chunks_max: 0,
+        dirty_leaves_max: 12,
+        chain_groups_max: 24,
+        chain_blocks_max: 200,
+        ..options()
+    }
 }
 
 pub struct World {

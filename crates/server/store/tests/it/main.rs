@@ -8,9 +8,11 @@ mod faults;
 mod forged;
 mod full;
 mod golden;
+mod growth;
 mod harness;
 mod memory;
 mod model;
+mod paging;
 #[cfg(feature = "planted")]
 mod planted;
 mod semantics;

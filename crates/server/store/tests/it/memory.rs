@@ -73,3 +73,29 @@ fn sparse_leaves_take_little() {
     assert_eq!(stats.cached_leaves, CHUNKS * u64::from(CHUNK_BLOCKS / LEAF_BLOCKS));
     assert!(stats.leaf_bytes < stats.cached_leaves * 300, "{stats:?}");
 }
+
+#[test]
+fn leaves_get_only_what_the_limit_leaves() {
+    let mut world = World::new(700 << 20, 9, StoreOptions { cache_bytes: 128 << 10, ..options() });
+    for chunk in 1..=CHUNKS {
+        world.create(chunk, VOLUME, CHUNK_BLOCKS).unwrap();
+    }
+    excess_of_random_writes(&mut world, 128, 40);
+    let free = world.store.stats();
+    let limit = free.memory_bytes_min + (32 << 10);
+    world.store.set_memory(limit);
+    world.call(StoreRequest::Checkpoint).unwrap();
+    (0..20).for_each(|_| world.turn());
+    assert!(excess_of_random_writes(&mut world, 1, 200) <= UNDER_WAY_BYTES);
+    let bound = world.store.stats().leaf_bytes_max;
+    assert!(bound < 160 << 10 && free.leaf_bytes_max > 200 << 10, "{bound} after {free:?}");
+}
+
+#[test]
+fn a_full_disk_of_20_tb_needs_less_than_its_share_of_a_host_with_48_gib() {
+    // The bitmaps are proportional to the size.
+    let world = World::new(20_000_000_000_000 / 1024 / 4096 * 4096, 1, options());
+    let bitmaps = (world.store.stats().memory_bytes_min - options().cache_bytes) * 1024;
+    let needed = bitmaps + 20_000_000_000_000 / (64 << 20) * IDLE_CHUNK_BYTES + options().cache_bytes + (64 << 20);
+    assert!(needed < (48 << 30) / 32, "{needed}");
+}

@@ -236,6 +236,14 @@ impl Page<'_> {
             family.set(with(&row.labels, "write"), row.get(Counter::RepairWriteBytes));
         }
         processes(out, "disk", LABELS, &disks);
+        let mut of_process = |name: &str, value: fn(&crate::Process) -> Option<u64>, help: &str| {
+            let family = out.gauge(name, LABELS, help);
+            let known = disks.iter().filter_map(|(item, labels)| Some((value(item.process.as_ref()?)?, labels)));
+            known.for_each(|(value, labels)| family.set(labels.clone(), value as f64));
+        };
+        of_process("disk_memory_limit_bytes", |it| it.memory_limit_bytes, "Memory that the chunk server keeps to.");
+        of_process("disk_scrub_period_seconds", |it| it.scrub_period_seconds, "Time allowed for a pass of the scrub.");
+        of_process("disk_scrub_pass_seconds", |it| it.scrub_pass_seconds, "Time that the present pass will take.");
     }
 
     fn metadata_servers(&self, out: &mut Families) {
