@@ -122,3 +122,40 @@ fn a_lost_journal_is_flag_s_at_the_start_and_while_the_server_runs() {
     });
     assert!(node.done(&["stat"]).contains("S: the journal is lost"));
 }
+
+#[test]
+fn a_store_behind_a_journal_grows_and_takes_new_settings_while_it_serves() {
+    const MIB: usize = 1 << 20;
+    let scratch = scratch();
+    let (mut node, mut nbd) = serve(scratch.path());
+    nbd.write_durable_at(&vec![1; MIB], 0).expect("write");
+    let before = node.json(&["stat"])["cs"][0]["capacity"].as_u64().expect("a capacity");
+    node.cairn(&["cs", "grow", "-r", "cs1", "--size", "100M"]).must_fail("smaller", 1, "cannot shrink");
+    node.cairn(&["cs", "grow", "-r", "cs1", "--size", "1000T"]).must_fail("no room", 1, "enlarge the file system");
+    node.cairn(&["cs", "set", "-r", "cs1", "--memory", "1M"]).must_fail("too little", 2, "at least 128");
+    node.cairn(&["cs", "set", "-r", "cs1", "--scrub-days", "0"]).must_fail("no period", 2, "1 to 365");
+    node.wait_for("the default period", |stat| stat["cs"][0]["scrub"]["period_seconds"] == 30 * 86_400);
+    node.done(&["cs", "grow", "-r", "cs1", "--size", "512M"]);
+    node.done(&["cs", "set", "-r", "cs1", "--memory", "200M", "--scrub-days", "7"]);
+    node.wait_for("the server has taken it all", |stat| {
+        let cs = &stat["cs"][0];
+        cs["capacity"].as_u64() > Some(before + (240 << 20))
+            && cs["process"]["memory_limit_bytes"] == 200 << 20
+            && cs["scrub"]["period_seconds"] == 7 * 86_400
+            && cs["scrub"]["behind"] == false
+    });
+    // Overwrites take new slots, so these reach beyond the old end.
+    for round in 0..300 {
+        nbd.write_at(&vec![(round / 60) as u8; MIB], (1 + round % 60) << 20).expect("write");
+    }
+    nbd.flush().expect("flush");
+    assert!(node.child("cs1").try_wait().expect("look at the server").is_none());
+    kill(&mut node, "cs1");
+    node.done(&["doctor", "cs", "cs1", "--deep"]);
+    node.run("cs", "cs1");
+    let mut bytes = vec![0; MIB];
+    for (number, value) in [(0, 1), (1, 4), (60, 4)] {
+        nbd.read_at(&mut bytes, number << 20).expect("read");
+        assert!(bytes == vec![value; MIB], "MiB {number} has changed");
+    }
+}

@@ -4,7 +4,7 @@ import { type Schemas, api, call } from "../api/client";
 import { useJobs } from "../api/queries";
 import { useChoice } from "../lib/browser";
 import { cairn } from "../lib/command";
-import { bytes, capitalize, sentence } from "../lib/format";
+import { bytes, capitalize, duration, sentence } from "../lib/format";
 import { Segments } from "../ui/Button";
 import { Action, ActionDialog } from "../ui/dialogs";
 import { Meter, None, When } from "../ui/display";
@@ -18,6 +18,11 @@ function isUnfinished({ state }: Job): boolean {
   return ["queued", "running", "cancelling"].includes(state);
 }
 
+/** The metadata servers run these. They follow a server's state or a setting, so they cannot be cancelled here. */
+function isMove({ kind }: Job): boolean {
+  return ["drain", "rebalance", "relocate"].includes(kind);
+}
+
 export function Progress({ job }: { job: Job }) {
   if (job.state === "running") {
     return <Meter progress label={`Progress of job ${job.id}`} value={job.done_bytes} total={job.total_bytes} />;
@@ -27,7 +32,7 @@ export function Progress({ job }: { job: Job }) {
 
 const COLUMNS: Columns<Job> = [
   { title: "Job", width: 72, cell: ({ id }) => id },
-  { title: "Kind", width: 90, cell: ({ kind }) => capitalize(kind) },
+  { title: "Kind", width: 100, cell: ({ kind }) => capitalize(kind) },
   {
     title: "Subject",
     kind: "wrap",
@@ -40,13 +45,19 @@ const COLUMNS: Columns<Job> = [
   },
   { title: "State", width: 120, cell: ({ state }) => <State state={state} /> },
   { title: "Progress", width: 200, cell: (job) => <Progress job={job} /> },
+  {
+    title: "Time left",
+    width: 100,
+    kind: "number",
+    cell: ({ seconds_left }) => (typeof seconds_left === "number" ? duration(seconds_left) : <None />),
+  },
   { title: "Created", width: 120, kind: "number", cell: (job) => <When seconds={job.created_ns / 1e9} /> },
   {
     title: "Actions",
     kind: "actions",
     width: 90,
     cell: (job) =>
-      isUnfinished(job) ? (
+      isMove(job) ? null : isUnfinished(job) ? (
         <Action
           needs="operator"
           label={`Cancel job ${job.id}`}
@@ -70,7 +81,7 @@ export function Jobs() {
   const isShown = (job: Job) => view === "all" || (view === "failed" ? job.state === "failed" : isUnfinished(job));
   const empty = (
     <Empty title={view === "all" ? "No jobs" : `No ${view} jobs`}>
-      Deleting a snapshot, flattening a clone or sealing a volume starts a job.
+      Deleting a snapshot, flattening a clone, sealing a volume or draining a server starts a job.
     </Empty>
   );
   return (

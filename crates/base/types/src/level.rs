@@ -23,6 +23,8 @@ impl Level {
     pub const FREE_WORDING: Self = Self(4);
     /// The metadata say whether a volume may have been written since a client held it.
     pub const CONTINUITY: Self = Self(4);
+    /// Drains, rebalancing and relocations are jobs.
+    pub const MOVE_JOBS: Self = Self(4);
     /// The cluster has parameters for the ports on which gateways and mounts listen for each other.
     pub const FORWARD_PORTS: Self = Self(4);
     /// Files can be created without a name.

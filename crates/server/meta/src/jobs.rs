@@ -1,6 +1,7 @@
 //! The queue of jobs that agents run. A job belongs to a session, and is free for another agent when that has ended.
 
 use crate::command::Answer;
+use crate::moves;
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -12,7 +13,7 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 use std::collections::BTreeSet;
 
 /// Finished jobs are kept until so many later ones were queued.
-const HISTORY_MAX: u64 = 1000;
+pub(crate) const HISTORY_MAX: u64 = 1000;
 /// Attempts with an error after which a job has failed.
 const FAILURES_MAX: u32 = 5;
 /// Jobs in one answer.
@@ -54,7 +55,7 @@ impl<K: Kv> Meta<K> {
         job.ok_or_else(|| MdsError::Refused(format!("job {id} does not belong to this session")))
     }
 
-    fn last_job(&self) -> u64 {
+    pub(crate) fn last_job(&self) -> u64 {
         self.row(&keys::one(keys::JOB, 0)).unwrap_or(0)
     }
 
@@ -69,12 +70,19 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    pub(crate) fn queue_job(&mut self, kind: JobKind, subject: String, family: Marker) -> u64 {
-        let (id, created_ns) = (self.last_job() + 1, self.globals.wall_ns);
+    /// Gives out an id, and forgets the job that leaves the history with it.
+    pub(crate) fn next_job(&mut self) -> u64 {
+        let id = self.last_job() + 1;
         self.put_row(&keys::one(keys::JOB, 0), &id);
         if id > HISTORY_MAX && !self.is_unfinished(id - HISTORY_MAX) {
             self.delete(&keys::one(keys::JOB, id - HISTORY_MAX));
+            moves::forget_if_finished(self, id - HISTORY_MAX);
         }
+        id
+    }
+
+    pub(crate) fn queue_job(&mut self, kind: JobKind, subject: String, family: Marker) -> u64 {
+        let (id, created_ns) = (self.next_job(), self.globals.wall_ns);
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
         self.put_job(&Job { info, family, failures: 0, again: false });
@@ -113,6 +121,7 @@ impl<K: Kv> Meta<K> {
                 reply(rows.iter().filter_map(|(_, value)| Some(self.job(decode_row::<Job>(value).info.id).ok()?.info)))
             }
             JobRequest::Peek => reply(self.claimable().map(|job| job.info)),
+            JobRequest::Moves { unfinished } => Ok(MdsReply::Job(JobReply::Moves(moves::list(self, unfinished)))),
             _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
         }
     }
@@ -146,7 +155,9 @@ impl<K: Kv> Meta<K> {
                 job
             }
             JobRequest::Retry { id } => return self.retry_job(id),
-            JobRequest::Get { .. } | JobRequest::List { .. } | JobRequest::Peek => return self.job_query(&request),
+            JobRequest::Get { .. } | JobRequest::List { .. } | JobRequest::Peek | JobRequest::Moves { .. } => {
+                return self.job_query(&request);
+            }
         };
         self.put_job(&job);
         reply([job.info])

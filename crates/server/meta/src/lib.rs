@@ -26,6 +26,7 @@ mod jobs;
 mod layers;
 mod level;
 mod monitor;
+mod moves;
 mod namespace;
 mod nodes;
 mod packs;

@@ -1,8 +1,10 @@
-//! Jobs: the merges, flattens, seals and repairs that agents run.
+//! Jobs: the merges, flattens, seals and repairs that agents run, and the moves of replicas that the metadata servers
+//! run.
 
 use crate::Result;
 use cairn_export::Cluster;
-use cairn_wire::mds::jobs::{JobInfo, JobRequest};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::jobs::{JobInfo, JobRequest, JobState, MoveInfo, MoveKind};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -11,11 +13,11 @@ use utoipa::ToSchema;
 pub struct Job {
     /// Its id.
     pub id: u64,
-    /// `merge`, `flatten`, `seal` or `repair`.
+    /// `merge`, `flatten`, `seal`, `repair`, `drain`, `rebalance` or `relocate`.
     pub kind: &'static str,
-    /// The volume or snapshot that it works on.
+    /// The volume, snapshot or server that it works on.
     pub subject: String,
-    /// For a flatten or a seal, the id of its volume.
+    /// For a flatten, a seal or a relocation, the id of its volume.
     pub volume_id: Option<u64>,
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     pub state: &'static str,
@@ -29,6 +31,33 @@ pub struct Job {
     pub error: Option<String>,
     /// Its creation time in nanoseconds since 1970.
     pub created_ns: u64,
+    /// Seconds until a running drain, rebalance or relocation ends, at its average rate so far.
+    pub seconds_left: Option<u64>,
+}
+
+impl Job {
+    /// True for the states that a job never leaves.
+    pub fn is_final(&self) -> bool {
+        [JobState::Done, JobState::Failed, JobState::Cancelled].iter().any(|state| state.name() == self.state)
+    }
+}
+
+impl From<&MoveInfo> for Job {
+    fn from(job: &MoveInfo) -> Self {
+        Self {
+            id: job.id,
+            kind: job.kind.name(),
+            subject: job.subject.clone(),
+            volume_id: if let MoveKind::Relocate(volume) = job.kind { Some(volume.0) } else { None },
+            state: job.state.name(),
+            agent: None,
+            done_bytes: job.done,
+            total_bytes: job.total,
+            error: None,
+            created_ns: job.created_ns,
+            seconds_left: job.seconds_left,
+        }
+    }
 }
 
 impl From<&JobInfo> for Job {
@@ -44,8 +73,44 @@ impl From<&JobInfo> for Job {
             total_bytes: job.total,
             error: job.error.clone(),
             created_ns: job.created_ns,
+            seconds_left: None,
         }
     }
+}
+
+/// All jobs that are kept, or only the unfinished ones, by id.
+pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
+    let (jobs, moves) = futures::try_join!(cluster.jobs(unfinished), cluster.moves(unfinished))?;
+    let mut all: Vec<Job> = jobs.iter().map(Job::from).chain(moves.iter().map(Job::from)).collect();
+    all.sort_by_key(|job| job.id);
+    Ok(all)
+}
+
+/// One job of any kind.
+pub async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
+    match cluster.job(id).await {
+        Err(error) if error.is_not_found() => Ok(Job::from(&find_move(cluster, id).await?.ok_or(error)?)),
+        found => Ok(Job::from(&found?)),
+    }
+}
+
+async fn find_move(cluster: &Cluster, id: u64) -> Result<Option<MoveInfo>> {
+    Ok(cluster.moves(false).await?.into_iter().find(|job| job.id == id))
+}
+
+/// Sends a request that only the jobs of agents take. Of any other job, the refusal says what controls it.
+async fn control(cluster: &Cluster, id: u64, request: JobRequest) -> Result<Vec<JobInfo>> {
+    let error = match cluster.job_call(request).await {
+        Err(error) if error.is_not_found() => error,
+        outcome => return Ok(outcome?),
+    };
+    let kind = find_move(cluster, id).await?.ok_or(error)?.kind;
+    let how = match kind {
+        MoveKind::Drain(cs) => format!("`cairn rm-cs {0}` starts it and `cairn rm-cs --cancel {0}` stops it", cs.0),
+        MoveKind::Rebalance => "the parameter mds.rebalance.gap starts and stops it".to_owned(),
+        MoveKind::Relocate(_) => "it follows the tier and failure domain of its volume".to_owned(),
+    };
+    Err(MdsError::Refused(format!("job {id} ({}) cannot be cancelled or retried: {how}", kind.name())).into())
 }
 
 /// The jobs with these ids, in their order.
@@ -55,10 +120,10 @@ pub async fn get_all(cluster: &Cluster, ids: &[u64]) -> Result<Vec<JobInfo>> {
 
 /// Cancels a job and returns it. No data is lost.
 pub async fn cancel(cluster: &Cluster, id: u64) -> Result<JobInfo> {
-    Ok(cluster.job_call(JobRequest::Cancel { id }).await?.pop().ok_or(cairn_export::Error::Stale)?)
+    Ok(control(cluster, id, JobRequest::Cancel { id }).await?.pop().ok_or(cairn_export::Error::Stale)?)
 }
 
 /// Queues the work of a failed or cancelled job again. Returns the new jobs; none if the work is no longer needed.
 pub async fn retry(cluster: &Cluster, id: u64) -> Result<Vec<JobInfo>> {
-    Ok(cluster.job_call(JobRequest::Retry { id }).await?)
+    control(cluster, id, JobRequest::Retry { id }).await
 }

@@ -117,8 +117,15 @@ fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
     let stalled =
         poll("it names the hold", HANGS, || Some(job()).filter(|it| it["waits_for"].to_string().contains("hold")));
     assert!(stalled["state"] == "running" && stalled["chunks_left"] != 0, "{stalled}");
+    let listed =
+        poll("it is in the list of jobs", HANGS, || api.list("/jobs").into_iter().find(|it| it["kind"] == "drain"));
+    assert!(listed["state"] == "running" && listed["total_bytes"] != 0, "{listed}");
+    let id = listed["id"].to_string();
+    cluster.cairn(&["job", "cancel", &id]).must_fail("job cancel", 1, "rm-cs --cancel");
     api.delete(&path).expect(200);
     assert_eq!(job()["state"], "idle");
+    cluster.cairn(&["job", "wait", &id]).must_fail("job wait", 1, "was cancelled");
+    assert_eq!(Some(api.get(&format!("/jobs/{id}")).expect(200)), cluster.json(&["job", "show", &id]));
     hold(0);
     api.post(&path, json!({})).expect(202);
     let ended = poll("the drain ends", HANGS, || Some(job()).filter(|it| it["state"] != "running"));

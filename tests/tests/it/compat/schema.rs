@@ -97,6 +97,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::jobs::JobReply,
         cairn_wire::mds::jobs::JobRequest,
         cairn_wire::mds::jobs::JobState,
+        cairn_wire::mds::jobs::MoveKind,
         cairn_wire::mds::layers::ChainOf,
         cairn_wire::mds::layers::CutStatus,
         cairn_wire::mds::layers::LayerReply,

@@ -9,16 +9,17 @@ use cairn_client::cluster::host_name;
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
 use cairn_hosts::services::Kind;
-use cairn_types::format_size;
-use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobState};
+use cairn_types::{ClientId, format_size};
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Commands for jobs: the merges, flattens, seals and repairs that agents run.
+/// Commands for jobs: the merges, flattens, seals and repairs that agents run, and drains, rebalancing and
+/// relocations.
 #[derive(Subcommand, Debug)]
 pub enum JobVerb {
     /// Lists the unfinished jobs and the last 1,000 finished ones.
@@ -32,7 +33,7 @@ pub enum JobVerb {
         /// Id of the job.
         id: u64,
     },
-    /// Waits for jobs, or until none is left. Exits with 1 if one of them failed or was cancelled.
+    /// Waits for jobs, or until none is left for the agents. Exits with 1 if one of them failed or was cancelled.
     Wait {
         /// Ids of the jobs.
         ids: Vec<u64>,
@@ -56,19 +57,19 @@ pub enum JobVerb {
 pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
     context.with_cluster(async |client, cluster| match verb {
         JobVerb::List { unfinished } => {
-            print_many(context, &cluster.jobs(*unfinished).await?);
+            print_many(context, &jobs::list(cluster, *unfinished).await?);
             warn_without_agent(client, cluster).await
         }
         JobVerb::Show { id } => {
-            print_one(context, &cluster.job(*id).await?);
+            print_one(context, &jobs::get(cluster, *id).await?);
             Ok(())
         }
         JobVerb::Cancel { id } => {
-            print_one(context, &jobs::cancel(cluster, *id).await?);
+            print_one(context, &Job::from(&jobs::cancel(cluster, *id).await?));
             Ok(())
         }
         JobVerb::Retry { id } => {
-            let jobs = jobs::retry(cluster, *id).await?;
+            let jobs: Vec<Job> = jobs::retry(cluster, *id).await?.iter().map(Job::from).collect();
             if jobs.is_empty() {
                 eprintln!("the work of job {id} is no longer needed");
             }
@@ -101,22 +102,22 @@ pub(super) async fn report(
     warn_without_agent(client, cluster).await?;
     let jobs = match wait {
         true => self::wait(cluster, ids).await?,
-        false => jobs::get_all(cluster, ids).await?,
+        false => jobs::get_all(cluster, ids).await?.iter().map(Job::from).collect(),
     };
     conclude(context, &jobs)
 }
 
-async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<JobInfo>> {
+async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     for id in ids {
         let bar = super::snapshot::stream::progress_bar();
         finished.push(loop {
-            let job = cluster.job(*id).await?;
-            if job.state.is_final() {
+            let job = jobs::get(cluster, *id).await?;
+            if job.is_final() {
                 break job;
             }
-            bar.set_length(job.total.max(1));
-            bar.set_position(job.done);
+            bar.set_length(job.total_bytes.max(1));
+            bar.set_position(job.done_bytes);
             tokio::time::sleep(LOOK_EVERY).await;
         });
         bar.finish_and_clear();
@@ -125,7 +126,7 @@ async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<JobInfo>> {
 }
 
 /// A job may queue others, so this looks again until none is left.
-async fn wait_for_all(cluster: &Cluster) -> Result<Vec<JobInfo>> {
+async fn wait_for_all(cluster: &Cluster) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     loop {
         let ids: Vec<u64> = cluster.jobs(true).await?.iter().map(|job| job.id).collect();
@@ -136,12 +137,12 @@ async fn wait_for_all(cluster: &Cluster) -> Result<Vec<JobInfo>> {
     }
 }
 
-fn conclude(context: &Context, jobs: &[JobInfo]) -> Result<()> {
+fn conclude(context: &Context, jobs: &[Job]) -> Result<()> {
     if context.json() || !jobs.is_empty() {
         print_many(context, jobs);
     }
-    match jobs.iter().find(|job| matches!(job.state, JobState::Failed | JobState::Cancelled)) {
-        Some(JobInfo { id, error: Some(error), state: JobState::Failed, .. }) => {
+    match jobs.iter().find(|job| matches!(job.state, "failed" | "cancelled")) {
+        Some(Job { id, error: Some(error), state: "failed", .. }) => {
             bail!("job {id} failed: {error}; `cairn job retry {id}` runs it again")
         }
         Some(job) => bail!("job {} was cancelled", job.id),
@@ -166,40 +167,51 @@ pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) 
     Ok(())
 }
 
-fn to_json(job: &JobInfo) -> Value {
-    json!(Job::from(job))
+fn progress(job: &Job) -> String {
+    match job.total_bytes {
+        0 => "-".to_owned(),
+        total => format!("{} of {}", format_size(job.done_bytes), format_size(total)),
+    }
 }
 
-fn progress(job: &JobInfo) -> String {
-    if job.total == 0 { "-".to_owned() } else { format!("{} of {}", format_size(job.done), format_size(job.total)) }
+/// Rounded up, in one unit: it is an estimate.
+fn time_left(job: &Job) -> Option<String> {
+    Some(match job.seconds_left? {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
+        seconds @ ..172_800 => format!("{} h", seconds.div_ceil(3600)),
+        seconds => format!("{} d", seconds.div_ceil(86_400)),
+    })
 }
 
-fn print_one(context: &Context, job: &JobInfo) {
+fn print_one(context: &Context, job: &Job) {
     if context.json() {
-        return println!("{:#}", to_json(job));
+        return println!("{:#}", json!(job));
     }
     println!("job       {}", job.id);
-    println!("kind      {}", job.kind.name());
+    println!("kind      {}", job.kind);
     println!("subject   {}", escape(&job.subject));
-    println!("state     {}", job.state.name());
+    println!("state     {}", job.state);
     println!("progress  {}", progress(job));
+    time_left(job).iter().for_each(|time| println!("left      {time}"));
     println!("created   {}", format_time(job.created_ns));
-    job.owner.iter().for_each(|owner| println!("agent     {owner}"));
+    job.agent.iter().for_each(|agent| println!("agent     {}", ClientId(*agent)));
     job.error.iter().for_each(|error| println!("error     {}", escape(error)));
 }
 
-fn print_many(context: &Context, jobs: &[JobInfo]) {
+fn print_many(context: &Context, jobs: &[Job]) {
     if context.json() {
-        return println!("{:#}", jobs.iter().map(to_json).collect::<Value>());
+        return println!("{:#}", json!(jobs));
     }
-    println!("{:>6}  {:<8} {:<10} {:<22} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS");
+    println!("{:>6}  {:<9} {:<10} {:<22} {:<7} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS", "LEFT");
     for job in jobs {
         println!(
-            "{:>6}  {:<8} {:<10} {:<22} {}",
+            "{:>6}  {:<9} {:<10} {:<22} {:<7} {}",
             job.id,
-            job.kind.name(),
-            job.state.name(),
+            job.kind,
+            job.state,
             progress(job),
+            time_left(job).as_deref().unwrap_or("-"),
             escape(&job.subject)
         );
     }

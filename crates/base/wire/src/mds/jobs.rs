@@ -1,7 +1,7 @@
 //! Jobs: long operations that agents claim from the metadata servers and resume after a crash.
 
 use super::stripes::SealEffort;
-use cairn_types::{ClientId, LayerId, VolumeId};
+use cairn_types::{ClientId, CsId, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The purpose under which an agent opens its session.
@@ -126,7 +126,50 @@ pub struct JobInfo {
     pub created_ns: u64,
 }
 
-/// Requests about jobs, all answered by [`JobReply::Jobs`]. New variants go at the end.
+/// Why replicas move. New variants go at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveKind {
+    /// This chunk server is being emptied.
+    Drain(CsId),
+    /// The chunk servers of a tier are filled unevenly.
+    Rebalance,
+    /// This volume or file has another tier or failure domain.
+    Relocate(VolumeId),
+}
+
+impl MoveKind {
+    /// The name shown to users.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Drain(_) => "drain",
+            Self::Rebalance => "rebalance",
+            Self::Relocate(_) => "relocate",
+        }
+    }
+}
+
+/// A job that moves replicas. The metadata servers run it themselves. Of [`cairn_types::Level::MOVE_JOBS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveInfo {
+    /// Its id, from the same series as [`JobInfo::id`].
+    pub id: u64,
+    /// What it does.
+    pub kind: MoveKind,
+    /// What it is about, for people.
+    pub subject: String,
+    /// Running, done or cancelled.
+    pub state: JobState,
+    /// Bytes moved.
+    pub done: u64,
+    /// Bytes to move in all; zero until they are counted.
+    pub total: u64,
+    /// Time until it ends at its average rate so far; none before anything has moved.
+    pub seconds_left: Option<u64>,
+    /// Nanoseconds since 1970.
+    pub created_ns: u64,
+}
+
+/// Requests about jobs, answered by [`JobReply::Jobs`] unless they say otherwise. New variants go at the end.
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobRequest {
@@ -146,6 +189,8 @@ pub enum JobRequest {
     Cancel { id: u64 },
     /// Queues the work of a failed or cancelled job again; answered by the new jobs, if any is still needed.
     Retry { id: u64 },
+    /// The jobs that move replicas, or only the unfinished ones; answered by [`JobReply::Moves`].
+    Moves { unfinished: bool },
 }
 
 /// Replies to [`JobRequest`]. New variants go at the end.
@@ -153,11 +198,13 @@ pub enum JobRequest {
 pub enum JobReply {
     /// Jobs, by id.
     Jobs(Vec<JobInfo>),
+    /// Jobs that move replicas, by id.
+    Moves(Vec<MoveInfo>),
 }
 
 impl JobRequest {
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Get { .. } | Self::List { .. } | Self::Peek)
+        matches!(self, Self::Get { .. } | Self::List { .. } | Self::Peek | Self::Moves { .. })
     }
 }

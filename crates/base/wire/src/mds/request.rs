@@ -602,6 +602,7 @@ impl MdsRequest {
                 | layers::LayerRequest::BeginWrites { .. }
                 | layers::LayerRequest::Continuity { .. },
             ) => Level::CONTINUITY,
+            Self::Job(jobs::JobRequest::Moves { .. }) => Level::MOVE_JOBS,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,

@@ -30,7 +30,7 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn note_row(&mut self, key: &[u8]) {
         let change = match key[0] {
             keys::EXTRAS => Change::Volume(VolumeId(keys::number(key, 1))),
-            keys::JOB if keys::number(key, 1) != 0 => Change::Job(keys::number(key, 1)),
+            keys::JOB | keys::MOVE if keys::number(key, 1) != 0 => Change::Job(keys::number(key, 1)),
             keys::TEMPLATE => Change::Templates,
             keys::SERVICE => Change::Key(String::from_utf8_lossy(&key[1..]).into_owned()),
             _ => return,

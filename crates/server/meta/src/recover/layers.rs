@@ -90,9 +90,20 @@ impl Recovery<'_> {
         }
         self.drop_remnants(&mut layers);
         use keys::{CHILD, CUT, DATA_ROLE, JOB, LAYER, PIN, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER};
-        for table in
-            [CHILD, keys::CONTINUITY, CUT, DATA_ROLE, JOB, LAYER, PIN, RECEIVE, SNAPSHOT, UNFINISHED_JOB, VOLUME_LAYER]
-        {
+        for table in [
+            CHILD,
+            keys::CONTINUITY,
+            CUT,
+            DATA_ROLE,
+            JOB,
+            LAYER,
+            keys::MOVE,
+            PIN,
+            RECEIVE,
+            SNAPSHOT,
+            UNFINISHED_JOB,
+            VOLUME_LAYER,
+        ] {
             self.clear(table);
         }
         for (key, _) in self.scan(keys::EXTRAS) {

@@ -60,6 +60,7 @@ impl<K: Kv> Meta<K> {
         self.run_relocation();
         self.run_balance();
         self.finish_drains();
+        crate::moves::follow(self);
         self.report_repair();
         self.tell_offline();
         self.tell_health();

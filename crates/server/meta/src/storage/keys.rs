@@ -91,7 +91,9 @@ pub const CUT: u8 = b't';
 pub const RECEIVE: u8 = b'p';
 /// Job of the agents: job; job 0: the last id given out.
 pub const JOB: u8 = b'j';
-/// Unfinished job: zero, job.
+/// Job that moves replicas: job.
+pub const MOVE: u8 = b'>';
+/// Unfinished job: zero, job; one that moves replicas: one, job.
 pub const UNFINISHED_JOB: u8 = b'q';
 /// Template: name.
 pub const TEMPLATE: u8 = b'm';

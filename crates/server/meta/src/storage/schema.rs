@@ -3,6 +3,7 @@
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
+use crate::moves::Move;
 use crate::nodes::{lineage::Known, removal::Survey};
 use crate::packs::{Pack, PackSums};
 use crate::redundancy::out_of_space::Usage;
@@ -81,6 +82,7 @@ records! {
     Pack,
     PackSums,
     Pointer,
+    Move,
     Sealed,
     ServiceValue,
     Settings,

@@ -6,6 +6,7 @@ mod health_events;
 mod leases;
 mod mds_health;
 mod misc;
+mod moves;
 mod namespace;
 mod quota;
 mod rebalance;

@@ -1,11 +1,12 @@
-//! Jobs. A tag-limited token sees only the flatten jobs of its volumes: a merge may involve the volumes of others.
+//! Jobs. A tag-limited token sees only the jobs about one of its volumes: a merge may involve the volumes of others.
 
 use crate::prelude::*;
 use cairn_admin::access::Scope;
 use cairn_admin::jobs::{self, Job};
 use cairn_admin::{Error, Local, volumes};
+use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
-use cairn_wire::mds::jobs::{JobInfo, JobKind};
+use cairn_wire::mds::jobs::JobInfo;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -30,32 +31,25 @@ pub(super) struct QueuedJobs {
 
 impl QueuedJobs {
     pub(super) fn accepted(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> (StatusCode, Json<Self>) {
-        (StatusCode::ACCEPTED, Json(Self { jobs: visible(core, scope, jobs) }))
+        (StatusCode::ACCEPTED, Json(Self { jobs: visible(core, scope, jobs.iter().map(Job::from).collect()) }))
     }
 }
 
-fn visible(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> Vec<Job> {
+fn visible(core: &Core, scope: &Scope, mut jobs: Vec<Job>) -> Vec<Job> {
     let volumes = core.cache.volumes();
-    let is_visible = |job: &&JobInfo| match job.kind {
-        _ if !scope.is_limited() => true,
-        JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
-            volumes.get(volume).is_some_and(|it| it.is_in(scope))
-        }
-        JobKind::Merge { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
-    };
-    jobs.iter().filter(is_visible).map(Job::from).collect()
+    let is_in_scope = |volume: u64| volumes.get(VolumeId(volume)).is_some_and(|it| it.is_in(scope));
+    jobs.retain(|job| !scope.is_limited() || job.volume_id.is_some_and(is_in_scope));
+    jobs
 }
 
-async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<JobInfo> {
+async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<Job> {
     let hidden = || Error::from(MdsError::NotFound(format!("job {id}")));
     let found = async {
-        let job = local.cluster.job(id).await?;
-        match job.kind {
+        let job = jobs::get(&local.cluster, id).await?;
+        match job.volume_id {
             _ if !scope.is_limited() => Ok(job),
-            JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => {
-                volumes::find(&local.cluster, scope, &volume.0.to_string()).await.map(|_| job)
-            }
-            JobKind::Merge { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => Err(hidden()),
+            Some(volume) => volumes::find(&local.cluster, scope, &volume.to_string()).await.map(|_| job),
+            None => Err(hidden()),
         }
     };
     found.await.map_err(|error| if error.is_not_found() { hidden() } else { error })
@@ -70,14 +64,14 @@ async fn list_jobs(
     Query(query): Query<JobQuery>,
 ) -> ApiResult<Json<Page<Job>>> {
     app.cache.catch_up().await?;
-    let all = app.run(async move |local| Ok(local.cluster.jobs(query.unfinished == Some(true)).await?)).await?;
-    page.of(visible(&app, &caller.scope, &all), |job| std::cmp::Reverse(job.id)).map(Json)
+    let all = app.run(async move |local| jobs::list(&local.cluster, query.unfinished == Some(true)).await).await?;
+    page.of(visible(&app, &caller.scope, all), |job| std::cmp::Reverse(job.id)).map(Json)
 }
 
 /// Shows one job.
 #[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = u64, Path)), responses((status = 200, body = Job)))]
 async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
-    Ok(Json(Job::from(&app.run(async move |local| find(&local, &caller.scope, id).await).await?)))
+    Ok(Json(app.run(async move |local| find(&local, &caller.scope, id).await).await?))
 }
 
 /// Cancels a job. No data is lost.

@@ -3,7 +3,7 @@
 use crate::{Cluster, Error};
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
-use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest};
+use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest, MoveInfo};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest, SnapshotInfo};
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
 
@@ -138,7 +138,18 @@ impl Cluster {
         self.job_call(JobRequest::Get { id }).await?.pop().ok_or(Error::Stale)
     }
 
-    /// All jobs that are kept, or only the unfinished ones.
+    /// The jobs that move replicas, or only the unfinished ones.
+    pub async fn moves(&self, unfinished: bool) -> Result<Vec<MoveInfo>, Error> {
+        if !self.reaches(cairn_types::Level::MOVE_JOBS, std::time::Duration::ZERO).await? {
+            return Ok(Vec::new());
+        }
+        match self.call(MdsRequest::Job(JobRequest::Moves { unfinished })).await? {
+            MdsReply::Job(JobReply::Moves(moves)) => Ok(moves),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// All jobs of agents that are kept, or only the unfinished ones.
     pub async fn jobs(&self, unfinished: bool) -> Result<Vec<JobInfo>, Error> {
         let mut all: Vec<JobInfo> = Vec::new();
         while self.has_layers().await? {

@@ -1,0 +1,221 @@
+//! Drains, rebalancing and relocations as jobs. They only watch: `redundancy` decides what moves.
+//!
+//! A job is written when it begins and ends. The progress of a drain or a rebalance is computed from the servers'
+//! figures when somebody asks. That of a relocation is counted by passes over the chunks of its volume.
+
+use crate::jobs::HISTORY_MAX;
+use crate::redundancy::placement::domain_of;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Balance, Inode, Standing};
+use crate::storage::versioned::{DataRole, decode_row};
+use cairn_types::{InodeId, Level, VolumeId};
+use cairn_wire::mds::CsStats;
+use cairn_wire::mds::jobs::{JobState, MoveInfo, MoveKind};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The owner of these jobs in the index of unfinished ones.
+const INDEX: u64 = 1;
+/// Relocations that are jobs at a time. Further ones become jobs as these end.
+const RELOCATIONS_MAX: usize = 32;
+/// Chunks that all relocations together count in one tick.
+const STEP_CHUNKS_MAX: usize = 512;
+/// Jobs in one answer, and unfinished ones.
+const JOBS_MAX: usize = 4096;
+/// Basis points in a whole.
+const WHOLE: u64 = 10_000;
+
+/// A job that moves replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Move {
+    kind: MoveKind,
+    subject: String,
+    state: JobState,
+    created_ns: u64,
+    /// When it began, on the clock of ticks.
+    began_ns: u64,
+    /// The most bytes that were left to move.
+    total: u64,
+    /// Bytes left as of the last complete pass, or of its end.
+    left: u64,
+    /// The next chunk of the present pass, and the bytes that this has found so far.
+    pass: (VolumeId, u64, u64),
+}
+
+fn unfinished<K: Kv>(meta: &Meta<K>) -> Vec<(u64, Move)> {
+    let read = |id: u64| (id, meta.row(&keys::one(keys::MOVE, id)).expect("the index names jobs that exist"));
+    meta.index_of(keys::UNFINISHED_JOB, INDEX, 0, JOBS_MAX).into_iter().map(read).collect()
+}
+
+pub(crate) fn list<K: Kv>(meta: &Meta<K>, only_unfinished: bool) -> Vec<MoveInfo> {
+    let all = || meta.kv.scan(&[keys::MOVE], &[keys::MOVE + 1], JOBS_MAX).into_iter();
+    let jobs = match only_unfinished {
+        true => unfinished(meta),
+        false => all().map(|(key, value)| (keys::number(&key, 1), decode_row(&value))).collect(),
+    };
+    let describe = |(id, job): (u64, Move)| {
+        let left = if job.state.is_final() { job.left } else { bytes_left(meta, &job) };
+        let (done, spent) = (job.total.saturating_sub(left), (meta.globals.clock_ns - job.began_ns) / 1_000_000_000);
+        let seconds_left = (u128::from(spent) * u128::from(left)).checked_div(done.into());
+        let seconds_left = seconds_left.and_then(|it| it.try_into().ok()).filter(|_| !job.state.is_final());
+        let Move { kind, subject, state, created_ns, .. } = job;
+        MoveInfo { id, kind, subject, state, done, total: done + left, seconds_left, created_ns }
+    };
+    jobs.into_iter().map(describe).collect()
+}
+
+pub(crate) fn forget_if_finished<K: Kv>(meta: &mut Meta<K>, id: u64) {
+    if meta.row::<Move>(&keys::one(keys::MOVE, id)).is_some_and(|job| job.state.is_final()) {
+        meta.delete(&keys::one(keys::MOVE, id));
+    }
+}
+
+/// Begins and ends jobs as the cluster does, and counts on.
+pub(crate) fn follow<K: Kv>(meta: &mut Meta<K>) {
+    if meta.level() < Level::MOVE_JOBS {
+        return;
+    }
+    let mut jobs = unfinished(meta);
+    let relocations =
+        |jobs: &[(u64, Move)]| jobs.iter().filter(|it| matches!(it.1.kind, MoveKind::Relocate(_))).count();
+    for kind in under_way(meta) {
+        let is_new = jobs.iter().all(|(_, job)| job.kind != kind) && jobs.len() < JOBS_MAX;
+        if is_new && (!matches!(kind, MoveKind::Relocate(_)) || relocations(&jobs) < RELOCATIONS_MAX) {
+            jobs.push(begin(meta, kind));
+        }
+    }
+    let step = STEP_CHUNKS_MAX / relocations(&jobs).max(1);
+    for (id, before) in jobs {
+        let mut job = Move { state: state_of(meta, before.kind), ..before.clone() };
+        match (job.state, job.kind) {
+            (JobState::Running, MoveKind::Relocate(volume)) => count_on(meta, volume, &mut job, step),
+            (JobState::Running, _) => {}
+            (JobState::Done, MoveKind::Drain(_) | MoveKind::Relocate(_)) => job.left = 0,
+            _ => job.left = bytes_left(meta, &job),
+        }
+        if job != before {
+            meta.put_row(&keys::one(keys::MOVE, id), &job);
+        }
+        if job.state.is_final() {
+            meta.delete(&keys::two(keys::UNFINISHED_JOB, INDEX, id));
+            if id + HISTORY_MAX <= meta.last_job() {
+                forget_if_finished(meta, id);
+            }
+        }
+    }
+}
+
+fn under_way<K: Kv>(meta: &Meta<K>) -> Vec<MoveKind> {
+    let draining = meta.servers.iter().filter(|(_, server)| server.draining && !server.dropped);
+    let scans = meta.kv.scan(&keys::one(keys::RELOCATE, 1), &[keys::RELOCATE + 1], RELOCATIONS_MAX);
+    let owner = |data: VolumeId| match meta.role(data) {
+        Some(DataRole::Layer(layer)) => meta.layer(layer).map_or(data, |layer| layer.volume),
+        _ => data,
+    };
+    let relocating = scans.iter().map(|(key, _)| MoveKind::Relocate(owner(VolumeId(keys::number(key, 1)))));
+    let all = draining.map(|(cs, _)| MoveKind::Drain(*cs)).chain([MoveKind::Rebalance]).chain(relocating);
+    all.filter(|kind| state_of(meta, *kind) == JobState::Running).collect()
+}
+
+fn state_of<K: Kv>(meta: &Meta<K>, kind: MoveKind) -> JobState {
+    let runs = match kind {
+        MoveKind::Drain(cs) => match meta.servers.get(&cs).filter(|server| !server.dropped) {
+            Some(server) if !server.draining => return JobState::Cancelled,
+            server => server.is_some(),
+        },
+        MoveKind::Rebalance => matches!(meta.record(&[keys::BALANCE]), Some(Balance::Moving { .. })),
+        MoveKind::Relocate(volume) => !relocating(meta, volume).is_empty(),
+    };
+    if runs { JobState::Running } else { JobState::Done }
+}
+
+fn begin<K: Kv>(meta: &mut Meta<K>, kind: MoveKind) -> (u64, Move) {
+    let subject = match kind {
+        MoveKind::Drain(cs) => format!("{cs} on {}", meta.servers[&cs].location.host_name),
+        MoveKind::Rebalance => "the cluster".to_owned(),
+        MoveKind::Relocate(volume) => meta.owner_name(volume),
+    };
+    let (id, created_ns, began_ns) = (meta.next_job(), meta.globals.wall_ns, meta.globals.clock_ns);
+    let (state, pass) = (JobState::Running, Default::default());
+    let mut job = Move { kind, subject, state, created_ns, began_ns, total: 0, left: 0, pass };
+    job.total = bytes_left(meta, &job);
+    meta.put_row(&keys::one(keys::MOVE, id), &job);
+    meta.put_row(&keys::two(keys::UNFINISHED_JOB, INDEX, id), &id);
+    (id, job)
+}
+
+fn bytes_left<K: Kv>(meta: &Meta<K>, job: &Move) -> u64 {
+    match job.kind {
+        MoveKind::Drain(cs) => meta.servers.get(&cs).map_or(0, |server| server.stats.used),
+        MoveKind::Rebalance => {
+            let mut tiers = BTreeMap::<u8, Vec<&CsStats>>::new();
+            for server in meta.servers.values().filter(|server| server.standing() == Standing::Good) {
+                tiers.entry(server.tier).or_default().push(&server.stats);
+            }
+            tiers.values().map(|servers| imbalance(servers, meta.balance_slack())).sum()
+        }
+        MoveKind::Relocate(_) => job.left,
+    }
+}
+
+/// The fewest bytes that must move until the fills of all servers lie within `slack` basis points.
+fn imbalance(servers: &[&CsStats], slack: u64) -> u64 {
+    let level = |stats: &CsStats, fill: u64| (u128::from(stats.capacity) * u128::from(fill) / u128::from(WHOLE)) as u64;
+    let lacking = |low: u64| servers.iter().map(|it| level(it, low).saturating_sub(it.used)).sum::<u64>();
+    let excess = |low: u64| servers.iter().map(|it| it.used.saturating_sub(level(it, low + slack))).sum::<u64>();
+    // One rises with the lower end of the range and the other falls, so the larger is least where they cross.
+    let (mut low, mut high) = (0, WHOLE);
+    while low + 1 < high {
+        let middle = low.midpoint(high);
+        *if lacking(middle) < excess(middle) { &mut low } else { &mut high } = middle;
+    }
+    [low, high].map(|end| lacking(end).max(excess(end))).into_iter().min().unwrap_or(0)
+}
+
+/// The data volumes of a volume that have misplaced replicas.
+fn relocating<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
+    let all = meta.layers_of(volume).map(|(_, layer)| layer.data).chain([volume]);
+    all.filter(|data| meta.kv.get(&keys::one(keys::RELOCATE, data.0)).is_some()).collect()
+}
+
+/// Counts the misplaced replicas of the next `step` chunks, each with the whole size of a chunk.
+fn count_on<K: Kv>(meta: &Meta<K>, volume: VolumeId, job: &mut Move, mut step: usize) {
+    let (from_volume, from_index, mut found) = job.pass;
+    for data in relocating(meta, volume).range(from_volume..).copied() {
+        let Some(Inode { policy, .. }) = meta.record(&keys::inode(InodeId(data.0))) else { continue };
+        let from = keys::chunk(data, if data == from_volume { from_index } else { 0 });
+        for (key, _) in meta.kv.scan(&from, &keys::after(&keys::one(keys::CHUNK, data.0)), step + 1) {
+            let index = keys::number(&key, 9);
+            if step == 0 {
+                job.pass = (data, index, found);
+                return;
+            }
+            step -= 1;
+            let chunk = meta.chunk(data, index).expect("listed above");
+            let on_tier = chunk.currents().filter(|cs| !meta.is_off_tier(*cs, &policy));
+            let placed: BTreeSet<_> = on_tier.map(|cs| domain_of(meta.slots(), cs, policy.domain as usize)).collect();
+            let wanted = chunk.currents().count().min(policy.replicas.into());
+            found += wanted.saturating_sub(placed.len()) as u64 * policy.chunk_size();
+        }
+    }
+    (job.left, job.total, job.pass) = (found, job.total.max(found), Default::default());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_imbalance_is_what_must_move_until_the_fills_are_close() {
+        let of = |used: &[u64]| {
+            let stats: Vec<_> =
+                used.iter().map(|used| CsStats { capacity: 10_000, used: *used, ..CsStats::default() }).collect();
+            imbalance(&stats.iter().collect::<Vec<_>>(), 500)
+        };
+        assert_eq!([of(&[]), of(&[7000]), of(&[3000, 3500])], [0; 3]);
+        assert_eq!(of(&[0, 4500]), 2000);
+        assert_eq!(of(&[0, 4500, 4500, 4500]), 3000);
+    }
+}
