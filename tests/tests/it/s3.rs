@@ -8,6 +8,7 @@ mod http;
 mod objects;
 mod secrets;
 mod sharing;
+mod splitting;
 mod tools;
 
 use cairn_s3::signer::Signer;

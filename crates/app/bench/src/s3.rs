@@ -20,6 +20,8 @@ const CONNECTIONS: usize = 16;
 const SIZE_DEFAULT: u64 = 5 << 30;
 /// Objects in the large bucket at the default size.
 const OBJECTS_DEFAULT: u64 = 1_000_000;
+/// The rate of PUTs in it is compared with that at so many objects.
+const KEYS_FEW: u64 = 10_000;
 /// Each measurement of a rate writes at most this many bytes.
 const WRITTEN_MAX: u64 = 1 << 30;
 
@@ -168,11 +170,12 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
         let put = |client: &Client<'_>, n: u64| client.put(&format!("/many/{}", key(from + n)), 16, "sixteen bytes...");
         cairn.load(to - from, Duration::MAX, put).map(|(_, rate)| rate)
     };
-    let (client, sample) = (cairn.connect(), count / 20);
+    // The late sample is long, so that it includes the sweeps of the index.
+    let (client, few, sample) = (cairn.connect(), KEYS_FEW.min(count / 10), count / 4);
     client.put("/many", 0, "")?;
-    fill(0, count / 10)?;
-    let early = fill(count / 10, count / 10 + sample)?;
-    fill(count / 10 + sample, count)?;
+    fill(0, few)?;
+    let early = fill(few, 2 * few)?;
+    fill(2 * few, count)?;
     let late = fill(count, count + sample)?;
     let time_page = |n: u32| {
         let begun = Instant::now();
@@ -185,7 +188,7 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
         (format!("median of 21; longest {:.0} ms", times[20]), format!("{late:.0}/s and {early:.0}/s"));
     Ok([
         Line::new(&format!("page of 1,000 among {count} keys"), times[10], "ms", Goal::AtMost, 50.0, page_note),
-        Line::new(&format!("PUT at {count} keys / at a tenth"), late / early, "x", Goal::AtLeast, 1.0, put_note),
+        Line::new(&format!("PUT at {count} keys / at {few}"), late / early, "x", Goal::AtLeast, 0.8, put_note),
     ])
 }
 

@@ -109,6 +109,8 @@ pub struct Status {
     pub gateways: Vec<GatewayInfo>,
     /// The number of shards; zero until the first bucket is created.
     pub shards: usize,
+    /// The number that splits will raise it to; the same when none is in progress.
+    pub shards_wanted: usize,
     /// The shards whose index is held by a gateway.
     pub shards_served: usize,
     /// The erasure coding scheme of the store, such as `3+2`, if it has one.
@@ -424,7 +426,8 @@ impl Catalog {
     /// The gateways, and the sums of the store.
     pub async fn status(&self) -> Result<Status, Error> {
         let (view, gateways, usage) = (self.refresh().await?, self.gateways().await?, self.usage().await?);
-        let (indexes, mut shards_served) = (self.layout().await?.map(|layout| layout.indexes).unwrap_or_default(), 0);
+        let (indexes, wanted) = self.layout().await?.map(|it| (it.indexes, it.wanted)).unwrap_or_default();
+        let mut shards_served = 0;
         for volume in &indexes {
             let reply = self.handle.call(MdsRequest::VolumeGet { name: volume.0.to_string() }).await?;
             shards_served += usize::from(matches!(reply, MdsReply::Volume(info) if info.holder.is_some()));
@@ -441,6 +444,7 @@ impl Catalog {
         Ok(Status {
             gateways: gateways.iter().map(describe).collect(),
             shards: indexes.len(),
+            shards_wanted: wanted.into(),
             shards_served,
             encoding: settings.encoding.map(|it| it.to_string()),
             replicas: settings.redundancy.map(|it| it.to_string()),

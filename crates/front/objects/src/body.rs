@@ -7,7 +7,7 @@ use crate::{Error, Found, Objects, lock};
 use bytes::Bytes;
 use cairn_env::{Buf, BufMut};
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Mutex;
@@ -47,6 +47,34 @@ pub struct Body {
     pub(crate) size: u64,
     pub(crate) last_piece: Option<(Piece, Buf)>,
     hold: Hold,
+}
+
+impl Body {
+    /// Copies the stored pieces to `shard`, if a split has moved the key there since the first was written.
+    pub(crate) async fn follow(&mut self, shard: u16) -> Result<(), Error> {
+        let (objects, from, blob) = (self.hold.0.clone(), self.hold.1.0, self.blob);
+        if from == shard {
+            return Ok(());
+        }
+        let hold = Hold::new(&objects, shard, blob.body);
+        let copy = |number| copy_piece(objects.clone(), (from, shard), blob, number);
+        let stored = self.last_piece.as_ref().map_or(0, |(last, _)| last.number);
+        futures::stream::iter(0..stored).map(copy).buffered(WINDOW).try_collect::<()>().await?;
+        self.hold = hold;
+        Ok(())
+    }
+}
+
+/// Copies a whole piece with its checksums and tags.
+async fn copy_piece(objects: Objects, (from, to): (u16, u16), blob: Blob, number: u32) -> Result<(), Error> {
+    let request = Request::Read { blob, number, first: 0, count: BLOCKS_PER_PIECE };
+    let (Reply::Data(sums), data) = objects.send(Call { shard: from, request, piece: None }, Buf::default()).await?
+    else {
+        return Err(Error::unexpected_reply());
+    };
+    let call = Call { shard: to, request: Request::Append, piece: Some(Piece { blob, number, sums }) };
+    let permit = objects.admit(&data).await;
+    objects.send_with(call, data, permit).await.map(drop)
 }
 
 /// Writes a body.

@@ -6,6 +6,8 @@
 use crate::encryption::KnownKeys;
 use crate::model::{Grant, Usage, Versioning};
 use crate::scheme::{SCHEME, Scheme, template_settings};
+use crate::shard_map::ShardMap;
+use crate::splits::read_layout;
 use crate::{index, lock, random_u64};
 use cairn_export::Cluster;
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
@@ -40,7 +42,7 @@ const NAME_MAX: usize = 256;
 /// Quotas are checked against usage that is at most this old.
 const USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// The shards of the store. It is written once.
+/// The shards of the store. It is written once, and the later shards are in a record of their own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// Random; part of the names of the store's volumes.
@@ -49,6 +51,23 @@ pub struct Layout {
     pub indexes: Vec<VolumeId>,
     /// The template of the store's volumes.
     pub template: Option<String>,
+    /// How many of the indexes came from splits.
+    #[serde(skip)]
+    pub added: u16,
+    /// Shards are split until there are so many.
+    #[serde(skip)]
+    pub wanted: u16,
+}
+
+impl Layout {
+    pub(crate) fn map(&self) -> ShardMap {
+        let count = self.indexes.len() as u16;
+        ShardMap { first: count - self.added, count }
+    }
+
+    pub(crate) fn index_name(&self, shard: u16) -> String {
+        format!("{VOLUME_PREFIX}{}-{shard}-index", self.id)
+    }
 }
 
 /// A running gateway.
@@ -386,7 +405,7 @@ impl Catalog {
 
     /// The shards; none before the first bucket was created.
     pub async fn layout(&self) -> Result<Option<Layout>, Error> {
-        Ok(self.store.get(LAYOUT).await?.map(|it| it.value))
+        read_layout(&self.store).await
     }
 
     pub(crate) async fn create_layout(&self, shards: u16, template: Option<String>) -> Result<Layout, Error> {
@@ -395,7 +414,7 @@ impl Catalog {
         }
         let (store, id) = (self.store.clone(), format!("{:08x}", random_u64() as u32));
         let create = self.handle.run(async move |local: Local| {
-            let mut layout = Layout { id, indexes: Vec::new(), template };
+            let mut layout = Layout { id, indexes: Vec::new(), template, added: 0, wanted: shards };
             let outcome = async {
                 // The encoding of a template becomes the store's. An index is never erasure-coded.
                 let encoding = template_settings(&local.cluster, layout.template.as_deref()).await?.encoding;
@@ -403,8 +422,7 @@ impl Catalog {
                 let scheme = if encoding.is_some() { store.update(SCHEME, or_template).await? } else { None };
                 let settings = scheme.map(Scheme::replicated).unwrap_or_default();
                 for shard in 0..shards {
-                    let (name, template) =
-                        (format!("{VOLUME_PREFIX}{}-{shard}-index", layout.id), layout.template.clone());
+                    let (name, template) = (layout.index_name(shard), layout.template.clone());
                     layout
                         .indexes
                         .push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template, settings).await?);
@@ -474,8 +492,9 @@ impl Catalog {
 
     /// Deletes a bucket if it still has this epoch, and has the shards remove its content. Returns whether it did.
     pub(crate) async fn remove_bucket(&self, bucket: &Bucket, epoch: Option<u64>) -> Result<bool, Error> {
-        let shards = self.layout().await?.map_or(0, |layout| layout.indexes.len() as u16);
         let plan = move |view: Arc<View>| async move {
+            // A split changes the generation, so this is read again after one.
+            let shards = self.layout().await?.map_or(0, |layout| layout.map().count);
             let current = view.bucket(&bucket.name).await?;
             if !current.is_some_and(|it| it.id == bucket.id && epoch.is_none_or(|epoch| epoch == it.epoch)) {
                 return Ok::<_, Error>((None, false));
@@ -530,6 +549,7 @@ mod tests {
     #[test]
     fn records_have_their_documented_form() {
         keeps::<Layout>(r#"{"id":"0a1b2c3d","indexes":[7,8],"template":null}"#);
+        keeps::<crate::splits::Splits>(r#"{"wanted":4,"indexes":[9]}"#);
         keeps::<Gateway>(r#"{"id":"01","host":"a","endpoint":"http://10.0.0.1:9000","link":"10.0.0.1:41000"}"#);
         keeps::<User>(concat!(
             r#"{"id":"02","name":"ann","email":null,"disabled":false,"created_ms":1,"#,

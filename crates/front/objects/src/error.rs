@@ -43,6 +43,9 @@ pub enum Error {
     Conflict,
     #[error("the body was discarded because its transfer was interrupted for too long")]
     BodyExpired,
+    /// The request was not carried out. From level 4.
+    #[error("the shard has been split")]
+    Split,
 }
 
 impl Error {

@@ -8,10 +8,17 @@ pub const UPLOADS: u8 = b'u';
 pub const GARBAGE: u8 = b'g';
 pub const SEGMENTS: u8 = b's';
 pub const USAGE: u8 = b'b';
+pub const CLOSED: u8 = b'c';
 /// The last sequence number.
 pub const SEQUENCE: &[u8] = b"#sequence";
 /// The random value that marks the valid records of the log.
 pub const SALT: &[u8] = b"#salt";
+/// The start of the keys of deferred changes.
+pub const DEFERRED: &[u8] = b"#deferred";
+/// Which keys the shard has, unless it is as the store began.
+pub const SHARE: &[u8] = b"#share";
+/// Where the removal of the keys that a split has moved goes on.
+pub const PRUNED: &[u8] = b"#pruned";
 
 /// A table and a number: a bucket in most tables.
 pub fn numbered(table: u8, number: u64) -> Vec<u8> {
@@ -69,7 +76,7 @@ pub fn number_of(key: &[u8]) -> Result<u64, Error> {
 }
 
 pub fn closed(bucket: u64) -> Vec<u8> {
-    numbered(b'c', bucket)
+    numbered(CLOSED, bucket)
 }
 
 pub fn parts(body: u128) -> Vec<u8> {

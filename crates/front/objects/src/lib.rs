@@ -24,6 +24,8 @@ pub mod policy;
 pub mod protocol;
 mod scheme;
 mod shard;
+mod shard_map;
+mod splits;
 
 pub use access_keys::NewKey;
 pub use body::{Body, BodyWriter};

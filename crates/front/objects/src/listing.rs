@@ -1,10 +1,11 @@
 //! Listings: the scan of one shard, and the merge of all shards in the order of their keys.
 
-use crate::catalog::Bucket;
+use crate::catalog::{Bucket, SHARDS_MAX};
 use crate::index::Index;
 use crate::model::{Attributes, Object, Which};
 use crate::protocol::{Reply, Request, Scan};
 use crate::shard::versions;
+use crate::shard_map::{ShardMap, Share};
 use crate::{Error, Objects, keys};
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +75,7 @@ pub struct Page {
     pub is_truncated: bool,
 }
 
-pub(crate) fn scan(index: &Index, scan: &Scan) -> Result<Reply, Error> {
+pub(crate) fn scan(index: &Index, scan: &Scan, share: Option<Share>) -> Result<Reply, Error> {
     let (table, bucket) = (scan.kind.table(), scan.bucket);
     let prefix = keys::prefix(table, bucket, &scan.prefix);
     let (mut entries, mut previous) = (Vec::new(), None::<String>);
@@ -89,6 +90,10 @@ pub(crate) fn scan(index: &Index, scan: &Scan) -> Result<Reply, Error> {
         }
         if entries.len() >= scan.limit as usize || examined >= EXAMINED_MAX {
             return Ok(Reply::Entries(entries, Some(position)));
+        }
+        // A split has moved it, and it has not been removed here yet.
+        if share.is_some_and(|share| !share.has(bucket, &key)) {
+            continue;
         }
         let is_latest = match (scan.kind, previous.replace(key.clone())) {
             (Kind::Versions, None) => {
@@ -117,12 +122,28 @@ pub(crate) fn scan(index: &Index, scan: &Scan) -> Result<Reply, Error> {
 impl Objects {
     /// A page of a bucket. It reflects every change that was acknowledged before the call.
     pub async fn list(&self, bucket: &Bucket, listing: &Listing) -> Result<Page, Error> {
-        let shards: Vec<u16> = (0..self.shard_count().await?).collect();
-        self.list_shards(bucket, listing, &shards).await
+        self.list_current(bucket, listing, None).await
     }
 
     /// A page of the keys of a bucket that these shards have.
     pub async fn list_shards(&self, bucket: &Bucket, listing: &Listing, shards: &[u16]) -> Result<Page, Error> {
+        self.list_current(bucket, listing, Some(shards)).await
+    }
+
+    /// Starts the page again when a shard has been split.
+    async fn list_current(&self, bucket: &Bucket, listing: &Listing, only: Option<&[u16]>) -> Result<Page, Error> {
+        for _ in 0..SHARDS_MAX {
+            let map = self.map().await?;
+            let shards = only.map_or_else(|| (0..map.count).collect(), <[u16]>::to_vec);
+            match self.page(bucket, listing, map, &shards).await {
+                Err(Error::Split) => self.await_split(map).await?,
+                outcome => return outcome,
+            }
+        }
+        Err(Error::Split)
+    }
+
+    async fn page(&self, bucket: &Bucket, listing: &Listing, map: ShardMap, shards: &[u16]) -> Result<Page, Error> {
         let Listing { kind, prefix, delimiter, after, limit } = listing.clone();
         let start = match after {
             None => Vec::new(),
@@ -145,7 +166,8 @@ impl Objects {
                 from,
                 limit: share,
             };
-            let calls: Vec<_> = shards.iter().map(|shard| self.ask(*shard, Request::Scan(scan.clone()))).collect();
+            let calls: Vec<_> =
+                shards.iter().map(|shard| self.ask(map.address(*shard), Request::Scan(scan.clone()))).collect();
             let mut found = Vec::new();
             for reply in futures::future::try_join_all(calls).await? {
                 let Reply::Entries(more, end) = reply else { return Err(Error::unexpected_reply()) };

@@ -6,6 +6,7 @@ use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout};
 use crate::links::{Incoming, Links};
 use crate::protocol::{Call, Outcome};
 use crate::shard::Shard;
+use crate::splits::{SPLITS, read_layout};
 use crate::{Error, Objects, random_u64};
 use cairn_client::ClientConfig;
 use cairn_env::Buf;
@@ -23,10 +24,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a call waits for its shard to have an owner. The session of a dead owner expires after 10 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 /// How long a call waits for a gateway that is registered but does not answer.
 const CALL_MAX: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 const STOP_MAX: Duration = Duration::from_secs(10);
 
@@ -67,6 +68,9 @@ struct Plan {
 struct Inner {
     local: Local,
     store: Store,
+    catalog: Catalog,
+    /// The shards, once the store exists.
+    layout: watch::Sender<Option<Layout>>,
     me: Gateway,
     links: Links,
     plan: watch::Sender<Plan>,
@@ -103,6 +107,8 @@ impl Node {
             let inner = Rc::new(Inner {
                 local: local.clone(),
                 store: handle.store(),
+                catalog: Catalog::new(handle.clone()),
+                layout: watch::Sender::default(),
                 me: Gateway { id, host, endpoint: options.endpoint, link },
                 links,
                 plan: watch::Sender::default(),
@@ -155,20 +161,19 @@ impl Inner {
             gateways.push(self.me.clone());
             gateways.sort_by(|a, b| a.id.cmp(&b.id));
         }
-        let layout = self.store.get::<Layout>(LAYOUT).await?.map(|it| Rc::new(it.value));
+        let layout = read_layout(&self.store).await?;
         let shards = layout.as_ref().map_or(0, |layout| layout.indexes.len());
         let owners = assign(shards, &gateways).into_iter().map(|owner| owner.map(|it| it.link)).collect();
         self.plan.send_replace(Plan { owners, gateways: gateways.iter().map(|it| it.link).collect() });
-        if let Some(layout) = layout.filter(|_| self.keepers.borrow().is_empty()) {
-            let keep = |shard| spawn_local(Rc::clone(self).keep(Rc::clone(&layout), shard as u16));
-            *self.keepers.borrow_mut() = (0..shards).map(keep).collect();
-        }
+        self.layout.send_if_modified(|old| std::mem::replace(old, layout) != *old);
+        let kept = self.keepers.borrow().len();
+        self.keepers.borrow_mut().extend((kept..shards).map(|shard| spawn_local(Rc::clone(self).keep(shard as u16))));
         Ok(())
     }
 
     async fn follow(self: Rc<Self>, mut changes: Subscription) {
         while let Ok(changed) = changes.next().await {
-            if changed.touches(GATEWAYS) || changed.touches(LAYOUT) {
+            if changed.touches(GATEWAYS) || changed.touches(LAYOUT) || changed.touches(SPLITS) {
                 while let Err(error) = self.read_plan().await {
                     tracing::warn!("read the list of gateways: {error}");
                     sleep(CHECK_PERIOD).await;
@@ -191,9 +196,10 @@ impl Inner {
     }
 
     /// Opens a shard whenever it falls to this gateway, and closes it when it does no longer.
-    async fn keep(self: Rc<Self>, layout: Rc<Layout>, number: u16) {
+    async fn keep(self: Rc<Self>, number: u16) {
         loop {
             self.until(|| self.should_own(number) || self.is_stopping.get()).await;
+            let layout = self.layout.borrow().clone().expect("a shard has a keeper once the store exists");
             let opened = tokio::select! {
                 biased;
                 () = self.until(|| self.is_stopping.get()) => return,
@@ -212,7 +218,7 @@ impl Inner {
             tokio::select! {
                 () = self.until(|| !self.should_own(number)) => tracing::info!("shard {number} is handed over"),
                 error = shard.failed() => tracing::warn!("shard {number} is closed: {error}"),
-                () = shard.maintain(&self.store) => {}
+                () = shard.maintain(&self.catalog, self.layout.subscribe()) => {}
             }
             self.shards.borrow_mut().remove(&number);
             shard.close().await;
@@ -224,7 +230,7 @@ impl Inner {
     }
 
     async fn execute(&self, call: Call, data: Buf) -> Outcome {
-        let shard = self.shards.borrow().get(&call.shard).cloned();
+        let shard = self.shards.borrow().get(&call.number()).cloned();
         let shard = shard.ok_or_else(|| Error::NotOwner(format!("{} has not opened it", self.me.host)))?;
         shard.execute(call, data).await
     }
@@ -256,7 +262,7 @@ impl Inner {
     async fn route(&self, call: Call, data: Buf) -> Outcome {
         let begun = Instant::now();
         loop {
-            let outcome = match self.owner(call.shard) {
+            let outcome = match self.owner(call.number()) {
                 Some(addr) if addr != self.me.link => self.forward(addr, &call, data.clone()).await,
                 _ => self.execute(call.clone(), data.clone()).await,
             };

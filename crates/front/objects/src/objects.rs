@@ -1,18 +1,19 @@
 //! The store as any thread uses it. It checks no permissions: that is the gateway's job.
 
 use crate::body::{Body, BodyWriter, InUse};
-use crate::catalog::{Bucket, Catalog};
+use crate::catalog::{Bucket, Catalog, SHARDS_MAX};
 use crate::encryption::Cipher;
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
-use crate::protocol::{Blob, Call, KeyRequest, Outcome, Piece, Reply, Request, Target};
-use crate::{Error, node, random_u64};
+use crate::protocol::{Blob, Call, KeyRequest, Outcome, Reply, Request, Target};
+use crate::shard_map::ShardMap;
+use crate::{Error, lock, node, random_u64};
 use bytes::Bytes;
 use cairn_env::Buf;
-use cairn_stdx::checksum::crc64;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, sleep};
 
-/// How often a request starts over because a bucket is deleted and written at the same time.
+/// How often a request starts over because a bucket is deleted and written at the same time, or shards split.
 const ATTEMPTS_MAX: usize = 8;
 /// The sum of the pieces on their way to a shard. They outlive their clients while a shard stalls.
 const SENDING_MAX: usize = 256 << 20;
@@ -25,7 +26,9 @@ pub(crate) struct Shared {
     gateway: String,
     /// The number of shards and the template of a new store.
     defaults: (u16, Option<String>),
-    shard_count: OnceCell<u16>,
+    is_created: OnceCell<()>,
+    /// As last read. A shard says when it is out of date.
+    map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
     pub in_use: InUse,
 }
@@ -49,8 +52,10 @@ fn object_of(reply: Reply) -> Result<Object, Error> {
     if let Reply::Object(object, ..) = reply { Ok(*object) } else { Err(Error::unexpected_reply()) }
 }
 
-fn random_body() -> u128 {
-    u128::from_le_bytes(cairn_env_real::random_bytes())
+/// The ids of bodies rise with the clock, so that their records are appended to the index. Random ones would each
+/// change another page of it.
+pub(crate) fn new_body() -> u128 {
+    (u128::from(cairn_env_real::clock::wall_ns()) << 64) | u128::from(random_u64())
 }
 
 impl Objects {
@@ -61,9 +66,9 @@ impl Objects {
         shards: u16,
         template: Option<String>,
     ) -> Self {
-        let (defaults, shard_count) = ((shards, template), OnceCell::new());
+        let (defaults, is_created, map) = ((shards, template), OnceCell::new(), Mutex::default());
         let sending = Arc::new(Semaphore::new(SENDING_MAX));
-        Self(Arc::new(Shared { calls, catalog, gateway, defaults, shard_count, sending, in_use: InUse::default() }))
+        Self(Arc::new(Shared { calls, catalog, gateway, defaults, is_created, map, sending, in_use: InUse::default() }))
     }
 
     /// Users and buckets.
@@ -74,29 +79,41 @@ impl Objects {
     /// Creates the index volumes, unless they exist. It must precede the first use of a bucket.
     pub async fn create_store(&self) -> Result<(), Error> {
         let (shards, template) = self.0.defaults.clone();
-        let create =
-            || async { Ok::<_, Error>(self.catalog().create_layout(shards, template).await?.indexes.len() as u16) };
-        self.0.shard_count.get_or_try_init(create).await.map(drop)
+        let create = || async { Ok(self.catalog().create_layout(shards, template).await.map(drop)?) };
+        self.0.is_created.get_or_try_init(create).await.copied()
     }
 
-    pub(crate) async fn shard_count(&self) -> Result<u16, Error> {
-        let read = || async {
-            Ok::<_, Error>(self.catalog().layout().await?.ok_or(Error::NoSuchBucket)?.indexes.len() as u16)
-        };
-        self.0.shard_count.get_or_try_init(read).await.copied()
+    pub(crate) async fn map(&self) -> Result<ShardMap, Error> {
+        let known = *lock(&self.0.map);
+        match known {
+            Some(map) => Ok(map),
+            None => self.read_map().await,
+        }
+    }
+
+    async fn read_map(&self) -> Result<ShardMap, Error> {
+        let map = self.catalog().layout().await?.ok_or(Error::NoSuchBucket)?.map();
+        *lock(&self.0.map) = Some(map);
+        Ok(map)
+    }
+
+    /// Waits for the map that follows `stale`. A shard refuses its old map a moment before the new one is recorded.
+    pub(crate) async fn await_split(&self, stale: ShardMap) -> Result<(), Error> {
+        let begun = Instant::now();
+        while self.map().await? == stale && self.read_map().await? == stale {
+            if begun.elapsed() > node::PATIENCE {
+                return Err(Error::Split);
+            }
+            sleep(node::RETRY_PAUSE).await;
+        }
+        Ok(())
     }
 
     /// The shards that fall to this gateway.
     pub async fn own_shards(&self) -> Result<Vec<u16>, Error> {
-        let (count, gateways) = (self.shard_count().await?, self.catalog().gateways().await?);
+        let (count, gateways) = (self.read_map().await?.count, self.catalog().gateways().await?);
         let owners = node::assign(count.into(), &gateways);
         Ok((0..count).filter(|n| owners[usize::from(*n)].is_some_and(|it| it.id == self.0.gateway)).collect())
-    }
-
-    /// This mapping is part of the stored format.
-    async fn shard_of(&self, bucket: &Bucket, key: &str) -> Result<u16, Error> {
-        let sum = crc64(&[&bucket.id.to_be_bytes()[..], key.as_bytes()].concat());
-        Ok(((sum.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % u64::from(self.shard_count().await?)) as u16)
     }
 
     /// Starts a call at once. It runs to its end even if the future is dropped.
@@ -134,20 +151,42 @@ impl Objects {
         bucket: &Bucket,
         key: &str,
         request: KeyRequest,
-        last_piece: Option<(Piece, Buf)>,
+        body: Option<Body>,
     ) -> Result<Reply, Error> {
-        let (shard, (piece, data)) = (self.shard_of(bucket, key).await?, last_piece.unzip());
+        Ok(self.at_shard(bucket, key, request, body).await?.0)
+    }
+
+    /// Also returns the shard that has answered.
+    async fn at_shard(
+        &self,
+        bucket: &Bucket,
+        key: &str,
+        request: KeyRequest,
+        mut body: Option<Body>,
+    ) -> Result<(Reply, u16), Error> {
         let mut at = Target { bucket: bucket.id, epoch: bucket.epoch, versioning: bucket.versioning, key: key.into() };
+        let mut refusal = Error::BucketClosed;
         for _ in 0..ATTEMPTS_MAX {
-            let call = Call { shard, request: Request::Key(at.clone(), request.clone()), piece: piece.clone() };
-            let data = data.clone().unwrap_or_default();
+            let map = self.map().await?;
+            let shard = map.shard_of(bucket.id, key);
+            if let Some(body) = &mut body {
+                body.follow(shard).await?;
+            }
+            let (piece, data) = body.as_ref().and_then(|body| body.last_piece.clone()).unzip();
+            let call = Call { shard: map.address(shard), request: Request::Key(at.clone(), request.clone()), piece };
+            let data = data.unwrap_or_default();
             let permit = self.admit(&data).await;
-            match self.send_with(call, data, permit).await {
-                Err(Error::BucketClosed) => at.epoch = self.reopen(bucket, at.epoch).await?,
-                outcome => return Ok(outcome?.0),
+            refusal = match self.send_with(call, data, permit).await {
+                Ok((reply, _)) => return Ok((reply, shard)),
+                Err(error) => error,
+            };
+            match refusal {
+                Error::BucketClosed => at.epoch = self.reopen(bucket, at.epoch).await?,
+                Error::Split => self.await_split(map).await?,
+                _ => break,
             }
         }
-        Err(Error::BucketClosed)
+        Err(refusal)
     }
 
     /// Raises the epoch of a bucket above `closed`, which cancels a deletion in progress, and returns it.
@@ -160,10 +199,10 @@ impl Objects {
     }
 
     async fn found(&self, bucket: &Bucket, key: &str, request: KeyRequest) -> Result<Found, Error> {
-        let Reply::Object(object, parts, inline) = self.on_key(bucket, key, request, None).await? else {
+        let (Reply::Object(object, parts, inline), shard) = self.at_shard(bucket, key, request, None).await? else {
             return Err(Error::unexpected_reply());
         };
-        Ok(Found { object: *object, parts, inline, shard: self.shard_of(bucket, key).await? })
+        Ok(Found { object: *object, parts, inline, shard })
     }
 
     /// A version or delete marker. `with_body` also gets its parts, and is needed for [`Objects::read`].
@@ -173,7 +212,12 @@ impl Objects {
 
     /// Starts the body of a new version of `key`.
     pub async fn write(&self, bucket: &Bucket, key: &str, cipher: Option<Cipher>) -> Result<BodyWriter, Error> {
-        Ok(BodyWriter::new(self, self.shard_of(bucket, key).await?, Blob { body: random_body(), nonce: 0 }, cipher))
+        Ok(BodyWriter::new(
+            self,
+            self.map().await?.shard_of(bucket.id, key),
+            Blob { body: new_body(), nonce: 0 },
+            cipher,
+        ))
     }
 
     /// Starts the body of a part of an upload.
@@ -192,12 +236,12 @@ impl Objects {
         &self,
         bucket: &Bucket,
         key: &str,
-        mut body: Body,
+        body: Body,
         object: Object,
         condition: Condition,
     ) -> Result<Object, Error> {
         let object = Box::new(Object { body: body.blob.body, size: body.size, ..object });
-        object_of(self.on_key(bucket, key, KeyRequest::Put { object, condition }, body.last_piece.take()).await?)
+        object_of(self.on_key(bucket, key, KeyRequest::Put { object, condition }, Some(body)).await?)
     }
 
     /// Deletes a version, or adds a delete marker. Returns whichever it was, or nothing if there was nothing to delete.
@@ -222,7 +266,7 @@ impl Objects {
 
     /// Starts a multipart upload and returns its id.
     pub async fn create_upload(&self, bucket: &Bucket, key: &str, object: Object) -> Result<u64, Error> {
-        let object = Box::new(Object { body: random_body(), ..object });
+        let object = Box::new(Object { body: new_body(), ..object });
         Ok(object_of(self.on_key(bucket, key, KeyRequest::CreateUpload { object }, None).await?)?.sequence)
     }
 
@@ -232,16 +276,9 @@ impl Objects {
     }
 
     /// Adds or replaces a part, durably. `part` gives the number and the digests.
-    pub async fn put_part(
-        &self,
-        bucket: &Bucket,
-        key: &str,
-        upload: u64,
-        mut body: Body,
-        part: Part,
-    ) -> Result<(), Error> {
+    pub async fn put_part(&self, bucket: &Bucket, key: &str, upload: u64, body: Body, part: Part) -> Result<(), Error> {
         let part = Part { nonce: body.blob.nonce, size: body.size, ..part };
-        self.on_key(bucket, key, KeyRequest::PutPart { upload, part }, body.last_piece.take()).await.map(drop)
+        self.on_key(bucket, key, KeyRequest::PutPart { upload, part }, Some(body)).await.map(drop)
     }
 
     /// Makes these parts the latest version of their key, and drops the other parts of the upload.
@@ -274,15 +311,26 @@ impl Objects {
         self.on_key(bucket, key, KeyRequest::Abort { upload }, None).await.map(drop)
     }
 
+    async fn close_everywhere(&self, bucket: &Bucket, epoch: u64) -> Result<(), Error> {
+        for _ in 0..SHARDS_MAX {
+            let map = self.map().await?;
+            let close = |shard| self.ask(map.address(shard), Request::Close { bucket: bucket.id, epoch });
+            let calls: Vec<_> = (0..map.count).map(close).collect();
+            match futures::future::try_join_all(calls).await {
+                Err(Error::Split) => self.await_split(map).await?,
+                outcome => return outcome.map(drop),
+            }
+        }
+        Err(Error::Split)
+    }
+
     /// Deletes a bucket that has no objects. Each shard first closes it for its present epoch, so a concurrent write
     /// either is seen here or raises the epoch, and then the record is not deleted.
     pub async fn delete_bucket(&self, bucket: &Bucket) -> Result<(), Error> {
         for _ in 0..ATTEMPTS_MAX {
             let current = self.catalog().refresh().await?.bucket(&bucket.name).await?;
             let epoch = current.filter(|it| it.id == bucket.id).ok_or(Error::NoSuchBucket)?.epoch;
-            let close = |shard| self.ask(shard, Request::Close { bucket: bucket.id, epoch });
-            let calls: Vec<_> = (0..self.shard_count().await?).map(close).collect();
-            futures::future::try_join_all(calls).await?;
+            self.close_everywhere(bucket, epoch).await?;
             if self.catalog().remove_bucket(bucket, Some(epoch)).await? {
                 return Ok(());
             }

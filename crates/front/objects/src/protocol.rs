@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::index::{decode, encode};
 pub use crate::shard::blobs::{Place, SegmentUse, StoredPiece};
+pub use crate::shard_map::Share;
 
 /// A body is stored in pieces of this size; only the last one is shorter.
 pub const PIECE_SIZE: usize = 1 << 20;
@@ -165,9 +166,21 @@ impl Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename = "S3Call")]
 pub struct Call {
+    /// The number of the shard. From its first split on, a request about keys has in the high byte the modulus that the
+    /// caller knows for it.
     pub shard: u16,
     pub request: Request,
     pub piece: Option<Piece>,
+}
+
+impl Call {
+    pub(crate) fn number(&self) -> u16 {
+        self.shard & 0xff
+    }
+
+    pub(crate) fn modulus(&self) -> u16 {
+        self.shard >> 8
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

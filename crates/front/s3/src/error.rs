@@ -48,7 +48,7 @@ impl Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let code = match error {
-            Error::NotOwner(_) | Error::Interrupted(_) | Error::Unavailable(_) | Error::BodyExpired => {
+            Error::NotOwner(_) | Error::Interrupted(_) | Error::Unavailable(_) | Error::BodyExpired | Error::Split => {
                 tracing::warn!("a request failed: {error}");
                 return fail!(ServiceUnavailable, "the store is not available; try again");
             }

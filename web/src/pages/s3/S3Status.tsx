@@ -10,6 +10,8 @@ import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { POLLED, S3Tabs, TITLE } from "./shared";
 
+const SHARDS_MAX = 128;
+
 const COLUMNS: Columns<Schemas["S3Gateway"]> = [
   { title: "Address", cell: ({ endpoint }) => <code>{endpoint}</code> },
   { title: "Host", cell: ({ host }) => host },
@@ -38,6 +40,28 @@ function SetRedundancy({ before }: { before: string }) {
   );
 }
 
+function SplitShards({ before }: { before: number }) {
+  const field = useField(String(Math.min(2 * before, SHARDS_MAX)));
+  const shards = Number(field.value);
+  const isValid = Number.isInteger(shards) && shards > before && shards <= SHARDS_MAX;
+  const error = !isValid && `Enter a number above ${before}, and at most ${SHARDS_MAX}.`;
+  return (
+    <ActionDialog
+      title="Split the shards of the object store"
+      submit="Split"
+      blocked={error}
+      command={cairn("s3 split", [], { shards: String(shards) })}
+      run={async () => {
+        await call(api.PATCH("/s3", { body: { shards } }));
+        return `The store is being split into ${shards} shards.`;
+      }}
+    >
+      <TextField label="Shards" error={error} {...field} />
+      <p>Each split copies half the objects of one shard while they are in use. Shards cannot be merged again.</p>
+    </ActionDialog>
+  );
+}
+
 type Scheme = Pick<Schemas["S3Status"], "encoding" | "replicas" | "shards_converting">;
 
 function Redundancy({ encoding, replicas, shards_converting: converting }: Scheme) {
@@ -57,17 +81,25 @@ export function S3Status() {
     </Empty>
   );
   const before = status.data?.encoding ?? status.data?.replicas ?? "";
+  const present = status.data?.shards ?? 0;
   const actions = (
-    <Action needs="admin" dialog={<SetRedundancy before={before} />}>
-      Set redundancy
-    </Action>
+    <>
+      {present > 0 && present < SHARDS_MAX && (
+        <Action needs="admin" dialog={<SplitShards before={present} />}>
+          Split shards
+        </Action>
+      )}
+      <Action needs="admin" dialog={<SetRedundancy before={before} />}>
+        Set redundancy
+      </Action>
+    </>
   );
   return (
     <Page title={TITLE} actions={actions}>
       <S3Tabs />
       <Panel title="Store">
         <Loaded query={status}>
-          {({ shards, shards_served: served, users, buckets, usage, ...scheme }) => (
+          {({ shards, shards_served: served, shards_wanted: wanted, users, buckets, usage, ...scheme }) => (
             <div className="body">
               <Figures>
                 {{
@@ -77,6 +109,7 @@ export function S3Status() {
                     ) : (
                       <Status tone={served === shards ? "ok" : "bad"}>
                         {served} of {shards}
+                        {wanted > shards && `, splitting to ${wanted}`}
                       </Status>
                     ),
                   Redundancy: <Redundancy {...scheme} />,

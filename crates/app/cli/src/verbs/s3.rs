@@ -37,6 +37,12 @@ pub enum S3Command {
         #[arg(long, group = "scheme")]
         replicas: Option<Redundancy>,
     },
+    /// Raises the number of shards, so that more gateways have one. They split one at a time while they are in use.
+    Split {
+        /// Number of shards to have, at most 128. Twice, four times or eight times the first number spreads evenly.
+        #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(cairn_objects::catalog::SHARDS_MAX)))]
+        shards: u16,
+    },
     /// Manages S3 users.
     #[command(subcommand)]
     User(UserCommand),
@@ -188,6 +194,13 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
     match command {
         S3Command::Serve(args) => serve::run(context, args),
         S3Command::Status => show(context, with_catalog(context, async |it| it.status().await)?, print_status),
+        S3Command::Split { shards } => {
+            let split = async |it: &Catalog| {
+                it.set_shards(*shards).await?;
+                it.status().await
+            };
+            show(context, with_catalog(context, split)?, print_status)
+        }
         S3Command::Set { encoding, replicas } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
             let root = context.block_on(async |client| Ok(Protection::of_inode(&client, InodeId::ROOT).await?))?;
@@ -369,6 +382,9 @@ fn print_bucket(bucket: BucketInfo) {
 fn print_status(status: Status) {
     let shards = match status.shards {
         0 => "none yet; the first bucket creates them".to_owned(),
+        all if all < status.shards_wanted => {
+            format!("{} of {all} served; splitting to {}", status.shards_served, status.shards_wanted)
+        }
         all => format!("{} of {all} served", status.shards_served),
     };
     let scheme = match (&status.encoding, &status.replicas) {

@@ -14,6 +14,10 @@ pub const LOG_SIZE: usize = 7 << 20;
 const FILE_START: u64 = LOG_START + LOG_SIZE as u64;
 const MAGIC: &[u8; 8] = b"CairnS3I";
 const FORMAT: u32 = 1;
+/// The format of an index that may have deferred changes or a share. From cluster level 4.
+const FORMAT_RAISED: u32 = 2;
+/// The lower bound never moves.
+const FORMATS_READ: std::ops::RangeInclusive<u32> = FORMAT..=FORMAT_RAISED;
 /// Writes that are collected before they are sent together.
 const PENDING_MAX: usize = 1024;
 const IO_SIZE_MAX: usize = 1 << 20;
@@ -62,6 +66,7 @@ struct State {
     len: u64,
     /// The database has had its first commit. Until then the header records no length, and a crash starts over.
     is_ready: bool,
+    is_raised: bool,
     /// Writes by their offset in the volume. None overlaps another.
     pending: BTreeMap<u64, Vec<u8>>,
 }
@@ -84,21 +89,22 @@ impl File {
         let header = device.read(0, PAGE)?;
         let file = Self { device, state: Arc::default() };
         if header.iter().all(|byte| *byte == 0) {
-            file.write_header(0)?;
+            file.write_header(0, false)?;
             return Ok(file);
         }
         if !header.starts_with(MAGIC) {
             return Err(Error::Damaged("the volume is not an S3 index".into()));
         }
         let format = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
-        if format != FORMAT {
+        if !FORMATS_READ.contains(&format) {
             return Err(Error::Unavailable(format!("a later release wrote the index in format {format}")));
         }
         let len = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
         if len == 0 {
             file.device.run(vec![BlockOp::Discard { offset: FILE_START, len: volume_size - FILE_START }])?;
         }
-        *lock(&file.state) = State { len, is_ready: len != 0, pending: BTreeMap::new() };
+        *lock(&file.state) =
+            State { len, is_ready: len != 0, is_raised: format == FORMAT_RAISED, pending: BTreeMap::new() };
         Ok(file)
     }
 
@@ -106,11 +112,27 @@ impl File {
     pub fn set_ready(&self) -> Result<(), BlockError> {
         let mut state = lock(&self.state);
         state.is_ready = true;
-        self.write_header(state.len)
+        self.write_header(state.len, state.is_raised)
     }
 
-    fn write_header(&self, len: u64) -> Result<(), BlockError> {
-        self.device.write_durably(0, [&MAGIC[..], &FORMAT.to_le_bytes(), &[0; 4], &len.to_le_bytes()].concat())
+    pub fn is_raised(&self) -> bool {
+        lock(&self.state).is_raised
+    }
+
+    /// Keeps earlier releases from opening the index.
+    pub fn raise(&self) -> Result<(), BlockError> {
+        let mut state = lock(&self.state);
+        assert!(state.is_ready, "the format is raised when the database is complete");
+        if !state.is_raised {
+            self.write_header(state.len, true)?;
+            state.is_raised = true;
+        }
+        Ok(())
+    }
+
+    fn write_header(&self, len: u64, is_raised: bool) -> Result<(), BlockError> {
+        let format = if is_raised { FORMAT_RAISED } else { FORMAT };
+        self.device.write_durably(0, [&MAGIC[..], &format.to_le_bytes(), &[0; 4], &len.to_le_bytes()].concat())
     }
 
     /// Adjacent pages go in one write, which costs little more than a single page.
@@ -160,7 +182,7 @@ impl redb::StorageBackend for File {
             }
         }
         state.len = len;
-        if state.is_ready { self.write_header(len).map_err(io::Error::other) } else { Ok(()) }
+        if state.is_ready { self.write_header(len, state.is_raised).map_err(io::Error::other) } else { Ok(()) }
     }
 
     fn sync_data(&self) -> io::Result<()> {

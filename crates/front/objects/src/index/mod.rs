@@ -2,9 +2,13 @@
 //!
 //! Changes go to an overlay in memory. A commit appends them to a log with one durable write. A checkpoint moves the
 //! overlay into redb and starts the log again. So a commit costs one write, and opening after a crash reads only the
-//! log, however large the index is.
+//! log, however large the index is. [`deferred`] and [`filter`] keep the cost of a new key from growing with the index.
 
+#[cfg(test)]
+mod cost_tests;
+mod deferred;
 mod file;
+mod filter;
 #[cfg(test)]
 pub mod tests;
 mod worker;
@@ -12,11 +16,14 @@ mod worker;
 pub use file::Device;
 pub use worker::Worker;
 
+use crate::shard::split::Watch;
 use crate::{Error, keys};
 use bytes::Bytes;
 use cairn_env::block::{BlockError, BlockOp};
 use cairn_stdx::checksum::crc32c;
+use deferred::{Deferred, is_version};
 use file::{File, LOG_SIZE, LOG_START, PAGE};
+use filter::Filter;
 use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,6 +36,8 @@ const TABLE: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("inde
 const CACHE_SIZE: usize = 24 << 20;
 /// Changed keys at which a checkpoint is due. Requests wait during a checkpoint, so it must stay short.
 const OVERLAY_MAX: usize = 4096;
+/// Stored versions that the filter learns with each commit: a few pages.
+const LEARNED_MAX: usize = 64;
 /// Salt, length and checksum.
 const RECORD_HEADER: usize = 24;
 
@@ -41,7 +50,13 @@ pub struct Index {
     table: Table,
     database: Database,
     device: Arc<dyn Device>,
+    file: File,
     overlay: Overlay,
+    /// The keys that were changed since the last checkpoint.
+    changed: BTreeSet<Bytes>,
+    deferred: Deferred,
+    filter: Filter,
+    pub(crate) watch: Watch,
     /// The changes since the last commit, each with the entry of the overlay that it replaced.
     undo: Vec<(Bytes, Option<Option<Bytes>>)>,
     /// New at each checkpoint. Old records, and object data within them, cannot pass for valid records.
@@ -117,17 +132,49 @@ impl Index {
             file.set_ready()?;
         }
         let (table, salt) = load(&database)?;
-        let (mut overlay, mut log_len) = (Overlay::new(), 0);
+        let (mut overlay, mut changed, mut log_len) = (Overlay::new(), BTreeSet::new(), 0);
+        let deferred = Deferred::load(&table, &mut overlay)?;
         if device.read(LOG_START, PAGE)?.starts_with(&salt) {
             let log = device.read(LOG_START, LOG_SIZE)?;
             while let Some(content) = record(&log[log_len..], &salt) {
-                overlay.extend(decode::<Vec<(Bytes, Option<Bytes>)>>(content)?);
+                let changes = decode::<Vec<(Bytes, Option<Bytes>)>>(content)?;
+                changed.extend(changes.iter().map(|(key, _)| key.clone()));
+                overlay.extend(changes);
                 log_len += (RECORD_HEADER + content.len()).next_multiple_of(PAGE);
             }
             // The last record may not have been durable yet, and from now on it is visible.
             device.run(vec![BlockOp::Flush])?;
         }
-        Ok(Self { table, database, device, overlay, undo: Vec::new(), salt, log_len, failure: None, commits: 0 })
+        Ok(Self {
+            table,
+            database,
+            device,
+            file,
+            overlay,
+            changed,
+            deferred,
+            filter: Filter::default(),
+            watch: Watch::default(),
+            undo: Vec::new(),
+            salt,
+            log_len,
+            failure: None,
+            commits: 0,
+        })
+    }
+
+    /// Lets the index defer changes and have a share. It needs cluster level 4, since earlier releases refuse it then.
+    pub fn raise_format(&mut self) -> Result<(), Error> {
+        Ok(self.file.raise()?)
+    }
+
+    pub fn is_deferring(&self) -> bool {
+        self.file.is_raised()
+    }
+
+    /// False only if no version starts with this [`keys::name`].
+    pub fn may_have(&self, name: &[u8]) -> bool {
+        self.filter.may_have(name)
     }
 
     pub fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
@@ -146,6 +193,9 @@ impl Index {
     }
 
     fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+        if value.is_some() && is_version(&key) {
+            self.filter.add(&key);
+        }
         let old = self.overlay.insert(key.clone(), value);
         self.undo.push((key, old));
     }
@@ -216,6 +266,7 @@ impl Index {
         self.commits += 1;
         let changed: BTreeSet<Bytes> = self.undo.drain(..).map(|(key, _)| key).collect();
         let content = encode(&changed.iter().map(|key| (key, &self.overlay[key])).collect::<Vec<_>>());
+        self.changed.extend(changed);
         let size = (RECORD_HEADER + content.len()).next_multiple_of(PAGE);
         if self.log_len + size > LOG_SIZE {
             return self.checkpoint();
@@ -227,14 +278,31 @@ impl Index {
     }
 
     fn checkpoint(&mut self) -> Result<(), Error> {
-        save(&self.database, &self.overlay)?;
+        let planned = self.is_deferring().then(|| self.deferred.plan(&self.overlay, &self.changed));
+        save(&self.database, planned.as_ref().unwrap_or(&self.overlay))?;
         (self.table, self.salt) = load(&self.database)?;
-        self.overlay.clear();
+        match planned {
+            Some(written) => written.keys().for_each(|key| drop(self.overlay.remove(key))),
+            None => self.overlay.clear(),
+        }
+        self.changed.clear();
         self.log_len = 0;
         Ok(())
     }
 
-    fn checkpoint_if_due(&mut self) -> Result<(), Error> {
-        if self.overlay.len() >= OVERLAY_MAX { self.checkpoint() } else { Ok(()) }
+    /// The work that follows a commit, while no transaction is under way.
+    fn keep_up(&mut self) -> Result<(), Error> {
+        assert!(self.undo.is_empty(), "the filter learns only what is committed");
+        if let Some(from) = self.filter.wanted() {
+            let versions = self
+                .scan::<()>(&[keys::VERSIONS], &from)
+                .and_then(|all| all.take(LEARNED_MAX).map(|it| Ok(it?.0)).collect());
+            match versions {
+                Ok(versions) => self.filter.learn(versions),
+                // A request that needs that page gets the error.
+                Err(_) => self.filter.stop_learning(),
+            }
+        }
+        if self.changed.len() >= OVERLAY_MAX { self.checkpoint() } else { Ok(()) }
     }
 }

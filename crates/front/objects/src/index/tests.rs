@@ -120,3 +120,96 @@ fn a_failed_transaction_changes_nothing() {
     assert_eq!(outcome, Err(Error::Conflict));
     assert_eq!(content(&index), Model::from([(b"k1".to_vec(), "kept".to_owned())]));
 }
+
+/// Changes versions in an index whose sweeps take several checkpoints, until the device fails.
+fn work_deferring(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -> Result<(), Error> {
+    let (mut index, mut rng) = (Index::open(device)?, cairn_stdx::Rng::new(1));
+    (index.deferred.bytes_max, index.deferred.swept_max) = (500, 2);
+    for round in 0..24 {
+        if round == 2 {
+            index.raise_format()?;
+        }
+        for _ in 0..if round % 8 == 2 { 12 } else { 2 } {
+            let key = keys::entry(keys::VERSIONS, 1, &rng.below(24).to_string(), 1);
+            if rng.chance(1, 4) {
+                index.delete(key.clone());
+                attempted.remove(&key);
+            } else {
+                index.put(key.clone(), &round.to_string());
+                attempted.insert(key, round.to_string());
+            }
+        }
+        index.commit()?;
+        committed.clone_from(attempted);
+        index.checkpoint()?;
+        assert_eq!(versions(&index), *committed);
+    }
+    let batches = index.first::<()>(keys::DEFERRED, usize::MAX)?.len();
+    assert!((1..16).contains(&batches), "{batches} batches");
+    Ok(())
+}
+
+fn versions(index: &Index) -> Model {
+    index.first(&[keys::VERSIONS], usize::MAX).unwrap().into_iter().collect()
+}
+
+/// The first operation at which a power failure loses something.
+fn first_loss_of_deferred_changes() -> Option<u64> {
+    // Later checkpoints repeat the steps of earlier ones, so the gate tries only some.
+    for operations in (1..).step_by(cairn_testkit::size(3, 1) as usize) {
+        let device = Arc::new(Mutex::new(Memory { remaining: Some(operations), ..Memory::default() }));
+        let (mut committed, mut attempted) = (Model::new(), Model::new());
+        let outcome = work_deferring(device.clone(), &mut committed, &mut attempted);
+        let Memory { durable, remaining, .. } = std::mem::take(&mut *lock(&device));
+        let after = Memory { visible: durable.clone(), durable, remaining: None };
+        let found = versions(&Index::open(Arc::new(Mutex::new(after))).unwrap());
+        if found != committed && found != attempted {
+            return Some(operations);
+        }
+        if outcome.is_ok() && remaining != Some(0) {
+            break;
+        }
+    }
+    None
+}
+
+#[test]
+fn a_power_failure_during_a_sweep_keeps_every_deferred_change() {
+    assert_eq!(first_loss_of_deferred_changes(), None);
+    cairn_stdx::planted::activate(Some("s3_batches_go_before_their_sweep"));
+    assert!(first_loss_of_deferred_changes().is_some());
+}
+
+#[test]
+fn a_raised_index_has_its_documented_bytes() {
+    let device = Arc::new(Mutex::new(Memory::default()));
+    let mut index = Index::open(device.clone()).unwrap();
+    assert_eq!(device.read(0, 12).unwrap(), b"CairnS3I\x01\0\0\0");
+    index.raise_format().unwrap();
+    index.put(b"ok".to_vec(), &7_u8);
+    index.put(keys::SHARE.to_vec(), &crate::shard_map::Share { modulus: 16, shard: 9 });
+    index.commit().and_then(|()| index.checkpoint()).unwrap();
+    let stored = |key: &[u8]| index.table.get(key).unwrap().map(|value| value.value().to_vec());
+    assert_eq!(device.read(0, 12).unwrap(), b"CairnS3I\x02\0\0\0");
+    assert_eq!(stored(b"#deferred\0\0\0\0\0\0\0\0").unwrap(), b"\x01\x02ok\x01\x01\x07");
+    assert_eq!((stored(b"#share"), stored(b"ok")), (Some(vec![16, 9]), None));
+}
+
+#[test]
+fn the_filter_never_hides_a_key_and_learns_the_stored_ones() {
+    let device = Arc::new(Mutex::new(Memory::default()));
+    let name = |n: u64| keys::name(keys::VERSIONS, 1, &n.to_string());
+    let put = |index: &mut Index, n: u64| index.put(keys::entry(keys::VERSIONS, 1, &(n % 1000).to_string(), n), &n);
+    let mut index = Index::open(device.clone()).unwrap();
+    // One key has more versions than are learned at a time.
+    (0..300).chain((1..100).map(|n| n * 1000 + 150)).for_each(|n| put(&mut index, n));
+    index.commit().unwrap();
+    drop(index);
+    let mut index = Index::open(device).unwrap();
+    for new in 300..310 {
+        put(&mut index, new);
+        index.commit().and_then(|()| index.keep_up()).unwrap();
+        assert!((0..=new).all(|n| index.may_have(&name(n))));
+    }
+    assert!((310..1000).all(|n| !index.may_have(&name(n))));
+}

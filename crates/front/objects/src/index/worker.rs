@@ -41,7 +41,7 @@ fn serve(index: &mut Index, jobs: &mpsc::Receiver<Option<Job>>) -> Result<(), Er
         outcome?;
         // In a full cluster a checkpoint fails, and reads must go on.
         if has_changes {
-            index.checkpoint_if_due()?;
+            index.keep_up()?;
         }
     }
     Ok(())

@@ -8,10 +8,11 @@ use super::segments::{Segments, Volumes};
 use super::versions;
 use crate::index::{Index, Worker};
 use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, Reply, Request};
+use crate::shard_map::Share;
 use crate::{Error, keys, listing};
 use bytes::Bytes;
 use cairn_env::Buf;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,12 +33,24 @@ pub struct Contents<V> {
     since_barrier: RefCell<Arc<RwLock<()>>>,
     /// When each body was last reported to be in use.
     in_use: RefCell<BTreeMap<u128, Instant>>,
+    /// Transactions about keys hold it shared. A split holds them up with it.
+    pub(super) gate: RwLock<()>,
+    /// The commit of the index and the current segment with which compaction last found nothing to do.
+    compacted: Cell<Option<(u64, Option<u64>)>>,
 }
 
-fn apply(index: &mut Index, request: Request) -> Result<Reply, Error> {
+fn is_about_keys(request: &Request) -> bool {
+    matches!(request, Request::Key(..) | Request::Scan(_) | Request::Close { .. })
+}
+
+fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Error> {
+    let share = index.get::<Share>(keys::SHARE)?;
+    if is_about_keys(&request) && share.map_or(0, |share| share.modulus) != modulus {
+        return Err(Error::Split);
+    }
     match request {
         Request::Key(at, request) => versions::apply(index, &at, request),
-        Request::Scan(scan) => listing::scan(index, &scan),
+        Request::Scan(scan) => listing::scan(index, &scan, share),
         Request::Close { bucket, epoch } => versions::close(index, bucket, epoch).map(|()| Reply::Done),
         Request::Append | Request::Read { .. } | Request::Keep(_) => Ok(Reply::Done),
     }
@@ -45,10 +58,18 @@ fn apply(index: &mut Index, request: Request) -> Result<Reply, Error> {
 
 impl<V: Volumes> Contents<V> {
     pub fn new(index: Worker, volumes: V) -> Self {
-        Self { index, segments: Segments::new(volumes), since_barrier: RefCell::default(), in_use: RefCell::default() }
+        Self {
+            index,
+            segments: Segments::new(volumes),
+            since_barrier: RefCell::default(),
+            in_use: RefCell::default(),
+            gate: RwLock::default(),
+            compacted: Cell::new(None),
+        }
     }
 
-    pub async fn execute(&self, Call { request, piece, .. }: Call, data: Buf) -> Outcome {
+    pub async fn execute(&self, call: Call, data: Buf) -> Outcome {
+        let (modulus, Call { request, piece, .. }) = (call.modulus(), call);
         let since_barrier = Arc::clone(&self.since_barrier.borrow());
         let _since_barrier = since_barrier.try_read().expect("a barrier takes only a lock that it has replaced");
         match &request {
@@ -61,6 +82,7 @@ impl<V: Volumes> Contents<V> {
             Some(piece) => Some((piece, Place::Segment(self.segments.append(&self.index, data).await?))),
             None => None,
         };
+        let _gate = if is_about_keys(&request) { Some(self.gate.read().await) } else { None };
         let transaction = self.index.run(move |index| {
             if let Some((piece, place)) = piece {
                 let is_inline = matches!(place, Place::Inline(_));
@@ -68,14 +90,20 @@ impl<V: Volumes> Contents<V> {
                     blobs::add(index, piece.blob, piece.number, &StoredPiece { place, sums: piece.sums })
                 };
                 if is_inline {
-                    return Ok(index.atomically(|index| add(index).and_then(|()| apply(index, request))));
+                    return Ok(index.atomically(|index| add(index).and_then(|()| apply(index, request, modulus))));
                 }
                 // It stays recorded if the request is refused, so that its space is collected.
                 add(index)?;
             }
-            Ok(index.atomically(|index| apply(index, request)))
+            Ok(index.atomically(|index| apply(index, request, modulus)))
         });
         Ok((transaction.await??, Buf::default()))
+    }
+
+    /// Removes some of a deleted bucket. Returns true when nothing is left.
+    pub async fn purge(&self, bucket: u64) -> Result<bool, Error> {
+        let _gate = self.gate.read().await;
+        self.index.run(move |index| versions::purge(index, bucket)).await
     }
 
     async fn read(&self, blob: Blob, number: u32, first: u32, count: u32) -> Outcome {
@@ -118,7 +146,19 @@ impl<V: Volumes> Contents<V> {
     }
 
     /// Frees the segment with the fewest live bytes among those that are mostly garbage, and all empty ones.
-    pub async fn compact(&self) -> Result<(), Error> {
+    /// Returns false if it has read no record, because nothing has changed since it last found nothing to do.
+    pub async fn compact(&self) -> Result<bool, Error> {
+        let state = (self.index.run(|index| Ok(index.commits)).await?, self.segments.current());
+        if self.compacted.get() == Some(state) {
+            return Ok(false);
+        }
+        self.free_sparse().await?;
+        // Whatever it has done was committed, so it looks again.
+        self.compacted.set(Some(state));
+        Ok(true)
+    }
+
+    async fn free_sparse(&self) -> Result<(), Error> {
         let mut all = self.index.run(|index| index.first::<SegmentUse>(&[keys::SEGMENTS], usize::MAX)).await?;
         all.retain(|(_, used)| used.live == 0 || used.live * 2 < used.written);
         all.sort_by_key(|(_, used)| used.live);

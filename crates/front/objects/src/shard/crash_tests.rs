@@ -3,6 +3,8 @@
 //! One client changes keys, and space is returned after each change. So the history is linearizable if the keys are as
 //! the last answer left them, or as the interrupted change would, and stay so.
 
+mod split;
+
 use super::contents::Contents;
 use super::segments::Volumes;
 use crate::index::tests::Memory;
@@ -28,9 +30,26 @@ struct Disks {
     remaining: Option<u64>,
     /// A planted fault: this volume, or with `u64::MAX` each segment, acknowledges writes that are not durable.
     ignores_fua: Option<u64>,
+    /// Operations until the crash of a process that has the volumes of another shard too.
+    clock: Option<Arc<Mutex<Option<u64>>>>,
 }
 
 impl Disks {
+    fn new(ignores_fua: Option<u64>, clock: Option<Arc<Mutex<Option<u64>>>>) -> Arc<Mutex<Self>> {
+        let volumes = BTreeMap::from([(INDEX, Memory::default())]);
+        Arc::new(Mutex::new(Self { volumes, remaining: None, ignores_fua, clock }))
+    }
+
+    /// Counts the operations of `work` on the shared clock, if there is one.
+    fn timed<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let Some(clock) = self.clock.clone().filter(|_| self.remaining != Some(0)) else { return work(self) };
+        let mut clock = lock(&clock);
+        self.remaining = *clock;
+        let outcome = work(self);
+        *clock = self.remaining;
+        outcome
+    }
+
     fn apply(&mut self, volume: u64, mut op: BlockOp) -> Result<BlockReply, BlockError> {
         if let BlockOp::Write { fua, .. } = &mut op {
             *fua &= self.ignores_fua.is_none_or(|it| (it == INDEX) != (volume == INDEX));
@@ -57,21 +76,21 @@ impl Disks {
 
 impl Device for Mutex<Disks> {
     fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError> {
-        ops.into_iter().map(|op| lock(self).apply(INDEX, op)).collect()
+        ops.into_iter().map(|op| lock(self).timed(|it| it.apply(INDEX, op))).collect()
     }
 }
 
 impl Volumes for Arc<Mutex<Disks>> {
     async fn create(&self, segment: u64) -> Result<u64, Error> {
-        lock(self).change(|all| assert!(all.insert(segment, Memory::default()).is_none())).map(|()| 0)
+        lock(self).timed(|it| it.change(|all| assert!(all.insert(segment, Memory::default()).is_none()))).map(|()| 0)
     }
 
     async fn run(&self, segment: u64, op: BlockOp) -> Result<BlockReply, Error> {
-        Ok(lock(self).apply(segment, op)?)
+        Ok(lock(self).timed(|it| it.apply(segment, op))?)
     }
 
     async fn delete(&self, segment: u64) -> Result<(), Error> {
-        lock(self).change(|all| drop(all.remove(&segment)))
+        lock(self).timed(|it| it.change(|all| drop(all.remove(&segment))))
     }
 }
 
@@ -141,7 +160,8 @@ fn target(key: &str) -> Target {
     Target { bucket, epoch: 1, versioning, key: key.into() }
 }
 
-struct Owner(Contents<Arc<Mutex<Disks>>>);
+/// With the address under which it is called.
+struct Owner(Contents<Arc<Mutex<Disks>>>, u16);
 
 /// It ends as in a crash: nothing more is written.
 impl Drop for Owner {
@@ -154,7 +174,7 @@ impl Drop for Owner {
 impl Owner {
     fn open(disks: &Arc<Mutex<Disks>>, operations: Option<u64>) -> Result<Self, Error> {
         lock(disks).remaining = operations;
-        Ok(Self(Contents::new(block_on(Worker::start(Arc::clone(disks) as _))?, Arc::clone(disks))))
+        Ok(Self(Contents::new(block_on(Worker::start(Arc::clone(disks) as _))?, Arc::clone(disks)), 0))
     }
 
     /// Sends a request with the last piece of `data`, as a gateway does.
@@ -162,7 +182,7 @@ impl Owner {
         let call = |request, piece: Option<(&[u8], u32)>| {
             let data = piece.map(|it| Buf::copy_from(it.0)).unwrap_or_default();
             let piece = piece.map(|(data, number)| Piece { blob, number, sums: block_sums(data) });
-            block_on(self.0.execute(Call { shard: 0, request, piece }, data)).map(|it| it.0)
+            block_on(self.0.execute(Call { shard: self.1, request, piece }, data)).map(|it| it.0)
         };
         let mut pieces: Vec<_> = data.chunks(PIECE_SIZE).zip(0..).collect();
         let last = pieces.pop();
@@ -215,7 +235,7 @@ impl Owner {
     /// As if the grace period of all garbage had passed.
     fn return_space(&self) -> Result<(), Error> {
         block_on(self.0.collect(u64::MAX))?;
-        block_on(self.0.compact())
+        block_on(self.0.compact()).map(drop)
     }
 
     /// The versions or uploads of a key, newest first.
@@ -256,8 +276,7 @@ fn require(holds: bool, what: &str) -> Result<(), Error> {
 
 /// Returns whether the first owner has crashed before its end.
 fn crash(models: &[Model], operations: u64, loses_cache: bool, ignores_fua: Option<u64>) -> Result<bool, Error> {
-    let volumes = BTreeMap::from([(INDEX, Memory::default())]);
-    let disks = Arc::new(Mutex::new(Disks { volumes, remaining: None, ignores_fua }));
+    let disks = Disks::new(ignores_fua, None);
     let cut_power = || lock(&disks).volumes.values_mut().for_each(Memory::lose_cache);
     let (mut answered, mut begun) = (0, 0);
     let outcome = Owner::open(&disks, Some(operations)).and_then(|owner| {
@@ -316,4 +335,16 @@ fn the_crashes_find_a_piece_or_a_commit_that_was_not_durable() {
         let found = crash_everywhere(true, Some(volume));
         assert!(matches!(found, Err((_, Error::Damaged(_)))), "{found:?}");
     }
+}
+
+#[test]
+fn an_idle_shard_does_not_read_its_segment_records() {
+    let (owner, models) = (Owner::open(&Disks::new(None, None), None).unwrap(), models());
+    let looks =
+        || [(); 4].map(|()| block_on(owner.0.collect(u64::MAX)).and_then(|()| block_on(owner.0.compact())).unwrap());
+    owner.take(STEPS[1], 1, &models[2]).unwrap();
+    assert_eq!(looks(), [true, false, false, false]);
+    owner.delete("b", Which::Latest).unwrap();
+    assert_eq!(looks(), [true, true, false, false]);
+    assert_eq!(lock(&owner.0.segments.volumes).volumes.len(), 1, "the segment is freed");
 }

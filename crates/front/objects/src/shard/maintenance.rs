@@ -1,14 +1,17 @@
-//! Background work of a shard's owner: it publishes usage, empties deleted buckets, and returns space.
+//! Background work of a shard's owner: it publishes usage, empties deleted buckets, splits, and returns space.
 
+use super::Shard;
 use super::contents::GRACE;
-use super::{Shard, versions};
-use crate::catalog::{Purge, purges_of, usage_key};
+use crate::catalog::{Catalog, Layout, Purge, purges_of, usage_key};
+use crate::index::Index;
 use crate::model::Usage;
+use crate::shard_map::Share;
 use crate::{Error, keys, now_ms};
 use cairn_service::{Batch, Store};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -21,12 +24,16 @@ struct Published {
 
 impl Shard {
     /// Runs until it is dropped, which is safe at any point.
-    pub async fn maintain(&self, store: &Store) {
+    pub async fn maintain(&self, catalog: &Catalog, layouts: watch::Receiver<Option<Layout>>) {
+        let store = &catalog.handle.store();
         let accounting = async {
-            let mut published = Published::default();
+            let (mut published, mut asked_at) = (Published::default(), None);
             loop {
+                if std::mem::replace(&mut asked_at, published.commits) != published.commits {
+                    self.report("raise the format of the index", self.raise_format(catalog).await);
+                }
                 self.report("publish usage", self.publish(store, &mut published).await);
-                self.report("empty deleted buckets", self.purge(store).await);
+                self.report("empty deleted buckets", self.purge(store, &layouts).await);
                 tokio::time::sleep(PERIOD).await;
             }
         };
@@ -35,12 +42,22 @@ impl Shard {
             tokio::time::sleep(GRACE).await;
             loop {
                 self.report("collect garbage", self.contents.collect(now_ms()).await);
-                self.report("compact segments", self.contents.compact().await);
+                self.report("compact segments", self.contents.compact().await.map(drop));
                 self.contents.segments.volumes.close_idle();
                 tokio::time::sleep(PERIOD).await;
             }
         };
-        tokio::join!(accounting, space, self.convert(store));
+        tokio::join!(accounting, space, self.convert(store), self.split_when_due(catalog, layouts.clone()));
+    }
+
+    /// Lets an index that is being changed defer its changes, if no gateway of an earlier release can open it again.
+    async fn raise_format(&self, catalog: &Catalog) -> Result<(), Error> {
+        let is_due = self.contents.index.run(|index| Ok(index.commits > 0 && !index.is_deferring())).await?;
+        if is_due && catalog.is_finalized().await? {
+            self.contents.index.run(Index::raise_format).await
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn report(&self, what: &str, outcome: Result<(), Error>) {
@@ -70,15 +87,20 @@ impl Shard {
         Ok(())
     }
 
-    async fn purge(&self, store: &Store) -> Result<(), Error> {
+    async fn purge(&self, store: &Store, layouts: &watch::Receiver<Option<Layout>>) -> Result<(), Error> {
         // A large bucket takes many rounds, so that usage is still published.
         let deadline = tokio::time::Instant::now() + PERIOD * 4;
         for purge in store.list::<Purge>(&purges_of(self.number)).await? {
             let bucket = purge.value.bucket;
-            while !self.contents.index.run(move |index| versions::purge(index, bucket)).await? {
+            while !self.contents.purge(bucket).await? {
                 if tokio::time::Instant::now() > deadline {
                     return Ok(());
                 }
+            }
+            // A shard that was split off gets the records that are left when it becomes known.
+            let share = self.contents.index.run(|index| index.get::<Share>(keys::SHARE)).await?;
+            if layouts.borrow().as_ref().and_then(|layout| layout.map().share(self.number)) != share {
+                return Ok(());
             }
             store.commit(Batch::new().delete(purge.key).delete(usage_key(bucket, self.number))).await?;
         }

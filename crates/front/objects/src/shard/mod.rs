@@ -6,8 +6,11 @@ mod contents;
 mod conversion;
 #[cfg(test)]
 mod crash_tests;
+mod entries;
 mod maintenance;
 mod segments;
+pub(crate) mod split;
+mod splitting;
 #[cfg(test)]
 mod tests;
 pub mod versions;
@@ -23,7 +26,8 @@ use cairn_service::{Local, SharedVolume, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
 use contents::Contents;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::RwLock;
@@ -42,6 +46,8 @@ pub struct Shard {
     /// Requests hold it shared.
     requests: RwLock<()>,
     is_closed: Cell<bool>,
+    /// The shard that a split is filling.
+    child: RefCell<Option<Rc<Shard>>>,
 }
 
 impl Shard {
@@ -58,6 +64,7 @@ impl Shard {
             contents: Contents::new(index, ClusterVolumes::new(local.cluster.clone(), store.clone(), layout, number)),
             requests: RwLock::new(()),
             is_closed: Cell::new(false),
+            child: RefCell::default(),
         })
     }
 
@@ -88,6 +95,13 @@ impl Shard {
 
     /// Lets the requests in progress end, and gives all leases back.
     pub async fn close(&self) {
+        self.close_own().await;
+        if let Some(child) = self.child.take() {
+            child.close_own().await;
+        }
+    }
+
+    async fn close_own(&self) {
         self.is_closed.set(true);
         let _ = tokio::time::timeout(DRAIN_MAX, self.requests.write()).await;
         self.contents.index.stop().await;

@@ -5,6 +5,7 @@ use crate::index::Index;
 use crate::keys::{self, UPLOADS, VERSIONS};
 use crate::model::{Attributes, Condition, Object, Part, Usage, Versioning, Which};
 use crate::protocol::{Blob, KeyRequest, Reply, Target, verified_tags};
+use crate::shard_map::Share;
 use crate::{Error, now_ms};
 use std::collections::BTreeMap;
 
@@ -23,6 +24,9 @@ pub fn find(index: &Index, bucket: u64, key: &str, which: Which) -> Result<Optio
         return Ok(index.get::<Object>(&keys::entry(VERSIONS, bucket, key, sequence))?.filter(|it| !it.is_null));
     }
     let name = keys::name(VERSIONS, bucket, key);
+    if !index.may_have(&name) {
+        return Ok(None);
+    }
     for entry in index.scan::<Object>(&name, &name)? {
         let (_, object) = entry?;
         if which == Which::Latest || object.is_null {
@@ -32,11 +36,11 @@ pub fn find(index: &Index, bucket: u64, key: &str, which: Which) -> Result<Optio
     Ok(None)
 }
 
-fn parts_of(index: &Index, body: u128) -> Result<Vec<Part>, Error> {
+pub(super) fn parts_of(index: &Index, body: u128) -> Result<Vec<Part>, Error> {
     Ok(index.first(&keys::parts(body), usize::MAX)?.into_iter().map(|(_, part)| part).collect())
 }
 
-fn account(index: &mut Index, bucket: u64, objects: i64, bytes: i64) -> Result<(), Error> {
+pub(super) fn account(index: &mut Index, bucket: u64, objects: i64, bytes: i64) -> Result<(), Error> {
     let key = keys::numbered(keys::USAGE, bucket);
     let old: Usage = index.get(&key)?.unwrap_or_default();
     let objects = old.objects.saturating_add_signed(objects);
@@ -54,7 +58,7 @@ fn remove_parts(index: &mut Index, bucket: u64, body: u128) -> Result<(), Error>
     parts_of(index, body)?.iter().try_for_each(|part| remove_part(index, bucket, body, part))
 }
 
-fn is_inline(object: &Object) -> bool {
+pub(super) fn is_inline(object: &Object) -> bool {
     object.parts == 0 && object.size <= INLINE_MAX as u64
 }
 
@@ -168,6 +172,9 @@ fn select_parts(index: &mut Index, bucket: u64, body: u128, listed: Vec<(u32, u6
 }
 
 pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Reply, Error> {
+    if !matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. } | KeyRequest::Reserve { .. }) {
+        index.watch.note(at.bucket, &at.key);
+    }
     match request {
         KeyRequest::Get { which, with_body } => get(index, at, which, with_body),
         KeyRequest::Put { object, condition } => {
@@ -256,8 +263,12 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
 }
 
 pub fn close(index: &mut Index, bucket: u64, epoch: u64) -> Result<(), Error> {
-    if !index.first::<Object>(&keys::numbered(VERSIONS, bucket), 1)?.is_empty() {
-        return Err(Error::BucketNotEmpty);
+    let (share, prefix) = (index.get::<Share>(keys::SHARE)?, keys::numbered(VERSIONS, bucket));
+    for entry in index.scan::<()>(&prefix, &prefix)? {
+        let key = keys::key_of(&entry?.0)?;
+        if share.is_none_or(|share| share.has(bucket, &key)) {
+            return Err(Error::BucketNotEmpty);
+        }
     }
     let closed = index.get::<u64>(&keys::closed(bucket))?.unwrap_or(0);
     index.put(keys::closed(bucket), &closed.max(epoch));
@@ -272,6 +283,9 @@ pub fn purge(index: &mut Index, bucket: u64) -> Result<bool, Error> {
     if versions.is_empty() && uploads.is_empty() {
         index.delete(keys::numbered(keys::USAGE, bucket));
         return Ok(true);
+    }
+    for (key, _) in versions.iter().chain(&uploads) {
+        index.watch.note(bucket, &keys::key_of(key)?);
     }
     for (key, object) in versions {
         remove_version(index, bucket, &keys::key_of(&key)?, &object)?;

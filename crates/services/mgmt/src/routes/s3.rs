@@ -21,7 +21,7 @@ fn catalog(app: &App) -> Catalog {
     Catalog::new(app.handle.clone())
 }
 
-/// Give one of the two.
+/// Give one of the three.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct S3StoreUpdate {
@@ -31,6 +31,9 @@ struct S3StoreUpdate {
     /// Number of replicas, optionally with the minimum needed for writes: `3` or `3:2`.
     #[schema(example = "3:2")]
     replicas: Option<String>,
+    /// Splits shards until there are so many, at most 128.
+    #[schema(example = json!(null))]
+    shards: Option<u16>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -116,14 +119,20 @@ async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
 }
 
 /// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
+///
+/// Or has the gateways split shards; `shards` rises to `shards_wanted`.
 #[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)))]
 async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
-    let scheme = match (new.encoding, new.replicas) {
-        (Some(text), None) => text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}")),
-        (None, Some(text)) => text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}")),
-        _ => Err("give either `encoding` or `replicas`".to_owned()),
-    };
     let catalog = catalog(&app);
+    let scheme = match (new.encoding, new.replicas, new.shards) {
+        (None, None, Some(shards)) => {
+            catalog.set_shards(shards).await?;
+            return Ok(Json(catalog.status().await?));
+        }
+        (Some(text), None, None) => text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}")),
+        (None, Some(text), None) => text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}")),
+        _ => Err("give either `encoding` or `replicas`, or `shards` alone".to_owned()),
+    };
     catalog.set_scheme(scheme.map_err(Problem::invalid)?).await?;
     Ok(Json(catalog.status().await?))
 }

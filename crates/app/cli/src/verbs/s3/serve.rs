@@ -35,7 +35,7 @@ pub struct ServeArgs {
     /// servers, and one of the cluster's forwarding ports.
     #[arg(long, value_name = "ADDR")]
     link: Option<String>,
-    /// Number of shards, if this gateway creates the store with its first bucket. It cannot be changed afterwards.
+    /// Number of shards, if this gateway creates the store with its first bucket. `s3 split` raises it later.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=i64::from(SHARDS_MAX)))]
     shards: u16,
     /// Template for the volumes of the store, if this gateway creates it.
