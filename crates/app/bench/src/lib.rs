@@ -24,6 +24,7 @@ mod paths;
 mod recovery;
 pub mod report;
 mod s3;
+mod scale;
 mod security;
 mod snapshots;
 mod suite;
@@ -47,8 +48,8 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str =
-    "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, journal or s3";
+const SUITES: &str = "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, \
+    journal, scale or s3";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -87,22 +88,19 @@ pub struct BenchArgs {
     size: Option<u64>,
     /// Run time, such as 30 or 5m (default 5 s). With `--suite core`: length of the memory growth test (default 600 s).
     /// With `--suite recovery`: how long a chunk server is down (default 60 s). With `--suite paths`: time for each
-    /// measurement (default 3 s).
+    /// measurement (default 3 s). With `--suite scale`: how long each scene is watched (default 30 s).
     #[arg(long, value_name = "DURATION", value_parser = cairn_command::units::seconds)]
     runtime: Option<u64>,
     /// Flushes after this many writes; 0 never flushes.
     #[arg(long, default_value_t = 0)]
     fsync: u32,
-    /// Runs a suite: `core` (in a temporary quickstart cluster unless a cluster is named), `recovery`, `snapshots`,
-    /// `encoding`, `files`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a temporary
-    /// one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
     /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a
-    /// temporary one). `s3` needs `minio` on the PATH. `journal` needs no cluster, and works in `--raw-dir`.
+    /// temporary one). `s3` needs `minio` on the PATH. `journal` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
-    /// files.
+    /// files. With `--suite scale`: of the hosts, replicas and writers.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite files`: a directory on another file system to compare with.
@@ -177,6 +175,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "snapshots" => snapshots::run(cluster, args),
             "encoding" => encoding::run(cluster, args),
             "management" => management::run(cluster, args),
+            "scale" => scale::run(cluster, args),
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
             "journal" => journal::run(cluster, args),

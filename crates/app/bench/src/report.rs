@@ -112,7 +112,8 @@ impl Line {
             Goal::AtMost => value <= target,
             Goal::AtLeast => value >= target,
         };
-        Self { name: name.to_owned(), value, unit, target, goal, ratio: value / target, ok, note }
+        let ratio = if value == 0.0 { 0.0 } else { value / target };
+        Self { name: name.to_owned(), value, unit, target, goal, ratio, ok, note }
     }
 }
 

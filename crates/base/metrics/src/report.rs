@@ -34,6 +34,12 @@ pub mod gauge {
     pub const SCRUB_PASS_SECONDS: &str = "scrub_pass_seconds";
     /// Milliseconds since this metadata server was elected; absent on a follower.
     pub const LEADER_MS: &str = "leader_ms";
+    /// Commands that this metadata server has committed as the leader.
+    pub const COMMITS: &str = "commits";
+    /// Their bytes.
+    pub const LOG_BYTES: &str = "log_bytes";
+    /// Reads of the state that this metadata server has answered.
+    pub const READS: &str = "reads";
 }
 
 /// Who sends a report.

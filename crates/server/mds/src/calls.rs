@@ -364,6 +364,7 @@ impl<B: Base> MdsCore<B> {
                     MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
                     ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
                     ref request => {
+                        self.work.reads += 1;
                         let mut answer = self.meta.query(request);
                         directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);

@@ -55,6 +55,17 @@ pub struct MdsConfig {
     pub checkpoint_bytes: usize,
 }
 
+/// What a metadata server has done since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Commands that it has committed as the leader.
+    pub commits: u64,
+    /// Their bytes.
+    pub log_bytes: u64,
+    /// Reads of the state that it has answered.
+    pub reads: u64,
+}
+
 /// The metadata server as a pure state machine.
 pub struct MdsCore<B: Base> {
     pub(crate) config: MdsConfig,
@@ -71,6 +82,7 @@ pub struct MdsCore<B: Base> {
     pub(crate) feed: Feed,
     pub(crate) directory_leases: DirectoryLeases,
     pub(crate) reports: Reports,
+    pub(crate) work: Work,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
@@ -101,6 +113,7 @@ impl<B: Base> MdsCore<B> {
             feed: Feed::starting_at(applied),
             directory_leases: DirectoryLeases::default(),
             reports: Reports::default(),
+            work: Work::default(),
             leading: false,
             state_lost: false,
             applied,
@@ -130,6 +143,11 @@ impl<B: Base> MdsCore<B> {
     /// True while this server leads.
     pub fn is_leader(&self) -> bool {
         self.leading
+    }
+
+    /// What it has done since it started.
+    pub fn work(&self) -> Work {
+        self.work
     }
 
     /// Last log index applied here.
@@ -319,7 +337,11 @@ impl<B: Base> MdsCore<B> {
                 });
                 self.members_changed(change, &members, effects);
             }
-            CommittedKind::Command(_) => {
+            CommittedKind::Command(bytes) => {
+                if self.leading {
+                    self.work.commits += 1;
+                    self.work.log_bytes += bytes.len() as u64;
+                }
                 let (level, command) = command.expect("decoded above");
                 let moves = matches!(command, Command::MdsMoved { .. });
                 let applied = self.meta.apply(committed.index, level, command);

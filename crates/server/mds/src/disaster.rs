@@ -69,10 +69,24 @@ pub fn fill<B: Base>(
     pairs: &Pairs,
 ) -> Result<Initial, BaseError> {
     let members = Members { voters: [only].into(), learners: Default::default() };
+    fill_group(base, members, index, term, pairs.chunks(STEP).map(<[_]>::to_vec))
+}
+
+/// As [`fill`], for a server of a group whose members all start with this state.
+///
+/// # Errors
+/// [`BaseError`] when the image cannot be written.
+pub fn fill_group<B: Base>(
+    base: &mut B,
+    members: Members,
+    index: u64,
+    term: u64,
+    pages: impl Iterator<Item = Pairs>,
+) -> Result<Initial, BaseError> {
     let mark = ImageMark { index, term, members: encode_members(&members) };
     base.begin_install();
-    for step in pairs.chunks(STEP) {
-        base.install(step.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(), None);
+    for page in pages {
+        base.install(page.into_iter().map(|(key, value)| (key, Some(value))).collect(), None);
         written(base)?;
     }
     base.install(Records::new(), Some(mark));

@@ -1,7 +1,7 @@
 //! The daemon: opens the repository and lets the reactor drive [`MdsCore`] until it is asked to stop.
 
 use crate::base::BaseError;
-use crate::core::{MdsConfig, MdsCore};
+use crate::core::{MdsConfig, MdsCore, Work};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
 use cairn_env_real::metrics::Reporter;
@@ -275,6 +275,9 @@ fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
         }
         let send = move |watched: &mut Watched, now: Now, effects: &mut Effects| {
             if let Some(core) = &mut watched.core {
+                let Work { commits, log_bytes, reads } = core.work();
+                let work = [(gauge::COMMITS, commits), (gauge::LOG_BYTES, log_bytes), (gauge::READS, reads)];
+                report.gauges.extend(work.map(|(name, value)| (name.to_owned(), value)));
                 core.send_metrics(now, Source::Mds(id).to_string(), report.encode(), effects);
             }
         };

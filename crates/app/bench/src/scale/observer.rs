@@ -1,0 +1,105 @@
+//! Measures what the metadata servers do during a scene, through an ordinary client.
+
+use cairn_client::LocalClient;
+use cairn_metrics::{Report, gauge};
+use cairn_types::CsId;
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+use cairn_wire::mds::{ClusterStat, LIST_MAX, MdsReply, MdsRequest};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+const PROBE_EVERY: Duration = Duration::from_millis(100);
+const CALL_PATIENCE: Duration = Duration::from_secs(20);
+
+/// What happened between two calls of [`Observer::take`].
+pub struct Observed {
+    pub seconds: f64,
+    /// The longest time that a logged call took.
+    pub pause: Duration,
+    /// Chunk servers that were marked inactive or offline.
+    pub marked_down: BTreeSet<CsId>,
+    /// Commands and their bytes; none when the metadata servers did not tell.
+    pub log: Option<[u64; 2]>,
+}
+
+pub struct Observer {
+    pub client: LocalClient,
+    since: Instant,
+    /// The longest call that has ended, and when the present one began.
+    probe: Rc<Cell<(Duration, Option<Instant>)>>,
+    last_event: u64,
+    /// Commands and bytes that each run of a metadata server has logged as the leader.
+    logged: BTreeMap<u64, [u64; 2]>,
+}
+
+impl Observer {
+    pub fn start(client: LocalClient) -> Self {
+        let probe = Rc::default();
+        cairn_env_real::spawn_local(keep_calling(client.clone(), Rc::clone(&probe)));
+        Self { client, since: Instant::now(), probe, last_event: 0, logged: BTreeMap::new() }
+    }
+
+    async fn call(&self, request: MdsRequest) -> Option<MdsReply> {
+        tokio::time::timeout(CALL_PATIENCE, self.client.call(request)).await.ok()?.ok()
+    }
+
+    pub async fn stat(&self) -> Option<ClusterStat> {
+        if let MdsReply::Stat(stat) = self.call(MdsRequest::Stat).await? { Some(*stat) } else { None }
+    }
+
+    pub async fn take(&mut self) -> Observed {
+        let (marked_down, log) = (self.marked_down().await, self.log().await);
+        let (longest, begun) = self.probe.get();
+        let pause = begun.map_or(longest, |begun| longest.max(begun.elapsed()));
+        self.probe.set((Duration::ZERO, begun.map(|_| Instant::now())));
+        let seconds = std::mem::replace(&mut self.since, Instant::now()).elapsed().as_secs_f64();
+        Observed { seconds, pause, marked_down, log }
+    }
+
+    async fn marked_down(&mut self) -> BTreeSet<CsId> {
+        let mut servers = BTreeSet::new();
+        while let Some(MdsReply::Events(events)) =
+            self.call(MdsRequest::Events { after: self.last_event, limit: LIST_MAX as u32 }).await
+            && let Some(last) = events.last()
+        {
+            self.last_event = last.number;
+            let down = events.iter().filter(|event| event.code == "MDS-4010" && event.text.contains("unreachable"));
+            let id = |text: &str| text.split(['#', ' ']).find_map(|word| word.parse().ok()).map(CsId);
+            servers.extend(down.filter_map(|event| id(&event.text)));
+        }
+        servers
+    }
+
+    async fn log(&mut self) -> Option<[u64; 2]> {
+        let (mut after, mut sums) = (0, [0; 2]);
+        loop {
+            let reply = self.call(MdsRequest::Service(ServiceRequest::Reports { after })).await?;
+            let MdsReply::Service(ServiceReply::Reports { reports, cursor, end }) = reply else { return None };
+            for report in reports.iter().filter(|report| report.source.starts_with("mds/")) {
+                let gauges = Report::decode(&report.body).ok()?.gauges;
+                let totals = [*gauges.get(gauge::COMMITS)?, *gauges.get(gauge::LOG_BYTES)?];
+                let before = self.logged.insert(*gauges.get(gauge::RUN)?, totals).unwrap_or_default();
+                sums = [0, 1].map(|at| sums[at] + totals[at].saturating_sub(before[at]));
+            }
+            if end {
+                return Some(sums);
+            }
+            after = cursor;
+        }
+    }
+}
+
+async fn keep_calling(client: LocalClient, probe: Rc<Cell<(Duration, Option<Instant>)>>) {
+    loop {
+        probe.set((probe.get().0, Some(Instant::now())));
+        while client.call(MdsRequest::KvPut { key: b"probe".into(), value: Vec::new(), expected: None }).await.is_err()
+        {
+            tokio::time::sleep(PROBE_EVERY).await;
+        }
+        let (longest, begun) = probe.get();
+        probe.set((begun.map_or(longest, |begun| longest.max(begun.elapsed())), None));
+        tokio::time::sleep(PROBE_EVERY).await;
+    }
+}
