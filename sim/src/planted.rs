@@ -9,7 +9,7 @@ use crate::scenario::{
     SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LAYERS,
     SEEDS_LAYERS_OF, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY,
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
-    SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use crate::sites::Kind;
 use cairn_stdx::planted;
@@ -88,6 +88,9 @@ const LAYERS: (u64, u64) = (SEEDS_LAYERS, SEEDS_LAYERS_OF);
 /// The same, on erasure-coded volumes.
 const STRIPES: (u64, u64) = (SEEDS_STRIPES, SEEDS_STRIPES_OF);
 
+/// At level 4, a chunk server loses a replica and gains an orphan.
+const COMPARISONS: (u64, u64) = ((1u64 << 50).next_multiple_of(SEEDS_TAMPERED_OF), SEEDS_TAMPERED_OF);
+
 /// The planted bugs.
 pub const PLANTED: &[Planted] = &[
     exactly(bug("acknowledge_before_all_replicas", Invariant::I3, 100)),
@@ -121,6 +124,9 @@ pub const PLANTED: &[Planted] = &[
     among(LATE_LINKS, bug("cs_old_link_still_served", Invariant::Assertion, RARE)),
     bug("server_figures_told_once", Invariant::Accounting, 100),
     bug("chunk_counts_drift", Invariant::Accounting, 400),
+    exactly(among(COMPARISONS, bug("digest_compares_counts_only", Invariant::I8, 100))),
+    exactly(among(COMPARISONS, bug("comparison_overlooks_losses", Invariant::I8, 100))),
+    exactly(among(COMPARISONS, bug("comparison_overlooks_orphans", Invariant::Accounting, 100))),
     exactly(bug("rename_retry_executes_again", Invariant::I18, 100)),
     exactly(among(LOST_IMAGES, bug("image_misses_a_record", Invariant::I11, 200))),
     exactly(bug("rename_retry_executes_again", Invariant::Names, 1000)),

@@ -7,6 +7,7 @@
 
 mod allowed_loss;
 pub(crate) mod cluster;
+mod comparison;
 mod disaster;
 mod faults;
 mod faulty_disk;
@@ -38,6 +39,7 @@ use cairn_stdx::Rng;
 use cairn_types::MdsId;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
 use cluster::{Cluster, SimMds};
+pub(crate) use comparison::SEEDS_TAMPERED_OF;
 use disaster::Disaster;
 pub(crate) use disaster::{SEEDS_DISASTER, SEEDS_DISASTER_OF};
 use faults::Faults;

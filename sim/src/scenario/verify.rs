@@ -58,6 +58,9 @@ impl Scenario {
         self.shut_down(reader)?;
         self.check_converged()?;
         self.check_orphans()?;
+        if self.check_comparison()? {
+            self.check_converged()?;
+        }
         self.check_metadata()?;
         self.check_space()?;
         self.check_copies()
@@ -146,18 +149,12 @@ impl Scenario {
     }
 
     /// What was dropped or deleted takes no room: no chunk server keeps a copy of a chunk that no map has. One that was
-    /// made just when its chunk went shows in the list of all copies, which servers send each hour, and whenever they
-    /// find the metadata servers anew.
+    /// made just when its chunk went shows in the comparison that servers make each hour.
     fn check_orphans(&mut self) -> Verdict {
         if self.orphan().is_none() {
             return Ok(());
         }
-        let metadata: Vec<NodeIndex> = self.cluster.mds.iter().map(|mds| mds.node).collect();
-        for cs in self.cluster.cs.iter().filter(|cs| !cs.retired) {
-            for mds in &metadata {
-                self.cluster.world.reset_connections(cs.node, *mds);
-            }
-        }
+        self.compare_replicas(false);
         let until = self.now() + TOLD_WITHIN;
         if self.run_until(until, |s| s.orphan().is_none())? {
             return Ok(());

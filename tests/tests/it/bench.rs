@@ -25,3 +25,16 @@ fn two_threads_are_measured_through_nbd_and_the_library() {
     run("nbd");
     run("library");
 }
+
+#[test]
+#[ignore = "soak"]
+fn the_scale_suite_repairs_a_host_on_every_disk_and_marks_no_healthy_server_down() {
+    let scratch = scratch();
+    let mut command = std::process::Command::new(cairn_tests::process::binary());
+    command.args(["-o", "json", "bench", "--suite", "scale", "--scale", "1", "--runtime", "10", "--raw-dir"]);
+    let output = command.arg(scratch.path()).output().expect("run the suite");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let lines: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).expect("JSON");
+    let counts: Vec<_> = lines.iter().filter(|line| line["unit"] == "").collect();
+    assert!(counts.len() >= 10 && counts.iter().all(|line| line["ok"] == true), "{counts:#?}");
+}

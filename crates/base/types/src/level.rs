@@ -31,6 +31,10 @@ impl Level {
     pub const UNNAMED_FILES: Self = Self(4);
     /// Small files are stored in packs, and clients hold directory leases.
     pub const PACKS: Self = Self(4);
+    /// Chunk servers compare their replicas with the metadata outside the log, and their marks are logged in batches.
+    pub const COMPARISON: Self = Self(4);
+    /// A subscriber of the change feed can say what it waits for.
+    pub const FEED_FILTERS: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

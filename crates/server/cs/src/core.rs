@@ -8,6 +8,7 @@
 
 mod busy;
 mod calls;
+mod comparison;
 mod completeness;
 mod control;
 mod data;

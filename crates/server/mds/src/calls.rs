@@ -190,8 +190,13 @@ impl<B: Base> MdsCore<B> {
                 send_answer(asked, &answer, effects);
             }
             MdsRequest::Service(
-                ServiceRequest::Changes { .. } | ServiceRequest::Report { .. } | ServiceRequest::Reports { .. },
-            ) => self.unlogged_service_call(now, asked, call.request, effects),
+                ServiceRequest::Changes { .. }
+                | ServiceRequest::Watch { .. }
+                | ServiceRequest::Report { .. }
+                | ServiceRequest::Reports { .. },
+            )
+            | MdsRequest::Replicas(_)
+            | MdsRequest::CsDurable { .. } => self.leader_call(now, asked, call, effects),
             MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
             request if request.is_read() && self.state_lost => {
@@ -201,7 +206,11 @@ impl<B: Base> MdsCore<B> {
             }
             // A leader that was frozen may have a successor, and that one may have given the leases to others: a
             // renewal, like a read, is answered once a majority has confirmed who leads.
-            request if request.is_read() || matches!(request, MdsRequest::SessionRenew) => {
+            request
+                if request.is_read()
+                    || matches!(request, MdsRequest::SessionRenew)
+                    || self.repeated_join(request).is_some() =>
+            {
                 let token = self.calls.next_token();
                 self.calls.reads.insert(token, (asked, call));
                 if let Err(error) = self.consensus.read_index(token, &mut self.out) {
@@ -216,14 +225,25 @@ impl<B: Base> MdsCore<B> {
         }
     }
 
-    /// The leader answers these from its memory. They need no read index: a stale answer is only a late one.
-    fn unlogged_service_call(&mut self, now: Now, asked: Asked, request: MdsRequest, effects: &mut Effects) {
-        let answer = match request {
+    /// The answer to a chunk server that registers as the state knows it. Such a call is a read.
+    fn repeated_join(&self, request: &MdsRequest) -> Option<MdsReply> {
+        let MdsRequest::CsJoin { server, lineage } = request else { return None };
+        self.meta.repeated_join(server, lineage).filter(|_| self.leading && self.meta.level() >= Level::COMPARISON)
+    }
+
+    /// The leader takes these in its memory. They need no read index: a stale answer is only a late one.
+    fn leader_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+        let at = || (self.applied, self.consensus.status().last);
+        let answer = match call.request {
             _ if !self.leading => Err(self.not_leader()),
-            request if let Some(why) = self.needs_finalize(&request) => Err(MdsError::Refused(why)),
+            ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
+            MdsRequest::Replicas(_) => return self.compare(now, asked, call, effects),
+            MdsRequest::CsDurable { cs, boot, durable } => return self.queue_mark(asked, (cs, boot, durable), effects),
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
-                let at = (self.applied, self.consensus.status().last);
-                return self.feed.subscribe(now.mono, asked, after, at, effects);
+                return self.feed.subscribe(now.mono, asked, (after, None), at(), effects);
+            }
+            MdsRequest::Service(ServiceRequest::Watch { after, filter }) => {
+                return self.feed.subscribe(now.mono, asked, (Some(after), Some(filter)), at(), effects);
             }
             MdsRequest::Service(ServiceRequest::Report { source, body }) => {
                 self.reports.put(now.mono, self.consensus.status().term, source, body).map(|()| MdsReply::Done)
@@ -276,7 +296,7 @@ impl<B: Base> MdsCore<B> {
         ))
     }
 
-    fn propose_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    pub(crate) fn propose_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
         let session = call.session;
         self.calls.bind_session(session, asked.link);
         if let Some(why) = self.leading.then(|| self.refuse_to_log(&call.request)).flatten() {
@@ -333,6 +353,9 @@ impl<B: Base> MdsCore<B> {
             unreachable!("only heartbeats come here")
         };
         self.calls.bind_server(*cs, asked.link);
+        if let Some(logged) = self.meta.logged_stats(*cs, *boot).filter(|_| self.meta.level() >= Level::COMPARISON) {
+            self.leader_tasks.resume_server(*cs, *boot, logged, now.mono);
+        }
         let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !self.is_active(*cs);
         // One that was started from another copy of its store meanwhile is told so by the state.
         let lasting = lasting || !self.meta.is_of_last_start(*cs, *boot);
@@ -362,6 +385,16 @@ impl<B: Base> MdsCore<B> {
             if let Some((asked, call)) = self.calls.reads.remove(&token) {
                 let answer = match call.request {
                     MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
+                    MdsRequest::CsJoin { .. } => match self.repeated_join(&call.request) {
+                        Some(reply @ MdsReply::CsRegistered { cs, .. }) => {
+                            self.calls.bind_server(cs, asked.link);
+                            Ok(reply)
+                        }
+                        _ => {
+                            self.propose_call(now, asked, call, effects);
+                            continue;
+                        }
+                    },
                     ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
                     ref request => {
                         self.work.reads += 1;

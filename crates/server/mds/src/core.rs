@@ -4,20 +4,22 @@ use crate::backup::Backups;
 use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
+use crate::comparison::Pace;
 use crate::directory_leases::{self, DirectoryLeases};
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
 use crate::group::Group;
 use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
+use crate::marks::Marks;
 use crate::probe::Probes;
 use crate::reports::Reports;
 use cairn_consensus::{Change, Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
-use cairn_meta::{Command, CommandError, Meta, MetaEffect};
+use cairn_meta::{Command, CommandError, Meta, MetaEffect, Recipient};
 use cairn_stdx::Rng;
-use cairn_types::{ClusterId, Duration, Level, MdsId};
-use cairn_wire::mds::{MdsError, MdsInfo};
+use cairn_types::{ClusterId, Duration, Instant, Level, MdsId};
+use cairn_wire::mds::{CsOrder, MdsError, MdsInfo, MdsReply, Push};
 use cairn_wire::{DiskIndex, Effects, Event, FrameKind, LinkId, NetEvent, Now, Process};
 use std::net::SocketAddr;
 
@@ -82,6 +84,8 @@ pub struct MdsCore<B: Base> {
     pub(crate) feed: Feed,
     pub(crate) directory_leases: DirectoryLeases,
     pub(crate) reports: Reports,
+    pub(crate) pace: Pace,
+    pub(crate) marks: Marks,
     pub(crate) work: Work,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
@@ -113,6 +117,8 @@ impl<B: Base> MdsCore<B> {
             feed: Feed::starting_at(applied),
             directory_leases: DirectoryLeases::default(),
             reports: Reports::default(),
+            pace: Pace::default(),
+            marks: Marks::default(),
             work: Work::default(),
             leading: false,
             state_lost: false,
@@ -217,6 +223,7 @@ impl<B: Base> MdsCore<B> {
         self.send_raft(&mut out, effects);
         for token in out.dropped.drain(..) {
             self.answer_call(now, token, &Err(MdsError::Unknown), effects);
+            self.answer_marks(token, false, effects);
         }
         for (token, index) in out.read_ready.drain(..) {
             self.calls.read_ready(token, index);
@@ -344,14 +351,25 @@ impl<B: Base> MdsCore<B> {
                 }
                 let (level, command) = command.expect("decoded above");
                 let moves = matches!(command, Command::MdsMoved { .. });
-                let applied = self.meta.apply(committed.index, level, command);
+                let is_tick = matches!(command, Command::Tick { .. } | Command::ShortTick { .. });
+                if is_tick && self.leader_tasks.ticks.apply(now.mono) {
+                    effects.wake_at(now.mono);
+                }
+                let mut applied = self.meta.apply(committed.index, level, command);
                 self.feed.record(committed.index, self.meta.take_changes());
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
                     self.refresh_group();
                 }
                 if let Some(token) = committed.token {
+                    // A server has to know the level before it reports its replicas.
+                    if let Ok(MdsReply::Orders(orders)) = &mut applied.reply
+                        && self.meta.level() >= Level::COMPARISON
+                    {
+                        orders.push(CsOrder::Level(self.meta.level()));
+                    }
                     self.answer_call(now, token, &applied.reply, effects);
+                    self.answer_marks(token, true, effects);
                 }
                 for effect in applied.effects {
                     self.meta_effect(now, effect, effects);
@@ -384,6 +402,10 @@ impl<B: Base> MdsCore<B> {
         match effect {
             MetaEffect::Event(event) if self.leading => {
                 effects.log.push(format!("{} {}", event.code, event.text));
+            }
+            MetaEffect::Push { to: Recipient::Everyone, push: Push::TopologyChanged } if self.leading => {
+                self.leader_tasks.topology_changed();
+                self.push_topology(now, effects);
             }
             MetaEffect::Push { to, push } if self.leading => self.calls.push(to, &push, effects),
             MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client),
@@ -450,7 +472,12 @@ impl<B: Base> MdsCore<B> {
     }
 
     fn timer(&mut self, now: Now, effects: &mut Effects) {
-        self.consensus.tick(now.mono, &mut self.rng, &mut self.out);
+        self.leader_tasks.ticks.woken(now.mono);
+        // One wake-up serves two ticks and the duties: wake-ups are most of what an idle server costs.
+        let tick_before = Instant(now.mono.0.saturating_sub(self.config.log.tick.as_nanos() as u64));
+        for at in [tick_before, now.mono] {
+            self.consensus.tick(at, &mut self.rng, &mut self.out);
+        }
         self.drain(now, effects);
         if !self.open {
             return;
@@ -468,6 +495,7 @@ impl<B: Base> MdsCore<B> {
             self.look_at_checkpoint(effects);
             self.look_at_images(effects);
             self.look_at_room(now, effects);
+            self.propose_marks(effects);
             if self.leading {
                 self.look_at_duties(now, effects);
             }
@@ -493,7 +521,10 @@ impl<B: Base> Process for MdsCore<B> {
             Event::Disk(_, done) => self.consensus.disk_done(now.mono, done, &mut self.out),
             Event::Net(event) => self.net(now, event, effects),
             Event::Timer => self.timer(now, effects),
-            Event::Turn => self.consensus.turn(&mut self.out),
+            Event::Turn => {
+                self.pace.end_turn(now.mono);
+                self.consensus.turn(&mut self.out);
+            }
         }
         self.drain(now, effects);
         if !self.open {
@@ -504,7 +535,7 @@ impl<B: Base> Process for MdsCore<B> {
         let duty = self.leader_tasks.next(DUTY_PERIOD).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
         let duty = self.directory_leases.next_look(now.mono).map_or(duty, |look| look.min(duty));
-        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| tick.min(duty)));
+        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.config.log.tick * 2)));
     }
 }
 
@@ -512,5 +543,7 @@ impl<B: Base> Process for MdsCore<B> {
 mod image_tests;
 #[cfg(test)]
 mod leader_tests;
+#[cfg(test)]
+mod scale_tests;
 #[cfg(test)]
 mod tests;

@@ -5,8 +5,8 @@
 use crate::calls::{Asked, send_answer};
 use cairn_types::{Duration, Instant};
 use cairn_wire::Effects;
-use cairn_wire::mds::MdsReply;
-use cairn_wire::mds::services::{Change, ServiceReply};
+use cairn_wire::mds::services::{Change, FILTER_PREFIXES_MAX, Filter, KEY_SIZE_MAX, ServiceReply};
+use cairn_wire::mds::{MdsError, MdsReply};
 use std::collections::VecDeque;
 
 /// Changes kept. A subscriber that falls further behind reads everything again.
@@ -17,13 +17,23 @@ const PAGE_MAX: usize = 2048;
 const WAITING_MAX: usize = 16_384;
 /// Shorter than the silence after which a client gives up its link.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Changes that pass no filter are looked at for one request at most; then it is answered with the position reached.
+const SKIPPED_MAX: usize = PAGE_MAX;
+
+struct Subscriber {
+    deadline: Instant,
+    asked: Asked,
+    /// No change up to here is for it.
+    after: u64,
+    filter: Option<Filter>,
+}
 
 pub(crate) struct Feed {
     /// All changes after this position are in `changes`.
     floor: u64,
     changes: VecDeque<(u64, Change)>,
     /// In the order of their deadlines.
-    waiting: VecDeque<(Instant, Asked, u64)>,
+    waiting: VecDeque<Subscriber>,
     has_news: bool,
 }
 
@@ -49,39 +59,73 @@ impl Feed {
     }
 
     /// Answers a subscriber or lets it wait. `last` is the end of this server's log.
-    pub fn subscribe(&mut self, now: Instant, asked: Asked, after: Option<u64>, at: (u64, u64), effects: &mut Effects) {
-        let (applied, last) = at;
+    pub fn subscribe(
+        &mut self,
+        now: Instant,
+        asked: Asked,
+        (after, filter): (Option<u64>, Option<Filter>),
+        (applied, last): (u64, u64),
+        effects: &mut Effects,
+    ) {
+        let prefixes = filter.as_ref().map_or(&[][..], |filter| &filter.prefixes);
+        if prefixes.len() > FILTER_PREFIXES_MAX || prefixes.iter().any(|prefix| prefix.len() > KEY_SIZE_MAX) {
+            let text = format!("a filter has at most {FILTER_PREFIXES_MAX} prefixes of {KEY_SIZE_MAX} bytes");
+            return send_answer(asked, &Err(MdsError::Invalid(text)), effects);
+        }
         let reply = match after {
             None => ServiceReply::Changes { position: applied, changes: Vec::new(), missed: false },
             // The metadata was recovered, and positions began again.
             Some(after) if after > last => ServiceReply::Changes { position: applied, changes: vec![], missed: true },
-            Some(after) if self.has_after(after) || self.waiting.len() >= WAITING_MAX => self.page(after, applied),
-            Some(after) => return self.waiting.push_back((now + WAIT_MAX, asked, after)),
+            Some(after) if self.has_after(after, filter.as_ref()) || self.waiting.len() >= WAITING_MAX => {
+                self.page(after, applied, filter.as_ref())
+            }
+            Some(after) => {
+                let after = after.max(applied);
+                return self.waiting.push_back(Subscriber { deadline: now + WAIT_MAX, asked, after, filter });
+            }
         };
         send_answer(asked, &Ok(MdsReply::Service(reply)), effects);
     }
 
     /// Answers the subscribers for which there are changes, and those that have waited long enough.
     pub fn wake(&mut self, now: Instant, applied: u64, effects: &mut Effects) {
-        let has_news = std::mem::take(&mut self.has_news);
-        while let Some((_, asked, after)) = self.waiting.pop_front_if(|(deadline, ..)| has_news || *deadline <= now) {
-            send_answer(asked, &Ok(MdsReply::Service(self.page(after, applied))), effects);
+        if std::mem::take(&mut self.has_news) {
+            for subscriber in std::mem::take(&mut self.waiting) {
+                match self.has_after(subscriber.after, subscriber.filter.as_ref()) {
+                    true => self.answer(&subscriber, applied, effects),
+                    false => self.waiting.push_back(Subscriber { after: subscriber.after.max(applied), ..subscriber }),
+                }
+            }
+        }
+        while let Some(subscriber) = self.waiting.pop_front_if(|subscriber| subscriber.deadline <= now) {
+            self.answer(&subscriber, applied, effects);
         }
     }
 
-    fn has_after(&self, after: u64) -> bool {
-        after < self.floor || self.changes.back().is_some_and(|(index, _)| *index > after)
+    fn answer(&self, subscriber: &Subscriber, applied: u64, effects: &mut Effects) {
+        let page = self.page(subscriber.after, applied, subscriber.filter.as_ref());
+        send_answer(subscriber.asked, &Ok(MdsReply::Service(page)), effects);
     }
 
-    fn page(&self, after: u64, applied: u64) -> ServiceReply {
+    fn has_after(&self, after: u64, filter: Option<&Filter>) -> bool {
+        let mut later = self.changes.iter().rev().take_while(|(index, _)| *index > after).enumerate();
+        after < self.floor || later.any(|(skipped, (_, change))| skipped >= SKIPPED_MAX || passes(filter, change))
+    }
+
+    fn page(&self, after: u64, applied: u64, filter: Option<&Filter>) -> ServiceReply {
         if after < self.floor {
             return ServiceReply::Changes { position: applied, changes: Vec::new(), missed: true };
         }
         let first = self.changes.partition_point(|(index, _)| *index <= after);
         let position = self.changes.get(first + PAGE_MAX - 1).map_or(applied.max(after), |(index, _)| *index);
-        let changes = self.changes.range(first..).take_while(|(index, _)| *index <= position).cloned().collect();
+        let changes = self.changes.range(first..).take_while(|(index, _)| *index <= position);
+        let changes = changes.filter(|(_, change)| passes(filter, change)).cloned().collect();
         ServiceReply::Changes { position, changes, missed: false }
     }
+}
+
+fn passes(filter: Option<&Filter>, change: &Change) -> bool {
+    filter.map_or(!matches!(change, Change::Encoded(_)), |filter| filter.passes(change))
 }
 
 #[cfg(test)]
@@ -89,7 +133,9 @@ mod tests {
     use super::*;
 
     fn page(feed: &Feed, after: u64, applied: u64) -> (u64, Vec<u64>, bool) {
-        let ServiceReply::Changes { position, changes, missed } = feed.page(after, applied) else { unreachable!() };
+        let ServiceReply::Changes { position, changes, missed } = feed.page(after, applied, None) else {
+            unreachable!()
+        };
         (position, changes.into_iter().map(|(index, _)| index).collect(), missed)
     }
 

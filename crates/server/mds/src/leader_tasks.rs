@@ -5,6 +5,7 @@
 
 use crate::base::Base;
 use crate::core::MdsCore;
+use crate::ticks::Ticks;
 use cairn_consensus::{Change, Member, PeerStatus};
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::planted;
@@ -24,10 +25,8 @@ const FIRST_WORDS: Duration = Duration::from_secs(8);
 const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
 /// Figures of a chunk server enter the log this often at most, unless they moved a lot.
 const STATS_PERIOD: Duration = Duration::from_secs(20);
-/// Background work of the state is asked for this often while there is some.
-const TICK_PERIOD: Duration = Duration::from_millis(100);
-/// ... and this often otherwise, so that work with a time of its own comes up.
-const TICK_PERIOD_IDLE: Duration = Duration::from_secs(1);
+/// Everybody is told this often at most that the topology has changed.
+const TOPOLOGY_PERIOD: Duration = Duration::from_millis(100);
 /// A learner this close to the end of the log becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 256;
 
@@ -82,7 +81,10 @@ pub(crate) struct LeaderTasks {
     ended: BTreeMap<ClientId, Ended>,
     servers: BTreeMap<CsId, Server>,
     looked: Option<Instant>,
-    ticked: Option<Instant>,
+    pub ticks: Ticks,
+    /// The topology has changed since everybody was told, and when they may be told again.
+    has_topology_news: bool,
+    topology_at: Instant,
     /// Metadata servers that are to leave, and how much of the log was applied when this leader first saw that.
     leaving: BTreeMap<MdsId, u64>,
 }
@@ -113,6 +115,17 @@ impl LeaderTasks {
         if client.0 != 0 {
             let heard = self.sessions.entry(client).or_insert(now);
             *heard = now.max(*heard);
+        }
+    }
+
+    pub fn topology_changed(&mut self) {
+        self.has_topology_news = true;
+    }
+
+    /// The log has a heartbeat of this process. Its first one to this leader is then no news by itself.
+    pub fn resume_server(&mut self, cs: CsId, boot: u64, logged: CsStats, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs).filter(|server| server.boot == 0) {
+            (server.boot, server.logged, server.logged_at) = (boot, logged, Some(now));
         }
     }
 
@@ -176,7 +189,7 @@ impl LeaderTasks {
 impl<B: Base> MdsCore<B> {
     /// True when the state counts a chunk server as active or being drained.
     pub(crate) fn is_active(&self, cs: CsId) -> bool {
-        self.meta.servers().any(|(other, state)| other == cs && state.serves())
+        self.meta.cs_state(cs).is_some_and(CsState::serves)
     }
 
     /// Begins to lead: everybody is heard just now. Whoever led before answered no renewal that was sent later, since a
@@ -189,6 +202,7 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.ended = ended.collect();
         self.leader_tasks.servers.clear();
         self.leader_tasks.leaving.clear();
+        self.leader_tasks.ticks = Ticks::default();
         for info in self.meta.cs_infos() {
             self.leader_tasks.servers.insert(info.cs, Server::new(now.mono, 0, info.stats, info.stats));
         }
@@ -246,10 +260,20 @@ impl<B: Base> MdsCore<B> {
         self.look_at_sessions(now, effects);
         self.look_at_servers(now);
         self.look_at_members(now);
-        let period = if self.meta.has_work() { TICK_PERIOD } else { TICK_PERIOD_IDLE };
-        if self.leader_tasks.ticked.is_none_or(|at| now.mono >= at + period) && self.meta.identity().is_some() {
-            self.leader_tasks.ticked = Some(now.mono);
-            self.propose_own(&Command::Tick { wall_ns: now.wall_ns });
+        self.push_topology(now, effects);
+        if self.meta.identity().is_some()
+            && let Some(tick) = self.leader_tasks.ticks.next(now, self.meta.has_work(), self.meta.level())
+        {
+            self.propose_own(&tick);
+        }
+    }
+
+    /// When hundreds of servers come or go at once, one push stands for many changes.
+    pub(crate) fn push_topology(&mut self, now: Now, effects: &mut Effects) {
+        let tasks = &mut self.leader_tasks;
+        if tasks.has_topology_news && now.mono >= tasks.topology_at {
+            (tasks.has_topology_news, tasks.topology_at) = (false, now.mono + TOPOLOGY_PERIOD);
+            self.calls.push(Recipient::Everyone, &Push::TopologyChanged, effects);
         }
     }
 
@@ -295,22 +319,24 @@ impl<B: Base> MdsCore<B> {
 
     fn look_at_servers(&mut self, now: Now) {
         let offline_after = Duration::from_secs(self.meta.config("mds.wd.offline_tout"));
-        for info in self.meta.cs_infos() {
-            let Some(server) = self.leader_tasks.servers.get(&info.cs) else {
-                // Registered under this leader and not heard since: begin to count now.
-                self.leader_tasks.heard_server(info.cs, 0, &info.stats, false, now.mono);
-                continue;
-            };
+        if self.meta.servers().any(|(cs, _)| !self.leader_tasks.servers.contains_key(&cs)) {
+            // Registered under this leader and not heard since: begin to count now.
+            for info in self.meta.cs_infos() {
+                self.leader_tasks.servers.entry(info.cs).or_insert(Server::new(now.mono, 0, info.stats, info.stats));
+            }
+        }
+        for (cs, state) in self.meta.servers().collect::<Vec<_>>() {
+            let server = &self.leader_tasks.servers[&cs];
             let link_gone = server.link_lost.is_some_and(|at| now.mono > at + SERVER_LINK_GRACE);
             let patience = if server.boot == 0 && !server.missed { FIRST_WORDS } else { SERVER_SILENT };
             let silent = now.mono > server.heard + patience || link_gone;
             let long_silent = now.mono > server.heard + offline_after;
-            let state = match info.state {
+            let state = match state {
                 CsState::Active | CsState::Draining if silent => CsState::Inactive,
                 CsState::Inactive if long_silent => CsState::Offline,
                 _ => continue,
             };
-            self.propose_own(&Command::CsSilent { cs: info.cs, state, wall_ns: now.wall_ns });
+            self.propose_own(&Command::CsSilent { cs, state, wall_ns: now.wall_ns });
         }
     }
 

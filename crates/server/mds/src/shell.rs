@@ -21,6 +21,9 @@ use std::rc::Rc;
 /// Memtable size that starts a checkpoint.
 const CHECKPOINT_BYTES: usize = 24 << 20;
 
+/// After an election, all chunk servers and clients connect to the new leader at once.
+const HANDSHAKES_MAX: usize = 2048;
+
 /// What the daemon is told.
 pub struct RunConfig {
     /// The repository directory.
@@ -194,7 +197,7 @@ fn run_core(
         },
         listen: vec![listener],
         disks: vec![log],
-        options: ReactorOptions { send_first: true, ..ReactorOptions::default() },
+        options: ReactorOptions { send_first: true, unauthenticated_max: HANDSHAKES_MAX, ..ReactorOptions::default() },
     };
     let damage = Rc::new(RefCell::new(None));
     let repository = Rc::clone(repository);

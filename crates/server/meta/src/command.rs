@@ -5,6 +5,9 @@ use cairn_wire::mds::{Call, ClusterEvent, CsState, MdsCondition, MdsError, MdsIn
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
+/// The shortest tick does a sixteenth of the work.
+pub const TICK_HALVINGS_MAX: u8 = 4;
+
 /// One command of the log. Variants are only ever appended. The first byte of each in the log is the lowest level that
 /// knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +107,18 @@ pub enum Command {
         /// The leader's clock.
         wall_ns: u64,
     },
+    /// How much of their logs chunk servers have made durable.
+    CsMarks {
+        /// Server, boot number of its process, and log sequence number.
+        marks: Vec<(CsId, u64, u64)>,
+    },
+    /// As [`Command::Tick`], with less work.
+    ShortTick {
+        /// The leader's clock.
+        wall_ns: u64,
+        /// The work is halved so many times, at most [`TICK_HALVINGS_MAX`].
+        halvings: u8,
+    },
 }
 
 /// Bytes that are no command.
@@ -133,6 +148,7 @@ impl Command {
                 ref request => request.level(),
             },
             Self::MdsMoved { .. } => Level::MDS_MOVES,
+            Self::CsMarks { .. } | Self::ShortTick { .. } => Level::COMPARISON,
             Self::Bootstrap { .. }
             | Self::SessionExpired { .. }
             | Self::LeasesFree { .. }

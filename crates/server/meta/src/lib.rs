@@ -40,8 +40,9 @@ mod stripes;
 mod userkv;
 mod volume;
 
-pub use command::{Answer, Applied, Command, CommandError, MetaEffect, Recipient};
+pub use command::{Answer, Applied, Command, CommandError, MetaEffect, Recipient, TICK_HALVINGS_MAX};
 pub use namespace::inodes::SIZE_MAX;
+pub use nodes::comparison::Expected;
 pub use nodes::servers::REPORT_MAX;
 pub use redundancy::placement;
 pub use state::Meta;

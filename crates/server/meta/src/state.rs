@@ -12,6 +12,7 @@ use crate::storage::schema::Record;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
+use cairn_wire::mds::replicas::ReplicaRequest;
 use cairn_wire::mds::services::{Change, ServiceRequest};
 use cairn_wire::mds::{Call, CsState, MdsCondition, MdsError, MdsReply, MdsRequest, Push};
 use serde::Serialize;
@@ -180,8 +181,9 @@ impl<K: Kv> Meta<K> {
         self.globals.applied = index;
         self.writes = 0;
         self.changes.clear();
+        let has_backlog = self.has_sweep_backlog(&command);
         let reply = self.dispatch(level, command);
-        if std::mem::take(&mut self.swept) {
+        if std::mem::take(&mut self.swept) && !has_backlog {
             self.run_sweeps(sweep_inline());
         }
         for (client, volume) in std::mem::take(&mut self.map_pushes) {
@@ -236,7 +238,11 @@ impl<K: Kv> Meta<K> {
             }
             Command::Tick { wall_ns } => {
                 self.globals.wall_ns = wall_ns;
-                self.tick(wall_ns);
+                self.tick(wall_ns, 0);
+            }
+            Command::ShortTick { wall_ns, halvings } => {
+                self.globals.wall_ns = wall_ns;
+                self.tick(wall_ns, halvings.min(crate::TICK_HALVINGS_MAX));
             }
             Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -245,6 +251,11 @@ impl<K: Kv> Meta<K> {
                     condition,
                     &crate::nodes::mds_health::Figures { free, lacks, silent_s },
                 );
+            }
+            Command::CsMarks { marks } => {
+                for (cs, boot, durable) in marks {
+                    self.cs_mark(cs, boot, durable, false)?;
+                }
             }
             Command::MdsLeads { mds, term, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -268,6 +279,7 @@ impl<K: Kv> Meta<K> {
             | MdsRequest::CsHot { .. }
             | MdsRequest::CsHeartbeat { .. }
             | MdsRequest::CsReport { .. }
+            | MdsRequest::Replicas(_)
             | MdsRequest::MdsAdd { .. } => self.execute(call.session, call.wall_ns, call.request),
             _ => self.session_call(call),
         }
@@ -353,6 +365,9 @@ impl<K: Kv> Meta<K> {
                 self.cs_heartbeat(cs, beat)
             }
             CsReport { cs, after, chunks, last } => self.cs_report(cs, after, &chunks, last),
+            Replicas(ReplicaRequest::Differences { cs, boot, upto, present, missing }) => {
+                self.cs_differences(cs, boot, upto, &present, &missing)
+            }
             CsRemove { cs, force, cancel } => self.cs_remove(cs, force, cancel),
             ConfigSet { pairs } => self.config_set(client, &pairs).inspect(|_| self.note(Change::Config)),
             MdsAdd { addr, repository, nonce } => self.mds_add(addr, repository, nonce),
@@ -400,7 +415,8 @@ impl<K: Kv> Meta<K> {
             SmallFile(request) => crate::packs::query(self, request),
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
-            Topology => Ok(self.topology()),
+            Topology => Ok(self.topology(self.cs_infos())),
+            MdsTopology => Ok(self.topology(Vec::new())),
             VolumesGone { volumes } => {
                 let is_gone = |volume: &VolumeId| self.inode(InodeId(volume.0)).is_err();
                 Ok(MdsReply::VolumesGone { volumes: volumes.iter().copied().filter(is_gone).collect() })

@@ -206,4 +206,6 @@ pub enum MdsReply {
     Stripe(super::stripes::StripeReply),
     /// About packs, directory leases and batches.
     SmallFile(super::small_files::SmallFileReply),
+    /// About the replicas of a chunk server.
+    Replicas(replicas::ReplicaReply),
 }

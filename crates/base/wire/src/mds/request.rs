@@ -568,6 +568,19 @@ pub enum MdsRequest {
     CreateUnnamed(UnnamedFile),
     /// Packs, directory leases and batches. Of [`Level::PACKS`].
     SmallFile(small_files::SmallFileRequest),
+    /// The comparison of a chunk server's replicas with the metadata. Of [`Level::COMPARISON`].
+    Replicas(replicas::ReplicaRequest),
+    /// As [`Self::CsMark`], when nothing waits for it: the leader logs many at once. Of [`Level::COMPARISON`].
+    CsDurable {
+        /// The server.
+        cs: CsId,
+        /// Drawn at each start.
+        boot: u64,
+        /// The highest durable log sequence number.
+        durable: u64,
+    },
+    /// As [`Self::Topology`], without the list of chunk servers. Of [`Level::COMPARISON`].
+    MdsTopology,
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -603,6 +616,8 @@ impl MdsRequest {
                 | layers::LayerRequest::Continuity { .. },
             ) => Level::CONTINUITY,
             Self::Job(jobs::JobRequest::Moves { .. }) => Level::MOVE_JOBS,
+            Self::Replicas(_) | Self::CsDurable { .. } | Self::MdsTopology => Level::COMPARISON,
+            Self::Service(services::ServiceRequest::Watch { .. }) => Level::FEED_FILTERS,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
@@ -705,6 +720,7 @@ impl MdsRequest {
             Service(request) => return request.is_read(),
             Stripe(request) => return request.is_read(),
             SmallFile(request) => return request.is_read(),
+            Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }
         matches!(
@@ -724,6 +740,7 @@ impl MdsRequest {
                 | ChunkMap { .. }
                 | CsExamine { .. }
                 | Topology
+                | MdsTopology
                 | Stat
                 | Events { .. }
                 | ConfigList

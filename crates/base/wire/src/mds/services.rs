@@ -13,6 +13,8 @@ pub const TRANSACTION_SIZE_MAX: usize = 1 << 20;
 pub const TRANSACTION_ITEMS_MAX: usize = 256;
 /// Longest text of an event that a service adds, in characters. Longer texts are truncated.
 pub const EVENT_TEXT_MAX: usize = 1024;
+/// Most prefixes in a [`Filter`].
+pub const FILTER_PREFIXES_MAX: usize = 32;
 /// Largest metric report, in bytes.
 pub const REPORT_SIZE_MAX: usize = 1 << 20;
 
@@ -91,6 +93,32 @@ pub enum Change {
     Clients,
     /// A configuration parameter was set.
     Config,
+    /// An erasure-coded volume or file was changed, or its holder or its number of chunks. Only a [`Filter`] that asks
+    /// for it gets it.
+    Encoded(VolumeId),
+}
+
+/// What a subscriber waits for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// Keys of the services' table with one of these prefixes; at most [`FILTER_PREFIXES_MAX`].
+    pub prefixes: Vec<String>,
+    /// Volumes and their snapshots.
+    pub volumes: bool,
+    /// [`Change::Encoded`].
+    pub encoded: bool,
+}
+
+impl Filter {
+    /// True when a subscriber waits for this change.
+    pub fn passes(&self, change: &Change) -> bool {
+        match change {
+            Change::Key(key) => self.prefixes.iter().any(|prefix| key.starts_with(prefix)),
+            Change::Volume(_) | Change::Snapshots(_) => self.volumes,
+            Change::Encoded(_) => self.encoded,
+            _ => false,
+        }
+    }
 }
 
 /// The latest metric report of one process.
@@ -122,6 +150,9 @@ pub enum ServiceRequest {
     Report { source: String, body: Vec<u8> },
     /// Reports received after a cursor, zero for all; answered by [`ServiceReply::Reports`].
     Reports { after: u64 },
+    /// As [`Self::Changes`], but only changes that pass the filter end the wait and are returned. Of
+    /// [`cairn_types::Level::FEED_FILTERS`].
+    Watch { after: u64, filter: Filter },
 }
 
 /// Replies to [`ServiceRequest`]. New variants go at the end.

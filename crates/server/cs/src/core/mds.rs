@@ -1,18 +1,21 @@
 //! The link to the metadata servers: registration, heartbeats, chunk reports, orders.
 //!
-//! Copies just made are reported within seconds, all copies hourly. One call is outstanding at a time. A follower
+//! Copies just made are reported within seconds, and all copies are compared hourly ([`super::comparison`]), or below
+//! level 4 reported in full. One call is outstanding at a time, beside the periodic mark. A follower
 //! names the leader; when nobody answers, the addresses that the metadata servers told last are tried in turn, and
 //! after each round of them one of those configured, with a bounded, growing pause. So a server finds the group however
 //! often its members were replaced, as long as it heard of some of the present ones.
 //! Data requests never wait for any of this.
 
 use super::CsCore;
+use super::comparison::Comparison;
 use super::control::{Audience, Control};
 use super::rebuild::RebuildOrder;
 use crate::lineage::Lineage;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Duration, Instant, Level, VolumeId};
 use cairn_wire::auth::AuthError;
+use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{
     Call, ChunkReport, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, OrderKind, Push,
@@ -56,7 +59,7 @@ const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(
 /// How long copies just made are collected before they are reported, so that many make one call, and how often those
 /// with unsettled writes are looked at.
 const CREATED_WAIT: Duration = Duration::from_secs(1);
-/// Copies just made and not reported yet; what is beyond it waits for the hourly report.
+/// Copies just made and not reported yet; what is beyond it waits for a report of all.
 const CREATED_MAX: usize = 8192;
 /// Finished orders kept until a heartbeat has told them; the metadata servers repeat orders that are forgotten.
 const DONE_MAX: usize = 16_384;
@@ -89,9 +92,23 @@ enum Phase {
 #[derive(Debug)]
 enum Asked {
     Register,
-    Heartbeat { done: usize, damaged: usize },
-    Report { last: bool },
-    Mark { durable: u64 },
+    Heartbeat {
+        done: usize,
+        damaged: usize,
+    },
+    Report {
+        last: bool,
+    },
+    /// A step of the comparison, and the copies that it lists.
+    Comparison {
+        listed: Vec<ChunkId>,
+    },
+    Created {
+        listed: Vec<ChunkId>,
+    },
+    Mark {
+        durable: u64,
+    },
     Busy,
     Topology,
     Gone,
@@ -132,6 +149,8 @@ pub(super) struct MdsLink {
     relied_on: u64,
     /// The call that tells it before a planned stop, until it is answered.
     last_mark: Option<u64>,
+    /// The periodic mark that the leader has yet to log: its call, and what it tells.
+    periodic_mark: Option<(u64, u64)>,
     /// The level of the cluster, as told with heartbeats; and when it may be told next how busy this server is.
     level: Level,
     busy_at: Instant,
@@ -145,6 +164,7 @@ pub(super) struct MdsLink {
     report_at: Instant,
     /// Copies still to be reported, ascending; and the highest id reported so far.
     report: Option<(VecDeque<ChunkId>, ChunkId)>,
+    comparison: Comparison,
     /// Copies made since the last report began, and when to tell of them.
     created: BTreeSet<ChunkId>,
     created_due: Instant,
@@ -178,6 +198,7 @@ impl MdsLink {
             mark_at: Instant(0),
             relied_on: 0,
             last_mark: None,
+            periodic_mark: None,
             level: Level::FIRST,
             busy_at: Instant(0),
             hot_at: Instant(0),
@@ -188,6 +209,7 @@ impl MdsLink {
             heartbeat_at: Instant(0),
             report_at: Instant(0),
             report: None,
+            comparison: Comparison::default(),
             created: BTreeSet::new(),
             created_due: Instant(0),
             done: VecDeque::new(),
@@ -260,11 +282,14 @@ impl MdsLink {
         }
         if self.created.len() < CREATED_MAX {
             self.created.insert(chunk);
+        } else {
+            self.comparison.lists_soon();
         }
     }
 
     /// A copy came into being. A report that is under way was begun without it, and would call it missing.
     pub(super) fn add_to_report(&mut self, chunk: ChunkId) {
+        self.comparison.add(chunk);
         if let Some((ids, after)) = &mut self.report
             && chunk > *after
             && let Err(at) = ids.binary_search(&chunk)
@@ -300,7 +325,7 @@ impl MdsLink {
                 // Here too.
                 None if self.labelling => self.heartbeat_at,
                 None if self.urgent => Instant(0),
-                None => self.heartbeat_at,
+                None => self.comparison.wake_at().map_or(self.heartbeat_at, |at| at.min(self.heartbeat_at)),
             }),
         }
     }
@@ -311,6 +336,21 @@ impl MdsLink {
 }
 
 impl CsCore {
+    /// Begins a round of digests or of lists as if its time had come. For checkers.
+    pub fn compare_soon(&mut self, listed: bool) {
+        if listed {
+            self.mds.comparison.lists_soon()
+        } else {
+            self.mds.comparison.digests_soon()
+        }
+        self.mds.report_at = Instant(0);
+    }
+
+    /// Changes the store, and tells nobody. For checkers.
+    pub fn tamper(&mut self, request: cairn_store::StoreRequest) {
+        self.submit(super::Pending::Nothing, request);
+    }
+
     /// Starts whatever is due on the link.
     pub(super) fn mds_turn(&mut self, now: Now, out: &mut Effects) {
         match self.mds.phase {
@@ -343,6 +383,10 @@ impl CsCore {
             self.mds.heartbeat_at = now.mono + HEARTBEAT_EVERY;
             return;
         }
+        let is_batched = self.may_say(Level::COMPARISON);
+        if is_batched {
+            self.send_periodic_mark(now, link, out);
+        }
         let (asked, request) = match self.mds.cs.filter(|_| self.mds.registered) {
             None => (Asked::Register, self.registration()),
             Some(cs) if self.mds.marked < self.mds.relied_on => self.mark(cs, false),
@@ -354,9 +398,12 @@ impl CsCore {
             Some(_) if self.mds.topology_wanted && now.mono >= self.mds.topology_at => {
                 self.mds.topology_wanted = false;
                 self.mds.topology_at = now.mono + TOPOLOGY_EVERY;
-                (Asked::Topology, MdsRequest::Topology)
+                (
+                    Asked::Topology,
+                    if self.may_say(Level::COMPARISON) { MdsRequest::MdsTopology } else { MdsRequest::Topology },
+                )
             }
-            Some(cs) if self.store.durable_lsn() > self.mds.marked && now.mono >= self.mds.mark_at => {
+            Some(cs) if !is_batched && self.is_mark_due(now) => {
                 self.mds.mark_at = now.mono + MARK_EVERY;
                 self.mark(cs, false)
             }
@@ -409,6 +456,22 @@ impl CsCore {
         (Asked::Mark { durable }, MdsRequest::CsMark { cs, boot: self.boot, durable, stopping })
     }
 
+    fn is_mark_due(&self, now: Now) -> bool {
+        self.store.durable_lsn() > self.mds.marked && now.mono >= self.mds.mark_at
+    }
+
+    /// The leader collects these for a while, so other calls do not wait for the answer.
+    fn send_periodic_mark(&mut self, now: Now, link: LinkId, out: &mut Effects) {
+        if let Some(cs) = self.mds.cs.filter(|_| self.mds.registered && self.mds.periodic_mark.is_none())
+            && self.is_mark_due(now)
+        {
+            self.mds.mark_at = now.mono + MARK_EVERY;
+            let durable = self.store.durable_lsn();
+            let id = self.mds_send(now, link, MdsRequest::CsDurable { cs, boot: self.boot, durable }, out);
+            self.mds.periodic_mark = Some((id, durable));
+        }
+    }
+
     /// Before a planned stop: what is durable by now.
     pub(super) fn mds_last_mark(&mut self, now: Now, out: &mut Effects) {
         if let (Phase::Up { link }, Some(cs), true) = (&self.mds.phase, self.mds.cs, self.mds.registered) {
@@ -445,6 +508,10 @@ impl CsCore {
 
     /// The next piece of the chunk report, when one is due.
     fn report_page(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+        if self.may_say(Level::COMPARISON) {
+            self.mds.report = None;
+            return self.comparison_step(now, cs);
+        }
         if self.mds.report.is_none() {
             if self.failed.is_some() {
                 return None;
@@ -466,38 +533,72 @@ impl CsCore {
         Some((Asked::Report { last }, MdsRequest::CsReport { cs, after: from, chunks, last }))
     }
 
+    /// The copies just made, or else the next step of the comparison.
+    fn comparison_step(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+        if self.failed.is_some() {
+            self.mds.comparison.abandon();
+            return None;
+        }
+        let listed = self.settled_created(now, RANGE_REPLICAS_MAX);
+        if !listed.is_empty() {
+            self.mds.created_due = now.mono + CREATED_WAIT;
+            let present = listed.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();
+            let request =
+                ReplicaRequest::Differences { cs, boot: self.boot, upto: ChunkId(0), present, missing: vec![] };
+            return Some((Asked::Created { listed }, MdsRequest::Replicas(request)));
+        }
+        let mut comparison = std::mem::take(&mut self.mds.comparison);
+        comparison.begin_if_due(now.mono, || self.store.chunks().map(|(chunk, _)| chunk).collect());
+        let request =
+            comparison.request(now.mono, (cs, self.boot), &self.mds.created, |chunk| self.chunk_report(chunk));
+        self.mds.comparison = comparison;
+        let listed = match request.as_ref()? {
+            ReplicaRequest::List { chunks, .. } | ReplicaRequest::Differences { present: chunks, .. } => {
+                chunks.iter().map(|report| report.chunk).collect()
+            }
+            _ => Vec::new(),
+        };
+        Some((Asked::Comparison { listed }, MdsRequest::Replicas(request?)))
+    }
+
     fn chunk_report(&self, chunk: ChunkId) -> Option<ChunkReport> {
         let info = self.store.chunk(chunk)?;
         let version = super::data::trusted_version(self, chunk, info.version);
         Some(ChunkReport { chunk, version })
     }
 
-    /// A piece of a report with neighbours among the copies just made. Its range holds nothing else, so it says of no
-    /// other copy that it is missing.
+    /// The first of the copies just made that may be told, when that is due.
     ///
     /// A copy is told only when all writes to it are settled: then every replica of the chunk has it, and a chunk that
     /// is known to have been created is missed by nobody.
-    fn created_page(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+    fn settled_created(&mut self, now: Now, limit: usize) -> Vec<ChunkId> {
         if self.mds.created.is_empty() || now.mono < self.mds.created_due {
-            return None;
+            return Vec::new();
         }
-        let created = std::mem::take(&mut self.mds.created);
-        let here = created.into_iter().filter_map(|chunk| Some((chunk, self.store.chunk(chunk)?)));
-        let (mut tails, mut waiting) = (BTreeMap::new(), BTreeSet::new());
-        let mut page: Vec<ChunkId> = Vec::new();
-        for (chunk, info) in here {
-            let unsettled: &BTreeSet<ChunkId> = tails
-                .entry(info.volume)
-                .or_insert_with(|| self.store.tail(info.volume).map(|entry| entry.chunk).collect());
-            let is_next = page.last().is_none_or(|last| last.0 + 1 == chunk.0) && page.len() < report_page();
-            match info.mapped_blocks > 0 && !unsettled.contains(&chunk) && is_next {
-                true => page.push(chunk),
-                false => drop(waiting.insert(chunk)),
-            }
-        }
-        self.mds.created = waiting;
-        if page.is_empty() {
+        self.mds.created.retain(|chunk| self.store.chunk(*chunk).is_some());
+        let mut tails = BTreeMap::new();
+        let is_settled = |chunk: &ChunkId| {
+            self.store.chunk(*chunk).is_some_and(|info| {
+                let unsettled: &BTreeSet<ChunkId> = tails
+                    .entry(info.volume)
+                    .or_insert_with(|| self.store.tail(info.volume).map(|entry| entry.chunk).collect());
+                info.mapped_blocks > 0 && !unsettled.contains(chunk)
+            })
+        };
+        let settled: Vec<ChunkId> = self.mds.created.iter().copied().filter(is_settled).take(limit).collect();
+        if settled.is_empty() {
             self.mds.created_due = now.mono + CREATED_WAIT;
+        }
+        settled
+    }
+
+    /// A piece of a report with neighbours among the copies just made. Its range holds nothing else, so it says of no
+    /// other copy that it is missing.
+    fn created_page(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+        let settled = self.settled_created(now, report_page());
+        let page = settled.chunk_by(|last, next| last.0 + 1 == next.0).next()?;
+        for chunk in page {
+            self.mds.created.remove(chunk);
         }
         let after = ChunkId(page.first()?.0.saturating_sub(1));
         let chunks = page.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();
@@ -582,6 +683,7 @@ impl CsCore {
         self.mds.registered = false;
         self.mds.outstanding = None;
         self.mds.last_mark = None;
+        self.mds.periodic_mark = None;
         self.mds.report = None;
     }
 
@@ -622,6 +724,12 @@ impl CsCore {
             },
             FrameKind::MdsReply => match cairn_wire::decode("metadata server reply", &frame.prefix) {
                 Ok(reply) => {
+                    // If it was refused, the next heartbeat will tell why.
+                    if let Some((_, durable)) = self.mds.periodic_mark.take_if(|(id, _)| *id == frame.id)
+                        && reply == Ok(MdsReply::Done)
+                    {
+                        self.mds.marked = self.mds.marked.max(durable);
+                    }
                     match self.mds.outstanding.take() {
                         Some((id, asked, _)) if id == frame.id => self.mds_answered(now, asked, reply, out),
                         other => self.mds.outstanding = other,
@@ -683,7 +791,16 @@ impl CsCore {
                 }
                 self.take_orders(now, orders, out);
             }
-            (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.mds.marked = durable,
+            (Asked::Created { listed }, Ok(MdsReply::Replicas(_))) => {
+                self.mds.created.retain(|chunk| listed.binary_search(chunk).is_err());
+            }
+            (Asked::Comparison { listed }, Ok(MdsReply::Replicas(reply))) => {
+                if let ReplicaReply::Compared { upto } = reply {
+                    self.mds.created.retain(|chunk| *chunk > upto || listed.binary_search(chunk).is_err());
+                }
+                self.mds.comparison.answered(now.mono, &reply);
+            }
+            (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.mds.marked = self.mds.marked.max(durable),
             (Asked::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
                 self.mds.disks = Some(disks);
                 if planted!("servers_of_the_start_only") {

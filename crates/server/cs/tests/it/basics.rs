@@ -6,7 +6,7 @@ use cairn_stdx::planted;
 use cairn_types::*;
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::data::{DataOp, DataStatus, FLAG_DURABLE, FLAG_REPAIR};
+use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_DURABLE, FLAG_REPAIR};
 use cairn_wire::mds::{CsOrder, MdsError};
 
 fn ready(seed: u64) -> (World, usize) {
@@ -357,6 +357,30 @@ fn a_copy_just_made_is_reported_once_its_writes_are_settled() {
     assert_eq!(world.call(client, settle), Ok(CsReply::Done));
     world.pass(Duration::from_secs(3));
     assert_eq!(world.nodes[0].reports.get(&CHUNK), Some(&ChunkVersion(1)));
+}
+
+#[test]
+fn at_level_4_a_reconnect_is_followed_by_no_report_and_a_new_copy_by_one_call() {
+    let (mut world, client) = ready(15);
+    world.order(0, CsOrder::Level(Level::COMPARISON));
+    world.pass(Duration::from_secs(5));
+    let (compared, registrations) = (world.nodes[0].comparisons, world.nodes[0].registrations);
+    assert!(compared >= 4, "a round of digests and one of lists, each booked");
+    world.nodes[0].mds_errors.push_back(MdsError::NotLeader { leader: None });
+    world.pass(Duration::from_secs(10));
+    assert_eq!((world.nodes[0].comparisons, world.nodes[0].registrations), (compared, registrations + 1));
+    let (chunk, layer, epoch, version) = (ChunkId(901), LayerId(VOLUME.0), Epoch(5), ChunkVersion(1));
+    let create = CsRequest::Create { chunk, volume: VOLUME, layer, index: 1, block_count: BLOCKS, version, epoch };
+    assert_eq!(world.call(client, create), Ok(CsReply::Done));
+    let (request, data) = write(1, 5, 1, 0, 1, 1);
+    assert_eq!(world.status(client, &DataRequest { chunk, ..request }, data), DataStatus::Ok);
+    assert_eq!(
+        world.call(client, CsRequest::Settle { volume: VOLUME, epoch, settled: Sequence(1) }),
+        Ok(CsReply::Done)
+    );
+    world.pass(Duration::from_secs(5));
+    assert_eq!((world.nodes[0].reports.get(&chunk), world.nodes[0].comparisons), (Some(&version), compared + 1));
+    assert!(world.core(0).is_durable_told());
 }
 
 #[test]

@@ -10,6 +10,7 @@ use cairn_store::{Store, StoreConfig, StoreOptions, StoreOutput, StoreRequest};
 use cairn_types::*;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
+use cairn_wire::mds::replicas::{ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::*;
 use cairn_wire::{Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -64,6 +65,8 @@ pub struct Node {
     pub damaged: Vec<(ChunkId, u32)>,
     pub told_failed: Option<String>,
     pub reports: BTreeMap<ChunkId, ChunkVersion>,
+    /// Calls that compare or report replicas at level 4.
+    pub comparisons: u64,
     pub heartbeats: u64,
     pub registrations: u64,
     /// Times it asked for the addresses of the metadata servers.
@@ -169,6 +172,7 @@ impl World {
                 damaged: Vec::new(),
                 told_failed: None,
                 reports: BTreeMap::new(),
+                comparisons: 0,
                 heartbeats: 0,
                 registrations: 0,
                 topologies: 0,
@@ -453,7 +457,7 @@ impl World {
                 Ok(MdsReply::Orders(orders))
             }
             (None, MdsRequest::CsBusy { .. } | MdsRequest::CsHot { .. }) => Ok(MdsReply::Done),
-            (None, MdsRequest::CsMark { durable, .. }) => {
+            (None, MdsRequest::CsMark { durable, .. } | MdsRequest::CsDurable { durable, .. }) => {
                 n.marked = durable;
                 Ok(MdsReply::Done)
             }
@@ -461,7 +465,20 @@ impl World {
                 n.reports.extend(chunks.iter().map(|report| (report.chunk, report.version)));
                 Ok(MdsReply::Orders(Vec::new()))
             }
-            (None, MdsRequest::Topology) => {
+            (None, MdsRequest::Replicas(request)) => {
+                n.comparisons += 1;
+                Ok(MdsReply::Replicas(match request {
+                    ReplicaRequest::Book { .. } => ReplicaReply::Booked { wait_ms: 0 },
+                    ReplicaRequest::Digest { upto, .. } | ReplicaRequest::List { upto, .. } => {
+                        ReplicaReply::Compared { upto }
+                    }
+                    ReplicaRequest::Differences { upto, present, .. } => {
+                        n.reports.extend(present.iter().map(|report| (report.chunk, report.version)));
+                        ReplicaReply::Compared { upto }
+                    }
+                }))
+            }
+            (None, MdsRequest::Topology | MdsRequest::MdsTopology) => {
                 n.topologies += 1;
                 let info = |(index, addr): (usize, &SocketAddr)| {
                     let mds = MdsId(index as u64 + 1);

@@ -11,23 +11,23 @@ use cairn_wire::{Frame, NetEffect};
 use std::collections::BTreeMap;
 
 pub(super) const ADMIN: LinkId = LinkId(LinkId::ACCEPTED | 1);
-const HOLDER: LinkId = LinkId(LinkId::ACCEPTED | 2);
-const SERVER: LinkId = LinkId(LinkId::ACCEPTED | 3);
+pub(super) const HOLDER: LinkId = LinkId(LinkId::ACCEPTED | 2);
+pub(super) const SERVER: LinkId = LinkId(LinkId::ACCEPTED | 3);
 
 pub(super) struct Lone {
     pub core: MdsCore<MemBase>,
     log: Vec<u8>,
     pub ms: u64,
     next: u64,
-    answers: BTreeMap<(LinkId, u64), Result<MdsReply, MdsError>>,
-    pushes: Vec<(LinkId, Push)>,
+    pub answers: BTreeMap<(LinkId, u64), Result<MdsReply, MdsError>>,
+    pub pushes: Vec<(LinkId, Push)>,
     /// What else it wants of the network.
     pub other: Vec<NetEffect>,
 }
 
 impl Lone {
     /// The first server of a cluster, or one of a group that never answers it.
-    fn start(leads: bool) -> Self {
+    pub fn start(leads: bool) -> Self {
         let voters = if leads { 1..=1 } else { 1..=3 };
         let voters = voters.map(|id| Member { id: MdsId(id), instance: 100 + id }).collect();
         let mut lone = Self::new(server(leads, &Initial::Bootstrap { voters }));
@@ -111,7 +111,7 @@ impl Lone {
         }
     }
 
-    fn join(&mut self) -> CsId {
+    pub fn join(&mut self) -> CsId {
         let server = CsProfile {
             cs: None,
             store: [3; 16],
@@ -129,7 +129,7 @@ impl Lone {
     }
 
     /// A heartbeat; gives what is to be fenced.
-    fn beat(&mut self, cs: CsId) -> Vec<(VolumeId, Epoch)> {
+    pub fn beat(&mut self, cs: CsId) -> Vec<(VolumeId, Epoch)> {
         let stats = CsStats { capacity: 1 << 40, ..CsStats::default() };
         let beat = MdsRequest::CsHeartbeat { cs, boot: 5, stats, done: Vec::new(), damaged: Vec::new(), failed: None };
         let Ok(MdsReply::Orders(orders)) = self.call(SERVER, ClientId(0), beat) else { panic!("no orders") };
@@ -152,7 +152,7 @@ impl Lone {
     }
 
     /// A volume with a chunk, held by a session.
-    fn hold(&mut self, client: ClientId) -> (VolumeId, Epoch) {
+    pub fn hold(&mut self, client: ClientId) -> (VolumeId, Epoch) {
         let options = VolumeOptions { redundancy: Some("1".parse().unwrap()), ..VolumeOptions::default() };
         let create = MdsRequest::VolumeCreate { name: "disk".to_owned(), size: 1 << 30, options };
         let Ok(MdsReply::Volume(info)) = self.call(HOLDER, client, create) else { panic!("no volume") };

@@ -38,8 +38,8 @@ impl<K: Kv> Meta<K> {
         self.globals.identity.as_ref().map(|identity| (identity.cluster, identity.name.as_str()))
     }
 
-    pub(crate) fn topology(&self) -> MdsReply {
-        let (mds, cs) = (self.members().collect(), self.cs_infos());
+    pub(crate) fn topology(&self, cs: Vec<CsInfo>) -> MdsReply {
+        let mds = self.members().collect();
         let is_member = |cs: &CsId| self.servers.get(cs).is_some_and(|server| !server.dropped);
         let disks = self.disks.iter().filter(|(cs, _)| is_member(cs)).map(|(cs, disk)| (*cs, *disk)).collect();
         MdsReply::Topology { revision: self.globals.topology_revision, mds, cs, disks }

@@ -188,6 +188,11 @@ impl<K: Kv> Meta<K> {
         }
     }
 
+    /// True when this very registration has been let in and confirmed.
+    pub(crate) fn is_admitted(&self, cs: CsId, told: &Lineage) -> bool {
+        self.lineage(cs).is_some_and(|known| known.confirmed && known.next(told) == Ok(known))
+    }
+
     fn turn_away(&mut self, cs: CsId, why: &str) -> MdsReply {
         let (why, advice) = match self.lineage(cs).is_some_and(|known| known.forked) {
             true => (FORKED, "Remove"),

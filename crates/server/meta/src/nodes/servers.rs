@@ -126,6 +126,26 @@ impl<K: Kv> Meta<K> {
         Ok(MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
     }
 
+    /// The answer to a registration that would change nothing, as that of a server that has only reconnected.
+    pub fn repeated_join(&self, new: &CsProfile, lineage: &Lineage) -> Option<MdsReply> {
+        let (cs, cluster) = (new.cs?, self.globals.identity.as_ref()?.cluster);
+        let server = self.servers.get(&cs).filter(|server| server.state().serves() && !server.stopped)?;
+        let is_same =
+            (server.store, server.addr, &server.location, server.tier, &server.repository, server.stats.capacity)
+                == (new.store, new.addr, &new.location, new.tier, &new.repository, new.capacity);
+        (is_same && self.is_admitted(cs, lineage)).then(|| MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
+    }
+
+    /// The figures of the last logged heartbeat of a server, if this process sent it.
+    pub fn logged_stats(&self, cs: CsId, boot: u64) -> Option<CsStats> {
+        self.servers.get(&cs).filter(|server| server.boot == boot).map(|server| server.stats)
+    }
+
+    /// The state of a chunk server.
+    pub fn cs_state(&self, cs: CsId) -> Option<CsState> {
+        self.servers.get(&cs).map(Server::state)
+    }
+
     /// What to do with a directory of a server that is known with another one.
     fn why_not_its_store(&self, cs: CsId, lineage: &Lineage) -> String {
         let which = match (lineage.previous, self.disk(cs)) {
@@ -295,7 +315,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A copy we know nothing of: the chunk is gone, or the copy was replaced and forgotten.
-    fn report_orphan(&mut self, cs: CsId, report: &ChunkReport) {
+    pub(crate) fn report_orphan(&mut self, cs: CsId, report: &ChunkReport) {
         if report.chunk.0 >= self.globals.next_chunk {
             let text = format!(
                 "{cs} has {}, which this cluster has not allocated yet: the metadata is older than the chunk server; \
@@ -318,7 +338,13 @@ impl<K: Kv> Meta<K> {
         self.set_order(cs, report.chunk, standing, Some(order));
     }
 
-    fn report_copy(&mut self, cs: CsId, report: &ChunkReport, place: (cairn_types::VolumeId, u64), old: &Chunk) {
+    pub(crate) fn report_copy(
+        &mut self,
+        cs: CsId,
+        report: &ChunkReport,
+        place: (cairn_types::VolumeId, u64),
+        old: &Chunk,
+    ) {
         let mut new = old.clone();
         new.is_held_by(cs);
         // A current copy below the version with which it joined lost something: it is stale, whatever we thought.
@@ -337,7 +363,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A copy that should be there and is not.
-    fn report_missing(&mut self, cs: CsId, place: (cairn_types::VolumeId, u64), old: &Chunk) {
+    pub(crate) fn report_missing(&mut self, cs: CsId, place: (cairn_types::VolumeId, u64), old: &Chunk) {
         let mut new = old.clone();
         match old.replica(cs).map(|replica| replica.role) {
             None => new.stale.retain(|stale| stale.cs != cs),

@@ -3,6 +3,7 @@
 //!
 //! Each task is a record of the work that remains, so it resumes where it stopped after a crash.
 
+use crate::command::Command;
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;
 use crate::state::{Meta, decode_record};
@@ -10,8 +11,8 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Server, SessionState, Standing};
 use cairn_stdx::limit;
-use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, VolumeId};
-use cairn_wire::mds::{Location, Severity};
+use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
+use cairn_wire::mds::{Location, MdsRequest, Severity};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -40,7 +41,9 @@ fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Ite
 }
 
 impl<K: Kv> Meta<K> {
-    pub(crate) fn tick(&mut self, wall_ns: u64) {
+    pub(crate) fn tick(&mut self, wall_ns: u64, halvings: u8) {
+        // The small limits of the simulator stay as they are.
+        let [chunks, plans] = [step_chunks(), step_plans()].map(|step| (step >> halvings).max(step.min(8)));
         let passed = wall_ns.saturating_sub(self.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
         self.globals.tick_wall_ns = wall_ns;
         self.globals.clock_ns += passed;
@@ -49,14 +52,14 @@ impl<K: Kv> Meta<K> {
         self.update_brake();
         self.clear_sessions();
         self.clear_abandoned();
-        self.run_sweeps(step_chunks());
+        self.run_sweeps(chunks);
         self.run_stripes();
-        self.run_garbage(step_chunks());
-        self.run_drops(step_chunks());
+        self.run_garbage(chunks);
+        self.run_drops(chunks);
         self.run_exclusions();
         self.run_surveys();
-        self.run_retarget(step_chunks());
-        self.run_queue(step_plans());
+        self.run_retarget(chunks);
+        self.run_queue(plans);
         self.run_relocation();
         self.run_balance();
         self.finish_drains();
@@ -92,6 +95,18 @@ impl<K: Kv> Meta<K> {
             }
             budget -= self.session_clear(client, budget).min(budget);
         }
+    }
+
+    /// True when the sweep that this command may start is left to ticks, because others are unfinished. A rack of a
+    /// hundred servers would otherwise hold up all calls for a hundred steps.
+    pub(crate) fn has_sweep_backlog(&self, command: &Command) -> bool {
+        let is_of_presence = match command {
+            Command::Call { call, .. } => matches!(call.request, MdsRequest::CsJoin { .. }),
+            command => matches!(command, Command::CsSilent { .. }),
+        };
+        is_of_presence
+            && self.level() >= Level::COMPARISON
+            && !self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty()
     }
 
     /// All chunks of a server are to be looked at again, from the first on.

@@ -84,6 +84,9 @@ pub(crate) fn domain_of(slots: &[Slot], cs: CsId, level: usize) -> Option<u32> {
 /// Chooses up to `wish.count` servers; fewer when there are not enough.
 pub fn choose(wish: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
     let mut chosen: Vec<CsId> = Vec::with_capacity(wish.count);
+    // During a large repair most servers are excluded, for being busy.
+    let mut excluded = wish.excluded.to_vec();
+    excluded.sort_unstable();
     while chosen.len() < wish.count {
         let taken: Vec<CsId> = wish.members.iter().chain(&chosen).copied().collect();
         // Advisory: from the wished level down to the narrowest that still has room.
@@ -93,7 +96,7 @@ pub fn choose(wish: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
             let eligible = |slot: &&Slot| {
                 wish.weight(slot) > 0
                     && !taken.contains(&slot.cs)
-                    && !wish.excluded.contains(&slot.cs)
+                    && excluded.binary_search(&slot.cs).is_err()
                     && !domains.contains(&slot.domains[level])
             };
             tiers(wish).find_map(|tier| {

@@ -12,14 +12,13 @@ use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Server, Standing};
-use cairn_stdx::limit;
 use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
 use std::cell::Cell;
 
 /// Looks of one tick that are left for each of the lines behind.
-fn looks_reserved() -> usize {
-    limit!(32, 1)
+fn looks_reserved(budget: usize) -> usize {
+    budget.div_ceil(16)
 }
 
 /// Chunks of a line looked at by one tick while no server takes another copy.
@@ -76,8 +75,9 @@ impl<K: Kv> Meta<K> {
         if !self.is_queue_due() {
             return self.look_early();
         }
+        let share = looks_reserved(budget);
         for priority in PRIORITY_BLOCKED..=PRIORITY_TIDY {
-            let reserved = looks_reserved() * usize::from(PRIORITY_TIDY - priority);
+            let reserved = share * usize::from(PRIORITY_TIDY - priority);
             let due = self.line(priority, self.globals.clock_ns.saturating_add(1), budget.saturating_sub(reserved));
             for (looks, (volume, index)) in due.into_iter().enumerate() {
                 // With all servers at their limit most of the line stays where it is, and is first in line when one of
@@ -148,7 +148,8 @@ impl<K: Kv> Meta<K> {
     /// A server has ended a copy: the next of those that only it can freshen has its turn, without waiting for the time
     /// to look at it again. A server that was away may have thousands, most of them done in no time.
     pub(crate) fn next_for(&mut self, cs: CsId) {
-        for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
+        // A degraded chunk has no stale copy, or it would be urgent.
+        for priority in [PRIORITY_BLOCKED, PRIORITY_URGENT, PRIORITY_MOVE] {
             for (volume, index) in self.line(priority, u64::MAX, NEXT_LOOKS) {
                 let chunk = self.chunk(volume, index).expect("the queue names chunks that exist");
                 if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {

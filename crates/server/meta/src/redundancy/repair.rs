@@ -322,7 +322,9 @@ impl<K: Kv> Meta<K> {
             return (targets, RETRY_WAIT_NS);
         }
         let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
-        excluded.extend(self.servers.keys().filter(|cs| is_busy(cs)));
+        let unavailable = excluded.len();
+        excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| cs));
+        let any_busy = excluded.len() > unavailable;
         // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
         if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && may_return(*cs, &members)) {
             excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
@@ -341,7 +343,6 @@ impl<K: Kv> Meta<K> {
                 targets.push(cs);
             }
         }
-        let any_busy = self.servers.keys().any(is_busy);
         let retry_ns = if any_busy { RETRY_BUSY_NS } else { RETRY_NO_TARGET_NS };
         (targets, retry_ns)
     }
@@ -486,7 +487,8 @@ impl<K: Kv> Meta<K> {
 
     /// True for a server that answers and takes copies.
     fn has_room(&self, cs: CsId) -> bool {
-        self.slots().iter().any(|slot| slot.cs == cs && slot.repair_weight > 0)
+        let slots = self.slots();
+        slots.binary_search_by_key(&cs, |slot| slot.cs).is_ok_and(|at| slots[at].repair_weight > 0)
     }
 
     pub(crate) fn raise_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {

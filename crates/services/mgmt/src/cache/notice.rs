@@ -101,6 +101,7 @@ pub fn notices(
             Change::Servers => ("servers", None, json!({})),
             Change::Clients => ("clients", None, json!({})),
             Change::Config => ("config", None, json!({})),
+            Change::Encoded(_) => return None,
         };
         Some(Notice {
             index: *index,

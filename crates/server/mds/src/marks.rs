@@ -1,0 +1,56 @@
+//! Logs the periodic marks of chunk servers in batches: one command for all that arrived in a period of the leader's
+//! tasks, however many servers there are.
+
+use crate::base::Base;
+use crate::calls::{Asked, send_answer};
+use crate::core::MdsCore;
+use cairn_meta::Command;
+use cairn_types::CsId;
+use cairn_wire::Effects;
+use cairn_wire::mds::{MdsError, MdsReply};
+use std::collections::BTreeMap;
+
+/// Marks in one command; the rest waits for the next.
+const BATCH_MAX: usize = 1024;
+
+/// Server, boot number and log sequence number.
+type Mark = (CsId, u64, u64);
+
+#[derive(Default)]
+pub(crate) struct Marks {
+    /// A server has one unanswered mark at most, so a later one replaces it.
+    waiting: BTreeMap<CsId, (Asked, Mark)>,
+    /// By the token of their command.
+    proposed: BTreeMap<u64, Vec<(Asked, Mark)>>,
+}
+
+impl<B: Base> MdsCore<B> {
+    pub(crate) fn queue_mark(&mut self, asked: Asked, mark: Mark, effects: &mut Effects) {
+        match self.meta.cs_state(mark.0) {
+            Some(_) => drop(self.marks.waiting.insert(mark.0, (asked, mark))),
+            None => send_answer(asked, &Err(MdsError::NotFound(mark.0.to_string())), effects),
+        }
+    }
+
+    pub(crate) fn propose_marks(&mut self, effects: &mut Effects) {
+        let waiting = std::iter::from_fn(|| self.marks.waiting.pop_first());
+        let batch: Vec<(Asked, Mark)> = waiting.take(BATCH_MAX).map(|(_, waiting)| waiting).collect();
+        if batch.is_empty() {
+            return;
+        }
+        let command = Command::CsMarks { marks: batch.iter().map(|(_, mark)| *mark).collect() };
+        let token = self.calls.next_token();
+        self.marks.proposed.insert(token, batch);
+        if self.consensus.propose(token, command.encode()).is_err() {
+            self.answer_marks(token, false, effects);
+        }
+    }
+
+    /// The command with this token was applied, or dropped. The mark of a process that was replaced does not count.
+    pub(crate) fn answer_marks(&mut self, token: u64, is_applied: bool, effects: &mut Effects) {
+        for (asked, (cs, boot, _)) in self.marks.proposed.remove(&token).unwrap_or_default() {
+            let is_recorded = is_applied && self.meta.is_of_last_start(cs, boot);
+            send_answer(asked, &if is_recorded { Ok(MdsReply::Done) } else { Err(MdsError::Unknown) }, effects);
+        }
+    }
+}
