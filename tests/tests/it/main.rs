@@ -32,6 +32,7 @@ mod guards;
 mod guide;
 mod ha;
 mod hosts;
+mod idle;
 mod inspect;
 mod integrations;
 mod io_uring;

@@ -11,7 +11,7 @@ use cairn_tests::process::{HANGS, poll};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use std::collections::BTreeMap;
 
-fn reports(handle: &Handle) -> BTreeMap<Source, Report> {
+pub fn reports(handle: &Handle) -> BTreeMap<Source, Report> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let reply = runtime.block_on(handle.service_call(ServiceRequest::Reports { after: 0 }));
     let Ok(ServiceReply::Reports { reports, .. }) = reply else { panic!("{reply:?}") };

@@ -62,7 +62,7 @@ pub async fn serve(
     };
     let (store, key) = (handle.store(), format!("{GATEWAYS}{}", gateway.port()));
     let run = async {
-        let changes = handle.subscribe().await?;
+        let changes = handle.subscribe_keys(&[REVISION_KEY]).await?;
         follower.apply(Configuration::load(&store).await?).await;
         for listener in listeners {
             let server = server.clone();

@@ -29,7 +29,7 @@ impl Follower {
     /// # Errors
     /// When the configuration cannot be read.
     pub async fn start(server: Server, gateway: Gateway, handle: &Handle) -> Result<Self, Error> {
-        let changes = handle.subscribe().await?;
+        let changes = handle.subscribe_keys(&[PREFIX]).await?;
         let mut follower = Self { server, gateway, store: handle.store(), changes, applied: BTreeMap::new() };
         follower.apply().await?;
         follower.publish_portals();

@@ -13,7 +13,7 @@ pub const STATE: &str = "ha/state/";
 pub const CLUSTER: &str = "ha/state/cluster";
 const GROUP: &str = "ha/state/group/";
 pub const MEMBER: &str = "ha/state/member/";
-const LEASE: &str = "ha/lease/";
+pub const LEASE: &str = "ha/lease/";
 
 /// How often [`update`] starts over after a conflict.
 const ATTEMPTS_MAX: usize = 64;

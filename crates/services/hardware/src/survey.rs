@@ -123,7 +123,7 @@ pub async fn answer(handle: Handle, host: HostId) {
 }
 
 async fn follow(handle: &Handle, host: HostId, answered: &mut BTreeMap<String, String>) -> Result<(), Error> {
-    let (store, mut changes) = (handle.store(), handle.subscribe().await?);
+    let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS]).await?);
     loop {
         let requests = store.list::<Request>(REQUESTS).await?;
         for (request, reply) in answered.clone() {

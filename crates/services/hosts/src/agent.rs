@@ -95,7 +95,7 @@ impl Agent {
         route: &dyn Fn() -> Option<IpAddr>,
         forget: &impl AsyncFn(Kind) -> Result<()>,
     ) -> Result<std::convert::Infallible> {
-        let (store, mut changes) = (handle.store(), handle.subscribe().await?);
+        let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS, services::PREFIX, KNOWN]).await?);
         let own = [services::PREFIX, KNOWN].map(|prefix| format!("{prefix}{}", self.host_id));
         loop {
             let period = self.round(local, &store, route).await?;

@@ -110,7 +110,8 @@ fn restart(units: &Units, name: &str) -> Result<Reply> {
 
 /// Serves `cairn upgrade --rolling` until none runs and no unit of this host is outdated.
 pub async fn help(handle: &Handle, units: &Units, host_id: String) -> Result<()> {
-    let (store, mut inbox, mut changes) = (handle.store(), Inbox::new(host_id), handle.subscribe().await?);
+    let (store, mut inbox, mut changes) =
+        (handle.store(), Inbox::new(host_id), handle.subscribe_keys(&[REQUESTS]).await?);
     loop {
         match help_once(&store, units, &mut inbox).await {
             Ok(true) => return Ok(()),

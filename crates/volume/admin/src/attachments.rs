@@ -155,7 +155,7 @@ where
     F: Future<Output = Result<Option<Attachment>, String>> + 'static,
 {
     let (store, prefix) = (handle.store(), requests_of(host));
-    let mut changes = handle.subscribe().await?;
+    let mut changes = handle.subscribe_keys(&[&prefix]).await?;
     loop {
         for Stored { key, value, revision, .. } in store.list::<Request>(&prefix).await? {
             if value.progress != Progress::Waiting {

@@ -1,6 +1,6 @@
 //! A gateway: one process that exports volumes through one protocol.
 
-use crate::holder::holder_key;
+use crate::holder::{HOLDERS, holder_key};
 use crate::links::Links;
 use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
@@ -214,7 +214,8 @@ impl Gateway {
         Box::pin(async move {
             let GatewayOptions { protocol, portals, link_ip } = options;
             let site = Site::new(local);
-            let (store, changes) = (site.store.clone(), site.handle.subscribe().await?);
+            let (store, changes) =
+                (site.store.clone(), site.handle.subscribe_keys_and_volumes(&[&prefix(protocol), HOLDERS]).await?);
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
             let cluster = local.client.cluster().ok_or(Error::Stopped)?;
             let links =

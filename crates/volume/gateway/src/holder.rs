@@ -31,8 +31,10 @@ pub(crate) async fn read_reservations(store: &Store, volume: VolumeId) -> Result
     Ok(store.get::<StoredReservations>(&reservations_key(volume)).await?.map(|it| it.value.0).unwrap_or_default())
 }
 
+pub(crate) const HOLDERS: &str = "holders/";
+
 pub(crate) fn holder_key(volume: VolumeId) -> String {
-    format!("holders/{}", volume.0)
+    format!("{HOLDERS}{}", volume.0)
 }
 
 fn reservations_key(volume: VolumeId) -> String {

@@ -123,6 +123,15 @@ impl Cluster {
     }
 
     pub(crate) async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
+    /// Whether the change feed takes filters. It may deny that for some minutes after an upgrade.
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn has_feed_filters(&self) -> Result<bool, Error> {
+        Ok(self.has_layers().await? && self.reaches(Level::FEED_FILTERS, LEVEL_AGE_MAX).await?)
+    }
+
+    async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
         let (known, asked) = self.0.level.get();
         if known < wanted && self.backend().now().saturating_since(asked) >= age_max {
             match callback(|done| self.backend().call(MdsRequest::Levels, done)).await?? {

@@ -1,12 +1,13 @@
-//! Follows the change feed of the metadata servers. All subscriptions of one client share one request.
+//! Follows the change feed of the metadata servers. All subscriptions of one client share one request,
+//! which asks for what any of them has ever waited for.
 
 use crate::{Error, Handle, Local};
 use cairn_env_real::runtime;
-use cairn_wire::mds::services::{Change, ServiceReply, ServiceRequest};
+use cairn_wire::mds::services::{Change, FILTER_PREFIXES_MAX, Filter, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OnceCell, broadcast};
+use tokio::sync::{OnceCell, broadcast, watch};
 
 /// Batches that a subscriber may fall behind before it misses some.
 const BACKLOG_MAX: usize = 1024;
@@ -30,9 +31,39 @@ impl Changes {
     }
 }
 
-/// The sender belongs to the task on the client's thread, so that subscriptions end with that thread.
-#[derive(Default)]
-pub(crate) struct Hub(OnceCell<broadcast::WeakSender<Arc<Changes>>>);
+pub(crate) struct Hub {
+    /// The sender belongs to the task on the client's thread, so that subscriptions end with that thread.
+    changes: OnceCell<broadcast::WeakSender<Arc<Changes>>>,
+    /// None: everything.
+    wanted: watch::Sender<Option<Filter>>,
+}
+
+impl Default for Hub {
+    fn default() -> Self {
+        Self { changes: OnceCell::new(), wanted: watch::Sender::new(Some(Filter::default())) }
+    }
+}
+
+fn keys(prefixes: &[&str]) -> Filter {
+    Filter { prefixes: prefixes.iter().map(|prefix| (*prefix).to_owned()).collect(), ..Filter::default() }
+}
+
+/// Makes `wanted` pass all that `more` passes; true when that changed it.
+fn widen(wanted: &mut Option<Filter>, more: Option<Filter>) -> bool {
+    let before = wanted.clone();
+    *wanted = before.clone().zip(more).map(|(mut filter, more)| {
+        for prefix in more.prefixes {
+            if !filter.prefixes.iter().any(|known| prefix.starts_with(known)) {
+                filter.prefixes.push(prefix);
+            }
+        }
+        if filter.prefixes.len() > FILTER_PREFIXES_MAX {
+            filter.prefixes = vec![String::new()];
+        }
+        Filter { volumes: filter.volumes || more.volumes, ..filter }
+    });
+    *wanted != before
+}
 
 /// The changes of the metadata since [`Handle::subscribe`] returned. Subscribe first, then read the state.
 pub struct Subscription {
@@ -40,8 +71,12 @@ pub struct Subscription {
     position: u64,
 }
 
-async fn ask(local: &Local, after: Option<u64>) -> Result<Changes, Error> {
-    match local.cluster.call(MdsRequest::Service(ServiceRequest::Changes { after })).await? {
+async fn ask(local: &Local, after: Option<u64>, filter: Option<Filter>) -> Result<Changes, Error> {
+    let request = match after.zip(filter) {
+        Some((after, filter)) if local.cluster.has_feed_filters().await? => ServiceRequest::Watch { after, filter },
+        _ => ServiceRequest::Changes { after },
+    };
+    match local.cluster.call(MdsRequest::Service(request)).await? {
         MdsReply::Service(ServiceReply::Changes { position, changes, missed }) => {
             Ok(Changes { position, changes, missed })
         }
@@ -49,9 +84,22 @@ async fn ask(local: &Local, after: Option<u64>) -> Result<Changes, Error> {
     }
 }
 
-async fn follow(local: Local, mut position: u64, sender: broadcast::Sender<Arc<Changes>>) {
+async fn follow(
+    local: Local,
+    mut position: u64,
+    sender: broadcast::Sender<Arc<Changes>>,
+    wanted: watch::Sender<Option<Filter>>,
+) {
+    let mut filters = wanted.subscribe();
     loop {
-        match ask(&local, Some(position)).await {
+        let filter = filters.borrow_and_update().clone();
+        // An answer for a narrower filter would pass over what a new subscriber waits for.
+        let answer = tokio::select! {
+            biased;
+            _ = filters.changed() => continue,
+            answer = ask(&local, Some(position), filter) => answer,
+        };
+        match answer {
             Ok(changes) => {
                 position = changes.position;
                 if changes.missed || !changes.changes.is_empty() {
@@ -70,17 +118,40 @@ impl Handle {
     /// # Errors
     /// As [`Handle::call`].
     pub async fn subscribe(&self) -> Result<Subscription, Error> {
+        self.subscribe_to(None).await
+    }
+
+    /// As [`Handle::subscribe`], for the keys with these prefixes. The metadata servers then need not wake this client
+    /// for other changes, though it may get some.
+    ///
+    /// # Errors
+    /// As [`Handle::call`].
+    pub async fn subscribe_keys(&self, prefixes: &[&str]) -> Result<Subscription, Error> {
+        self.subscribe_to(Some(keys(prefixes))).await
+    }
+
+    /// As [`Handle::subscribe_keys`], and for the changes of volumes and their snapshots.
+    ///
+    /// # Errors
+    /// As [`Handle::call`].
+    pub async fn subscribe_keys_and_volumes(&self, prefixes: &[&str]) -> Result<Subscription, Error> {
+        self.subscribe_to(Some(Filter { volumes: true, ..keys(prefixes) })).await
+    }
+
+    async fn subscribe_to(&self, filter: Option<Filter>) -> Result<Subscription, Error> {
+        let wanted = self.hub().wanted.clone();
+        wanted.send_if_modified(|wanted| widen(wanted, filter));
         let start = || {
-            self.run(async |local: Local| {
-                let position = ask(&local, None).await?.position;
+            self.run(async move |local: Local| {
+                let position = ask(&local, None, None).await?.position;
                 let sender = broadcast::Sender::new(BACKLOG_MAX);
                 let weak = sender.downgrade();
-                runtime::spawn(follow(local, position, sender));
+                runtime::spawn(follow(local, position, sender, wanted));
                 Ok::<_, Error>(weak)
             })
         };
-        let receiver = self.hub().0.get_or_try_init(start).await?.upgrade().ok_or(Error::Stopped)?.subscribe();
-        let position = self.run(async |local: Local| ask(&local, None).await).await?.position;
+        let receiver = self.hub().changes.get_or_try_init(start).await?.upgrade().ok_or(Error::Stopped)?.subscribe();
+        let position = self.run(async |local: Local| ask(&local, None, None).await).await?.position;
         Ok(Subscription { receiver, position })
     }
 }
@@ -114,5 +185,24 @@ impl Subscription {
     pub async fn key_changed(&mut self, prefix: &str) -> Result<(), Error> {
         while !self.next().await?.touches(prefix) {}
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shared_filter_passes_what_any_subscriber_waits_for() {
+        let mut wanted = Some(keys(&["a/"]));
+        assert!(!widen(&mut wanted, Some(keys(&["a/b"]))));
+        assert!(widen(&mut wanted, Some(Filter { volumes: true, ..keys(&["b/"]) })));
+        assert_eq!(wanted, Some(Filter { volumes: true, ..keys(&["a/", "b/"]) }));
+        for number in 0..FILTER_PREFIXES_MAX {
+            widen(&mut wanted, Some(keys(&[&format!("c/{number}/")])));
+        }
+        assert_eq!(wanted, Some(Filter { volumes: true, ..keys(&[""]) }), "too many for a request");
+        assert!(widen(&mut wanted, None) && !widen(&mut wanted, Some(keys(&["d/"]))));
+        assert_eq!(wanted, None);
     }
 }

@@ -35,7 +35,7 @@ impl Handle {
     /// As [`Handle::call`].
     pub async fn lead(&self, name: &str) -> Result<Leadership, Error> {
         let (key, store) = (format!("leader/{name}"), self.store());
-        let mut changes = self.subscribe().await?;
+        let mut changes = self.subscribe_keys(&[&key]).await?;
         loop {
             let session = self.run(async |local: Local| Ok::<_, Error>(local.client.session())).await?;
             let held: Option<Stored<Leader>> = store.get(&key).await?;

@@ -7,16 +7,24 @@ use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::file_layers::SEALED_FILE_SIZE_MIN;
 use cairn_wire::mds::services::Change;
 use std::collections::BTreeSet;
 
 impl<K: Kv> Meta<K> {
     /// What the last command changed.
     pub fn take_changes(&mut self) -> BTreeSet<Change> {
-        std::mem::take(&mut self.changes)
+        let mut changes = std::mem::take(&mut self.changes);
+        // Only now is it known which of them have an encoding.
+        changes
+            .retain(|it| if let Change::Encoded(volume) = it { self.extras(*volume).encoding.is_some() } else { true });
+        changes
     }
 
     pub(crate) fn note(&mut self, change: Change) {
+        if let Change::Volume(volume) | Change::Snapshots(volume) = change {
+            self.changes.insert(Change::Encoded(volume));
+        }
         // Files and directories have extras and layers too.
         if let Change::Volume(volume) = &change
             && self.record::<Inode>(&keys::inode(InodeId(volume.0))).is_some_and(|it| it.kind != InodeKind::Volume)
@@ -40,6 +48,9 @@ impl<K: Kv> Meta<K> {
 
     /// An inode was written. A change to the data volume of a layer is a change to the layer's volume.
     pub(crate) fn note_inode(&mut self, id: InodeId, inode: &Inode) {
+        if inode.kind == InodeKind::File && inode.size >= SEALED_FILE_SIZE_MIN {
+            self.changes.insert(Change::Encoded(VolumeId(id.0)));
+        }
         if inode.kind != InodeKind::Volume {
             return;
         }

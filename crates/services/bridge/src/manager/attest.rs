@@ -55,7 +55,7 @@ impl Attestor {
             sleep(UPGRADE_POLL).await;
             return Ok(());
         }
-        let mut changes = self.site.handle.subscribe().await?;
+        let mut changes = self.site.handle.subscribe_keys(&[REGISTRATION, PAIRS, SEATS]).await?;
         while self.attest().await? {
             sleep(EVERY).await;
         }

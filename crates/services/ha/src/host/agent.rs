@@ -269,7 +269,7 @@ impl Node<'_> {
 
     async fn follow_feed(&self) {
         loop {
-            if let Ok(mut feed) = self.handle.subscribe().await {
+            if let Ok(mut feed) = self.handle.subscribe_keys(&[records::STATE, records::LEASE]).await {
                 while let Ok(changes) = feed.next().await {
                     // The revision of a record is the log index of the command that wrote it.
                     for (index, change) in &changes.changes {

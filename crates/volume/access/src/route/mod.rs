@@ -171,7 +171,7 @@ async fn follow_size(site: &Site, volume: VolumeId, size: u64) {
 
 /// Ends when the record of a volume of this cluster asks for another route.
 async fn role_changed(site: &Site, volume: VolumeId) -> Result<()> {
-    let mut changes = site.handle.subscribe().await?;
+    let mut changes = site.handle.subscribe_keys(&[tracked::PREFIX]).await?;
     let is_switch = |it: Tracked| matches!(it.role, Role::Switching { is_move: true } | Role::Mirrored);
     while !record(site, volume).await?.is_some_and(is_switch) {
         changes.key_changed(&tracked::key(volume)).await?;

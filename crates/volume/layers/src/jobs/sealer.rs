@@ -1,14 +1,20 @@
 //! Decides when the head of an erasure-coded volume is sealed. Only the chunk servers know how much a head holds, so
 //! the agents look, and queue the job.
+//!
+//! An agent looks at a volume when the change feed names it, and then until its head has stopped growing. Writes into
+//! chunks that exist are not in the feed, so each round also looks at one other volume that is held, and at one of all.
+//! The cost of a round in an idle cluster therefore does not depend on the number of volumes.
 
 use super::rewrite::Sources;
 use crate::{Cluster, Error};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::jobs::JobState;
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::services::{Change, Filter, ServiceReply, ServiceRequest};
 use cairn_wire::mds::stripes::SealEffort;
+use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::future::LocalBoxFuture;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A head is sealed when it holds this fraction of the volume's size.
 const HEAD_FRACTION: u64 = 8;
@@ -46,42 +52,144 @@ struct Seen {
     job: Option<(u64, Instant)>,
 }
 
+/// When a volume is to be looked at again.
+enum Next {
+    At(Instant),
+    /// When it changes, or in its turn.
+    Quiet {
+        is_held: bool,
+    },
+    /// It has no encoding, or is gone.
+    Never,
+}
+
+/// Volumes that take turns.
+#[derive(Default)]
+struct Rota {
+    volumes: BTreeSet<VolumeId>,
+    last: VolumeId,
+}
+
+impl Rota {
+    fn take_turn(&mut self) -> Option<VolumeId> {
+        let later = self.volumes.range(VolumeId(self.last.0 + 1)..).next();
+        self.last = *later.or(self.volumes.first())?;
+        Some(self.last)
+    }
+
+    fn set(&mut self, volume: VolumeId, takes_part: bool) {
+        match takes_part {
+            true => self.volumes.insert(volume),
+            false => self.volumes.remove(&volume),
+        };
+    }
+}
+
+struct Sealer {
+    cluster: Cluster,
+    policy: SealPolicy,
+    seen: BTreeMap<VolumeId, Seen>,
+    due: BTreeMap<VolumeId, Instant>,
+    held: Rota,
+    quiet: Rota,
+    /// Changes up to here are in `due`; none while all volumes have to be listed.
+    position: Option<u64>,
+}
+
+impl Sealer {
+    async fn feed(&self, request: ServiceRequest) -> Result<(u64, Vec<(u64, Change)>, bool), Error> {
+        match self.cluster.call(MdsRequest::Service(request)).await? {
+            MdsReply::Service(ServiceReply::Changes { position, changes, missed }) => Ok((position, changes, missed)),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// Makes the volumes due that have changed. Below level 4 that is not known, and all are.
+    async fn catch_up(&mut self) -> Result<(), Error> {
+        let end = match self.cluster.has_feed_filters().await? {
+            true => Some(self.feed(ServiceRequest::Changes { after: None }).await?.0),
+            false => None,
+        };
+        while let Some(after) = self.position.filter(|position| Some(*position) != end) {
+            let filter = Filter { encoded: true, ..Filter::default() };
+            let (position, changes, missed) = self.feed(ServiceRequest::Watch { after, filter }).await?;
+            for (_, change) in changes {
+                if let Change::Encoded(volume) = change {
+                    self.due.insert(volume, Instant(0));
+                }
+            }
+            self.position = (!missed).then_some(position);
+            if Some(position) >= end {
+                break;
+            }
+        }
+        if self.position.is_none() {
+            self.due.extend(self.cluster.encoded_volumes().await?.into_iter().map(|volume| (volume, Instant(0))));
+            self.position = end;
+        }
+        Ok(())
+    }
+
+    async fn look_at_due(&mut self) {
+        let now = self.cluster.backend().now();
+        let due = self.due.iter().filter(|(_, at)| **at <= now).map(|(volume, _)| *volume);
+        let volumes: BTreeSet<VolumeId> = due.chain(self.held.take_turn()).chain(self.quiet.take_turn()).collect();
+        for volume in volumes {
+            let looked = look(&self.cluster, volume, self.policy, self.seen.entry(volume).or_default());
+            // What fails now is tried in the next round.
+            let next = self.cluster.within(LOOK_DEADLINE, looked).await.and_then(Result::ok).unwrap_or(Next::At(now));
+            self.held.set(volume, matches!(next, Next::Quiet { is_held: true }));
+            self.quiet.set(volume, matches!(next, Next::Quiet { .. }));
+            self.due.remove(&volume);
+            match next {
+                Next::At(at) => drop(self.due.insert(volume, at)),
+                Next::Quiet { .. } => {}
+                Next::Never => drop(self.seen.remove(&volume)),
+            }
+        }
+    }
+}
+
 /// Queues sealing jobs for as long as it is polled.
 pub fn run_sealer(cluster: Cluster, policy: SealPolicy) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut seen: BTreeMap<VolumeId, Seen> = BTreeMap::new();
+        let (seen, due, held, quiet) = Default::default();
+        let mut sealer = Sealer { cluster: cluster.clone(), policy, seen, due, held, quiet, position: None };
         loop {
             let begun = cluster.backend().now();
-            if let Ok(volumes) = cluster.encoded_volumes().await {
-                seen.retain(|volume, _| volumes.binary_search(volume).is_ok());
-                for volume in volumes {
-                    // What fails now is tried in the next round.
-                    cluster
-                        .within(LOOK_DEADLINE, look(&cluster, volume, policy, seen.entry(volume).or_default()))
-                        .await;
-                }
+            let is_current = sealer.catch_up().await.is_ok();
+            let looking = cluster.backend().now();
+            if is_current {
+                sealer.look_at_due().await;
             }
-            let took = cluster.backend().now().saturating_since(begun);
-            cluster.backend().sleep(policy.look_every.max(took.min(LOOK_DEADLINE) * PAUSE_FACTOR)).await;
+            let now = cluster.backend().now();
+            let rest = now.saturating_since(looking).min(LOOK_DEADLINE) * PAUSE_FACTOR;
+            cluster.backend().sleep((begun + policy.look_every).saturating_since(now).max(rest)).await;
         }
     })
 }
 
-async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mut Seen) -> Result<(), Error> {
+async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mut Seen) -> Result<Next, Error> {
     let now = cluster.backend().now();
     if let Some((job, since)) = &mut seen.job {
         match cluster.job(*job).await.map(|job| job.state) {
-            Ok(JobState::Failed | JobState::Cancelled) if now.saturating_since(*since) < policy.idle => return Ok(()),
+            Ok(JobState::Failed | JobState::Cancelled) if now.saturating_since(*since) < policy.idle => {
+                return Ok(Next::At(now));
+            }
             Ok(state) if !state.is_final() => {
                 *since = now;
-                return Ok(());
+                return Ok(Next::At(now));
             }
             _ => seen.job = None,
         }
     }
-    let plan = cluster.seal_plan(volume).await?;
+    let plan = match cluster.seal_plan(volume).await {
+        Ok(plan) if plan.form.is_some() => plan,
+        Err(error) if error.is_unavailable() => return Err(error),
+        Ok(_) | Err(_) => return Ok(Next::Never),
+    };
     if plan.obstacle.is_some() {
-        return Ok(());
+        return Ok(Next::At(now));
     }
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
     let (head, closed_at) = (&chain.layers[0], Some(chain.layers[0].epoch).filter(|_| !chain.layers[0].held));
@@ -96,8 +204,10 @@ async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mu
     let effort = match bytes >= policy.head_size_min && (is_large || now.saturating_since(since) >= policy.idle) {
         true => SealEffort::Head,
         false if plan.runs.iter().any(|run| !run.is_in_form) => SealEffort::Frozen,
-        false => return Ok(()),
+        false if closed_at.is_none() && (since == now || bytes >= policy.head_size_min) => return Ok(Next::At(now)),
+        false if bytes >= policy.head_size_min => return Ok(Next::At(since + policy.idle)),
+        false => return Ok(Next::Quiet { is_held: closed_at.is_none() }),
     };
     seen.job = Some((cluster.seal(volume, effort).await?, now));
-    Ok(())
+    Ok(Next::At(now))
 }
