@@ -105,6 +105,8 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::layers::LayerReply,
         cairn_wire::mds::layers::LayerRequest,
         cairn_wire::mds::layers::LayerState,
+        cairn_wire::mds::replicas::ReplicaReply,
+        cairn_wire::mds::replicas::ReplicaRequest,
         cairn_wire::mds::services::Change,
         cairn_wire::mds::services::ServiceReply,
         cairn_wire::mds::services::ServiceRequest,
