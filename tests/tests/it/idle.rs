@@ -13,7 +13,7 @@ use std::ops::Range;
 const WINDOW_MS: u64 = 6000;
 /// Commits and reads in ten seconds. A slow machine only has fewer.
 const COMMITS_MAX: u64 = 15;
-const READS_MAX: u64 = 200;
+const READS_MAX: u64 = 300;
 
 /// Commits and reads of all metadata servers so far, and the uptime of the first.
 fn totals(handle: &Handle) -> Option<[u64; 3]> {
@@ -38,7 +38,7 @@ fn await_rest(handle: &Handle, size: &str) {
 fn add(cluster: &Cluster, handle: &Handle, numbers: Range<u32>) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     for number in numbers {
-        cluster.cairn(&["volume", "create", &format!("v{number}"), "1G", "encoding=2+1"]).must_succeed("create");
+        cluster.cairn(&["volume", "create", &format!("v{number}"), "1G", "--encoding", "2+1"]).must_succeed("create");
         for name in (0..10).map(|file| format!("{number}.{file}").into_bytes()) {
             let (parent, kind) = (InodeId::ROOT, InodeKind::File);
             let create = MdsRequest::Create { parent, name, kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, lease: false };
@@ -53,7 +53,7 @@ fn commits_and_reads_of_an_idle_cluster_do_not_grow_with_its_volumes_and_files()
     let handle = Handle::spawn(cluster.client_config()).expect("connect");
     add(&cluster, &handle, 0..1);
     await_rest(&handle, "1 volume");
-    // Two reads for each of them in every round would exceed the limit by themselves.
+    // Two reads for each of them in every round would add 250 to the 170 or so of a small cluster.
     add(&cluster, &handle, 1..64);
     await_rest(&handle, "64 volumes");
     handle.shutdown().expect("close");
