@@ -122,7 +122,6 @@ impl Cluster {
         Ok(self.has_layers().await? && self.reaches(Level::CONTINUITY, LEVEL_AGE_MAX).await?)
     }
 
-    pub(crate) async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
     /// Whether the change feed takes filters. It may deny that for some minutes after an upgrade.
     ///
     /// # Errors
@@ -131,7 +130,7 @@ impl Cluster {
         Ok(self.has_layers().await? && self.reaches(Level::FEED_FILTERS, LEVEL_AGE_MAX).await?)
     }
 
-    async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
+    pub(crate) async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
         let (known, asked) = self.0.level.get();
         if known < wanted && self.backend().now().saturating_since(asked) >= age_max {
             match callback(|done| self.backend().call(MdsRequest::Levels, done)).await?? {
