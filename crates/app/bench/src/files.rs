@@ -1,10 +1,14 @@
-//! The suite `files`: rates of operations on small files, and reads while a chunk server is dead.
+//! The suite `files`: rates of operations on small files and on a source tree, and reads while a chunk server is dead.
+
+mod tree;
 
 use super::recovery::Lab;
 use super::report::{Goal, Line};
 use super::{BenchArgs, print_lines, raw_dir, suite};
 use anyhow::{Context as _, Result, ensure};
 use cairn_command::context::Context;
+use cairn_command::exit::usage;
+use cairn_fuse::MountOptions;
 use cairn_fuse::mount::unmount;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,75 +16,151 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use tree::Tree;
 
 const FILES: usize = 5000;
+const TREE_ENTRIES: usize = 8816;
 const READ_FILES: usize = 1000;
 const CONTENT: [u8; 4096] = [b'x'; 4096];
 /// After this time the kernel has to ask for names and attributes again.
 const CACHE_TIME: Duration = Duration::from_millis(1100);
 const MOUNT_WAIT_MAX: Duration = Duration::from_secs(30);
+const THREADS: [usize; 2] = [1, 8];
+/// The stores have this size, and more for each percent of the files.
+const STORE_SIZE_MIB: usize = 512;
+const STORE_SIZE_MIB_PER_PERCENT: usize = 3;
+/// The percentage of each rate that is to remain with ten times the files.
+const TENFOLD_TARGET: f64 = 80.0;
 
 type Operation = fn(&Path) -> io::Result<()>;
 
-/// In the order in which they run: name, operation, and target as a multiple of the peer's rate and as a rate.
-const PHASES: [(&str, Operation, f64, f64); 4] = [
-    ("create", |path| File::create_new(path).map(drop), 1.0, 2100.0),
-    ("stat", |path| fs::metadata(path).map(drop), 1.0, 4900.0),
-    ("first 4K write", |path| File::options().write(true).open(path)?.write_all(&CONTENT), 2.0, 900.0),
-    ("unlink", |path| fs::remove_file(path), 1.0, 3200.0),
+/// The operations on empty files, in the order in which they run.
+const OPERATIONS: [Operation; 4] = [
+    |path| File::create_new(path).map(drop),
+    |path| fs::metadata(path).map(drop),
+    |path| File::options().write(true).open(path)?.write_all(&CONTENT),
+    |path| fs::remove_file(path),
+];
+
+/// The [`OPERATIONS`], and then the steps on a tree: name, target as a multiple of the peer's rate, the same with
+/// `async-metadata`, and the rate of MooseFS that stands in for a peer.
+const PHASES: [(&str, f64, f64, f64); 9] = [
+    ("create", 1.0, 1.5, 2100.0),
+    ("stat", 1.0, 1.0, 4900.0),
+    ("first 4K write", 2.0, 2.0, 450.0),
+    ("unlink", 1.0, 1.5, 3200.0),
+    ("untar", 1.0, 3.0, 300.0),
+    ("list", 2.0, 2.0, 12_600.0),
+    ("first read", 1.5, 1.5, 960.0),
+    ("second read", 2.0, 2.0, 1240.0),
+    ("remove", 1.0, 1.5, 3150.0),
 ];
 
 /// Runs the suite, always in a quickstart cluster of its own: it kills a chunk server.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     let peer = args.peer_dir.as_deref().map(fs::canonicalize).transpose().context("find --peer-dir")?;
     if !suite::is_in_own_quickstart() {
-        let scale = args.scale.to_string();
-        let mut words = vec!["bench", "--suite", "files", "--scale", &scale];
-        if let Some(peer) = &peer {
-            words.extend(["--peer-dir", peer.to_str().context("--peer-dir is not UTF-8")?]);
-        }
-        return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", "512M"], &words);
+        return run_in_quickstart(context, args, peer.as_deref());
     }
-    let dir = raw_dir(args);
-    let scaled = |count: usize| count * usize::from(args.scale) / 100;
+    let (dir, percent) = (raw_dir(args), usize::from(args.scale));
     suite::wait_until_settled();
     super::awake::hold();
     let mut lines = Vec::new();
-    for threads in [1, 8] {
-        let ours = rates(&Mount::new(&dir)?.path, scaled(FILES), threads)?;
-        let theirs = peer.as_deref().map(|peer| rates(peer, scaled(FILES), threads)).transpose()?;
-        for (at, (name, _, multiple, target)) in PHASES.into_iter().enumerate() {
-            let (name, rate) = (format!("{name}, {threads} at a time"), ours[at]);
-            lines.push(match theirs.as_ref().map(|theirs| theirs[at]) {
-                Some(peer) => {
-                    let note = format!("{rate:.0}/s against {peer:.0}/s in --peer-dir");
-                    Line::new(&name, rate / peer, "x", Goal::AtLeast, multiple, note)
-                }
-                None => Line::new(&name, rate, "/s", Goal::AtLeast, target, String::new()),
-            });
+    for threads in THREADS {
+        let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()))).transpose()?;
+        for options in [None].into_iter().chain(args.mount_options.as_deref().map(Some)) {
+            let on_mount = |percent| {
+                let mut mount = Mount::new(&dir, options)?;
+                rates(&mount.path.clone(), percent, threads, || mount.restart())
+            };
+            let suffix = format!(", {threads} at a time{}", options.map(|it| format!(", {it}")).unwrap_or_default());
+            let is_async = options.is_some_and(|list| list.split(',').any(|option| option == "async-metadata"));
+            let ours = on_mount(percent)?;
+            lines.extend(rate_lines(&suffix, is_async, &ours, theirs.as_deref()));
+            if args.tenfold {
+                lines.extend(tenfold_lines(&suffix, &on_mount(10 * percent)?, &ours));
+            }
         }
     }
-    lines.push(dead_server_line(&dir, scaled(READ_FILES))?);
+    lines.push(dead_server_line(&dir, READ_FILES * percent / 100)?);
     print_lines(context, &lines)
 }
 
-/// The rate of each phase. Every thread has a directory of its own below `root`.
-fn rates(root: &Path, count: usize, threads: usize) -> Result<Vec<f64>> {
+fn run_in_quickstart(context: &Context, args: &BenchArgs, peer: Option<&Path>) -> Result<()> {
+    let scale = args.scale.to_string();
+    let mut words = vec!["bench", "--suite", "files", "--scale", &scale];
+    if let Some(peer) = peer {
+        words.extend(["--peer-dir", peer.to_str().context("--peer-dir is not UTF-8")?]);
+    }
+    if let Some(list) = &args.mount_options {
+        MountOptions::new("bench", "/").apply(list).map_err(|error| usage(format!("--mount-options: {error}")))?;
+        words.extend(["--mount-options", list]);
+    }
+    words.extend(args.tenfold.then_some("--tenfold"));
+    let percent = usize::from(args.scale) * if args.tenfold { 10 } else { 1 };
+    let size = format!("{}M", STORE_SIZE_MIB + STORE_SIZE_MIB_PER_PERCENT * percent);
+    suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &size], &words)
+}
+
+fn rate_lines(suffix: &str, is_async: bool, ours: &[f64], theirs: Option<&[f64]>) -> Vec<Line> {
+    let line = |(at, (name, plain, asynchronous, reference)): (usize, (&str, f64, f64, f64))| {
+        let (name, rate, multiple) = (format!("{name}{suffix}"), ours[at], if is_async { asynchronous } else { plain });
+        match theirs.map(|theirs| theirs[at]) {
+            Some(peer) => {
+                let note = format!("{rate:.0}/s against {peer:.0}/s in --peer-dir");
+                Line::new(&name, rate / peer, "x", Goal::AtLeast, multiple, note)
+            }
+            None => Line::new(&name, rate, "/s", Goal::AtLeast, multiple * reference, String::new()),
+        }
+    };
+    PHASES.into_iter().enumerate().map(line).collect()
+}
+
+fn tenfold_lines(suffix: &str, many: &[f64], few: &[f64]) -> Vec<Line> {
+    let line = |(at, (name, ..)): (usize, (&str, f64, f64, f64))| {
+        let (name, note) = (format!("{name}{suffix}, tenfold"), format!("{:.0}/s against {:.0}/s", many[at], few[at]));
+        Line::new(&name, 100.0 * many[at] / few[at], "%", Goal::AtLeast, TENFOLD_TARGET, note)
+    };
+    PHASES.into_iter().enumerate().map(line).collect()
+}
+
+/// The rate of each of the [`PHASES`] with `percent` of the files. Every thread has a directory of its own below `root`.
+/// `forget` empties the caches of the file system's client.
+fn rates(root: &Path, percent: usize, threads: usize, mut forget: impl FnMut() -> Result<()>) -> Result<Vec<f64>> {
     let dir_of = |thread| root.join(format!("cairn-bench-{}-{thread}", std::process::id()));
     let dirs: Vec<PathBuf> = (0..threads).map(dir_of).collect();
     dirs.iter().try_for_each(fs::create_dir).with_context(|| format!("create a directory in {}", root.display()))?;
-    let measure = |(name, operation, ..): (&str, Operation, f64, f64)| {
-        std::thread::sleep(CACHE_TIME);
-        rate(&dirs, count / threads, operation).with_context(|| format!("{name} in {}", root.display()))
+    let [file_count, entry_count] = [FILES, TREE_ENTRIES].map(|count| count * percent / 100 / threads);
+    let (tree, mut rates) = (Tree::generate(entry_count), Vec::new());
+    let mut measure = |count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)| {
+        let what = format!("{} in {}", PHASES[rates.len()].0, root.display());
+        rate(&dirs, count, work).context(what).map(|rate| rates.push(rate))
     };
-    let rates = PHASES.into_iter().map(measure).collect::<Result<Vec<f64>>>();
-    let removed = dirs.iter().try_for_each(fs::remove_dir_all);
-    rates.and_then(|rates| Ok(removed.map(|()| rates)?))
+    let mut run = || {
+        for operation in OPERATIONS {
+            std::thread::sleep(CACHE_TIME);
+            measure(file_count, &|dir| on_each_file(dir, file_count, operation))?;
+        }
+        measure(entry_count, &|dir| tree.untar(dir))?;
+        forget()?;
+        nix::unistd::sync();
+        std::thread::sleep(CACHE_TIME);
+        suite::drop_caches("3");
+        measure(entry_count, &|dir| tree.list(dir))?;
+        measure(entry_count, &|dir| tree.read(dir))?;
+        measure(entry_count, &|dir| tree.read(dir))?;
+        measure(entry_count, &|dir| fs::remove_dir_all(dir))
+    };
+    run().inspect_err(|_| dirs.iter().for_each(|dir| drop(fs::remove_dir_all(dir))))?;
+    Ok(rates)
 }
 
-/// Operations per second on `count` files in each directory.
-fn rate(dirs: &[PathBuf], count: usize, operation: Operation) -> io::Result<f64> {
-    let work = |dir: &PathBuf| (0..count).try_for_each(|number| operation(&dir.join(format!("f{number:06}"))));
+fn on_each_file(dir: &Path, count: usize, operation: Operation) -> io::Result<()> {
+    (0..count).try_for_each(|number| operation(&dir.join(format!("f{number:06}"))))
+}
+
+/// Entries per second, when `work` handles `count` of them in each directory, all directories at once.
+fn rate(dirs: &[PathBuf], count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)) -> io::Result<f64> {
     let begun = Instant::now();
     std::thread::scope(|scope| {
         let threads: Vec<_> = dirs.iter().map(|dir| scope.spawn(move || work(dir))).collect();
@@ -91,8 +171,8 @@ fn rate(dirs: &[PathBuf], count: usize, operation: Operation) -> io::Result<f64>
 
 fn dead_server_line(dir: &Path, count: usize) -> Result<Line> {
     let on_fresh_mount = |operation: Operation| -> Result<f64> {
-        let mount = Mount::new(dir)?;
-        Ok(rate(std::slice::from_ref(&mount.path), count, operation)?)
+        let mount = Mount::new(dir, None)?;
+        Ok(rate(std::slice::from_ref(&mount.path), count, &|dir| on_each_file(dir, count, operation))?)
     };
     let read: Operation = |path| match fs::read(path)? == CONTENT {
         true => Ok(()),
@@ -109,33 +189,46 @@ fn dead_server_line(dir: &Path, count: usize) -> Result<Line> {
 /// A mount of the quickstart cluster. Dropping it waits until its leases are released.
 struct Mount {
     path: PathBuf,
-    process: Child,
+    options: Option<String>,
+    process: Option<Child>,
 }
 
 impl Mount {
-    fn new(dir: &Path) -> Result<Self> {
-        let path = dir.join("files");
-        fs::create_dir_all(&path)?;
-        let (bare, begun) = (fs::metadata(&path)?.dev(), Instant::now());
+    fn new(dir: &Path, options: Option<&str>) -> Result<Self> {
+        let mut mount = Self { path: dir.join("files"), options: options.map(str::to_owned), process: None };
+        fs::create_dir_all(&mount.path)?;
+        mount.restart()?;
+        Ok(mount)
+    }
+
+    /// Mounts with a new process, which has no leases and no caches.
+    fn restart(&mut self) -> Result<()> {
+        self.stop();
+        let (bare, begun) = (fs::metadata(&self.path)?.dev(), Instant::now());
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["mount", "--foreground"]).arg(&path);
-        let log = dir.join("files.log");
-        let process = command.stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?;
-        let mut mount = Self { path, process };
-        while fs::metadata(&mount.path)?.dev() == bare {
-            let is_starting = mount.process.try_wait()?.is_none() && begun.elapsed() < MOUNT_WAIT_MAX;
+        command.args(["mount", "--foreground"]).arg(&self.path);
+        command.args(self.options.iter().flat_map(|list| ["-o", list]));
+        let log = self.path.with_extension("log");
+        let process = self.process.insert(command.stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?);
+        while fs::metadata(&self.path)?.dev() == bare {
+            let is_starting = process.try_wait()?.is_none() && begun.elapsed() < MOUNT_WAIT_MAX;
             ensure!(is_starting, "cannot mount the cluster: {}", fs::read_to_string(&log)?.trim());
             std::thread::sleep(Duration::from_millis(10));
         }
-        Ok(mount)
+        Ok(())
+    }
+
+    fn stop(&mut self) {
+        let Some(mut process) = self.process.take() else { return };
+        if unmount(&self.path, true).is_err() {
+            let _ = process.kill();
+        }
+        let _ = process.wait();
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        if unmount(&self.path, true).is_err() {
-            let _ = self.process.kill();
-        }
-        let _ = self.process.wait();
+        self.stop();
     }
 }

@@ -106,6 +106,12 @@ pub struct BenchArgs {
     /// With `--suite files`: a directory on another file system to compare with.
     #[arg(long, value_name = "DIR", requires = "suite")]
     peer_dir: Option<PathBuf>,
+    /// With `--suite files`: also measures a mount with these options, such as `async-metadata`.
+    #[arg(long, value_name = "LIST", requires = "suite")]
+    mount_options: Option<String>,
+    /// With `--suite files`: repeats Cairn's measurements with ten times the files.
+    #[arg(long, requires = "suite")]
+    tenfold: bool,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
     #[arg(long)]
     raw_dir: Option<PathBuf>,

@@ -119,12 +119,13 @@ impl Line {
 
 /// Prints the lines as a table.
 pub fn print_table(lines: &[Line]) {
-    println!("{:<42} {:>12} {:>14} {:>7}  {:<4} note", "measure", "value", "target", "ratio", "ok");
+    let width = lines.iter().map(|line| line.name.len()).fold(42, usize::max);
+    println!("{:<width$} {:>12} {:>14} {:>7}  {:<4} note", "measure", "value", "target", "ratio", "ok");
     for line in lines {
         let sign = if line.goal == Goal::AtMost { "<=" } else { ">=" };
         let value = format!("{:.2} {}", line.value, line.unit);
         let target = format!("{sign} {:.2}", line.target);
         let ok = if line.ok { "ok" } else { "no" };
-        println!("{:<42} {value:>12} {target:>14} {:>7.2}  {ok:<4} {}", line.name, line.ratio, line.note);
+        println!("{:<width$} {value:>12} {target:>14} {:>7.2}  {ok:<4} {}", line.name, line.ratio, line.note);
     }
 }

@@ -336,7 +336,7 @@ fn mount_lines(dir: &Path, lines: &mut Vec<Line>) -> Result<usize> {
     line("create + close, 16 threads", &apart, 10_000.0, note);
     let numbers = |thread: usize| (0..apart.done[thread]).map(move |turn| thread + turn * THREADS);
     let made: Vec<PathBuf> = (0..THREADS).flat_map(numbers).map(path).collect();
-    drop_caches();
+    drop_caches("2");
     let stat = |path: &Path| std::fs::symlink_metadata(path).map(drop);
     let cold = rate(made.len(), THREADS, LIMIT, |i| stat(&made[i]))?;
     line("stat, cold", &cold, 15_000.0, format!("{} files, 16 threads", made.len()));
@@ -347,9 +347,9 @@ fn mount_lines(dir: &Path, lines: &mut Vec<Line>) -> Result<usize> {
     Ok([&single, &together, &apart].iter().flat_map(|rate| &rate.done).sum())
 }
 
-/// Makes the kernel forget names and attributes, so that a cold run is cold.
-fn drop_caches() {
-    if let Err(error) = std::fs::write("/proc/sys/vm/drop_caches", "2") {
+/// Makes the kernel forget names and attributes (`level` 2), or also content (3), so that a cold run is cold.
+pub fn drop_caches(level: &str) {
+    if let Err(error) = std::fs::write("/proc/sys/vm/drop_caches", level) {
         eprintln!("the kernel's caches could not be dropped ({error}); the cold figures are warm");
     }
 }
