@@ -188,6 +188,10 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::Locks.seeds(), exactly(bug("lock_ignores_its_guard", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("writer_outlives_its_lock", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("holder_serves_late_changes", Invariant::Locks, 1_000))),
+    among(Kind::SmallFiles.seeds(), exactly(bug("pack_pointer_commits_before_its_data", Invariant::Files, 1_000))),
+    among(Kind::SmallFiles.seeds(), exactly(bug("compaction_under_a_reader", Invariant::Files, 1_000))),
+    among(Kind::SmallFiles.seeds(), exactly(bug("directory_recall_is_missed", Invariant::Files, 1_000))),
+    among(Kind::SmallFiles.seeds(), exactly(bug("batch_is_applied_twice", Invariant::Files, 1_000))),
 ];
 
 /// What came of proving planted bugs.

@@ -117,9 +117,9 @@ fn manual_tests(source: &str) -> Vec<&str> {
 }
 
 fn simulator(soak: &Soak<'_>, time: Duration) -> Outcome {
-    let minutes = ((time.as_secs() / 2 + 30) / 60).to_string();
+    let minutes = ((time.as_secs() / 3 + 30) / 60).to_string();
     // It draws its own first seed and prints how to replay each seed that fails.
-    steps::all([None, Some("--processes")].map(|kind| {
+    steps::all([None, Some("--processes"), Some("--small-files")].map(|kind| {
         let mut cairn = Command::new(steps::built("cairn"));
         steps::run(cairn.args(["sim", "--minutes", &minutes]).args(kind).current_dir(soak.root))
     }))

@@ -7,5 +7,6 @@ pub mod names;
 pub mod sent;
 pub mod shadow;
 pub mod sizes;
+pub mod tree;
 pub mod versions;
 pub mod zone;

@@ -90,6 +90,8 @@ impl Sites {
 
     fn cut_power_of_servers(&mut self, site: usize, length: u64) {
         self.shared.ledger.note_power_cut();
+        self.shared.workspace.note_power_cut();
+        self.processes_of(Some(site)).into_iter().for_each(|index| self.note_trouble(index, length));
         self.servers[site].nodes.into_iter().for_each(|node| self.world.power_cut(node));
         self.later(length, Repair::StartServers(site));
     }
@@ -99,7 +101,12 @@ impl Sites {
         self.processes_of(Some(site)).into_iter().for_each(|index| self.kill_for(index, length));
     }
 
+    fn note_trouble(&self, index: usize, length: u64) {
+        self.shared.workspace.note_trouble(index, self.shared.time.get(), length);
+    }
+
     fn freeze_for(&mut self, index: usize, length: u64) {
+        self.note_trouble(index, length);
         self.quietly(&format!("freeze {}", self.name(index)), |sites| {
             sites.processes[index].machine.pause(&mut sites.world, true)
         });
@@ -128,6 +135,39 @@ impl Sites {
         }
     }
 
+    /// Directory leases and batches last about a second, so most of these faults are short, and many are crashes.
+    pub(super) fn break_small_files(&mut self) {
+        let (index, length_max) = (self.choose_victim(), if self.rng.chance(2, 3) { 3 } else { 20 } * SECOND);
+        let length = self.rng.range(100 * MS, length_max);
+        match self.rng.below(12) {
+            0 | 1 => self.kill_for(index, length / 4),
+            2 | 3 => self.cut_power_of_site(0, length / 4),
+            4 | 5 => (0..5).for_each(|_| self.lose_replies()),
+            6 | 7 => {
+                // It dies after a time in which it could commit, but not write.
+                let (own, cs) = (self.processes[index].machine.nodes.to_vec(), self.servers[0].nodes[1]);
+                self.note_trouble(index, 2 * SECOND);
+                self.cut_both_ways(own, vec![cs], 2 * SECOND);
+                self.run_for(length.min(2 * SECOND - MS));
+                self.kill_for(index, 100 * MS);
+            }
+            _ => self.break_within_site(0, index, length),
+        }
+    }
+
+    /// The next batch of a mount is carried out, but it does not hear that and sends it again. No call may fail for it.
+    fn lose_replies(&mut self) {
+        self.shared.workspace.deferring.set(None);
+        self.run_until(SECOND, |sites| sites.shared.workspace.deferring.get().is_some());
+        let Some(index) = self.shared.workspace.deferring.get() else { return };
+        let (own, mds) = (self.processes[index].machine.nodes, self.servers[0].nodes[0]);
+        self.shared.workspace.note_delay(index, self.shared.time.get(), SECOND);
+        self.cut(vec![mds], own.to_vec(), 200 * MS);
+        self.run_for(190 * MS);
+        own.into_iter().for_each(|node| self.world.reset_connections(node, mds));
+        self.run_for(500 * MS);
+    }
+
     fn break_within_site(&mut self, site: usize, index: usize, length: u64) {
         let own = self.processes[index].machine.nodes.to_vec();
         let others: Vec<NodeIndex> =
@@ -140,11 +180,15 @@ impl Sites {
                     self.cut_power_of_servers(site, SECOND);
                 }
             }
-            5 | 6 => self.cut_both_ways(own, others, length),
+            5 | 6 => {
+                self.note_trouble(index, length);
+                self.cut_both_ways(own, others, length);
+            }
             7 => self.kill_for(index, length / 4),
             8..12 => {
                 // What it sends from now on is held up in the network, and arrives after its session has ended.
                 let late = self.rng.range(8 * SECOND, 25 * SECOND);
+                self.note_trouble(index, late);
                 let paths: Vec<_> = own.iter().flat_map(|from| others.iter().map(move |to| (*from, *to))).collect();
                 self.quietly(&format!("delay {}", self.name(index)), |sites| {
                     paths.iter().for_each(|(from, to)| sites.world.delay_path(*from, *to, late))

@@ -8,6 +8,7 @@ mod machine;
 mod mounts;
 mod operator;
 mod servers;
+mod small_files;
 mod streams;
 mod users;
 
@@ -36,7 +37,9 @@ use users::{Guest, Portal};
 
 /// Seeds from here on run whole processes. The remainder by the number of [`KINDS`] picks the kind.
 pub const SEEDS_FROM: u64 = 6 << 56;
-/// The kinds of seeds.
+/// Seeds from here on are all of [`Kind::SmallFiles`].
+pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
+/// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
 const VOLUME: &str = "disk";
@@ -59,12 +62,17 @@ pub enum Kind {
     Mirror,
     /// Three mounts lock a file, and forward to the one that holds it.
     Locks,
+    /// Three mounts work on small files in shared directories.
+    SmallFiles,
 }
 
 impl Kind {
     /// The first seed of this kind, and how far apart they are.
     pub const fn seeds(self) -> (u64, u64) {
-        (SEEDS_FROM + self as u64, KINDS.len() as u64)
+        match self {
+            Self::SmallFiles => (SEEDS_SMALL_FILES_FROM, 1),
+            _ => (SEEDS_FROM + self as u64, KINDS.len() as u64),
+        }
     }
 }
 
@@ -73,9 +81,15 @@ pub fn first_fresh_seed(random: u64) -> u64 {
     SEEDS_FROM + random % (1 << 48)
 }
 
+/// As [`first_fresh_seed`], for [`Kind::SmallFiles`].
+pub fn first_fresh_small_files_seed(random: u64) -> u64 {
+    SEEDS_SMALL_FILES_FROM + random % (1 << 48)
+}
+
 /// What the simulator knows, and processes note.
 struct Shared {
     ledger: Ledger,
+    workspace: small_files::Workspace,
     /// True time in nanoseconds.
     time: Cell<u64>,
     /// Most milliseconds between two operations of a user.
@@ -159,12 +173,14 @@ impl Sites {
             Kind::Reopen => (1, Invariant::Continuity),
             Kind::Multipath => (1, Invariant::Multipath),
             Kind::Locks => (1, Invariant::Locks),
+            Kind::SmallFiles => (1, Invariant::Files),
             Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
         };
         let servers =
             (0..count).map(|index| Servers::new(&mut world, index, level, Rng::new(rng.next_u64()))).collect();
         let shared = Rc::new(Shared {
             ledger: Ledger::new(invariant),
+            workspace: small_files::Workspace::default(),
             time: Cell::new(0),
             think_ms: [400, 1500, 5000][rng.below(3) as usize],
             does_window_move: kind != Kind::Multipath && rng.chance(3, 4),
@@ -331,6 +347,7 @@ impl Sites {
                         });
                     }
                 }
+                Kind::SmallFiles => unreachable!("those seeds have a script of their own"),
                 Kind::Replication => self.add_guest("guest", site, resumes(8_000, 15_000)),
                 Kind::Move => self.add_guest("guest", site, resumes(60_000, 10_000)),
                 // One that resumes would wait at a secondary for the whole seed.
@@ -451,6 +468,9 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_SMALL_FILES_FROM {
+        return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_small_files(!options.faultless)).0;
+    }
     let kind = KINDS[(seed % KINDS.len() as u64) as usize];
     Sites::play(seed, kind, options, |sites| sites.run(!options.faultless)).0
 }

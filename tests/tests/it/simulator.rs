@@ -64,6 +64,15 @@ fn seeds_of_whole_processes_hold() {
     assert_eq!(run(size(1, 10)), run(size(1, 10)));
 }
 
+/// Two runs leave the same traces (I20).
+#[test]
+fn seeds_of_small_files_hold() {
+    let first = sites::first_fresh_small_files_seed(cairn_testkit::seed(0)).to_string();
+    let run = |count: usize| simulate(&["--first", &first, "--seeds", &count.to_string()]);
+    run(size(8, 300));
+    assert_eq!(run(size(2, 20)), run(size(2, 20)));
+}
+
 #[test]
 fn a_whole_secondary_site_serves_within_15_seconds_with_a_round_trip_of_a_second_to_the_witness() {
     for seed in 0..size(4, 30) {

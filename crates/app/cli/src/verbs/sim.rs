@@ -54,6 +54,9 @@ pub struct SimArgs {
     /// Draws new seeds that run whole processes: guests, gateways, mounts, bridges and the witness.
     #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair"])]
     processes: bool,
+    /// Draws new seeds in which several mounts work on small files in shared directories.
+    #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair", "processes"])]
+    small_files: bool,
 }
 
 /// Runs the verb.
@@ -75,7 +78,11 @@ pub fn run(args: &SimArgs) -> Result<i32> {
     if args.regressions {
         return Ok(run_all(cairn_sim::regressions(args.fsx), None, &options));
     }
-    let fresh = if args.processes { cairn_sim::sites::first_fresh_seed } else { cairn_sim::first_fresh_seed };
+    let fresh = match args {
+        SimArgs { processes: true, .. } => cairn_sim::sites::first_fresh_seed,
+        SimArgs { small_files: true, .. } => cairn_sim::sites::first_fresh_small_files_seed,
+        _ => cairn_sim::first_fresh_seed,
+    };
     let first = args.first.unwrap_or_else(|| fresh(u64::from_le_bytes(cairn_env_real::random_bytes())));
     eprintln!("first seed {first}");
     match (args.seeds, args.minutes) {
