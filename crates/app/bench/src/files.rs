@@ -124,8 +124,8 @@ fn tenfold_lines(suffix: &str, many: &[f64], few: &[f64]) -> Vec<Line> {
     PHASES.into_iter().enumerate().map(line).collect()
 }
 
-/// The rate of each of the [`PHASES`] with `percent` of the files. Every thread has a directory of its own below `root`.
-/// `forget` empties the caches of the file system's client.
+/// The rate of each of the [`PHASES`] with `percent` of the files. Every thread has a directory of its own below
+/// `root`. `forget` empties the caches of the file system's client.
 fn rates(root: &Path, percent: usize, threads: usize, mut forget: impl FnMut() -> Result<()>) -> Result<Vec<f64>> {
     let dir_of = |thread| root.join(format!("cairn-bench-{}-{thread}", std::process::id()));
     let dirs: Vec<PathBuf> = (0..threads).map(dir_of).collect();
