@@ -189,7 +189,7 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
     let mount = loaded.cluster.mount();
     let mut file = Padded(open(&mount.join(format!("recovered/volume-{stamped}"))));
     let file_blocks = loaded.file.check_all(&mut file, true);
-    // Each file of the tree is one of the recovered files, to the last byte and padded to a block.
+    // Each file of the tree is one of the recovered files, to the last byte. It is padded to a block unless it was packed.
     let mut found = std::collections::BTreeSet::new();
     for entry in std::fs::read_dir(mount.join("recovered")).expect("list").flatten() {
         let bytes = std::fs::read(entry.path()).expect("read a recovered file");
@@ -202,11 +202,16 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
             continue;
         }
         let mut bytes = std::fs::read(&path).expect("read the source");
+        let is_exact = found.contains(&tree::checksum(&bytes));
         bytes.resize(bytes.len().next_multiple_of(4096), 0);
         while bytes.len() >= 4096 && bytes[bytes.len() - 4096..].iter().all(|byte| *byte == 0) {
             bytes.truncate(bytes.len() - 4096);
         }
-        assert!(bytes.is_empty() || found.contains(&tree::checksum(&bytes)), "{} is not found", path.display());
+        assert!(
+            is_exact || bytes.is_empty() || found.contains(&tree::checksum(&bytes)),
+            "{} is not found",
+            path.display()
+        );
         files += 1;
     }
     drop(file);

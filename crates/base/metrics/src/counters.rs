@@ -35,6 +35,9 @@ counters! {
     RepairReadBytes = "repair_read_bytes": "Bytes that a chunk server read for rebuilds on other servers.",
     RepairWriteBytes = "repair_write_bytes": "Bytes that a chunk server wrote for its own rebuilds.",
     CpuNs = "cpu_ns": "CPU time of the process.",
+    PackedFiles = "packed_files": "Files that a client has stored in packs.",
+    DirectoryHits = "directory_hits": "Queries that a client has answered under a directory lease.",
+    DirectoryRecalls = "directory_recalls": "Directory leases that were recalled from a client.",
 }
 
 /// A value for each [`Counter`].

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 pub struct Job {
     /// Its id.
     pub id: u64,
-    /// `merge`, `flatten`, `seal`, `repair`, `drain`, `rebalance` or `relocate`.
+    /// `merge`, `flatten`, `seal`, `repair`, `compact`, `index`, `drain`, `rebalance` or `relocate`.
     pub kind: &'static str,
     /// The volume, snapshot or server that it works on.
     pub subject: String,

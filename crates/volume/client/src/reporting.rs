@@ -4,7 +4,7 @@ use crate::core::ClientCore;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_env_real::metrics::{self, Reporter};
 use cairn_env_real::{Reactor, clock};
-use cairn_metrics::{ClientMeters, Report, Source};
+use cairn_metrics::{ClientMeters, Counter, Report, Source};
 use cairn_types::{Duration, Instant, Level, VolumeId};
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
@@ -43,6 +43,10 @@ impl Reporting {
             this.meters.borrow_mut().end(clock::monotonic(), operation, !is_failure);
             done(result);
         })
+    }
+
+    pub fn count(&self, counter: Counter) {
+        self.meters.borrow_mut().all_mut().counters_mut().add(counter, 1);
     }
 
     /// Ends a period and sends its report, if the cluster takes reports.

@@ -589,6 +589,11 @@ impl LocalClient {
         }
     }
 
+    /// Adds one to a counter in the metrics of this client.
+    pub fn count(&self, counter: cairn_metrics::Counter) {
+        self.0.reporting.iter().for_each(|reporting| reporting.count(counter));
+    }
+
     /// Calls `hook` with everything the metadata servers push.
     pub fn on_push(&self, hook: impl FnMut(&Push) + 'static) {
         self.0.push_hooks.borrow_mut().push(Box::new(hook));

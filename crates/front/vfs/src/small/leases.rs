@@ -5,6 +5,7 @@ use super::{Shared, queue, unexpected};
 use crate::backend::Backend;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
+use cairn_metrics::Counter;
 use cairn_types::{Duration, InodeId, Instant};
 use cairn_wire::mds::small_files::{DIRECTORY_LEASE_TERM, Description, Question, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{MdsError, MdsRequest};
@@ -117,6 +118,7 @@ async fn sweep(shared: Weak<Shared>) {
 }
 
 pub(super) fn recalled(shared: &Rc<Shared>, inode: InodeId, lease: u64) {
+    shared.inner.client().count(Counter::DirectoryRecalls);
     let mut cache = shared.cache.borrow_mut();
     let is_held = cache.leases.get_mut(&inode).filter(|held| held.id == lease).map(|held| held.is_recalled = true);
     drop(cache);

@@ -3,6 +3,7 @@
 use super::{Shared, leases, queue};
 use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
+use cairn_metrics::Counter;
 use cairn_types::InodeId;
 use cairn_wire::mds::small_files::{Description, Node, Question};
 use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
@@ -65,7 +66,10 @@ pub(super) fn answer(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         return queue::after_commit(shared, move |shared| shared.inner.call(request, done));
     }
     match cached(shared, &request) {
-        Some(answer) => done(answer),
+        Some(answer) => {
+            shared.inner.client().count(Counter::DirectoryHits);
+            done(answer);
+        }
         None if is_behind(shared, &request) => queue::after_commit(shared, move |shared| send(shared, request, done)),
         None => send(shared, request, done),
     }

@@ -482,6 +482,9 @@ impl fmt::Display for Report {
                 volume.redundancy
             )?;
         }
+        if self.packs > 0 {
+            writeln!(f, "{} packs hold small files; the first mount or agent finds the files in them.", self.packs)?;
+        }
         if !self.gone.is_empty() {
             writeln!(
                 f,

@@ -8,6 +8,7 @@ mod mds_health;
 mod misc;
 mod moves;
 mod namespace;
+mod packs;
 mod quota;
 mod rebalance;
 mod recover;

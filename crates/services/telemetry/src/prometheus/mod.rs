@@ -290,8 +290,15 @@ impl Page<'_> {
             .for_each(|((info, _), (_, labels))| family.set(labels.clone(), info.leases as f64));
         let rows = rows(&clients);
         io(out, "client", LABELS, "operations of the client's users", &rows);
-        let family = out.counter("client_unaligned_writes", LABELS, "Writes that need a read-modify-write.");
-        rows.iter().for_each(|row| family.set(row.labels.clone(), row.get(Counter::UnalignedWrites)));
+        for (name, counter, help) in [
+            ("client_unaligned_writes", Counter::UnalignedWrites, "Writes that need a read-modify-write."),
+            ("client_packed_files", Counter::PackedFiles, "Files that were stored in packs."),
+            ("client_directory_hits", Counter::DirectoryHits, "Queries that were answered under a directory lease."),
+            ("client_directory_recalls", Counter::DirectoryRecalls, "Directory leases that were recalled."),
+        ] {
+            let family = out.counter(name, LABELS, help);
+            rows.iter().for_each(|row| family.set(row.labels.clone(), row.get(counter)));
+        }
         processes(out, "client", LABELS, &clients);
     }
 

@@ -156,6 +156,7 @@ impl Content {
         };
         let answer = self.commit(set, Some(record)).await;
         if answer.is_ok() {
+            self.shared.inner.client().count(cairn_metrics::Counter::PackedFiles);
             self.form.replace(Form::Packed { pointer: None, data: None });
         }
         Some(answer)
@@ -179,6 +180,7 @@ impl Content {
         self.own_volume()?;
         self.commit(SetAttr::default(), Some(Record::Placed(placed))).await.ok()?;
         self.form.replace(Form::Packed { pointer: None, data: None });
+        self.shared.inner.client().count(cairn_metrics::Counter::PackedFiles);
         // The volume forgets the chunks that were dropped.
         volume.set_size(FILE_SIZE_MAX);
         volume.set_size(0);

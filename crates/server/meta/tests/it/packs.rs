@@ -1,0 +1,160 @@
+//! Packs and batches: who may commit a pointer, and what becomes of a pack.
+
+use crate::support::{World, posix};
+use cairn_meta::{Command, MemKv};
+use cairn_types::{ClientId, FailureDomain, InodeId, Level, VolumeId};
+use cairn_wire::mds::jobs::{JobKind, JobReply, JobRequest};
+use cairn_wire::mds::small_files::{
+    Content, Pointer, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass, Written,
+};
+use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
+
+const CLASS: StorageClass =
+    StorageClass { replicas: 3, minimum: 2, domain: FailureDomain::Host, tier: 0, encoding: None };
+const LEN: u32 = 40_000;
+
+fn world() -> (World<MemKv>, ClientId) {
+    let mut world = World::new();
+    let session = world.session();
+    for level in [Level::BUSY, Level::SERVICES, Level::PACKS] {
+        world.call(session, MdsRequest::LevelRaise { level }).unwrap();
+    }
+    (world, session)
+}
+
+fn ask(world: &mut World<MemKv>, session: ClientId, request: SmallFileRequest) -> SmallFileReply {
+    let reply = world.call(session, MdsRequest::SmallFile(request));
+    world.meta.check();
+    match reply {
+        Ok(MdsReply::SmallFile(reply)) => reply,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn step(world: &mut World<MemKv>, session: ClientId, step: Step) -> StepDone {
+    match ask(world, session, SmallFileRequest::Batch(vec![(7, step)])) {
+        SmallFileReply::Batch(mut done) => done.remove(0),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The first record of a pack that the session takes.
+fn take(world: &mut World<MemKv>, session: ClientId) -> Written {
+    let SmallFileReply::Pack { pack, epoch, end, .. } =
+        ask(world, session, SmallFileRequest::TakePack { class: CLASS })
+    else {
+        panic!("no pack");
+    };
+    Written { pointer: Pointer { pack, offset: end as u32, len: LEN, checksum: 1, stamp_ns: 2 }, epoch }
+}
+
+fn next(written: Written) -> Written {
+    Written { pointer: Pointer { offset: written.pointer.end() as u32, ..written.pointer }, ..written }
+}
+
+fn store(world: &mut World<MemKv>, session: ClientId, inode: InodeId, record: Written) -> StepDone {
+    step(world, session, Step::SetAttr { inode, set: SetAttr::default(), record: Some(record) })
+}
+
+/// A packed file that nobody holds.
+fn packed(world: &mut World<MemKv>, session: ClientId, name: &str, record: Written) -> InodeId {
+    let inode = world.make(session, InodeId::ROOT, name, InodeKind::File).unwrap().inode;
+    let grant = world.acquire(session, VolumeId::of_inode(inode), LeaseMode::Exclusive).unwrap();
+    assert!(matches!(store(world, session, inode, record), StepDone::Changed(attr) if attr.size == u64::from(LEN)));
+    world.call(session, MdsRequest::LeaseRelease { leases: vec![(grant.volume, grant.epoch)] }).unwrap();
+    inode
+}
+
+fn release(world: &mut World<MemKv>, session: ClientId, written: Written) {
+    world.call(session, MdsRequest::LeaseRelease { leases: vec![(written.pointer.pack, written.epoch)] }).unwrap();
+    world.meta.check();
+}
+
+fn content(world: &mut World<MemKv>, session: ClientId, inode: InodeId) -> Content {
+    match ask(world, session, SmallFileRequest::Describe { inode }) {
+        SmallFileReply::Described(description) => description.own.unwrap().content,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn unlink(world: &mut World<MemKv>, session: ClientId, name: &str) {
+    world.call(session, MdsRequest::Unlink { parent: InodeId::ROOT, name: name.into() }).unwrap();
+    world.meta.check();
+}
+
+#[test]
+fn a_pointer_commits_only_under_the_leases_of_its_file_and_its_pack() {
+    let (mut world, session) = world();
+    let (record, other) = (take(&mut world, session), world.session());
+    let inode = world.make(session, InodeId::ROOT, "file", InodeKind::File).unwrap().inode;
+    let is_stale = |done| matches!(done, StepDone::Refused(MdsError::StaleEpoch { .. }));
+    assert!(is_stale(store(&mut world, session, inode, record)), "it does not hold the file");
+    world.acquire(other, VolumeId::of_inode(inode), LeaseMode::Exclusive).unwrap();
+    assert!(is_stale(store(&mut world, other, inode, record)), "it does not hold the pack");
+
+    packed(&mut world, session, "first", record);
+    release(&mut world, session, record);
+    let again = take(&mut world, other);
+    assert_eq!(again.pointer, next(record).pointer, "the next writer goes on behind the last record");
+    assert!(is_stale(store(&mut world, other, inode, next(record))), "that was written under an earlier lease");
+    assert!(matches!(store(&mut world, other, inode, again), StepDone::Changed(_)));
+}
+
+#[test]
+fn a_packed_file_is_closed_to_those_who_would_use_its_own_volume() {
+    let (mut world, session) = world();
+    let record = take(&mut world, session);
+    let inode = packed(&mut world, session, "file", record);
+    let resize = |size| MdsRequest::SetAttr { inode, set: SetAttr { size: Some(size), ..SetAttr::default() } };
+    assert_eq!(world.acquire(session, VolumeId::of_inode(inode), LeaseMode::Shared), Err(MdsError::Packed(inode)));
+    assert_eq!(world.call(session, resize(5)), Err(MdsError::Packed(inode)));
+    world.call(session, resize(0)).unwrap();
+    assert_eq!(content(&mut world, session, inode), Content::Empty);
+}
+
+#[test]
+fn a_pack_outlives_its_writer_and_is_compacted_and_freed_as_its_files_go() {
+    let (mut world, writer) = world();
+    let (record, agent) = (take(&mut world, writer), world.session());
+    let kept = packed(&mut world, writer, "kept", record);
+    let emptied = packed(&mut world, writer, "emptied", next(record));
+    packed(&mut world, writer, "deleted", next(next(record)));
+    unlink(&mut world, agent, "deleted");
+    let peek = |world: &World<MemKv>| match world.meta.query(&MdsRequest::Job(JobRequest::Peek)) {
+        Ok(MdsReply::Job(JobReply::Jobs(mut jobs))) => jobs.pop().map(|job| job.kind),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(peek(&world), None, "its writer still appends");
+    world.command(Command::SessionExpired { client: writer }).unwrap();
+    world.command(Command::LeasesFree { client: writer }).unwrap();
+    assert_eq!(peek(&world), Some(JobKind::Compact { pack: record.pointer.pack }));
+
+    let copy = take(&mut world, agent);
+    assert_ne!(copy.pointer.pack, record.pointer.pack);
+    world
+        .call(agent, MdsRequest::SetAttr { inode: emptied, set: SetAttr { size: Some(0), ..SetAttr::default() } })
+        .unwrap();
+    let moves = vec![(kept, record.pointer, copy), (emptied, next(record).pointer, next(copy))];
+    world.call(agent, MdsRequest::SmallFile(SmallFileRequest::Move(moves))).unwrap();
+    assert_eq!(content(&mut world, agent, kept), Content::Packed(copy.pointer));
+    assert_eq!(content(&mut world, agent, emptied), Content::Empty, "it changed during the compaction");
+    assert_eq!((world.attr(InodeId(record.pointer.pack.0)), world.stat().inodes), (None, 3));
+}
+
+#[test]
+fn a_batch_creates_only_under_unused_numbers_and_removes_only_the_inode_that_it_names() {
+    let (mut world, session) = world();
+    let SmallFileReply::Reserved(inode) = ask(&mut world, session, SmallFileRequest::ReserveInodes) else { panic!() };
+    let (parent, kind) = (InodeId::ROOT, InodeKind::Directory);
+    let create = |name: &str, inode| Step::Create { parent, name: name.into(), inode, kind, mode: 0, uid: 0, gid: 0 };
+    assert_eq!(step(&mut world, session, create("a", inode)), StepDone::Created(None));
+    for taken in [inode, parent, InodeId(1 << 40)] {
+        assert!(matches!(step(&mut world, session, create("b", taken)), StepDone::Refused(MdsError::Invalid(_))));
+    }
+    assert!(world.make(session, parent, "b", kind).unwrap().inode.0 >= inode.0 + 4096);
+    let StepDone::Refused(error) = step(&mut world, session, Step::Remove { parent, name: "b".into(), inode }) else {
+        panic!("another inode lost its name");
+    };
+    assert_eq!(posix::<()>(Err(error)), 2);
+    assert_eq!(step(&mut world, session, Step::Remove { parent, name: "a".into(), inode }), StepDone::Removed);
+}
