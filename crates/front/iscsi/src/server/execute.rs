@@ -108,6 +108,10 @@ impl Connection {
         (lun, plan)
     }
 
+    fn take_attention(&self, lun: &Rc<Lun>) -> Option<Sense> {
+        self.luns.borrow_mut().values_mut().find(|state| state.is(Some(lun)))?.attentions.take()
+    }
+
     fn status_of(&self, error: UnitError) -> Status {
         let sense = match &error {
             UnitError::Reservation(Refusal::Conflict) => return Status::ReservationConflict,
@@ -242,9 +246,14 @@ impl Job {
         Err(Sense::COMMUNICATION_FAILURE.into())
     }
 
-    /// The reservations, unless they forbid this access.
+    /// The reservations, unless they forbid this access or a unit attention has arrived with them.
     async fn reservations(&self, access: Access) -> Result<Reservations, Status> {
         let state = self.lun.unit.reservations().await.map_err(|error| self.connection.status_of(error))?;
+        // Another gateway's news travels ahead of its answer, and may be older than this command.
+        self.check_abort()?;
+        if let Some(sense) = self.connection.take_attention(&self.lun) {
+            return Err(sense.into());
+        }
         let is_allowed = (access == Access::Probe && state.legacy_holder.is_none())
             || state.allows(&self.connection.nexus, access == Access::Write);
         if is_allowed { Ok(state) } else { Err(Status::ReservationConflict) }

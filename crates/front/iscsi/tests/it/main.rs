@@ -6,7 +6,9 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp, BlockReply};
 use cairn_iscsi::server::{Limits, LunSpec, Rules, SectorFormat, Server, TargetSpec};
 use cairn_iscsi_proto::pdu::{FINAL, Header, IMMEDIATE, field, opcode};
-use cairn_target::{LocalUnit, Notice};
+use cairn_target::reservations::{Command, Reservations};
+use cairn_target::{Abort, LocalUnit, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
+use futures::future::LocalBoxFuture;
 use initiator::{GOOD, Initiator, Reply, TEST_UNIT_READY, one_block};
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -57,6 +59,47 @@ impl BlockDevice for Memory {
             other => panic!("no test sends {other:?}"),
         };
         done(Ok(reply));
+    }
+}
+
+/// A unit of another gateway, whose notices arrive only ahead of its next answer.
+struct Distant {
+    unit: Rc<LocalUnit>,
+    in_transit: Cell<Option<Notice>>,
+}
+
+impl Unit for Distant {
+    fn size(&self) -> u64 {
+        self.unit.size()
+    }
+
+    fn read_only(&self) -> bool {
+        false
+    }
+
+    fn identity(&self) -> [u8; 16] {
+        self.unit.identity()
+    }
+
+    fn optimized_port(&self) -> Option<u16> {
+        None
+    }
+
+    fn submit(&self, nexus: &Rc<Nexus>, op: BlockOp, abort: &Abort, done: UnitDone) {
+        self.unit.submit(nexus, op, abort, done);
+    }
+
+    fn reserve(&self, nexus: &Rc<Nexus>, command: Command) -> LocalBoxFuture<'static, Result<(), UnitError>> {
+        self.unit.reserve(nexus, command)
+    }
+
+    fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
+        self.in_transit.take().iter().for_each(|notice| self.unit.notify(notice));
+        self.unit.reservations()
+    }
+
+    fn watch(&self, watcher: Watcher) {
+        self.unit.watch(watcher);
     }
 }
 
@@ -133,6 +176,19 @@ fn an_abort_is_answered_only_when_the_write_has_ended() {
         assert_eq!(management_response(&mut initiator).await, 0);
         manage(&mut initiator, 1, tag).await;
         assert_eq!(management_response(&mut initiator).await, 1);
+    });
+}
+
+#[test]
+fn test_unit_ready_reports_an_attention_that_was_on_its_way_from_another_gateway() {
+    with_server(Limits::default(), async |it| {
+        let unit = Rc::new(Distant { unit: it.unit.clone(), in_transit: Cell::new(None) });
+        let luns = [(1, Some(LunSpec { unit: unit.clone(), format: SectorFormat::Native512 }))].into();
+        it.server.configure([(TARGET.to_owned(), TargetSpec { rules: Rules::default(), luns })].into());
+        let mut initiator = it.initiator("iqn.a").await;
+        unit.in_transit.set(Some(Notice::Resized));
+        assert_eq!(initiator.command(1, TEST_UNIT_READY, &[]).await, Reply::Sense(0x6_2a09));
+        assert_eq!(initiator.command(1, TEST_UNIT_READY, &[]).await, GOOD);
     });
 }
 

@@ -197,7 +197,8 @@ impl Attentions {
         self.0 &= !(1 << attention as u8);
     }
 
-    pub(crate) fn take(&mut self) -> Option<Sense> {
+    /// Removes the attention that is reported next, and returns its sense data.
+    pub fn take(&mut self) -> Option<Sense> {
         let code = *ATTENTION_CODES.get(self.0.trailing_zeros() as usize)?;
         self.0 &= self.0 - 1;
         Some(Sense::new(0x6, code))
