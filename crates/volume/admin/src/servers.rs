@@ -4,6 +4,7 @@ use crate::{Error, Result, cluster, config};
 use cairn_client::LocalClient;
 use cairn_meta::recover::HOLD;
 use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_wire::mds::small_files::{PACK_BIT, SmallFileReply, SmallFileRequest, is_pack};
 use cairn_wire::mds::{CsInfo, CsState, InodeKind, LostChunks, MdsReply, MdsRequest};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +13,13 @@ use utoipa::ToSchema;
 /// Most directory entries that are read to name the files that would be lost.
 const WALK_MAX: usize = 200_000;
 const WALK_PAGE_SIZE: u32 = 1000;
+/// Most lines of a report up to which the files in packs are listed.
+const PACKED_FILES_MAX: usize = 100_000;
 
 /// A volume or file that would lose data with a server.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Lost {
-    /// `volume NAME`, or the path of a file.
+    /// `volume NAME`, the path of a file, or a pack. The files of a pack follow it, and have no chunks of their own.
     pub name: String,
     /// The id of the volume, or the inode of the file.
     pub id: u64,
@@ -33,7 +36,10 @@ impl std::fmt::Display for Lost {
             (self.others_unreachable, "have no intact replica on a reachable server"),
         ];
         let causes = causes.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} chunks {why}"));
-        write!(f, "{}: {}", self.name, causes.collect::<Vec<_>>().join(", "))
+        match causes.collect::<Vec<_>>().join(", ") {
+            causes if causes.is_empty() => write!(f, "{}: it is in that pack", self.name),
+            causes => write!(f, "{}: {causes}", self.name),
+        }
     }
 }
 
@@ -232,12 +238,34 @@ pub async fn cancel_drain(client: &LocalClient, cs: CsId) -> Result<()> {
     Ok(())
 }
 
+/// Puts the files of each pack behind it, with no chunks of their own.
+async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<LostChunks> {
+    let mut all = Vec::new();
+    for lost in found {
+        let (pack, mut after) = (lost.volume, InodeId(0));
+        all.push(lost);
+        while is_pack(pack) && all.len() < PACKED_FILES_MAX {
+            let request = MdsRequest::SmallFile(SmallFileRequest::Members { pack, after });
+            let Ok(MdsReply::SmallFile(SmallFileReply::Members { files, .. })) = client.call(request).await else {
+                break;
+            };
+            let Some((last, ..)) = files.last() else { break };
+            after = *last;
+            let volumes = files.iter().map(|(file, ..)| VolumeId::of_inode(*file));
+            all.extend(volumes.map(|volume| LostChunks { volume, name: String::new(), only: 0, unreachable: 0 }));
+        }
+    }
+    all
+}
+
 async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
-    let files: BTreeSet<InodeId> =
-        found.iter().filter(|it| it.name.is_empty()).map(|it| InodeId(it.volume.0)).collect();
+    let found = with_packed_files(client, found).await;
+    let is_file = |lost: &&LostChunks| lost.name.is_empty() && !is_pack(lost.volume);
+    let files: BTreeSet<InodeId> = found.iter().filter(is_file).map(|it| InodeId(it.volume.0)).collect();
     let paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files).await };
     let name = |LostChunks { volume, name, only, unreachable }| {
         let name = match (name.as_str(), paths.get(&InodeId(volume.0))) {
+            _ if is_pack(volume) => format!("pack {} of small files", volume.0 % PACK_BIT),
             ("", Some(path)) => path.clone(),
             ("", None) => format!("the file with inode {}", volume.0),
             (name, _) => format!("volume {name}"),

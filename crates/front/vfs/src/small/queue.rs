@@ -6,10 +6,11 @@ use crate::backend::Commit;
 use crate::convert::mds_errno;
 use crate::core::Done;
 use cairn_env::block::BlockError;
+use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
 use cairn_export::packs::{NewRecord, Placed};
 use cairn_stdx::FixedMap;
-use cairn_types::{ClientId, Duration, InodeId};
+use cairn_types::{ClientId, Duration, InodeId, Instant};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::small_files::{BATCH_MAX, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass};
 use std::collections::{BTreeMap, VecDeque};
@@ -19,6 +20,9 @@ use std::rc::Rc;
 const DELAY: Duration = Duration::from_millis(100);
 /// Changes that may wait. Beyond it, their callers wait too.
 const WAITING_MAX: usize = 4 * BATCH_MAX;
+/// How long, and with what pauses, the records of deferred changes are appended again.
+const FAILURE_WAIT_MAX: Duration = Duration::from_secs(60);
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// Late errors that are kept for `fsync`.
 const ERRORS_MAX: usize = 65_536;
 
@@ -65,6 +69,8 @@ pub(super) struct Queue {
     errors: BTreeMap<InodeId, Errno>,
     /// The changes up to this number were made in a session that has ended.
     void_to: u64,
+    /// Since when records cannot be appended.
+    failing_since: Option<Instant>,
     is_sending: bool,
     is_timed: bool,
 }
@@ -183,24 +189,42 @@ fn go_on(shared: &Rc<Shared>) {
     }
 }
 
+/// Appends the new records of a batch. A lack of space, which a restart of the chunk servers also causes, is waited out
+/// for a while. Not for longer, because the unlinks that would end it wait too.
+async fn place(shared: &Shared, mut records: Vec<Option<Record>>) -> Vec<Option<Result<Placed, BlockError>>> {
+    loop {
+        let append = |record: &Option<Record>| match record {
+            Some(Record::New(class, new)) => Some(shared.writer.append(*class, new.clone())),
+            _ => None,
+        };
+        let (appends, mut failure) = (records.iter().map(append).collect::<Vec<_>>(), None);
+        for (record, append) in records.iter_mut().zip(appends) {
+            match if let Some(append) = append { append.await } else { continue } {
+                Ok(placed) => *record = Some(Record::Placed(placed)),
+                Err(error) => failure = Some(error),
+            }
+        }
+        let failing_since = shared.queue.borrow().failing_since.unwrap_or_else(monotonic);
+        shared.queue.borrow_mut().failing_since = failure.is_some().then_some(failing_since);
+        let fails_now = shared.options.fail_on_no_space && failure == Some(BlockError::NoSpace);
+        if failure.is_none() || fails_now || runtime::since(failing_since) >= FAILURE_WAIT_MAX {
+            let outcome = |record| match record {
+                Record::Placed(placed) => Ok(placed),
+                Record::New(..) => Err(failure.clone().expect("its append has failed")),
+            };
+            return records.into_iter().map(|record| record.map(outcome)).collect();
+        }
+        runtime::sleep(FAILURE_PAUSE).await;
+    }
+}
+
 async fn send_batch(shared: &Rc<Shared>) {
     let (first, mut changes) = {
         let mut queue = shared.queue.borrow_mut();
         let count = queue.waiting.len().min(BATCH_MAX);
         (queue.ended, queue.waiting.drain(..count).collect::<Vec<Change>>())
     };
-    let mut appends = Vec::new();
-    for change in &mut changes {
-        appends.push(match change.record.take() {
-            Some(Record::New(class, record)) => Some(shared.writer.append(class, record)),
-            Some(Record::Placed(placed)) => Some(Box::pin(std::future::ready(Ok(placed))) as _),
-            None => None,
-        });
-    }
-    let mut records = Vec::new();
-    for append in appends {
-        records.push(if let Some(append) = append { Some(append.await) } else { None });
-    }
+    let records = place(shared, changes.iter_mut().map(|change| change.record.take()).collect()).await;
     let void = shared.queue.borrow().void_to.saturating_sub(first);
     let (mut steps, mut sent) = (Vec::new(), Vec::new());
     for (at, (Change { at_ns, mut step, lease, end, .. }, placed)) in changes.into_iter().zip(&records).enumerate() {

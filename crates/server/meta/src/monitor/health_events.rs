@@ -282,6 +282,7 @@ impl<K: Kv> Meta<K> {
             Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
                 format!("volume {}", self.shown_name(volume, &inode))
             }
+            _ if cairn_wire::mds::small_files::is_pack(volume) => crate::packs::name(volume),
             _ => format!("the file with inode {}", volume.0),
         }
     }

@@ -10,6 +10,7 @@ use crate::storage::record::{Chunk, Inode, Presence, Standing};
 use crate::storage::versioned::DataRole;
 use cairn_stdx::{limit, planted};
 use cairn_types::{CsId, InodeId, VolumeId, format_size};
+use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -457,6 +458,7 @@ impl Lost {
     /// The first few of the volumes and files.
     fn names(&self) -> String {
         let one = |(volume, name, chunks): &(VolumeId, String, u64)| match name.as_str() {
+            "" if is_pack(*volume) => format!("{chunks} of {}", crate::packs::name(*volume)),
             "" => format!("{chunks} of the file with inode {}", volume.0),
             name => format!("{chunks} of volume {name}"),
         };

@@ -6,7 +6,7 @@ use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
-use crate::storage::record::{Inode, Policy};
+use crate::storage::record::{ChunkState, Inode, Policy};
 use crate::stripes::own_family;
 use cairn_stdx::limit;
 use cairn_types::{ClientId, InodeId, Redundancy, VolumeId};
@@ -17,6 +17,8 @@ use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, SessionKind};
 
 /// A pack is compacted when at least this percentage of it is garbage.
 const GARBAGE_PERCENT: u64 = 15;
+/// Packs with space that are looked at for a new writer.
+const SPARES_MAX: usize = 16;
 
 /// Less garbage than this is not worth a job, in bytes.
 fn garbage_size_min() -> u64 {
@@ -49,7 +51,10 @@ pub(super) fn take<K: Kv>(meta: &mut Meta<K>, client: ClientId, class: StorageCl
     if meta.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
         return Err(MdsError::Refused("only client sessions hold leases".into()));
     }
-    let (id, mut row, mut inode) = match meta.index_of(keys::SPARE_PACK, class.key(), 0, 1).pop().map(VolumeId) {
+    // New files must not wait for a chunk that is in trouble.
+    let is_healthy = |id: &VolumeId| meta.chunk(*id, 0).is_some_and(|chunk| chunk.state == ChunkState::Healthy);
+    let spare = meta.index_of(keys::SPARE_PACK, class.key(), 0, SPARES_MAX).into_iter().map(VolumeId).find(is_healthy);
+    let (id, mut row, mut inode) = match spare {
         Some(id) => {
             let row = pack(meta, id).expect("the index names packs that exist");
             meta.delete(&spare_key(id, &row));

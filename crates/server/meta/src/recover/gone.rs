@@ -38,6 +38,7 @@ impl Recovery<'_> {
             let inode = self.inodes.get(&id).filter(|inode| inode.nlink > 0);
             let name = inode.map(|inode| match inode.kind {
                 InodeKind::Volume => self.meta.shown_name(volume, inode),
+                _ if cairn_wire::mds::small_files::is_pack(volume) => crate::packs::name(volume),
                 _ => path(&names, id),
             });
             self.report.gone.extend(name.map(|name| (volume, name, chunks)));

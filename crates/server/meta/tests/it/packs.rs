@@ -16,6 +16,7 @@ const LEN: u32 = 40_000;
 fn world() -> (World<MemKv>, ClientId) {
     let mut world = World::new();
     let session = world.session();
+    (1..=3).for_each(|host| _ = world.server(host, 1 << 40));
     for level in [Level::BUSY, Level::SERVICES, Level::PACKS] {
         world.call(session, MdsRequest::LevelRaise { level }).unwrap();
     }
@@ -45,6 +46,7 @@ fn take(world: &mut World<MemKv>, session: ClientId) -> Written {
     else {
         panic!("no pack");
     };
+    world.call(session, MdsRequest::ChunkAllocate { volume: pack, epoch, indexes: vec![0] }).unwrap();
     Written { pointer: Pointer { pack, offset: end as u32, len: LEN, checksum: 1, stamp_ns: 2 }, epoch }
 }
 

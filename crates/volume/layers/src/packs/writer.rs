@@ -19,12 +19,15 @@ use std::rc::Rc;
 
 /// A pack is given back after this time without a record, so that it can be compacted.
 const IDLE_TIME: Duration = Duration::from_secs(3);
+/// A pack whose write takes this long is left for another, which may be on servers that answer.
+const STALL_TIME: Duration = Duration::from_secs(20);
 /// Bytes of one write, unless a single record has more.
 const WRITE_SIZE_MAX: usize = 4 << 20;
 /// Packs in a row whose lease may be lost before a record fails.
 const ATTEMPTS_MAX: usize = 4;
 
 /// The content of a file, to be appended.
+#[derive(Clone)]
 pub struct NewRecord {
     /// The file.
     pub file: InodeId,
@@ -113,7 +116,7 @@ async fn serve(cluster: Cluster, class: StorageClass, mut requests: mpsc::Unboun
         }
         waiting.extend(std::iter::from_fn(|| requests.next().now_or_never().flatten()));
         let outcome = match open.take().filter(|pack| !pack.held.0.is_fenced()) {
-            Some(pack) => pack.append(&mut waiting).await,
+            Some(pack) => cluster.within(STALL_TIME, pack.append(&mut waiting)).await.unwrap_or(Ok(None)),
             None => OpenPack::take(&cluster, class).await.map(Some),
         };
         match outcome {
