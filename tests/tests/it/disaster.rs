@@ -189,7 +189,7 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
     let mount = loaded.cluster.mount();
     let mut file = Padded(open(&mount.join(format!("recovered/volume-{stamped}"))));
     let file_blocks = loaded.file.check_all(&mut file, true);
-    // Each file of the tree is one of the recovered files, to the last byte. It is padded to a block unless it was packed.
+    // Each file of the tree is one of the recovered files, to the last byte. Only a packed one is not padded.
     let mut found = std::collections::BTreeSet::new();
     for entry in std::fs::read_dir(mount.join("recovered")).expect("list").flatten() {
         let bytes = std::fs::read(entry.path()).expect("read a recovered file");

@@ -336,6 +336,7 @@ impl<K: Kv> Meta<K> {
             SmallFile(request) => crate::packs::call(self, client, request),
             LeaseAcquire { volume, mode } => {
                 crate::packs::refuse_if_packed(self, InodeId(volume.0))?;
+                crate::packs::refuse_unless_writer(self, client, volume)?;
                 self.refuse_if_layered(volume)?;
                 self.lease_acquire(client, volume, mode).inspect(|_| self.may_write(volume, mode))
             }

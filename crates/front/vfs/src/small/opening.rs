@@ -19,7 +19,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 pub(super) fn open(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode, done: OpenDone) {
     let shared = Rc::clone(shared);
     runtime::spawn(async move {
-        if shared.queue.borrow().changes(inode) {
+        // A write in place must not overtake what was deferred (S3).
+        if shared.queue.borrow().changes(inode) || (shared.options.async_metadata && mode == LeaseMode::Exclusive) {
             queue::committed(&shared).await;
         }
         // Only a lease tells what became of writes that are in doubt.

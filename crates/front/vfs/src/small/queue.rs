@@ -2,7 +2,7 @@
 
 use super::{Shared, callback, unexpected};
 use crate::Errno;
-use crate::backend::Commit;
+use crate::backend::{Backend, Commit};
 use crate::convert::mds_errno;
 use crate::core::Done;
 use cairn_env::block::BlockError;
@@ -67,6 +67,8 @@ pub(super) struct Queue {
     of_inode: FixedMap<InodeId, u32>,
     of_lease: FixedMap<InodeId, u32>,
     errors: BTreeMap<InodeId, Errno>,
+    /// The last error of any change. An `fsync` vouches for all changes before it.
+    unreported: Option<Errno>,
     /// The changes up to this number were made in a session that has ended.
     void_to: u64,
     /// Since when records cannot be appended.
@@ -152,7 +154,10 @@ pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Do
         }
     }
     let tell = move |shared: &Rc<Shared>| {
-        let error = shared.queue.borrow_mut().errors.remove(&inode);
+        let mut queue = shared.queue.borrow_mut();
+        let earlier = queue.unreported.take_if(|_| is_async && what == Commit::All);
+        let error = queue.errors.remove(&inode).or(earlier);
+        drop(queue);
         done(error.map_or(Ok(()), Err));
     };
     let waits = shared.queue.borrow().changes(inode) || (is_async && what == Commit::All);
@@ -204,9 +209,12 @@ async fn place(shared: &Shared, mut records: Vec<Option<Record>>) -> Vec<Option<
                 Err(error) => failure = Some(error),
             }
         }
-        let failing_since = shared.queue.borrow().failing_since.unwrap_or_else(monotonic);
+        // An outage of the metadata servers is waited out.
+        let failing_since = shared.queue.borrow().failing_since.filter(|_| shared.inner.is_served());
+        let failing_since = failing_since.unwrap_or_else(monotonic);
         shared.queue.borrow_mut().failing_since = failure.is_some().then_some(failing_since);
-        let fails_now = shared.options.fail_on_no_space && failure == Some(BlockError::NoSpace);
+        let is_void = shared.queue.borrow().void_to > shared.queue.borrow().ended;
+        let fails_now = is_void || (shared.options.fail_on_no_space && failure == Some(BlockError::NoSpace));
         if failure.is_none() || fails_now || runtime::since(failing_since) >= FAILURE_WAIT_MAX {
             let outcome = |record| match record {
                 Record::Placed(placed) => Ok(placed),
@@ -265,6 +273,7 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
         if let (Err(error), Some(lease)) = (&outcome, lease) {
             shared.options.log.line(format_args!("{}: a deferred change is lost: {error}", inodes[0]));
             let errno = if mds_errno(error) == Errno::ENOSPC { Errno::ENOSPC } else { Errno::EIO };
+            queue.unreported = Some(errno);
             queue.errors.extend(inodes.iter().chain([&lease]).map(|inode| (*inode, errno)));
             while queue.errors.len() > ERRORS_MAX {
                 queue.errors.pop_first();

@@ -341,6 +341,7 @@ impl<K: Kv> Meta<K> {
             };
             // Shards are listed under their layer.
             let volume = self.group_of(volume, &chunk).map_or(volume, |(data, _)| data);
+            let volume = crate::packs::pack_of_layer(self, volume).unwrap_or(volume);
             match examined.lost.last_mut().filter(|lost| lost.volume == volume) {
                 Some(lost) => {
                     lost.only += only;

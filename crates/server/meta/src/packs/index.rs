@@ -58,36 +58,43 @@ pub(super) fn add<K: Kv>(
 }
 
 /// Points a file to a record, unless the file has something newer.
-fn adopt<K: Kv>(meta: &mut Meta<K>, file: InodeId, record: Pointer) {
-    if meta.kv.get(&keys::inode(file)).is_none() {
-        create_nameless(meta, file, record);
+fn adopt<K: Kv>(meta: &mut Meta<K>, mut file: InodeId, record: Pointer) {
+    if pointer(meta, file).is_some_and(|old| old.has_content_of(&record)) {
+        return set_pointer(meta, file, Some(record));
     }
-    let volume = VolumeId::of_inode(file);
-    let Ok(mut inode) = meta.file_inode(volume) else { return };
-    let old = pointer(meta, file);
-    let is_copy = old.is_some_and(|old| old.has_content_of(&record));
-    let is_newer = old.map_or(inode.chunks == 0, |old| old.stamp_ns < record.stamp_ns);
-    let is_untouched = inode.lease.is_free() && inode.attr(file).ctime_ns <= sums(meta).recovered_ns;
-    if !is_copy {
-        if !is_newer || !is_untouched || meta.refuse_if_layered(volume).is_err() {
-            return;
+    let recovered_ns = sums(meta).recovered_ns;
+    let is_changed = |meta: &Meta<K>, file: InodeId| {
+        let Ok(inode) = meta.file_inode(VolumeId::of_inode(file)) else { return true };
+        let attr = inode.attr(file);
+        inode.lease.exclusive.is_some() || attr.mtime_ns.min(attr.ctime_ns) > recovered_ns
+    };
+    // A file that was written after the recovery stays as it is, and what it lacked is kept beside it.
+    if is_changed(meta, file) {
+        match nameless(meta, file, record).filter(|other| !is_changed(meta, *other)) {
+            Some(other) => file = other,
+            None => return,
         }
-        (inode.size, inode.allocated) = (record.len.into(), whole_blocks(record.len.into()));
-        inode.set_mtime(record.stamp_ns);
-        meta.put_inode(file, &inode);
     }
-    set_pointer(meta, file, Some(record));
+    let (volume, mut inode) = (VolumeId::of_inode(file), meta.inode(file).expect("just found"));
+    let is_newer = pointer(meta, file).map_or(inode.chunks == 0, |old| old.stamp_ns < record.stamp_ns);
+    if is_newer && meta.refuse_if_layered(volume).is_ok() {
+        (inode.size, inode.allocated) = (record.len.into(), whole_blocks(record.len.into()));
+        inode.set_mtime(record.stamp_ns.min(recovered_ns));
+        meta.put_inode(file, &inode);
+        set_pointer(meta, file, Some(record));
+    }
 }
 
-/// Creates an empty file for a record, with the class of its pack.
-fn create_nameless<K: Kv>(meta: &mut Meta<K>, file: InodeId, record: Pointer) {
-    let Some(directory) = (InodeId::ROOT.0 + 1..PACK_BIT).contains(&file.0).then(|| directory(meta)).flatten() else {
-        return;
-    };
+/// The file that stands for `file` among those without a name. A new one is empty, and has the class of the pack.
+fn nameless<K: Kv>(meta: &mut Meta<K>, file: InodeId, record: Pointer) -> Option<InodeId> {
+    let directory = (InodeId::ROOT.0 + 1..PACK_BIT).contains(&file.0).then(|| directory(meta))??;
     let (name, now_ns) = (format!("volume-{}", file.0), sums(meta).recovered_ns);
-    if meta.add_entry(directory, name.as_bytes(), file, InodeKind::File).is_err() {
-        return;
+    if let Some(entry) = meta.entry(directory, name.as_bytes()) {
+        return Some(entry.inode);
     }
+    meta.globals.next_inode = meta.globals.next_inode.max(file.0 + 1);
+    let file = if meta.kv.get(&keys::inode(file)).is_none() { file } else { InodeId(meta.fresh_id()) };
+    meta.add_entry(directory, name.as_bytes(), file, InodeKind::File).ok()?;
     let mut parent = meta.inode(directory).expect("just found");
     parent.size += 1;
     meta.put_inode(directory, &parent);
@@ -95,7 +102,7 @@ fn create_nameless<K: Kv>(meta: &mut Meta<K>, file: InodeId, record: Pointer) {
     let encoding = pack(meta, record.pack).and_then(|pack| pack.class.encoding);
     meta.change_extras(VolumeId::of_inode(file), |extras| extras.encoding = encoding);
     meta.globals.inodes += 1;
-    meta.globals.next_inode = meta.globals.next_inode.max(file.0 + 1);
+    Some(file)
 }
 
 /// The directory for files without a name. It is made when the first one is found.

@@ -52,7 +52,11 @@ pub(super) fn take<K: Kv>(meta: &mut Meta<K>, client: ClientId, class: StorageCl
         return Err(MdsError::Refused("only client sessions hold leases".into()));
     }
     // New files must not wait for a chunk that is in trouble.
-    let is_healthy = |id: &VolumeId| meta.chunk(*id, 0).is_some_and(|chunk| chunk.state == ChunkState::Healthy);
+    let is_healthy = |id: &VolumeId| {
+        meta.chunk(*id, 0).is_some_and(|chunk| chunk.state == ChunkState::Healthy)
+            && meta.data_inode(*id).lease.is_free()
+            && meta.refuse_if_layered(*id).is_ok()
+    };
     let spare = meta.index_of(keys::SPARE_PACK, class.key(), 0, SPARES_MAX).into_iter().map(VolumeId).find(is_healthy);
     let (id, mut row, mut inode) = match spare {
         Some(id) => {

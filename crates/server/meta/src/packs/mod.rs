@@ -21,10 +21,11 @@ use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::small_files::{
     BATCH_MAX, PACK_BIT, Pointer, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, StepDone, StorageClass,
-    Written, record_size,
+    Written, is_pack, record_size,
 };
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
@@ -83,6 +84,12 @@ pub(crate) fn pack<K: Kv>(meta: &Meta<K>, id: VolumeId) -> Option<Pack> {
     (id.0 != 0).then(|| meta.row(&keys::one(keys::PACK, id.0))).flatten()
 }
 
+/// The sealed pack that has a layer in this data volume.
+pub(crate) fn pack_of_layer<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<VolumeId> {
+    let DataRole::Layer(layer) = meta.role(data)? else { return None };
+    Some(meta.layer(layer).ok()?.volume).filter(|volume| is_pack(*volume))
+}
+
 pub(crate) fn put_pack<K: Kv>(meta: &mut Meta<K>, id: VolumeId, pack: &Pack) {
     meta.put_row(&keys::one(keys::PACK, id.0), pack);
 }
@@ -94,6 +101,14 @@ pub(crate) fn pointer<K: Kv>(meta: &Meta<K>, file: InodeId) -> Option<Pointer> {
 /// Refuses a caller that would take the volume of a packed file for its content.
 pub(crate) fn refuse_if_packed<K: Kv>(meta: &Meta<K>, file: InodeId) -> Result<(), MdsError> {
     pointer(meta, file).map_or(Ok(()), |_| Err(MdsError::Packed(file)))
+}
+
+/// Refuses the lease of a pack to all but the session that has taken it.
+pub(crate) fn refuse_unless_writer<K: Kv>(meta: &Meta<K>, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
+    match is_pack(id) && pack(meta, id).is_none_or(|pack| pack.writer != Some(client)) {
+        true => Err(MdsError::StaleEpoch { volume: id, current: meta.volume_inode(id)?.lease.epoch }),
+        false => Ok(()),
+    }
 }
 
 /// Replaces or removes the pointer of a file, and updates the packs on both sides.

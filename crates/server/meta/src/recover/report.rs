@@ -494,6 +494,9 @@ impl fmt::Display for Report {
         for (volume, name, chunks) in &self.gone {
             writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?;
         }
+        if self.packs > 0 && !self.gone.is_empty() {
+            writeln!(f, "  A pack or a file of up to 64 KiB in this list may also have moved to another pack.")?;
+        }
         if !self.problems.is_empty() {
             writeln!(f, "To check:")?;
         }

@@ -96,6 +96,8 @@ fn a_pointer_commits_only_under_the_leases_of_its_file_and_its_pack() {
 
     packed(&mut world, session, "first", record);
     release(&mut world, session, record);
+    let late = world.acquire(session, record.pointer.pack, LeaseMode::Exclusive);
+    assert!(matches!(late, Err(MdsError::StaleEpoch { .. })), "only who has taken a pack gets its lease");
     let again = take(&mut world, other);
     assert_eq!(again.pointer, next(record).pointer, "the next writer goes on behind the last record");
     assert!(is_stale(store(&mut world, other, inode, next(record))), "that was written under an earlier lease");

@@ -3,6 +3,7 @@
 use super::{ask, record};
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
+use cairn_client::OpenError;
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
 use cairn_stdx::checksum::crc32c;
@@ -141,10 +142,17 @@ impl OpenPack {
             taken => taken?,
         };
         let lease = callback(|done| cluster.backend().open(id, LeaseMode::Exclusive, false, done)).await?;
+        if matches!(lease, Err(OpenError::Mds(MdsError::StaleEpoch { .. } | MdsError::NotFound(_)))) {
+            return Err(BlockError::Fenced);
+        }
         let held = Rc::new(HeldPack(lease.map_err(|error| {
             cluster.backend().call(MdsRequest::LeaseRelease { leases: vec![(id, epoch)] }, Box::new(|_| ()));
             Error::from(error)
         })?));
+        // Under any later lease, another writer may have moved the end.
+        if held.0.epoch().0 != epoch.0 + 1 {
+            return Err(BlockError::Fenced);
+        }
         let (mut tail, used) = (Vec::new(), end % BLOCK_SIZE_U64);
         if used > 0
             && let BlockReply::Data(pieces) = held.run(BlockOp::Read { offset: end - used, len: used as u32 }).await?

@@ -137,7 +137,12 @@ impl Content {
         }
         self.volume.replace(Some(Rc::clone(&volume)));
         let (recalled, cut, lost) = (Rc::downgrade(self), Rc::downgrade(self), Rc::downgrade(self));
-        volume.on_recall(Box::new(move |wanted| recalled.upgrade().iter().for_each(|content| content.recall(wanted))));
+        // A reader gets the exclusive lease of a file whose writer has died, and then stands in the way of readers too.
+        let is_stronger = volume.mode() != self.mode;
+        volume.on_recall(Box::new(move |wanted| {
+            let wanted = if is_stronger { LeaseMode::Exclusive } else { wanted };
+            recalled.upgrade().iter().for_each(|content| content.recall(wanted));
+        }));
         volume.on_cut(Rc::new(move |done| {
             match cut.upgrade().and_then(|content| content.hooks.cut.borrow().clone()) {
                 Some(report) => report(done),

@@ -18,7 +18,9 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
 use std::rc::Rc;
 use tokio::sync::oneshot;
 
+/// How a buffer waits for space when the cluster has filled up since it was written.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
+const SPACE_RETRIES_MAX: u32 = 60;
 /// How long an idle file's way back into a pack may delay its next open.
 const REPACK_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -82,6 +84,9 @@ impl Content {
         }
         let (volume, data) = (self.settled().await?, self.load().await?);
         let is_packed = matches!(*self.form.borrow(), Form::Packed { .. });
+        if is_packed {
+            queue::committed(&self.shared).await;
+        }
         if !data.is_empty() {
             run(&*volume, BlockOp::Write { offset: 0, data, fua: is_packed || self.is_flushed.get() }).await?;
         }
@@ -134,13 +139,18 @@ impl Content {
                 _ => {}
             }
         }
+        let waits = !self.shared.options.fail_on_no_space && set.size.is_none();
+        let mut retries = if waits { SPACE_RETRIES_MAX } else { 0 };
         loop {
             match self.unpack().await {
                 Ok(()) => return self.commit(set, None).await,
-                Err(BlockError::NoSpace) if self.shared.options.fail_on_no_space || set.size.is_some() => {
+                Err(BlockError::NoSpace) if retries == 0 => {
                     return Err(MdsError::NoSpace(format!("for the data of {}", self.inode)));
                 }
-                Err(BlockError::NoSpace) => runtime::sleep(SPACE_RETRY).await,
+                Err(BlockError::NoSpace) => {
+                    retries -= 1;
+                    runtime::sleep(SPACE_RETRY).await;
+                }
                 Err(error) => return Err(MdsError::Unavailable(format!("{}: {error}", self.inode))),
             }
         }
@@ -188,16 +198,18 @@ impl Content {
     }
 
     pub(super) fn end(self: &Rc<Self>, is_idle: bool, done: CloseDone) {
-        if self.opened_as.is_some() && self.own_volume().is_none() {
+        if self.opened_as.is_some() && self.own_volume().is_none() && self.is_idle() {
             self.is_ended.set(true);
             self.unregister();
             return done();
         }
         self.in_turn(async move |content| {
-            let Ok(volume) = content.settled().await else { return done() };
+            let volume = content.settled().await.ok();
             // Only a flush may report that writes are lost.
             let is_certain = !content.shared.inner.is_doubtful(cairn_types::VolumeId::of_inode(content.inode));
-            if is_idle && is_certain && content.is_plain() && content.shared.inner.is_served() {
+            if let Some(volume) = volume.filter(|_| is_idle && is_certain && content.is_plain())
+                && content.shared.inner.is_served()
+            {
                 content.repack(&*volume).await;
             }
             if matches!(&*content.form.borrow(), Form::Buffered(buffer) if !buffer.is_empty()) {
@@ -219,8 +231,8 @@ impl Content {
     /// when one of them is done.
     pub fn take_lease(self: &Rc<Self>) -> oneshot::Receiver<()> {
         let (waiter, done) = oneshot::channel();
-        let content = Rc::clone(self);
-        runtime::spawn(async move {
+        // In turn, so that the next open of the file does not begin before this grant has arrived.
+        self.in_turn(async move |content| {
             let known = if let Form::Packed { pointer, .. } = *content.form.borrow() { pointer } else { None };
             let is_same = |now: Option<small_files::Pointer>| match known.zip(now) {
                 Some((known, now)) => known.has_content_of(&now),
