@@ -17,7 +17,7 @@ type Member = (InodeId, Pointer, StorageClass);
 async fn members(cluster: &Cluster, pack: VolumeId, after: InodeId) -> Result<(Vec<Member>, u64), Error> {
     let pick = |reply| match reply {
         SmallFileReply::Members { files, live_size } => Ok((files, live_size)),
-        other => Err(other),
+        other => Err(other.into()),
     };
     ask(cluster, SmallFileRequest::Members { pack, after }, pick).await
 }

@@ -19,7 +19,7 @@ const _: () = assert!(READ_SIZE >= RECORD_HEADER_SIZE + PACKED_SIZE_MAX);
 /// The last one that a pack had. The other packs are indexed all the same.
 pub async fn index_packs(cluster: &Cluster) -> Result<(), Error> {
     let (reader, mut after, mut outcome) = (PackReader::new(cluster), VolumeId(0), Ok(()));
-    let pick = |reply| if let SmallFileReply::Unindexed(next) = reply { Ok(next) } else { Err(reply) };
+    let pick = |reply| if let SmallFileReply::Unindexed(next) = reply { Ok(next) } else { Err(reply.into()) };
     while let Some((pack, from)) = ask(cluster, SmallFileRequest::Unindexed { after }, pick).await? {
         let step = async {
             let (records, is_last) = next_records(&reader, pack, from).await?;

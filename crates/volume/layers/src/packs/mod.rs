@@ -23,10 +23,10 @@ use cairn_wire::mds::{MdsReply, MdsRequest};
 pub(crate) async fn ask<T>(
     cluster: &Cluster,
     request: SmallFileRequest,
-    pick: impl FnOnce(SmallFileReply) -> Result<T, SmallFileReply>,
+    pick: impl FnOnce(SmallFileReply) -> Result<T, Box<SmallFileReply>>,
 ) -> Result<T, Error> {
     match cluster.call(MdsRequest::SmallFile(request)).await? {
-        MdsReply::SmallFile(reply) => pick(reply).map_err(|reply| Error::unexpected(&MdsReply::SmallFile(reply))),
+        MdsReply::SmallFile(reply) => pick(reply).map_err(|reply| Error::unexpected(&MdsReply::SmallFile(*reply))),
         other => Err(Error::unexpected(&other)),
     }
 }

@@ -135,7 +135,7 @@ impl OpenPack {
     async fn take(cluster: &Cluster, class: StorageClass) -> Result<Self, BlockError> {
         let pick = |reply| match reply {
             SmallFileReply::Pack { pack, epoch, end, size } => Ok((pack, epoch, end, size)),
-            other => Err(other),
+            other => Err(other.into()),
         };
         let (id, epoch, end, size) = match ask(cluster, SmallFileRequest::TakePack { class }, pick).await {
             Err(Error::Mds(MdsError::SessionEnded(_))) => return Err(BlockError::Fenced),
