@@ -250,8 +250,13 @@ async fn send_batch(shared: &Rc<Shared>) {
         return finish(shared, sent, Ok(SmallFileReply::Batch(Vec::new())));
     }
     let owner = Rc::clone(shared);
-    callback(|done| shared.send(SmallFileRequest::Batch(steps), move |answer| done(finish(&owner, sent, answer))))
-        .await;
+    callback(|done| {
+        shared.send(SmallFileRequest::Batch(steps), move |answer| {
+            finish(&owner, sent, answer);
+            done(());
+        });
+    })
+    .await;
 }
 
 /// Ends each change of a batch, with its refusal or else with the next outcome of the answer.

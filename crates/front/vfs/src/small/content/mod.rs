@@ -23,6 +23,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
+type OnRecall = Box<dyn FnMut(LeaseMode)>;
+type OnCut = Rc<dyn Fn(CloseDone)>;
 
 enum Form {
     /// The metadata servers know the file as empty.
@@ -38,11 +40,11 @@ enum Form {
 /// What the file logic wants to be told.
 #[derive(Default)]
 struct Hooks {
-    recall: Cell<Option<Box<dyn FnMut(LeaseMode)>>>,
+    recall: Cell<Option<OnRecall>>,
     /// A recall that came before its hook.
     recalled: Cell<Option<LeaseMode>>,
     lost: Cell<Option<CloseDone>>,
-    cut: RefCell<Option<Rc<dyn Fn(CloseDone)>>>,
+    cut: RefCell<Option<OnCut>>,
 }
 
 /// See the module.
