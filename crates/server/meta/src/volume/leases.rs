@@ -11,6 +11,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Lease, SessionState};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Epoch, InodeId, VolumeId};
+use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push, SessionKind};
 use std::collections::BTreeSet;
 
@@ -131,7 +132,10 @@ impl<K: Kv> Meta<K> {
         let leases = self.kv.scan(&from, &keys::after(&keys::one(keys::LEASE, client.0)), limit);
         let volumes = leases.iter().map(|(key, _)| VolumeId(keys::number(key, 9)));
         let last = volumes.clone().next_back();
+        // A pack is read with its present epoch, and may never get another. A record that is appended late is harmless,
+        // because no pointer to it can commit.
         let fences: Vec<_> = volumes
+            .filter(|volume| !is_pack(*volume))
             .filter_map(|volume| {
                 let lease = self.volume_inode(volume).ok()?.lease;
                 let is_held = lease.exclusive == Some(client) && self.has_replica(cs, volume);
