@@ -53,10 +53,25 @@ fn ill(view: &mut View, ids: &[u64], no_room: bool, lag: MdsLag) {
 /// A change to a healthy cluster, and the alerts that follow.
 type Case = (fn(&mut View), &'static str);
 
+fn split_machine(view: &mut View) {
+    view.protection.split_machines.push(cairn_bridge::replication::SplitMachine {
+        name: "db".into(),
+        here: ["system".into()].into(),
+        elsewhere: [("data".into(), "b".into())].into(),
+        failed_over: ["data".into()].into(),
+        switched_over: [].into(),
+    });
+}
+
 #[rustfmt::skip]
 const CASES: &[Case] = &[
     (|_| {}, ""),
-    (|v| { figures(v); }, ""),
+    (
+        |v| {
+            figures(v);
+        },
+        "",
+    ),
     (|v| v.stat.chunks.offline = 1, "chunks-offline SUPER-CRITICAL"),
     (|v| v.stat.chunks.blocked = 1, "writes-blocked SUPER-CRITICAL"),
     (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),
@@ -67,7 +82,7 @@ const CASES: &[Case] = &[
     (|v| mirror(v, "stalled", None), "mirror-degraded WARNING"),
     (|v| mirror(v, "blocked", Some("no witness")), "mirror-degraded WARNING"),
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
-    (|v| v.protection.split_machines.push(Default::default()), "machine-split WARNING"),
+    (split_machine, "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
     (|v| v.unserved.s3 = true, "s3-gateway-missing CRITICAL"),
@@ -101,14 +116,26 @@ const CASES: &[Case] = &[
     (|v| worn(v, 120), "drive-worn:node1.bus-0 CRITICAL"),
     (|v| service(v, "s3", false, None), ""),
     (|v| service(v, "nfs", false, None), "gateway-down:nfs.10.0.0.0-1 WARNING"),
-    (|v| { service(v, "iscsi", true, None); service(v, "iscsi", false, None) }, "gateway-down:iscsi.10.0.0.1-1 WARNING"),
+    (
+        |v| {
+            service(v, "iscsi", true, None);
+            service(v, "iscsi", false, None)
+        },
+        "gateway-down:iscsi.10.0.0.1-1 WARNING",
+    ),
     (|v| service(v, "mgmt", true, Some(29)), ""),
     (|v| service(v, "mgmt", true, Some(28)), "certificate-expiring:mgmt.10.0.0.0-1 WARNING"),
     (|v| service(v, "nbd", true, Some(0)), "certificate-expiring:nbd.10.0.0.0-1 CRITICAL"),
     (|v| service(v, "nbd", false, Some(0)), ""),
     (|v| v.stat.cs.clear(), "no-chunk-servers WARNING"),
     (|v| v.stat.mds_silent = vec![MdsId(2)], "metadata-server-down:2 CRITICAL"),
-    (|v| { v.stat.mds[1].voter = false; ill(v, &[2], false, MdsLag::Stopped) }, "metadata-server-down:2 WARNING"),
+    (
+        |v| {
+            v.stat.mds[1].voter = false;
+            ill(v, &[2], false, MdsLag::Stopped)
+        },
+        "metadata-server-down:2 WARNING",
+    ),
     (|v| ill(v, &[2], false, MdsLag::Resync), "metadata-server-lagging:2 WARNING"),
     (|v| ill(v, &[2], true, MdsLag::None), "metadata-disk-full:2 WARNING"),
     (|v| ill(v, &[2, 3], true, MdsLag::None), "metadata-disk-full:2 CRITICAL, metadata-disk-full:3 CRITICAL"),
@@ -121,14 +148,28 @@ const CASES: &[Case] = &[
     (|v| v.stat.cs[0].stats.used = 800, "chunk-server-full:1025 WARNING"),
     (|v| v.stat.cs[0].stats.used = 950, "chunk-server-full:1025 CRITICAL"),
     (|v| v.stat.cs[0].stats.capacity = 0, ""),
-    (|v| v.shortfalls.push(Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }),
-        "placement-unmet WARNING"),
+    (
+        |v| v.shortfalls.push(Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }),
+        "placement-unmet WARNING",
+    ),
     (|v| v.stat.cs[0].state = CsState::Draining, "drain-stalled:1025 WARNING"),
     (|v| (v.stat.cs[0].state, v.stat.chunks.replicating) = (CsState::Draining, 1), ""),
     (|v| job(v, JobState::Queued), "agent-missing WARNING"),
     (|v| job(v, JobState::Failed), "job-failed:1 WARNING"),
-    (|v| { job(v, JobState::Failed); job(v, JobState::Done) }, ""),
-    (|v| { job(v, JobState::Failed); v.timeline.now_ns *= 1000 }, ""),
+    (
+        |v| {
+            job(v, JobState::Failed);
+            job(v, JobState::Done)
+        },
+        "",
+    ),
+    (
+        |v| {
+            job(v, JobState::Failed);
+            v.timeline.now_ns *= 1000
+        },
+        "",
+    ),
     (|v| v.recovery_hold = true, "recovery-hold WARNING"),
     (|v| v.level = Level::OLDEST_PEER, "upgrade-unfinished WARNING"),
     (|v| v.failing_channels.push(FailingChannel { name: "a".into(), error: "b".into() }), "channel-failing:a WARNING"),
@@ -138,7 +179,12 @@ const CASES: &[Case] = &[
     (|v| v.stat.health = ClusterHealth::Unknown, "health-unknown UNKNOWN"),
     (|v| figures(v).cluster.write_us = 1.5e6, "io-latency SUPER-CRITICAL"),
     (|v| figures(v).disks.get_mut(&CsId(1026)).unwrap().read_us = 3e5, "disk-slow:1026 WARNING"),
-    (|v| { figures(v).disks.remove(&CsId(1026)); }, "metrics-missing:1026 UNKNOWN"),
+    (
+        |v| {
+            figures(v).disks.remove(&CsId(1026));
+        },
+        "metrics-missing:1026 UNKNOWN",
+    ),
     (|v| figures(v).full_at = Some(10 * 86_400), "space-forecast WARNING"),
     (|v| figures(v).full_at = Some(20 * 86_400), ""),
 ];
