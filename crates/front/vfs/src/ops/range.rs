@@ -48,7 +48,7 @@ impl Core {
                 let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
                 let done = self.or_forward(&handle.file, request, done, |_, _, done| done(Ok(())), again);
                 let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
-                self.begin_change(&handle.file, done, then);
+                self.begin_change(&handle.file, handle.unless_locks_are_lost(done), then);
             }
             Err(errno) => done(Err(errno)),
         }

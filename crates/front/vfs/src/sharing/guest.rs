@@ -7,7 +7,7 @@ use super::Holder;
 use super::message::{FileAction, FileAnswer, FileRequest};
 use super::peers::Lost;
 use super::record::{key, prefix};
-use crate::core::{Core, Done, Stat};
+use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::{File, Lease};
 use crate::{Errno, completion};
 use cairn_env::Buf;
@@ -25,6 +25,17 @@ const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(20);
 const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(320);
 /// While an answer is outstanding, the holder's record is checked this often. It ends with the holder's session.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
+
+impl Handle {
+    /// Wraps the result of [`Core::or_forward`]: a change is not forwarded if the locks were lost while it waited.
+    pub(crate) fn unless_locks_are_lost<T: 'static>(self: &Rc<Self>, done: Done<T>) -> Done<T> {
+        let handle = Rc::clone(self);
+        Box::new(move |result| match result {
+            Err(FORWARD) if handle.has_lost_locks.get() => done(Err(Errno::EIO)),
+            other => done(other),
+        })
+    }
+}
 
 impl Core {
     /// A kernel that caches writes trusts its own file sizes, so such a mount is never a guest.
