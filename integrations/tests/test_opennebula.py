@@ -28,10 +28,11 @@ class DriversTest(unittest.TestCase):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory())).resolve()
         environment = {"PATH": f"{STAND_INS}:{os.environ['PATH']}", "FAKE_ROOT": str(self.root)}
         environment["CAIRN_OPENNEBULA_CONFIG"] = str(self.root / "cairn.conf")
+        environment["ONE_LOCATION"] = str(self.root)
         self.enterContext(mock.patch.dict(os.environ, environment))
-        for directory in ("a/etc/iscsi", "b/etc/iscsi", "remotes/datastore", "public"):
+        for directory in ("a/etc/iscsi", "b/etc/iscsi", "c/etc/iscsi", "remotes/datastore", "public", "var"):
             (self.root / directory).mkdir(parents=True)
-        for host in "ab":
+        for host in "abc":
             (self.root / host / "etc/iscsi/initiatorname.iscsi").write_text(f"InitiatorName=iqn.2026-01.org.x:{host}\n")
         shutil.copy(STAND_INS / "downloader.sh", self.root / "remotes/datastore")
         program = self.root / "cairn-opennebula"
@@ -145,6 +146,96 @@ class DriversTest(unittest.TestCase):
         self.assertTrue(self.can("a", self.target("a", 8), "read -P 3 0 4k", "read -P 1 4k 4k"))
         self.tm("delete", self.place("a", 8), 8)
         self.ds("rm", 2, SOURCE="one-2")
+
+    def machine_with_three_disks(self, vm_id):
+        """Starts a machine on host a. Its first disk is not Cairn's. Returns its XML and the volumes of the others."""
+        disks = [elements(DISK_ID=0, TM_MAD="local")]
+        for disk_id, persistent in ((1, "NO"), (2, "YES")):
+            image = self.ds("mkfs", vm_id + disk_id, SIZE=8)
+            disks.append(elements(DISK_ID=disk_id, TM_MAD="cairn", SOURCE=image, SIZE=8, PERSISTENT=persistent))
+        template = "".join(f"<DISK>{it}</DISK>" for it in disks)
+        vm = f"<VM>{elements(LCM_STATE=4, DEPLOY_ID=f'one-{vm_id}')}<TEMPLATE>{template}</TEMPLATE></VM>"
+        (self.root / f"vm-{vm_id}.xml").write_text(vm)
+        for disk_id in (1, 2):
+            self.tm("ln", "front:image", f"a:{self.directory('a', vm_id)}/disk.{disk_id}", vm_id)
+        return vm, [f"one-{vm_id + 1}-{vm_id}-1", f"one-{vm_id + 2}"]
+
+    def remove_machine(self, host, vm_id):
+        for disk_id in (1, 2):
+            self.tm("delete", f"{host}:{self.directory(host, vm_id)}/disk.{disk_id}", vm_id)
+            self.assertLessEqual(set(api("GET", f"/volumes/one-{vm_id + disk_id}")["tags"]), {"cairn.sector-size"})
+            self.ds("rm", vm_id + disk_id, SOURCE=f"one-{vm_id + disk_id}")
+        self.assertEqual(list(self.root.glob("?/dev/sd*")), [], "no host is logged in")
+
+    def assert_attached(self, disks, hosts):
+        """Checks that exactly these hosts are admitted to each disk, and logged in to it."""
+        for name in disks:
+            target = api("GET", f"/iscsi/targets/{name}")
+            self.assertEqual("".join(sorted(it[-1] for it in target["allow"])), hosts)
+            sessions = self.root.glob(f"?/dev/disk/by-path/*{target['iqn']}-lun-1")
+            self.assertEqual("".join(sorted(it.relative_to(self.root).parts[0] for it in sessions)), hosts)
+
+    def test_a_migration_that_a_system_driver_abandons_is_cleaned_up_by_the_next_action(self):
+        _, disks = self.machine_with_three_disks(20)
+        (self.root / "remotes/tm/local").mkdir()
+
+        def step(action, old, new, error=None):
+            self.call(f"tm/local/../cairn/{action}", [old, new, self.directory(new, 20), 20, 0, "local"], error=error)
+
+        (self.root / f"b/refuses-{disks[1]}").touch()
+        step("premigrate", "a", "b", error="cannot log in")
+        self.assert_attached(disks, "a")
+        (self.root / f"b/refuses-{disks[1]}").unlink()
+        step("premigrate", "a", "b")
+        self.assert_attached(disks, "ab")
+        device = (self.directory("b", 20) / "disk.1").resolve()
+        device.write_text("a device with the size of the first attempt")
+        step("premigrate", "a", "b")
+        self.assertTrue(self.can("b", device.read_text().split(), "read 0 4k"))
+        step("premigrate", "a", "c")
+        self.assert_attached(disks, "ac")
+        step("postmigrate", "a", "c")
+        self.assert_attached(disks, "c")
+
+        # The template is larger than a pipe's buffer, and writing it must not fail.
+        command = [self.root / "remotes/tm/local/../cairn/premigrate", "c", "b", self.directory("b", 20), "20", "0"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+            process.stdin.write(b"A" * MIB)
+        self.assertEqual(process.returncode, 0)
+        self.assert_attached(disks, "bc")
+        self.remove_machine("c", 20)
+
+    def test_the_migrate_action_prepares_every_disk_and_undoes_a_failed_attempt(self):
+        vm, disks = self.machine_with_three_disks(30)
+        (self.root / "var/config").write_text(f"PORT=2633\nSCRIPTS_REMOTE_DIR={STAND_INS}\n")
+
+        def migrate(old, new, vm=vm, error=None):
+            text = f"<DATA>{elements(DISK_TARGET_PATH=self.directory(new, 30))}{vm}</DATA>"
+            arguments = ["one-30", new, old, 30, old]
+            self.call("vmm/kvm/migrate_cairn", arguments, base64.b64encode(text.encode()).decode(), error)
+
+        (self.root / "a/domains").write_text("one-30\n")
+        (self.root / "b/dead").touch()
+        migrate("a", "b", error="No route to host")
+        (self.root / "b/dead").rename(self.root / "b/fails-before")
+        migrate("a", "b", error="failed on a with status 1")
+        self.assert_attached(disks, "a")
+        (self.root / "b/fails-before").unlink()
+        migrate("a", "b")
+        self.assertEqual((self.root / "b/domains").read_text(), "one-30\n")
+        self.assert_attached(disks, "b")
+
+        (self.root / "c/fails-after").touch()
+        migrate("b", "c", error="failed on b with status 1")
+        migrate("b", "c", error="runs on c already")
+        (self.root / "c/dead").touch()
+        self.call("tm/cairn/failmigrate", ["b", "c", self.directory("c", 30), 30, 0], error="may run on c")
+        (self.root / "c/dead").unlink()
+        self.assert_attached(disks, "bc")
+        self.remove_machine("c", 30)
+        (self.root / "cairn.conf").unlink()
+        migrate("c", "a", vm="<VM/>")
+        self.assertEqual((self.root / "a/domains").read_text(), "one-30\n", "other machines need nothing of Cairn")
 
     def test_a_persistent_image_keeps_its_data_and_its_snapshots(self):
         self.assertEqual(self.ds("mkfs", 3, FORMAT="raw", SIZE=8, FS="ext4"), "one-3")

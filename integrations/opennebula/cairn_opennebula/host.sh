@@ -83,5 +83,6 @@ rescan() {
 case $1 in
   initiator | attach | detach | rescan) "$@" ;;
   freeze | thaw) timeout 60 virsh --connect qemu:///system "domfs$1" "$2" ;;
+  domains) timeout 60 virsh --connect qemu:///system list --uuid --name ;;
   *) fail "unknown command $1" ;;
 esac </dev/null

@@ -5,11 +5,11 @@ import re
 import shlex
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from xml.etree.ElementTree import Element
 
-from cairn_client import exports, ignoring, volumes
+from cairn_client import CairnError, exports, ignoring, volumes
 from cairn_client.generated.models import NewVolume, NewVolumeTags
 
 from .common import BASE_SNAPSHOT, MIB, DriverError, Site, number, parse_xml, run, snapshot_name
@@ -21,6 +21,8 @@ ACTIONS = (
 )
 DRIVER_NAME = "cairn"
 HOST_SECONDS_MAX = 180
+MIGRATION_TAGS = ("opennebula.old-host", "opennebula.new-host")
+"""The hosts of a live migration, until it is known to have ended. OpenNebula does not report every end."""
 # Values of LCM_STATE: EPILOG_STOP and EPILOG_UNDEPLOY; PROLOG_RESUME, PROLOG_UNDEPLOY and PROLOG_MIGRATE_UNKNOWN; and
 # the failure state of each.
 LEAVING_ALL_HOSTS = ("10", "30", "41", "42")
@@ -82,27 +84,45 @@ class Transfer:
     def mv(self, old_place: str, new_place: str, vm_id: str, *_: str) -> None:
         with self._disk(new_place, vm_id) as disk:
             state = disk.vm.findtext("LCM_STATE")
+            old_host = old_place.partition(":")[0]
+            self._forget_migration(disk.volume, old_host, disk.host)
             if state not in WITHOUT_SOURCE_HOST:
-                self._log_out(old_place.partition(":")[0], disk.volume)
+                self._log_out(old_host, disk.volume)
             if state in LEAVING_ALL_HOSTS:
                 exports.withdraw(self._client, disk.volume, force=True)
             else:
+                self._log_out(disk.host, disk.volume)
                 self._attach(disk, exclusive=True)
 
-    def premigrate(self, _old_host: str, new_host: str, directory: str, vm_id: str, *_: str) -> None:
-        for disk in self._disks(new_host, directory, vm_id):
-            with self._site.lock(disk.volume):
-                self._attach(disk, exclusive=False)
+    def premigrate(self, old_host: str, new_host: str, directory: str, vm_id: str, *_: str) -> None:
+        disks = list(self._disks(new_host, directory, vm_id))
+        if old_host == new_host or not disks:
+            return
+        if _runs_machine(disks[0]):
+            raise DriverError(f"VM {vm_id} runs on {new_host} already")
+        try:
+            for disk in disks:
+                with self._site.lock(disk.volume):
+                    self._admit(disk, old_host)
+        except (CairnError, DriverError):
+            # No system driver calls `failmigrate`.
+            with _optional(f"{new_host} may still have access"):
+                self._keep_only(old_host, new_host, directory, vm_id)
+            raise
 
     def postmigrate(self, old_host: str, new_host: str, directory: str, vm_id: str, *_: str) -> None:
         if old_host != new_host:
-            for disk in self._disks(new_host, directory, vm_id):
-                with self._site.lock(disk.volume):
-                    self._log_out(old_host, disk.volume)
-                    self._grant(disk, exclusive=True)
+            self._keep_only(new_host, old_host, directory, vm_id)
 
     def failmigrate(self, old_host: str, new_host: str, directory: str, vm_id: str, *_: str) -> None:
-        self.postmigrate(new_host, old_host, directory, vm_id)
+        disk = next(self._disks(new_host, directory, vm_id), None)
+        if old_host == new_host or not disk:
+            return
+        # A migration can be reported as failed after the machine has moved.
+        has_moved = _runs_machine(disk)
+        if has_moved or (has_moved is None and not _runs_machine(replace(disk, host=old_host))):
+            raise DriverError(f"VM {vm_id} may run on {new_host}, which therefore keeps its disks")
+        self._keep_only(old_host, new_host, directory, vm_id)
 
     def cpds(self, place: str, image: str, snapshot_id: str, vm_id: str, *_: str) -> None:
         with self._disk(place, vm_id) as disk:
@@ -142,6 +162,7 @@ class Transfer:
     def snap_revert(self, place: str, snapshot_id: str, vm_id: str, *_: str) -> None:
         with self._disk(place, vm_id) as disk:
             snapshot = snapshot_name(snapshot_id)
+            self._forget_migration(disk.volume, disk.host)
             if export := exports.find(self._client, disk.volume):
                 _on_host(disk.host, "detach", export.iqn)
             try:
@@ -171,6 +192,40 @@ class Transfer:
                 link, size = str(PurePosixPath(directory, f"disk.{disk_id}")), number(disk.findtext("SIZE", "0")) * MIB
                 yield Disk(host, link, image, volume, size, vm, f"{self._site.prefix}-{vm_id}")
 
+    def _admit(self, disk: Disk, old_host: str) -> None:
+        """Gives the new host of a migration a disk, and takes it from the host of an earlier attempt."""
+        if self._forget_migration(disk.volume, old_host, disk.host):
+            self._grant(replace(disk, host=old_host), exclusive=True)
+        volumes.tag(self._client, disk.volume, dict(zip(MIGRATION_TAGS, (old_host, disk.host), strict=True)))
+        # A session from an earlier attempt may have been cut off, or show the size from before a resize.
+        self._log_out(disk.host, disk.volume)
+        self._attach(disk, exclusive=False)
+
+    def _keep_only(self, host: str, other_host: str, directory: str, vm_id: str) -> None:
+        """Ends a migration with the machine on `host`. A disk that fails does not hold up the others."""
+        errors = []
+        for disk in self._disks(host, directory, vm_id):
+            try:
+                with self._site.lock(disk.volume):
+                    self._log_out(other_host, disk.volume)
+                    self._grant(disk, exclusive=True)
+                    self._forget_migration(disk.volume, host, other_host)
+            except (CairnError, DriverError) as error:
+                errors.append(f"{disk.volume}: {error}")
+        if errors:
+            raise DriverError("; ".join(errors))
+
+    def _forget_migration(self, name: str, *spared: str) -> bool:
+        """Logs out the hosts of the last migration, if its end was not reported. Returns whether there was one."""
+        volume = volumes.find(self._client, name)
+        hosts = [host for key, host in (volume.tags.to_dict() if volume else {}).items() if key in MIGRATION_TAGS]
+        for host in hosts:
+            if host not in spared:
+                self._log_out(host, name)
+        if hosts:
+            volumes.tag(self._client, name, dict.fromkeys(MIGRATION_TAGS))
+        return bool(hosts)
+
     def _like_image(self, name: str, image: str) -> NewVolume:
         """A clone takes the placement of its origin, but gets limits only from a template."""
         return NewVolume(name=name, template=volumes.get(self._client, image).template)
@@ -195,6 +250,7 @@ class Transfer:
                 _on_host(host, "detach", export.iqn, *links)
 
     def _release(self, disk: Disk) -> None:
+        self._forget_migration(disk.volume, disk.host)
         self._log_out(disk.host, disk.volume, disk.link)
         exports.withdraw(self._client, disk.volume, force=True)
 
@@ -207,10 +263,21 @@ def _optional(consequence: str) -> Iterator[None]:
         print(f"INFO: {consequence}: {error}", file=sys.stderr)
 
 
-def _on_host(host: str, *arguments: str) -> str:
-    """Runs a command of `host.sh` on a hypervisor."""
+def _runs_machine(disk: Disk) -> bool | None:
+    """Whether the disk's host runs its machine, or None if it does not answer."""
+    with contextlib.suppress(DriverError):
+        return disk.vm.findtext("DEPLOY_ID") in _on_host(disk.host, "domains").split()
+    return None
+
+
+def ssh_command(host: str, command: str, *options: str) -> list[str]:
+    """Returns the command line that runs a shell command on a hypervisor."""
     if not re.fullmatch(r"\w[\w.:-]*", host):
         raise DriverError(f"{host!r} is not a host name")
+    return ["ssh", "-oBatchMode=yes", "-oConnectTimeout=10", *options, host, command]
+
+
+def _on_host(host: str, *arguments: str) -> str:
+    """Runs a command of `host.sh` on a hypervisor."""
     script = Path(__file__).with_name("host.sh").read_text()
-    command = shlex.join(["sh", "-s", "--", *arguments])
-    return run("ssh", "-oBatchMode=yes", "-oConnectTimeout=10", host, command, stdin=script, timeout=HOST_SECONDS_MAX)
+    return run(*ssh_command(host, shlex.join(["sh", "-s", "--", *arguments])), stdin=script, timeout=HOST_SECONDS_MAX)
