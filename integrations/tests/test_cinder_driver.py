@@ -14,6 +14,16 @@ class BackendError(Exception):
         super().__init__(data)
 
 
+class InvalidReference(Exception):
+    def __init__(self, existing_ref, reason):
+        super().__init__(reason)
+
+
+class Busy(Exception):
+    def __init__(self, volume_name):
+        super().__init__(volume_name)
+
+
 class VolumeDriver:
     def __init__(self, configuration):
         self.configuration = configuration
@@ -22,21 +32,23 @@ class VolumeDriver:
 cinder = mock.MagicMock()
 cinder.volume.driver.VolumeDriver = VolumeDriver
 cinder.exception.VolumeBackendAPIException = BackendError
+cinder.exception.ManageExistingInvalidReference = InvalidReference
+cinder.exception.VolumeIsBusy = Busy
 cinder.coordination.synchronized = lambda name: lambda function: function
 sys.modules.update({"cinder": cinder, "cinder.volume": cinder.volume, "oslo_config": cinder, "oslo_log": cinder})
 CairnDriver = importlib.import_module("cairn_cinder.driver").CairnDriver
 
 
-def new_driver(url):
+def new_driver(url, protocol="iscsi"):
     settings = {"cairn_api_urls": [url], "cairn_api_token": new_token()[1], "cairn_api_retries": 0}
     chap = {"use_chap_auth": True, "chap_username": new_chap_user(), "chap_password": CHAP_SECRET}
-    driver = CairnDriver(mock.Mock(cairn_api_ca_file=None, **settings, **chap))
+    driver = CairnDriver(mock.Mock(cairn_api_ca_file=None, cairn_protocol=protocol, **settings, **chap))
     driver.do_setup(None)
     return driver
 
 
 def new_volume(name, size):
-    return SimpleNamespace(id=name, name_id=name, size=size, project_id="project", volume_type_id=None)
+    return SimpleNamespace(id=name, name=name, name_id=name, size=size, project_id="project", volume_type_id=None)
 
 
 class DriverTest(unittest.TestCase):
@@ -60,6 +72,40 @@ class DriverTest(unittest.TestCase):
             self.assertNotIn(f"cinder-{volume.id}", names("/volumes"))
         with self.assertRaisesRegex(BackendError, "not_found"):
             driver.initialize_connection(origin, host)
+
+    def test_a_volume_is_managed_transferred_and_unmanaged(self):
+        driver, volume = new_driver(URL), new_volume("managed", 1)
+        api("POST", "/volumes", {"name": "existing", "size": 4096, "tags": {"vm": "foreign"}})
+        with self.assertRaisesRegex(InvalidReference, "another platform"):
+            driver.manage_existing(volume, {"source-name": "existing"})
+        api("PATCH", "/volumes/existing", {"tags": {"vm": None}})
+        driver.manage_existing(volume, {"source-name": "existing"})
+        driver.accept_transfer(None, volume, "user", "heir")
+        found = api("GET", "/volumes/cinder-managed")
+        self.assertEqual((found["size"], found["tags"]), (1 << 30, {"cinder.project": "heir"}))
+        driver.update_provider_info([volume], [])
+        self.assertEqual(api("GET", "/volumes/cinder-managed")["tags"], {"cinder.project": "project"})
+        driver.unmanage(volume)
+        self.assertEqual(api("GET", "/volumes/cinder-managed")["tags"], {})
+        api("DELETE", "/volumes/cinder-managed")
+
+    def test_a_subsystem_admits_the_attached_hosts(self):
+        driver, volume = new_driver(URL, "nvme-tcp"), new_volume("nvme", 1)
+        cinder.objects.VolumeAttachmentList.get_all_by_volume_id.return_value = []
+        hosts = [{"nqn": f"nqn.2026-01.org.example:{name}"} for name in "ab"]
+        with self.assertRaisesRegex(BackendError, "no authentication"):
+            driver.check_for_setup_error()
+        driver.create_volume(volume)
+        nqns = {driver.initialize_connection(volume, host)["data"]["target_nqn"] for host in hosts * 2}
+        self.assertEqual(driver.initialize_connection(volume, hosts[0])["data"]["ns_id"], "1", "os-brick needs text")
+        driver.terminate_connection(volume, hosts[0])
+        found = api("GET", "/nvme/subsystems/cinder-nvme")
+        self.assertEqual(({found["nqn"]}, found["hosts"], found["running"]), (nqns, [hosts[1]["nqn"]], True))
+        with self.assertRaises(Busy):
+            driver.delete_volume(volume)
+        driver.terminate_connection(volume, hosts[1])
+        self.assertNotIn("cinder-nvme", names("/nvme/subsystems"))
+        driver.delete_volume(volume)
 
     def test_an_unreachable_api_is_an_error_of_cinder(self):
         with self.assertRaisesRegex(BackendError, "does not answer"):

@@ -1,4 +1,4 @@
-"""A Cinder volume driver that manages volumes through Cairn's REST API and attaches them over iSCSI."""
+"""A Cinder volume driver that manages volumes through Cairn's REST API and attaches them over iSCSI or NVMe/TCP."""
 
 import contextlib
 from collections.abc import Iterator
@@ -6,15 +6,18 @@ from typing import Any
 
 from cinder import context as cinder_context
 from cinder import coordination, exception, objects
-from cinder.volume import configuration, driver, volume_types
+from cinder.volume import configuration, driver, volume_types, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from cairn_client import CairnError, Client, connect, exports, ignoring, pages, unwrap, volumes
+from cairn_client import CairnError, Client, connect, exports, ignoring, pages, subsystems, unwrap, volumes
 from cairn_client.generated.api.cluster import get_cluster
 from cairn_client.generated.api.iscsi import list_iscsi_accounts
+from cairn_client.generated.api.snapshots import list_snapshots, list_volume_snapshots, rename_snapshot
 from cairn_client.generated.api.volumes import update_volume
-from cairn_client.generated.models import NewVolume, VolumeUpdate
+from cairn_client.generated.models import NewVolume, Snapshot, SnapshotName, Volume, VolumeUpdate
+
+from .adoption import PROJECT_TAG, Obstacles, all_volumes, reference_of
 
 LOG = log.getLogger(__name__)
 
@@ -22,22 +25,25 @@ GIB = 1 << 30
 TEMPLATE_SPEC = "cairn:template"
 QOS_KEYS = {"total_iops_sec": "iops_limit", "total_bytes_sec": "bandwidth_limit"}
 VOLUME_LOCK = "cairn-{volume.id}"
+NVME = "nvme-tcp"
 
 OPTIONS = [
     cfg.ListOpt("cairn_api_urls", default=[], help="Instances of `cairn mgmt`, such as https://10.0.0.11:2580."),
     cfg.StrOpt("cairn_api_token", default="", secret=True, help="A token with the role operator and without a tag."),
     cfg.StrOpt("cairn_api_ca_file", help="The certificates to trust instead of those of the system."),
     cfg.IntOpt("cairn_api_retries", default=5, min=0, help="How often a request is repeated after a transient error."),
+    cfg.StrOpt("cairn_protocol", default="iscsi", choices=["iscsi", NVME], help="How hosts attach volumes."),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
 Connector = dict[str, Any]
+Entry = dict[str, Any]
 
 
 class CairnDriver(driver.VolumeDriver):
-    """Each Cinder volume is the Cairn volume `cinder-ID`, and has an iSCSI target while it is attached."""
+    """Each Cinder volume is the Cairn volume `cinder-ID`, and has a target or a subsystem while it is attached."""
 
-    VERSION = "1.0.0"
+    VERSION = "1.1.0"
     SUPPORTS_ACTIVE_ACTIVE = True
 
     _client: Client
@@ -62,6 +68,10 @@ class CairnDriver(driver.VolumeDriver):
 
     def check_for_setup_error(self) -> None:
         with _reporting("check the configuration"):
+            if self._uses_nvme and self.configuration.use_chap_auth:
+                raise CairnError(
+                    "invalid", "NVMe/TCP has no authentication; switch use_chap_auth off for this back end"
+                )
             accounts = pages(lambda cursor: list_iscsi_accounts.sync(client=self._client, cursor=cursor))
             known = {account.user for account in accounts}
             if self.configuration.use_chap_auth and not (self._chap_user in known and self.configuration.chap_password):
@@ -74,7 +84,7 @@ class CairnDriver(driver.VolumeDriver):
             "volume_backend_name": self.configuration.safe_get("volume_backend_name") or "cairn",
             "vendor_name": "Cairn",
             "driver_version": self.VERSION,
-            "storage_protocol": "iSCSI",
+            "storage_protocol": "NVMe-TCP" if self._uses_nvme else "iSCSI",
             "total_capacity_gb": round(cluster.allocatable_capacity / GIB, 2),
             "free_capacity_gb": round(cluster.allocatable / GIB, 2),
             "provisioned_capacity_gb": round(cluster.provisioned / GIB, 2),
@@ -114,20 +124,95 @@ class CairnDriver(driver.VolumeDriver):
         # Limits that are not reset would outlive the old type. A template may set its own afterwards.
         with _reporting(f"retype {_name(volume)}"):
             for change in (dict.fromkeys(QOS_KEYS.values(), 0), settings):
-                update_volume.sync(_name(volume), client=self._client, body=VolumeUpdate.from_dict(change))
+                self._update(_name(volume), change)
         return True
 
     @coordination.synchronized(VOLUME_LOCK)
     def delete_volume(self, volume: Any) -> None:
         with _reporting(f"delete {_name(volume)}"):
             try:
-                exports.withdraw(self._client, _name(volume))
+                self._withdraw_unused(_name(volume))
                 volumes.remove(self._client, _name(volume))
             except CairnError as error:
                 if error.code not in ("in_use", "refused"):
                     raise
                 LOG.warning("Cairn cannot delete %s: %s", _name(volume), error)
                 raise exception.VolumeIsBusy(volume_name=volume.name) from None
+
+    def accept_transfer(self, context: Any, volume: Any, new_user: str, new_project: str) -> None:
+        with _reporting(f"transfer {_name(volume)}"):
+            volumes.tag(self._client, _name(volume), {PROJECT_TAG: new_project})
+
+    def update_provider_info(self, cinder_volumes: list[Any], snapshots: list[Any]) -> tuple[None, None]:
+        """Corrects the project's tag at the start, because a transfer can fail in Cinder after the tag has changed."""
+        projects = {_name(it): it.project_id for it in cinder_volumes}
+        try:
+            for found in all_volumes(self._client) if projects else ():
+                if found.name in projects and found.tags.to_dict().get(PROJECT_TAG) != projects[found.name]:
+                    volumes.tag(self._client, found.name, {PROJECT_TAG: projects[found.name]})
+        except CairnError as error:
+            LOG.warning("Cairn cannot correct the tags %s: %s", PROJECT_TAG, error)
+        return None, None
+
+    def get_manageable_volumes(self, cinder_volumes: list[Any], *page: Any) -> list[Entry]:
+        ids = {_name(it): it.id for it in cinder_volumes}
+        with _reporting("list the volumes"):
+            obstacles = Obstacles(self._client)
+            entries = [_entry(it.name, it.size, ids.get(it.name), obstacles.of(it)) for it in all_volumes(self._client)]
+        return list(volume_utils.paginate_entries_list(entries, *page))
+
+    def manage_existing_get_size(self, volume: Any, existing_ref: Any) -> int:
+        with _reporting("look up the volume"):
+            return _whole_gib(self._unmanaged(existing_ref).size)
+
+    @coordination.synchronized("cairn-manage")
+    def manage_existing(self, volume: Any, existing_ref: Any) -> None:
+        """Renames the volume, applies its type, and grows it to whole GiB."""
+        with _reporting("manage the volume"):
+            found = self._unmanaged(existing_ref)
+            change = {"name": _name(volume), "tags": {PROJECT_TAG: volume.project_id}}
+            try:
+                self._update(found.name, change | _settings(volume.volume_type_id))
+                volumes.grow(self._client, _name(volume), _whole_gib(found.size) * GIB)
+            except CairnError:
+                with ignoring("not_found"):
+                    self._update(_name(volume), {"name": found.name, "tags": {PROJECT_TAG: None}})
+                raise
+
+    @coordination.synchronized(VOLUME_LOCK)
+    def unmanage(self, volume: Any) -> None:
+        """The volume keeps its name and its data."""
+        with _reporting(f"unmanage {_name(volume)}"), ignoring("not_found"):
+            self._withdraw_unused(_name(volume))
+            volumes.tag(self._client, _name(volume), {PROJECT_TAG: None, volumes.VM_TAG: None})
+
+    def get_manageable_snapshots(self, cinder_snapshots: list[Any], *page: Any) -> list[Entry]:
+        ids = {_snapshot_name(it): it.id for it in cinder_snapshots}
+        with _reporting("list the snapshots"):
+            managed = {it.name for it in all_volumes(self._client) if PROJECT_TAG in it.tags.to_dict()}
+            found = pages(lambda cursor: list_snapshots.sync(client=self._client, cursor=cursor))
+            entries = [
+                _entry(it.name, it.size, ids.get(it.name), None) | {"source_reference": {"source-name": it.volume}}
+                for it in found
+                if it.volume in managed
+            ]
+        return list(volume_utils.paginate_entries_list(entries, *page))
+
+    def manage_existing_snapshot_get_size(self, snapshot: Any, existing_ref: Any) -> int:
+        with _reporting("look up the snapshot"):
+            return _whole_gib(self._unmanaged_snapshot(snapshot.volume, existing_ref).size)
+
+    @coordination.synchronized("cairn-manage")
+    def manage_existing_snapshot(self, snapshot: Any, existing_ref: Any) -> None:
+        with _reporting("manage the snapshot"):
+            found, new = (
+                self._unmanaged_snapshot(snapshot.volume, existing_ref),
+                SnapshotName(name=_snapshot_name(snapshot)),
+            )
+            rename_snapshot.sync(found.volume, found.name, client=self._client, body=new)
+
+    def unmanage_snapshot(self, snapshot: Any) -> None:
+        """The snapshot keeps its name, and is deleted with its volume."""
 
     def create_snapshot(self, snapshot: Any) -> None:
         with _reporting(f"take a snapshot of {_name(snapshot.volume)}"):
@@ -144,7 +229,7 @@ class CairnDriver(driver.VolumeDriver):
     @coordination.synchronized(VOLUME_LOCK)
     def revert_to_snapshot(self, context: Any, volume: Any, snapshot: Any) -> None:
         with _reporting(f"revert {_name(volume)}"):
-            exports.withdraw(self._client, _name(volume))
+            self._withdraw_unused(_name(volume))
             volumes.roll_back(self._client, _name(volume), _snapshot_name(snapshot))
             volumes.grow(self._client, _name(volume), volume.size * GIB)
 
@@ -158,14 +243,33 @@ class CairnDriver(driver.VolumeDriver):
         """The target is deleted with the last connection."""
 
     def validate_connector(self, connector: Connector) -> None:
-        if not connector.get("initiator"):
-            raise exception.InvalidConnectorException(missing="initiator")
+        key = "nqn" if self._uses_nvme else "initiator"
+        if not connector.get(key):
+            raise exception.InvalidConnectorException(missing=key)
 
     @coordination.synchronized(VOLUME_LOCK)
     def initialize_connection(self, volume: Any, connector: Connector) -> dict[str, Any]:
+        self.validate_connector(connector)
         with _reporting(f"attach {_name(volume)}"):
             self._tag_instance(volume, _attachments(volume))
-            export = exports.grant(self._client, _name(volume), connector["initiator"], self._chap_user)
+            return self._connect_nvme(volume, connector) if self._uses_nvme else self._connect_iscsi(volume, connector)
+
+    def _connect_nvme(self, volume: Any, connector: Connector) -> dict[str, Any]:
+        export = subsystems.grant(self._client, _name(volume), connector["nqn"])
+        data = {
+            "volume_id": volume.id,
+            "target_nqn": export.nqn,
+            "host_nqn": connector["nqn"],
+            "portals": [[address, port, "tcp"] for address, port in export.portals],
+            # The subsystem has no other namespace. os-brick compares this with the text in sysfs.
+            "ns_id": str(subsystems.NAMESPACE),
+            "vol_uuid": None,
+            "discard": True,
+        }
+        return {"driver_volume_type": "nvmeof", "data": data}
+
+    def _connect_iscsi(self, volume: Any, connector: Connector) -> dict[str, Any]:
+        export = exports.grant(self._client, _name(volume), connector["initiator"], self._chap_user)
         data = {
             "volume_id": volume.id,
             "target_discovered": False,
@@ -190,18 +294,55 @@ class CairnDriver(driver.VolumeDriver):
                 remaining = _attachments(volume)
                 ending = next((it for it in remaining if it.connector == connector), None)
                 remaining = [it for it in remaining if it is not ending]
-                initiator = connector.get("initiator")
-                if initiator and all((it.connector or {}).get("initiator") != initiator for it in remaining):
-                    exports.revoke(self._client, _name(volume), initiator)
+                # The attachment may be from before a change of `cairn_protocol`.
+                for key, revoke in (("initiator", exports.revoke), ("nqn", subsystems.revoke)):
+                    host = connector.get(key)
+                    if host and all((it.connector or {}).get(key) != host for it in remaining):
+                        revoke(self._client, _name(volume), host)
             else:
                 remaining = []
                 exports.withdraw(self._client, _name(volume), force=True)
+                subsystems.withdraw(self._client, _name(volume))
             with ignoring("not_found"):
                 self._tag_instance(volume, remaining)
 
     @property
     def _chap_user(self) -> str | None:
         return self.configuration.chap_username if self.configuration.use_chap_auth else None
+
+    @property
+    def _uses_nvme(self) -> bool:
+        return bool(self.configuration.cairn_protocol == NVME)
+
+    def _withdraw_unused(self, name: str) -> None:
+        """Deletes a target that is left over. Cairn does not tell whether the hosts of a subsystem are connected."""
+        if subsystem := subsystems.find(self._client, name):
+            if subsystem.running:
+                hosts = ", ".join(subsystem.hosts)
+                raise CairnError("in_use", f"it is exported to {hosts}; detach it by force if Cinder has lost track")
+            subsystems.withdraw(self._client, name)
+        exports.withdraw(self._client, name)
+
+    def _update(self, name: str, change: dict[str, Any]) -> None:
+        update_volume.sync(name, client=self._client, body=VolumeUpdate.from_dict(change))
+
+    def _unmanaged(self, existing_ref: Any) -> Volume:
+        found = volumes.find(self._client, _reference(existing_ref))
+        reason = Obstacles(self._client).of(found) if found else "Cairn has no such volume"
+        if reason or not found:
+            raise exception.ManageExistingInvalidReference(existing_ref=existing_ref, reason=reason)
+        return found
+
+    def _unmanaged_snapshot(self, volume: Any, existing_ref: Any) -> Snapshot:
+        wanted, name = _reference(existing_ref), _name(volume)
+        snapshots = pages(lambda cursor: list_volume_snapshots.sync(name, client=self._client, cursor=cursor))
+        by_id = "source-id" in existing_ref
+        found = next((it for it in snapshots if wanted == (str(it.id) if by_id else it.name)), None)
+        managed = objects.SnapshotList.get_all_for_volume(cinder_context.get_admin_context(), volume.id)
+        if not found or found.name in map(_snapshot_name, managed):
+            reason = "Cinder manages it already" if found else f"the volume {name} has no such snapshot"
+            raise exception.ManageExistingInvalidReference(existing_ref=existing_ref, reason=reason)
+        return Snapshot.from_dict(found.to_dict())
 
     def _tag_instance(self, volume: Any, attachments: list[Any]) -> None:
         instance = next((it.instance_uuid for it in attachments if it.instance_uuid), None)
@@ -224,6 +365,30 @@ def _snapshot_name(snapshot: Any) -> str:
     return f"snapshot-{snapshot.id}"
 
 
+def _whole_gib(size: int) -> int:
+    return -(-size // GIB)
+
+
+def _reference(existing_ref: Any) -> str:
+    if reference := reference_of(existing_ref):
+        return reference
+    reason = "give either source-name or source-id"
+    raise exception.ManageExistingInvalidReference(existing_ref=existing_ref, reason=reason)
+
+
+def _entry(name: str, size: int, cinder_id: str | None, obstacle: str | None) -> Entry:
+    """Describes a volume or a snapshot for Cinder's lists of what it could manage."""
+    reason = "already managed" if cinder_id else obstacle
+    return {
+        "reference": {"source-name": name},
+        "size": _whole_gib(size),
+        "safe_to_manage": not reason,
+        "reason_not_safe": reason,
+        "cinder_id": cinder_id,
+        "extra_info": None,
+    }
+
+
 def _attachments(volume: Any) -> list[Any]:
     """The attachments of a volume, oldest first. Those in `volume` itself were read before the lock was taken."""
     found = objects.VolumeAttachmentList.get_all_by_volume_id(cinder_context.get_admin_context(), volume.id)
@@ -231,7 +396,7 @@ def _attachments(volume: Any) -> list[Any]:
 
 
 def _new_volume(volume: Any, **source: int | str) -> NewVolume:
-    tags = {"cinder.project": volume.project_id}
+    tags = {PROJECT_TAG: volume.project_id}
     return NewVolume.from_dict({"name": _name(volume), "tags": tags, **source, **_settings(volume.volume_type_id)})
 
 

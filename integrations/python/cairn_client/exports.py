@@ -91,10 +91,14 @@ def withdraw(client: Client, volume: str, *, force: bool = False) -> None:
         if not force:
             stop_iscsi_target.sync(volume, client=client)
         delete_iscsi_target.sync(volume, client=client, force=force)
-        # The gateways close the volume in the background. Until then it can be neither deleted nor rolled back.
-        deadline = time.monotonic() + RELEASE_SECONDS_MAX
-        while _is_open(client, volume) and time.monotonic() < deadline:
-            time.sleep(0.1)
+        wait_until_closed(client, volume)
+
+
+def wait_until_closed(client: Client, volume: str) -> None:
+    """The gateways close a volume in the background. Until then it can be neither deleted nor rolled back."""
+    deadline = time.monotonic() + RELEASE_SECONDS_MAX
+    while _is_open(client, volume) and time.monotonic() < deadline:
+        time.sleep(0.1)
 
 
 def _is_open(client: Client, volume: str) -> bool:

@@ -1,10 +1,11 @@
 //! The plug-ins in `integrations/`, whose own tests run against a real cluster here, and `volume libvirt-xml`.
 
-use crate::needs;
+use crate::{needs, virtual_machine};
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, poll};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// A cluster with an iSCSI gateway, and the port of that. Other tests must not meet the gateway.
 fn cluster_with_gateway() -> (Cluster, u16) {
@@ -17,10 +18,29 @@ fn cluster_with_gateway() -> (Cluster, u16) {
     (cluster, port)
 }
 
-fn run_suite(cluster: &Cluster, name: &str) {
-    let mut command = cluster.command(Path::new(env!("CARGO_MANIFEST_DIR")).join("../integrations/dev"));
+/// A cluster with gateways for iSCSI and NVMe/TCP.
+fn cluster_with_both_gateways() -> Cluster {
+    let (mut cluster, _) = cluster_with_gateway();
+    let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+    cluster.run_by_hand("nvme-gateway", &["nvme", "serve", "--listen", &address]);
+    poll("the gateway serves", HANGS, || {
+        cluster.json(&["nvme", "gateways"]).filter(|gateways| gateways.to_string().contains(&address))
+    });
+    cluster
+}
+
+fn integrations_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../integrations")
+}
+
+fn suite(cluster: &Cluster, name: &str) -> Command {
+    let mut command = cluster.command(integrations_dir().join("dev"));
     command.args(["test", name]).env("CAIRN_BIN", process::binary());
-    process::run(&mut command, 4 * HANGS).must_succeed(name);
+    command
+}
+
+fn run_suite(cluster: &Cluster, name: &str) {
+    process::run(&mut suite(cluster, name), 4 * HANGS).must_succeed(name);
 }
 
 #[test]
@@ -32,7 +52,7 @@ fn the_python_client_pages_fails_over_and_repeats_safely() {
 #[test]
 fn the_cinder_driver_attaches_and_clones_a_volume() {
     needs!("python3", "qemu-io");
-    run_suite(&cluster_with_gateway().0, "cinder_driver");
+    run_suite(&cluster_with_both_gateways(), "cinder_driver");
 }
 
 #[test]
@@ -40,6 +60,15 @@ fn the_cinder_driver_attaches_and_clones_a_volume() {
 fn cinders_volume_manager_drives_the_installed_package() {
     needs!("python3", "qemu-io");
     run_suite(&cluster_with_gateway().0, "cinder_manager");
+}
+
+#[test]
+#[ignore = "soak"]
+fn cinders_api_and_scheduler_manage_transfer_and_attach_volumes() {
+    needs!("python3", "qemu-io");
+    let Some(program) = virtual_machine::find_program() else { return };
+    let cluster = cluster_with_both_gateways();
+    process::run(suite(&cluster, "cinder_api").env("CAIRN_VMLAB", program), 4 * HANGS).must_succeed("cinder_api");
 }
 
 #[test]
