@@ -179,6 +179,14 @@ const steps = {
     assert.deepEqual(JSON.parse(await shell(`cairn -o json nvme list ${NQN}`)).hosts, [`${NQN}-host`]);
   },
 
+  async "a directory gets a quota"() {
+    await shell("cairn directory create /limited");
+    await visit(page, "Volumes", "Directory quotas");
+    await act(page, "Set quota", { Directory: "/limited", "Size limit": "2G" });
+    await page.getByRole("table", { name: "Directory quotas" }).getByText("/limited").waitFor();
+    assert.equal(JSON.parse(await shell("cairn -o json directory quotas"))[0].quota_bytes, 2 ** 31);
+  },
+
   async "a directory is exported over NFS"() {
     await visit(page, "Exports", "NFS");
     await act(page, "Export directory", { Directory: "/", Networks: "127.0.0.0/8" });
@@ -332,6 +340,7 @@ const PAGES = [
   ["Volumes", MARKUP],
   ["Volumes", "Templates"],
   ["Volumes", "Attachments"],
+  ["Volumes", "Directory quotas"],
   ["Exports"],
   ["Exports", "web"],
   ["Exports", "NVMe/TCP"],

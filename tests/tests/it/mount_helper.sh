@@ -62,6 +62,16 @@ echo forwarded >> m/busy
 exec 3>&-
 umount m other
 
+# A subdirectory can be mounted twice, but not over another.
+cairn directory create -p /helper/sub > /dev/null
+fstab cairn://quickstart fuse.cairn subdir=helper/sub/
+mount -T fstab -a
+mount -T fstab -a
+mounted 1
+[ "$(findmnt -n -o SOURCE "$dir")" = cairn://quickstart/helper/sub ]
+fails 'already a mount of the directory' mount -t fuse.cairn -o subdir=/helper cairn://quickstart "$dir"
+umount m
+
 # -f mounts nothing, and -s tolerates unknown options.
 fstab cairn://quickstart fuse.cairn _netdev
 timeout 60 mount -T fstab -fav

@@ -289,3 +289,20 @@ fn linux_unpacks_and_verifies_a_tree_while_the_server_is_killed() {
     assert!(cairn_tests::tree::compare(&share.join("tree"), &unpacked.join("tree")) >= 300);
     assert_eq!(fs::metadata(unpacked.join("squashed/by-root")).expect("stat").uid(), 65_534);
 }
+
+#[test]
+fn the_quota_of_a_directory_holds_over_nfs() {
+    needs_fuse!();
+    let site = Site::new(Cluster::shared());
+    site.cluster.cairn(&["set-attr", "-p", &site.path, "quota-bytes=1M", "quota-files=2"]).must_succeed("set-attr");
+    let (mut nfs, root) = site.mount(0, &[]);
+    let file = nfs.create(&root, "f", 0o600).expect("create");
+    nfs.write(&file, 0, &vec![1; 768 << 10]).expect("write");
+    assert_eq!(nfs.write(&file, 768 << 10, &vec![1; 512 << 10]), Err(NFS3ERR_DQUOT));
+    let space = nfs.call::<FSSTAT3resok, FSSTAT3resfail>(18, &root).expect("fsstat");
+    assert_eq!((space.tbytes, space.abytes, space.tfiles, space.ffiles), (1 << 20, 256 << 10, 2, 1));
+    nfs.mkdir(&root, "d", 0o700).expect("mkdir");
+    assert_eq!(nfs.create(&root, "g", 0o600), Err(NFS3ERR_DQUOT));
+    nfs.remove(&root, "f").expect("remove");
+    poll("its space is free", HANGS, || nfs.create(&root, "g", 0o600).ok());
+}

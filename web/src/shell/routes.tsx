@@ -28,6 +28,7 @@ import { Replication } from "../pages/protection/Replication";
 import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
 import { Attachments } from "../pages/volumes/Attachments";
+import { Quotas } from "../pages/volumes/Quotas";
 import { Templates } from "../pages/volumes/Templates";
 import { VolumePage } from "../pages/volumes/VolumePage";
 import { Volumes } from "../pages/volumes/Volumes";
@@ -48,7 +49,13 @@ export const SECTIONS: Section[][] = [
   [
     { href: "/", title: "Overview", key: "o" },
     { href: "/hosts", title: "Hosts and disks", key: "h", also: ["/disks"] },
-    { href: "/volumes", title: "Volumes", key: "v", also: ["/templates", "/attachments"], audience: "anyone" },
+    {
+      href: "/volumes",
+      title: "Volumes",
+      key: "v",
+      also: ["/templates", "/attachments", "/quotas"],
+      audience: "anyone",
+    },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
     { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers", "/manager"] },
@@ -89,6 +96,7 @@ export function Routes() {
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
+      <Route path="/quotas" component={Quotas} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />
       </Route>

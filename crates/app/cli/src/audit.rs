@@ -11,7 +11,7 @@ use std::ffi::OsString;
 /// The last words of commands that only read, and of daemons.
 const READING_WORDS: &str = "list info show status stat get get-config serve wait diff send catalogue history rules \
     moves attachments gateways silences log account-list libvirt-xml scan supervisor serve-device \
-    supervise-device";
+    supervise-device quotas";
 /// Other such commands, and those that change only this host.
 const READING_COMMANDS: &str = "agent, alert channel test, backup-metadata, bridge, completions, cs run, \
     csi controller, csi devices, csi node, discover, doctor cs, drives, explain, get-attr, get-event, hwflush-check, \

@@ -126,6 +126,9 @@ pub enum Verb {
     SetAttr(verbs::attr::SetAttrArgs),
     /// Copies a file instantly, also while it is in use; the two share their data until they are written.
     Clone(verbs::clone::CloneArgs),
+    /// Manages directories of the shared file system and lists their quotas, without a mount.
+    #[command(subcommand)]
+    Directory(verbs::directory::DirectoryVerb),
     /// Shows the configuration parameters.
     GetConfig,
     /// Sets configuration parameters, such as `mds.wd.offline_tout=5m`.
@@ -282,6 +285,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::GetAttr(args) => verbs::attr::get(&context, args)?,
         Verb::SetAttr(args) => verbs::attr::set(&context, args)?,
         Verb::Clone(args) => verbs::clone::run(&context, args)?,
+        Verb::Directory(verb) => verbs::directory::run(&context, verb)?,
         Verb::GetConfig => verbs::cluster::get_config(&context)?,
         Verb::SetConfig(args) => verbs::cluster::set_config(&context, args)?,
         Verb::GetEvent(args) => verbs::cluster::get_event(&context, args)?,

@@ -35,6 +35,8 @@ impl Level {
     pub const COMPARISON: Self = Self(4);
     /// A subscriber of the change feed can say what it waits for.
     pub const FEED_FILTERS: Self = Self(4);
+    /// Directories have quotas.
+    pub const QUOTAS: Self = Self(4);
     /// Of this release.
     pub const CURRENT: Self = Self(4);
     /// The oldest level of a process that this release exchanges messages with.

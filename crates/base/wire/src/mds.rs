@@ -14,6 +14,7 @@ mod error;
 pub mod file_layers;
 pub mod jobs;
 pub mod layers;
+pub mod quotas;
 pub mod replicas;
 mod reply;
 mod request;
@@ -121,6 +122,8 @@ pub enum Push {
         /// The id of the lease.
         lease: u64,
     },
+    /// About the quotas of directories.
+    Quota(quotas::QuotaNews),
 }
 
 /// A piece of a state image, streamed to a metadata server that lags behind the log.

@@ -4,9 +4,11 @@ use crate::kernel::dispatch::Kernel;
 use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
 use cairn_client::CloseError;
+use cairn_types::InodeId;
 use cairn_vfs::backend::Runner;
 use cairn_vfs::core::{Core, Notice, Settings, install, remove, with_core};
 use cairn_vfs::log::Log;
+use cairn_vfs::ops::subdirectory::{self, SubdirectoryError};
 use cairn_wire::mds::{MdsError, MdsRequest};
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, Session, SessionACL};
 use std::ffi::CString;
@@ -54,6 +56,9 @@ pub enum MountError {
         #[source]
         source: io::Error,
     },
+    /// The directory that was to be the root cannot be.
+    #[error("mount a subdirectory")]
+    Subdirectory(#[source] SubdirectoryError),
     /// Somebody uses it.
     #[error("{mountpoint} is in use{}", holders_text(.holders))]
     Busy {
@@ -110,7 +115,7 @@ pub struct Mounted {
 /// Mounts a file system whose client is reached through `runner`. [`crate::mount`] is this over the real client.
 ///
 /// # Errors
-/// [`MountError::Log`], [`MountError::Mount`].
+/// [`MountError::Log`], [`MountError::Subdirectory`], [`MountError::Mount`].
 pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mounted, MountError> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let id = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -130,9 +135,15 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
         install(id, Core::new(backend, core_log, settings, notices));
     }));
+    let root = enter_subdirectory(&*runner, id, &options.subdir).map_err(|error| {
+        runner.run(Box::new(move || remove(id)));
+        // Nothing was written, and the session is not to be left to expire.
+        let _ = runner.shutdown();
+        MountError::Subdirectory(error)
+    })?;
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
-        start_notifier(id, Arc::clone(&runner), session.notifier(), notices_received)?;
+        start_notifier((id, root), Arc::clone(&runner), session.notifier(), notices_received)?;
         session.spawn()
     });
     let session = match started {
@@ -147,6 +158,17 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
     Ok(Mounted { id, runner, session: Some(session), mountpoint, log })
+}
+
+/// Makes the directory at `path` the root of mount `id`, and returns it.
+fn enter_subdirectory(runner: &dyn Runner, id: u64, path: &str) -> Result<InodeId, SubdirectoryError> {
+    if path == "/" {
+        return Ok(InodeId::ROOT);
+    }
+    let ((tell, told), wanted) = (mpsc::channel(), path.to_owned());
+    let enter = move |core: &Rc<Core>| subdirectory::enter(core, wanted, move |root| drop(tell.send(root)));
+    runner.run(Box::new(move || with_core(id, enter)));
+    told.recv().unwrap_or_else(|_| Err(SubdirectoryError::Lookup(path.to_owned(), cairn_vfs::Errno::EIO)))
 }
 
 /// True when this kernel forgets a page only once its write was answered: since Linux 6.16. Before, that
@@ -182,19 +204,20 @@ fn session_config(options: &MountOptions) -> Config {
 /// Sends invalidations to the kernel. A notice may wait until reads under way are answered, and those answers come from
 /// the client's thread, so that thread must not wait here.
 fn start_notifier(
-    id: u64,
+    (id, root): (u64, InodeId),
     runner: Arc<dyn Runner>,
     notifier: Notifier,
     notices: mpsc::Receiver<Notice>,
 ) -> io::Result<()> {
     crate::kernel::invalidations::serve(notices, move |Notice { inode, content, store, token }| {
+        let node = if inode == root { INodeNo::ROOT } else { INodeNo(inode.0) };
         let is_store_failed = if let Some((offset, byte)) = store {
-            notifier.store(INodeNo(inode.0), offset, &[byte]).is_err()
+            notifier.store(node, offset, &[byte]).is_err()
         } else {
             // An offset below zero: attributes only. Length zero: to the end.
             // An error means that the kernel does not know the inode, or the mount is gone: nothing is cached then.
             let (offset, len) = content.map_or((-1, 0), |(offset, len)| (offset as i64, len as i64));
-            let _ = notifier.inval_inode(INodeNo(inode.0), offset, len);
+            let _ = notifier.inval_inode(node, offset, len);
             false
         };
         let report = move |core: &Rc<Core>| {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// A read-only extended attribute of every file on a mount: the name of the cluster. It is not listed.
 pub(crate) const CLUSTER_ATTRIBUTE: &CStr = c"system.cairn.cluster";
+/// Likewise: the directory of the cluster that is the root of the mount.
+pub(crate) const SUBDIR_ATTRIBUTE: &CStr = c"system.cairn.subdir";
 
 /// One line of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,18 +73,22 @@ impl MountEntry {
     /// The cluster of this mount, asked through `path`, which must lie on it. The source does not always tell, because
     /// `fsname=` replaces it. It is used for a mount of release 0.1.0, which lacks the attribute.
     pub fn cluster(&self, path: &Path) -> Option<String> {
-        let from_source = || self.source.strip_prefix("cairn://").map(str::to_owned);
-        self.is_cairn().then(|| cluster_attribute(path).or_else(from_source))?
+        let from_source = || self.source.strip_prefix("cairn://")?.split('/').next().map(str::to_owned);
+        self.is_cairn().then(|| attribute(path, CLUSTER_ATTRIBUTE).or_else(from_source))?
+    }
+
+    /// The directory of the cluster that was mounted, as [`crate::MountOptions::subdir`] spells it.
+    pub fn subdir(&self) -> String {
+        attribute(&self.mountpoint, SUBDIR_ATTRIBUTE).unwrap_or_else(|| "/".to_owned())
     }
 }
 
-fn cluster_attribute(path: &Path) -> Option<String> {
+fn attribute(path: &Path, name: &CStr) -> Option<String> {
     let path = CString::new(path.as_os_str().as_bytes()).ok()?;
-    let mut value = [0u8; 256];
+    let mut value = [0u8; 4096];
     // SAFETY: both strings end with NUL, the pointer and length describe `value`, and all live through the call.
     #[expect(unsafe_code, reason = "the standard library has no extended attributes")]
-    let len =
-        unsafe { libc::lgetxattr(path.as_ptr(), CLUSTER_ATTRIBUTE.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+    let len = unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     String::from_utf8(value[..usize::try_from(len).ok()?].to_vec()).ok()
 }
 

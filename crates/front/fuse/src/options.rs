@@ -3,6 +3,11 @@
 use cairn_vfs::core::Settings;
 use std::path::PathBuf;
 
+/// Longest path of `subdir`, in bytes.
+const SUBDIR_MAX: usize = 4095;
+/// Longest source that shows that path, in bytes.
+const SOURCE_MAX: usize = 1024;
+
 /// How a file system is mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
@@ -10,6 +15,8 @@ pub struct MountOptions {
     pub cluster: String,
     /// Where.
     pub mountpoint: PathBuf,
+    /// The directory of the cluster that is the root of the mount: `/`, or such as `/a/b`. See [`Self::set_subdir`].
+    pub subdir: String,
     /// No changes.
     pub read_only: bool,
     /// Writes fail with `ENOSPC` when the cluster is full instead of waiting.
@@ -124,6 +131,7 @@ impl MountOptions {
         Self {
             cluster: cluster.to_owned(),
             mountpoint: mountpoint.into(),
+            subdir: "/".to_owned(),
             read_only: false,
             fail_on_no_space: false,
             log_file: None,
@@ -145,6 +153,28 @@ impl MountOptions {
             foreground: false,
             given: Vec::new(),
         }
+    }
+
+    /// Makes a directory the root of the mount. Its path starts at the root of the cluster, and is added to the source.
+    ///
+    /// # Errors
+    /// [`MountArgsError`] for a path that is empty, too long, or contains `..`.
+    pub fn set_subdir(&mut self, path: &str) -> Result<(), MountArgsError> {
+        let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+        let subdir = format!("/{}", names.join("/"));
+        if path.is_empty() || names.contains(&"..") || subdir.len() > SUBDIR_MAX {
+            let expected = "a path from the root of the cluster, without `..` and of at most 4095 bytes";
+            return Err(MountArgsError::Value { option: "subdir".to_owned(), value: path.to_owned(), expected });
+        }
+        if !self.given.iter().any(|name| name == "fsname") {
+            // The source passes through an option list of fusermount3.
+            let is_shown = subdir.len() <= SOURCE_MAX && !subdir.contains([',', '\\', '"', '\0']);
+            let shown = if is_shown { subdir.trim_end_matches('/') } else { "" };
+            self.fsname = format!("cairn://{}{shown}", self.cluster);
+        }
+        self.subdir = subdir;
+        self.given.push("subdir".to_owned());
+        Ok(())
     }
 
     /// The options that concern the file logic.
@@ -185,6 +215,10 @@ impl MountOptions {
         match name {
             "log" => self.log_file = Some(PathBuf::from(needed()?)),
             "fsname" => self.fsname = needed()?.to_owned(),
+            "subdir" => {
+                let path = needed()?;
+                return self.set_subdir(path.strip_prefix('"').and_then(|it| it.strip_suffix('"')).unwrap_or(path));
+            }
             "threads" => {
                 let count = needed()?.parse().ok().filter(|count| (1..=64).contains(count));
                 self.threads = count.ok_or_else(|| invalid("a number from 1 to 64"))?;
@@ -389,6 +423,19 @@ mod tests {
         assert_eq!(parse("cairn://a /m -N /proc/1/ns/mnt"), Err(MountArgsError::Namespace));
         assert!(parse("cairn://a /m -o ro,noatime,remount,user_id=0,group_id=0,allow_other").unwrap().options.remount);
         assert_eq!(parse("a /m -o connect-wait=forever").unwrap().options.connect_wait_seconds, Some(u64::MAX));
+    }
+
+    #[test]
+    fn a_subdirectory_has_one_spelling_and_shows_in_the_source() {
+        let parsed = |list: &str| parse(&format!("a /m -o {list}")).map(|it| (it.options.subdir, it.options.fsname));
+        let pair = |subdir: &str, source: &str| Ok((subdir.to_owned(), source.to_owned()));
+        assert_eq!(parsed("subdir=x//./y/"), pair("/x/y", "cairn://a/x/y"));
+        assert_eq!(parsed("subdir=/x,subdir=/"), pair("/", "cairn://a"));
+        assert_eq!(parsed("fsname=own,subdir=/x"), pair("/x", "own"));
+        assert_eq!(parsed(r#"subdir="/x,y",ro"#), pair("/x,y", "cairn://a"));
+        for bad in ["subdir", "subdir=", r#"subdir="""#, "subdir=/x/../y"] {
+            assert!(parsed(bad).unwrap_err().to_string().contains("`subdir`"), "{bad}");
+        }
     }
 
     #[test]

@@ -32,6 +32,7 @@ pub fn ignored_by_remount<'a>(entry: &MountEntry, options: &'a MountOptions) -> 
     let is_ignored = |name: &&str| match name.replace('_', "-").as_str() {
         "allow-other" | "noallow-other" => options.allow_other != entry.has("allow_other"),
         "fsname" => options.fsname != entry.source,
+        "subdir" => options.subdir != entry.subdir(),
         "log" | "threads" | "lease-wait" | "fail-on-nospace" | "wait-on-nospace" | "writeback" | "nowriteback" => true,
         "local-locks" | "shared" => true,
         name => name.ends_with("context"),

@@ -48,6 +48,7 @@ impl From<Errno> for Failure {
             Errno::EINVAL => nfsstat3::NFS3ERR_INVAL,
             Errno::EFBIG => nfsstat3::NFS3ERR_FBIG,
             Errno::ENOSPC => nfsstat3::NFS3ERR_NOSPC,
+            Errno::EDQUOT => nfsstat3::NFS3ERR_DQUOT,
             Errno::EROFS => nfsstat3::NFS3ERR_ROFS,
             Errno::EMLINK => nfsstat3::NFS3ERR_MLINK,
             Errno::ENAMETOOLONG => nfsstat3::NFS3ERR_NAMETOOLONG,

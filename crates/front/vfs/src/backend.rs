@@ -9,6 +9,7 @@ use cairn_client::CloseError;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::Store;
 use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
@@ -146,6 +147,9 @@ pub trait Backend {
     /// Calls `notify` each time the session with the metadata servers has ended, and with it every lease and every
     /// [`MdsRequest::OpenHandle`]; before the calls are answered that ended with it.
     fn on_session_end(&self, notify: Box<dyn Fn()>);
+
+    /// Calls `notify` with what the metadata servers say about quotas.
+    fn on_quota_news(&self, _notify: Box<dyn Fn(QuotaNews)>) {}
 
     /// The services' table, through which mounts know of each other. Without it, locks apply within one mount.
     fn store(&self) -> Option<Store> {

@@ -7,7 +7,8 @@ use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
 use cairn_service::{Handle, Store};
 use cairn_target::Links;
 use cairn_types::VolumeId;
-use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest};
+use cairn_wire::mds::quotas::QuotaNews;
+use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest, Push};
 use std::cell::OnceCell;
 use std::io;
 use std::net::IpAddr;
@@ -118,6 +119,14 @@ impl Backend for ClientBackend {
 
     fn on_session_end(&self, notify: Box<dyn Fn()>) {
         self.client.on_session_end(notify);
+    }
+
+    fn on_quota_news(&self, notify: Box<dyn Fn(QuotaNews)>) {
+        self.client.on_push(move |push| {
+            if let Push::Quota(news) = push {
+                notify(*news);
+            }
+        });
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {

@@ -17,6 +17,7 @@ use crate::log::Log;
 use crate::ops::acl::AclCache;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
+use crate::quotas::{self, Quotas};
 use crate::sharing::Peers;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
@@ -171,6 +172,9 @@ pub struct Core {
     pub(crate) id: u64,
     pub(crate) locks: Locks,
     pub(crate) acls: AclCache,
+    pub(crate) quotas: Rc<Quotas>,
+    /// The directory that the front end shows as its root.
+    pub root: Cell<InodeId>,
     /// Files whose blocks are to be counted.
     pub(crate) estimated: RefCell<BTreeSet<InodeId>>,
     pub(crate) peers: tokio::sync::OnceCell<Rc<Peers>>,
@@ -245,6 +249,8 @@ impl Core {
             id: u64::from_le_bytes(cairn_env_real::random_bytes()),
             locks: Locks::default(),
             acls: AclCache::default(),
+            quotas: Rc::default(),
+            root: Cell::new(InodeId::ROOT),
             estimated: RefCell::default(),
             peers: tokio::sync::OnceCell::new(),
             forwarded_pages: RefCell::default(),
@@ -256,6 +262,8 @@ impl Core {
             next_token: Cell::new(1),
             closing: RefCell::new(None),
         });
+        let quotas = Rc::clone(&core.quotas);
+        core.backend.on_quota_news(Box::new(move |news| quotas.hear(news)));
         let told = Rc::downgrade(&core);
         core.backend.on_session_end(Box::new(move || {
             if let Some(core) = told.upgrade() {
@@ -316,7 +324,7 @@ impl Core {
             }
             then(&core, result);
         };
-        self.backend.call(request, Box::new(then));
+        quotas::send(self, request, Box::new(then));
     }
 
     /// The age to record for attributes that are requested now.
@@ -481,6 +489,7 @@ impl Core {
         let written: Vec<Rc<Handle>> = self.handles.borrow().values().filter(|it| it.writer).cloned().collect();
         written.iter().for_each(|handle| handle.file.expect_overwrites(Overwrites::WhileOpen));
         self.acls.clear();
+        self.quotas.expire(|inode| self.file_if_known(inode).is_some());
         self.count_in_background(now);
         self.drop_forwarded_pages();
         self.end_waits_of_killed();

@@ -17,6 +17,7 @@ mod layered;
 pub mod locks;
 pub mod log;
 pub mod ops;
+mod quotas;
 pub mod sharing;
 pub mod small;
 

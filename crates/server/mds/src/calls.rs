@@ -7,6 +7,7 @@ use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::FixedMap;
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
+use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
@@ -401,6 +402,10 @@ impl<B: Base> MdsCore<B> {
                         let mut answer = self.meta.query(request);
                         directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
+                        if *request == MdsRequest::StatFs && self.meta.has_directory_quotas() {
+                            let news = cairn_wire::encode(&Push::Quota(QuotaNews::InUse));
+                            effects.send(asked.link, FrameKind::MdsPush, 0, news);
+                        }
                         answer
                     }
                 };

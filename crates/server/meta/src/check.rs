@@ -30,6 +30,7 @@ impl<K: Kv> Meta<K> {
         self.check_layers(&inodes);
         self.check_stripes();
         crate::packs::check(self, &inodes);
+        crate::directory_quotas::check(self);
     }
 
     fn check_tree(&self, inodes: &BTreeMap<InodeId, Inode>) {

@@ -762,6 +762,7 @@ impl Recovery<'_> {
         }
         self.finish_layers();
         self.finish_packs();
+        crate::directory_quotas::settle(&mut self.meta);
         let globals = &mut self.meta.globals;
         globals.config.insert(HOLD.to_owned(), 1);
         globals.topology_revision += 1;

@@ -2,6 +2,7 @@
 
 use crate::command::{Answer, Applied, Command, MetaEffect, Recipient};
 use crate::config;
+use crate::directory_quotas::{self, DirectoryQuotas};
 use crate::redundancy::orders::OrderIndex;
 use crate::redundancy::placement::{Domains, Slot};
 use crate::redundancy::queue::QueueHeads;
@@ -38,6 +39,7 @@ pub(crate) mod errno {
     pub const ENOTEMPTY: i32 = 39;
     pub const ELOOP: i32 = 40;
     pub const ENODATA: i32 = 61;
+    pub const EDQUOT: i32 = 122;
 }
 
 /// A text from outside, cut to what fits into an event or a record.
@@ -75,6 +77,7 @@ pub struct Meta<K> {
     pub(crate) queue_heads: QueueHeads,
     /// Where the orders to chunk servers are.
     pub(crate) orders: OrderIndex,
+    pub(crate) quotas: DirectoryQuotas,
     effects: Vec<MetaEffect>,
     /// What the last command changed.
     pub(crate) changes: BTreeSet<Change>,
@@ -120,6 +123,7 @@ impl<K: Kv> Meta<K> {
             slots: OnceCell::new(),
             queue_heads: QueueHeads::default(),
             orders: OrderIndex::default(),
+            quotas: DirectoryQuotas::default(),
             effects: Vec::new(),
             changes: BTreeSet::new(),
             map_pushes: BTreeSet::new(),
@@ -149,6 +153,7 @@ impl<K: Kv> Meta<K> {
         self.slots.take();
         self.queue_heads = QueueHeads::default();
         self.load_orders();
+        self.quotas = DirectoryQuotas::load(&self.kv);
         for (key, value) in self.kv.scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             let server = match planted!("newer_state_read_as_old") && self.level() > self.reads {
@@ -186,6 +191,7 @@ impl<K: Kv> Meta<K> {
         if std::mem::take(&mut self.swept) && !has_backlog {
             self.run_sweeps(sweep_inline());
         }
+        directory_quotas::end_command(self);
         for (client, volume) in std::mem::take(&mut self.map_pushes) {
             self.push(Recipient::Session(client), Push::MapChanged { volume });
         }
@@ -293,6 +299,7 @@ impl<K: Kv> Meta<K> {
         }
         self.refuse_if_protected(&request)?;
         self.refuse_if_unencrypted(&request)?;
+        directory_quotas::admit(self, &request)?;
         let writes = self.writes;
         let answer = self.execute_inner(client, now_ns, request);
         if let Err(refusal) = &answer
@@ -300,6 +307,7 @@ impl<K: Kv> Meta<K> {
         {
             self.tell_half_done(refusal);
         }
+        directory_quotas::settle(self);
         answer
     }
 
@@ -334,6 +342,7 @@ impl<K: Kv> Meta<K> {
             VolumeDelete { volume } => self.volume_delete(volume).inspect(|_| self.note(Change::Volume(volume))),
             VolumeRename { volume, name } => self.volume_rename(volume, name, now_ns),
             SmallFile(request) => crate::packs::call(self, client, request),
+            Quota(request) => directory_quotas::call(self, request),
             LeaseAcquire { volume, mode } => {
                 crate::packs::refuse_if_packed(self, InodeId(volume.0))?;
                 crate::packs::refuse_unless_writer(self, client, volume)?;
@@ -414,6 +423,7 @@ impl<K: Kv> Meta<K> {
             Stripe(request) => self.stripe_query(request),
             Service(request) => self.service_query(request),
             SmallFile(request) => crate::packs::query(self, request),
+            Quota(request) => directory_quotas::query(self, request),
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
             Topology => Ok(self.topology(self.cs_infos())),
@@ -509,6 +519,7 @@ impl<K: Kv> Meta<K> {
         self.writes += 1;
         self.globals.digest = mix(mix(self.globals.digest, crc64(key)), crc64(&value));
         self.note_row(key);
+        directory_quotas::note_row(self, key, Some(&value));
         self.kv.put(key, value);
     }
 
@@ -521,6 +532,7 @@ impl<K: Kv> Meta<K> {
         self.writes += 1;
         self.globals.digest = mix(self.globals.digest, crc64(key));
         self.note_row(key);
+        directory_quotas::note_row(self, key, None);
         self.kv.delete(key);
     }
 

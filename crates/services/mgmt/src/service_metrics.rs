@@ -1,6 +1,7 @@
-//! The metrics of alerts, buckets, policies, peers and replication, and the catalogue of all metrics.
+//! The metrics of alerts, buckets, quotas, policies, peers and replication, and the catalogue of all metrics.
 
 use crate::App;
+use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
 use cairn_bridge::replication::{self, Replication};
 use cairn_objects::admin::BucketInfo;
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 /// Buckets with series: the largest.
 const BUCKETS_MAX: usize = 10_000;
+/// Likewise for directories with a quota.
+const QUOTAS_MAX: usize = 10_000;
 
 /// All metrics of `/metrics`, without samples.
 pub fn metric_catalogue() -> Families {
@@ -19,6 +22,7 @@ pub fn metric_catalogue() -> Families {
     policies(&mut out, &[]);
     peers(&mut out, &[]);
     replications(&mut out, &[]);
+    quotas(&mut out, None);
     out
 }
 
@@ -34,12 +38,14 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, cairn_policy::list(&app.store)),
         within(deadline, cairn_bridge::peers::last_seen(&app.store)),
         within(deadline, replication::list(&app.store)),
+        within(deadline, app.run(async |local| cairn_admin::quotas::list(&local).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
     policies(&mut out, &found.2.unwrap_or_default());
     peers(&mut out, &found.3.unwrap_or_default());
     replications(&mut out, &found.4.unwrap_or_default());
+    quotas(&mut out, found.5);
     out.into_text()
 }
 
@@ -79,6 +85,26 @@ fn buckets(out: &mut Families, all: Option<Vec<BucketInfo>>) {
     add("used_bytes", "Size of those versions and of unfinished uploads.", |it| Some(it.usage.bytes));
     add("quota_objects", "Most objects, if the bucket has that quota.", |it| it.quota.objects);
     add("quota_bytes", "Most bytes, if the bucket has that quota.", |it| it.quota.bytes);
+}
+
+fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
+    let family = out.gauge("directory_quotas", &[], "Directories with a quota. The 10,000 largest have series.");
+    all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
+    let mut all = all.unwrap_or_default();
+    all.sort_by(|one, other| (other.used_bytes, &one.path).cmp(&(one.used_bytes, &other.path)));
+    // Names that are not UTF-8 can look alike, and a repeated series would spoil the page.
+    let mut seen = std::collections::BTreeSet::new();
+    all.retain(|quota| seen.len() < QUOTAS_MAX && seen.insert(quota.path.clone()));
+    let mut add = |name: &str, help: &str, value: fn(&Quota) -> Option<u64>| {
+        let family = out.gauge(&format!("directory_{name}"), &["path"], help);
+        for (quota, value) in all.iter().filter_map(|quota| Some((quota, value(quota)?))) {
+            family.set(vec![quota.path.clone()], value as f64);
+        }
+    };
+    add("used_bytes", "Bytes that the files below the directory have allocated.", |it| Some(it.used_bytes));
+    add("used_files", "Files and directories below it.", |it| Some(it.used_files));
+    add("quota_bytes", "Most bytes, if the directory has that limit.", |it| it.quota_bytes);
+    add("quota_files", "Most files, if the directory has that limit.", |it| it.quota_files);
 }
 
 fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {

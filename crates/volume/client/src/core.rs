@@ -690,7 +690,7 @@ impl ClientCore {
                     self.with_volume(now, out, key, |volume, ctx| volume.on_map_changed(ctx));
                 }
             }
-            Push::OrdersWaiting | Push::DirectoryRecall { .. } => {}
+            Push::OrdersWaiting | Push::DirectoryRecall { .. } | Push::Quota(_) => {}
         }
         self.done.push(Completion::Notice(Notice::Push(push)));
     }

@@ -2,6 +2,7 @@
 
 mod clones;
 mod packs;
+mod quotas;
 mod storage;
 mod unnamed;
 

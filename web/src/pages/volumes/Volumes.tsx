@@ -23,7 +23,12 @@ export function VolumeTabs() {
     useSeesCluster() && (
       <Tabs
         label="Volumes and templates"
-        tabs={{ "/volumes": "Volumes", "/templates": "Templates", "/attachments": "Attachments" }}
+        tabs={{
+          "/volumes": "Volumes",
+          "/templates": "Templates",
+          "/attachments": "Attachments",
+          "/quotas": "Directory quotas",
+        }}
       />
     )
   );

@@ -1,10 +1,12 @@
-//! `get-attr` and `set-attr`: replication, placement, encoding and encryption of files and directories. Of block
-//! volumes: `volume set`.
+//! `get-attr` and `set-attr`: replication, placement, encoding, encryption and quotas of files and directories. Of
+//! block volumes: `volume set`.
 
+use super::directory;
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::protection::Protection;
+use cairn_admin::quotas;
 use cairn_client::LocalClient;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
@@ -35,7 +37,8 @@ pub struct SetAttrArgs {
     /// File or directory on a mount, or with -p a path inside the cluster.
     path: PathBuf,
     /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
-    /// `chunk-size=SIZE`; on an empty directory, `encryption=KEY|none`.
+    /// `chunk-size=SIZE`; on a directory, `quota-bytes=SIZE|none` and `quota-files=N|none`; on an empty one,
+    /// `encryption=KEY|none`.
     #[arg(required = true)]
     pairs: Vec<String>,
 }
@@ -100,10 +103,12 @@ pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path:
 /// Runs `get-attr`.
 pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
     let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
-    let pairs = context.block_on(async |client| {
-        let inode = inode_of(&client, inode, &args.path).await?;
-        match client.call(MdsRequest::AttributesGet { inode }).await? {
-            MdsReply::Pairs(pairs) => Ok(with_key_names(&client, pairs).await),
+    let pairs = context.with_local(async |local| {
+        let inode = inode_of(&local.client, inode, &args.path).await?;
+        match local.client.call(MdsRequest::AttributesGet { inode }).await? {
+            MdsReply::Pairs(pairs) => {
+                Ok([with_key_names(&local.client, pairs).await, directory::quota_pairs(local, inode).await?].concat())
+            }
             other => Err(unexpected(&other)),
         }
     })?;
@@ -113,7 +118,7 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
         return Ok(());
     }
     println!("Cluster {}, {}:", context.name()?, crate::quote::escape(&args.path.to_string_lossy()));
-    pairs.iter().for_each(|(key, value)| println!("  {key}={value}"));
+    pairs.iter().for_each(|(key, value)| println!("  {key}={}", crate::quote::escape(value)));
     Ok(())
 }
 
@@ -130,10 +135,34 @@ async fn with_key_names(client: &LocalClient, mut pairs: Vec<(String, String)>) 
 
 /// Runs `set-attr`.
 pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
-    let pairs = parse(&args.pairs)?;
+    let (Some(limits), others) = directory::split_limits(&args.pairs)? else {
+        return set_storage(context, args, &args.pairs);
+    };
+    if args.recursive {
+        return Err(usage("a quota covers everything below its directory; set it without -R"));
+    }
+    let target = target_of(context, &args.path, args.in_cluster)?;
+    let (inode, path) = target.context.with_local(async |local| {
+        let inode = inode_of(&local.client, target.inode, &args.path).await?;
+        quotas::check(local, limits).await?;
+        let path = quotas::path_of(local, inode).await;
+        Ok((
+            inode,
+            path.with_context(|| format!("set a quota on {}", crate::quote::escape(&args.path.to_string_lossy())))?,
+        ))
+    })?;
+    if !others.is_empty() {
+        set_storage(context, args, &others)?;
+    }
+    target.context.with_local(async |local| directory::set_limits(local, inode, &path, limits).await)
+}
+
+/// Sets the attributes that say how data is stored.
+fn set_storage(context: &Context, args: &SetAttrArgs, words: &[String]) -> Result<()> {
+    let pairs = parse(words)?;
     let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let changed = context.block_on(async |client| {
-        let pairs = with_key_ids(&client, pairs, &args.pairs).await?;
+        let pairs = with_key_ids(&client, pairs, words).await?;
         let mut queue = vec![inode_of(&client, inode, &args.path).await?];
         let (mut changed, mut lowered) = (0u64, false);
         let may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));

@@ -11,6 +11,7 @@ pub mod cs;
 pub mod cs_settings;
 pub mod csi;
 pub mod diagnose;
+pub mod directory;
 pub mod discover;
 pub mod doctor;
 pub mod drives;

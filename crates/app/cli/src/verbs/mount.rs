@@ -36,6 +36,9 @@ const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
 pub struct MountArgs {
     /// Mount point.
     dir: PathBuf,
+    /// Mounts this directory of the cluster instead of its root.
+    #[arg(long, value_name = "PATH")]
+    subdir: Option<String>,
     /// Fails writes with ENOSPC when the cluster is full; by default they wait for space.
     #[arg(long)]
     fail_on_nospace: bool,
@@ -115,6 +118,7 @@ fn prepare(dir: &Path) -> Result<()> {
         Ok(_) => bail!("{} is not a directory", dir.display()),
         Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => "whose process died",
         Err(error) if error.raw_os_error() == Some(libc::ESHUTDOWN) && ours().is_some() => "that was revoked",
+        Err(error) if error.raw_os_error() == Some(libc::ESTALE) && ours().is_some() => "whose directory was deleted",
         Err(error) if error.kind() == ErrorKind::NotFound => {
             bail!("the mount point {} does not exist; create the directory first", dir.display())
         }
@@ -163,6 +167,7 @@ fn apply(args: &MountArgs, options: &mut MountOptions) -> Result<()> {
         (args.foreground, "foreground"),
     ];
     options.log_file = args.log_file.clone();
+    args.subdir.iter().try_for_each(|path| options.set_subdir(path))?;
     options.threads = args.threads.unwrap_or(options.threads);
     let flags = flags.into_iter().filter_map(|(is_set, option)| is_set.then_some(option));
     Ok(flags.chain(args.options.iter().map(String::as_str)).try_for_each(|list| options.apply(list))?)

@@ -208,4 +208,6 @@ pub enum MdsReply {
     SmallFile(super::small_files::SmallFileReply),
     /// About the replicas of a chunk server.
     Replicas(replicas::ReplicaReply),
+    /// About the quotas of directories.
+    Quota(quotas::QuotaReply),
 }

@@ -581,6 +581,8 @@ pub enum MdsRequest {
     },
     /// As [`Self::Topology`], without the list of chunk servers. Of [`Level::COMPARISON`].
     MdsTopology,
+    /// Quotas of directories. Of [`Level::QUOTAS`].
+    Quota(quotas::QuotaRequest),
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -622,6 +624,7 @@ impl MdsRequest {
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
             Self::SmallFile(_) => Level::PACKS,
+            Self::Quota(_) => Level::QUOTAS,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -720,6 +723,7 @@ impl MdsRequest {
             Service(request) => return request.is_read(),
             Stripe(request) => return request.is_read(),
             SmallFile(request) => return request.is_read(),
+            Quota(request) => return request.is_read(),
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }

@@ -6,7 +6,7 @@
 use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::Removed;
-use crate::mount_table::CLUSTER_ATTRIBUTE;
+use crate::mount_table::{CLUSTER_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
@@ -26,7 +26,7 @@ use cairn_vfs::ops::file::{Opened, WriteArgs};
 use cairn_vfs::ops::name::NewNode;
 use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
-use cairn_vfs::ops::unnamed;
+use cairn_vfs::ops::{space, unnamed};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
@@ -57,6 +57,7 @@ pub(crate) struct Kernel {
     runner: Arc<dyn Runner>,
     log: Log,
     cluster: String,
+    subdir: String,
     writeback: bool,
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
@@ -77,6 +78,7 @@ impl Kernel {
             runner,
             log,
             cluster,
+            subdir: options.subdir.clone(),
             writeback,
             coherent: false,
             local_locks: options.local_locks,
@@ -107,9 +109,11 @@ impl Kernel {
         if ours { flags } else { flags & !libc::O_DIRECT }
     }
 
-    fn set_acl(&self, request: &Request, which: (InodeId, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
+    fn set_acl(&self, request: &Request, (inode, kind): (INodeNo, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
         let (caller, by) = (caller_of(request), (credentials_of(request), request.gid().unwrap_or(NO_ID)));
-        self.run(move |core| core.set_acl(which, value, by, core.answer_about_inode(caller, empty_reply(reply))));
+        self.run(move |core| {
+            core.set_acl((id(core, inode), kind), value, by, core.answer_about_inode(caller, empty_reply(reply)))
+        });
     }
 
     /// Answers a request that makes a file and opens it. `create` gets the flags as the mount understands them.
@@ -155,8 +159,9 @@ impl Kernel {
     }
 }
 
-fn id(inode: INodeNo) -> InodeId {
-    InodeId(inode.0)
+/// The kernel calls its root 1, whichever directory that is.
+fn id(core: &Core, inode: INodeNo) -> InodeId {
+    if inode == INodeNo::ROOT { core.root.get() } else { InodeId(inode.0) }
 }
 
 fn caller_of(request: &Request) -> Caller {
@@ -236,16 +241,17 @@ fn xattr_reply(reply: ReplyXattr, room: u32) -> Done<Vec<u8>> {
 
 impl Filesystem for Kernel {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let wanted = InitFlags::FUSE_ASYNC_DIO
+        let mut wanted = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_DO_READDIRPLUS
             | InitFlags::FUSE_READDIRPLUS_AUTO
             | InitFlags::FUSE_HANDLE_KILLPRIV_V2
             | InitFlags::FUSE_CACHE_SYMLINKS
-            | InitFlags::FUSE_EXPORT_SUPPORT
             | InitFlags::FUSE_POSIX_ACL
             | InitFlags::FUSE_DONT_MASK
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
+        // With it, a file handle would open any inode of the cluster, and the parent of any directory.
+        wanted.set(InitFlags::FUSE_EXPORT_SUPPORT, self.subdir == "/");
         let mut locks = InitFlags::FUSE_POSIX_LOCKS;
         locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
         if !self.local_locks && !recognizes_flock() {
@@ -274,14 +280,14 @@ impl Filesystem for Kernel {
                 Ok(None) => reply.entry(&owner.name_ttl(None), &absent_attr(), GENERATION),
                 Err(errno) => reply.error(code(errno)),
             };
-            core.lookup(id(parent), name, caller, core.answer_to(caller, Box::new(reply)));
+            core.lookup(id(core, parent), name, caller, core.answer_to(caller, Box::new(reply)));
         });
     }
 
     fn forget(&self, _request: &Request, inode: INodeNo, lookups: u64) {
         self.removed.forget(inode);
         if self.writeback {
-            self.run(move |core| core.kernel_inodes.forget(id(inode), lookups));
+            self.run(move |core| core.kernel_inodes.forget(id(core, inode), lookups));
         }
     }
 
@@ -291,7 +297,7 @@ impl Filesystem for Kernel {
         }
         let caller = caller_of(request);
         self.run(move |core| {
-            core.getattr(id(inode), core.with_size_extended(core.answer_to(caller, attr_reply(reply))))
+            core.getattr(id(core, inode), core.with_size_extended(core.answer_to(caller, attr_reply(reply))))
         });
     }
 
@@ -329,12 +335,12 @@ impl Filesystem for Kernel {
             let owner = Rc::clone(core);
             let reply = move |result: Result<Stat, Errno>| {
                 if let (Ok(stat), Some(_)) = (&result, size) {
-                    owner.kernel_inodes.truncated(id(inode), stat.attr.size);
+                    owner.kernel_inodes.truncated(id(&owner, inode), stat.attr.size);
                 }
                 attr_reply(reply)(result);
             };
-            let set = if core.repeats_cached_mtime(id(inode), &set) { SetAttr::default() } else { set };
-            core.setattr_unless_protected(id(inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
+            let set = if core.repeats_cached_mtime(id(core, inode), &set) { SetAttr::default() } else { set };
+            core.setattr_unless_protected(id(core, inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -345,7 +351,7 @@ impl Filesystem for Kernel {
                 Ok(target) => reply.data(&target),
                 Err(errno) => reply.error(code(errno)),
             };
-            core.readlink(id(inode), core.answer_about_inode(caller, Box::new(reply)));
+            core.readlink(id(core, inode), core.answer_about_inode(caller, Box::new(reply)));
         });
     }
 
@@ -366,7 +372,7 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         self.run(move |core| {
             core.make_node_inheriting(
-                (id(parent), name),
+                (id(core, parent), name),
                 (node, umask),
                 core.answer_to(caller, entry_reply(core, reply)),
             )
@@ -389,7 +395,7 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         self.run(move |core| {
             core.make_node_inheriting(
-                (id(parent), name),
+                (id(core, parent), name),
                 (node, umask),
                 core.answer_to(caller, entry_reply(core, reply)),
             )
@@ -399,7 +405,7 @@ impl Filesystem for Kernel {
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.unlink(id(parent), name, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.unlink(id(core, parent), name, core.answer_to(caller, empty_reply(reply))));
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -413,7 +419,7 @@ impl Filesystem for Kernel {
             Err(errno) => reply.error(code(errno)),
         };
         let caller = caller_of(request);
-        self.run(move |core| core.rmdir(id(parent), name, core.answer_to(caller, Box::new(reply))));
+        self.run(move |core| core.rmdir(id(core, parent), name, core.answer_to(caller, Box::new(reply))));
     }
 
     fn symlink(
@@ -429,7 +435,7 @@ impl Filesystem for Kernel {
         let Owner { uid, gid } = owner;
         let caller = caller_of(request);
         self.run(move |core| {
-            core.symlink(id(parent), name, target, uid, gid, core.answer_to(caller, entry_reply(core, reply)))
+            core.symlink(id(core, parent), name, target, uid, gid, core.answer_to(caller, entry_reply(core, reply)))
         });
     }
 
@@ -450,19 +456,24 @@ impl Filesystem for Kernel {
             flags if flags.is_empty() => RenameMode::Replace,
             _ => return reply.error(code(Errno::EINVAL)),
         };
-        let (old, new) = ((id(parent), bytes(name)), (id(new_parent), bytes(new_name)));
+        let (name, new_name) = (bytes(name), bytes(new_name));
         let caller = caller_of(request);
         let whiteout = whiteout_owner.map(|owner| (owner.uid, owner.gid));
-        self.run(move |core| match (whiteout, core.answer_to(caller, empty_reply(reply))) {
-            (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
-            (None, done) => core.rename(old, new, mode, done),
+        self.run(move |core| {
+            let (old, new) = ((id(core, parent), name), (id(core, new_parent), new_name));
+            match (whiteout, core.answer_to(caller, empty_reply(reply))) {
+                (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
+                (None, done) => core.rename(old, new, mode, done),
+            }
         });
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.link(id(inode), id(parent), name, core.answer_to(caller, entry_reply(core, reply))));
+        self.run(move |core| {
+            core.link(id(core, inode), id(core, parent), name, core.answer_to(caller, entry_reply(core, reply)))
+        });
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
@@ -479,7 +490,7 @@ impl Filesystem for Kernel {
                 Err(errno) => reply.error(code(errno)),
             };
             let late = |core: &Rc<Core>, opened: Opened| core.release(opened.handle);
-            core.open_unless_protected(id(inode), flags, core.until_killed(caller, Box::new(reply), late));
+            core.open_unless_protected(id(core, inode), flags, core.until_killed(caller, Box::new(reply), late));
         });
     }
 
@@ -497,7 +508,7 @@ impl Filesystem for Kernel {
     ) {
         let (name, node) = (bytes(name), new_file(mode, owner));
         self.create_with(request, flags, reply, move |core, flags, done| {
-            core.create_inheriting((id(parent), name), (node, umask), flags, done);
+            core.create_inheriting((id(core, parent), name), (node, umask), flags, done);
         });
     }
 
@@ -513,7 +524,7 @@ impl Filesystem for Kernel {
         reply: ReplyCreate,
     ) {
         self.create_with(request, flags, reply, move |core, flags, done| {
-            unnamed::create(core, id(parent), (new_file(mode, owner), umask), flags, done);
+            unnamed::create(core, id(core, parent), (new_file(mode, owner), umask), flags, done);
         });
     }
 
@@ -552,7 +563,7 @@ impl Filesystem for Kernel {
     ) {
         // The session thread reuses its buffer for the next request: this is the one copy of the write path here.
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let caller = if from_cache { Caller::Cache(id(inode)) } else { caller_of(request) };
+        let caller = if from_cache { Caller::Cache(InodeId(inode.0)) } else { caller_of(request) };
         let write = WriteArgs {
             offset,
             data: Buf::copy_from(data),
@@ -572,7 +583,9 @@ impl Filesystem for Kernel {
 
     fn flush(&self, request: &Request, inode: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        self.run(move |core| core.close(id(inode), handle.0, owner.0, core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| {
+            core.close(id(core, inode), handle.0, owner.0, core.answer_to(caller, empty_reply(reply)))
+        });
     }
 
     fn getlk(
@@ -595,7 +608,7 @@ impl Filesystem for Kernel {
             Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
             Err(errno) => reply.error(code(errno)),
         };
-        self.run(move |core| core.test_lock(id(inode), wanted, core.answer_to(caller, Box::new(reply))));
+        self.run(move |core| core.test_lock(id(core, inode), wanted, core.answer_to(caller, Box::new(reply))));
     }
 
     fn setlk(
@@ -615,8 +628,8 @@ impl Filesystem for Kernel {
         self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
         let waiter = waits.then(|| request.pid());
         self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
-            done if kind == libc::F_UNLCK => core.unlock(id(inode), Unlock::Range(wanted), done),
-            done => core.lock(id(inode), wanted, waiter, done),
+            done if kind == libc::F_UNLCK => core.unlock(id(core, inode), Unlock::Range(wanted), done),
+            done => core.lock(id(core, inode), wanted, waiter, done),
         });
     }
 
@@ -649,7 +662,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let taker = Rc::clone(core);
             core.read_directory(
-                id(inode),
+                id(core, inode),
                 handle.0,
                 position,
                 false,
@@ -682,7 +695,7 @@ impl Filesystem for Kernel {
         self.run(move |core| {
             let taker = Rc::clone(core);
             core.read_directory(
-                id(inode),
+                id(core, inode),
                 handle.0,
                 position,
                 true,
@@ -714,24 +727,27 @@ impl Filesystem for Kernel {
 
     fn fsyncdir(&self, request: &Request, inode: INodeNo, _handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        self.run(move |core| core.sync(id(inode), core.answer_to(caller, empty_reply(reply))));
+        self.run(move |core| core.sync(id(core, inode), core.answer_to(caller, empty_reply(reply))));
     }
 
-    fn statfs(&self, request: &Request, _inode: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
         let caller = caller_of(request);
         self.run(move |core| {
-            core.statfs(core.answer_to(
-                caller,
-                Box::new(move |result| match result {
-                    Ok(space) => {
-                        // Inodes are limited by space alone; the figure of free ones is what 4 KiB each would leave.
-                        let (blocks, free) = (space.capacity / 4096, space.free / 4096);
-                        let inodes = space.inodes.saturating_add(free);
-                        reply.statfs(blocks, free, free, inodes, free, 4096, 255, 4096);
-                    }
-                    Err(errno) => reply.error(code(errno)),
-                }),
-            ));
+            space::statfs(
+                core,
+                id(core, inode),
+                core.answer_to(
+                    caller,
+                    Box::new(move |result| match result {
+                        Ok(space) => {
+                            let [blocks, free, available] =
+                                [space.capacity, space.free, space.available].map(|it| it / 4096);
+                            reply.statfs(blocks, free, available, space.files, space.free_files, 4096, 255, 4096);
+                        }
+                        Err(errno) => reply.error(code(errno)),
+                    }),
+                ),
+            );
         });
     }
 
@@ -747,11 +763,11 @@ impl Filesystem for Kernel {
     ) {
         let (name, value) = (bytes(name), value.to_vec());
         if let Some(kind) = AclKind::named(&name) {
-            return self.set_acl(request, (id(inode), kind), Some(value), reply);
+            return self.set_acl(request, (inode, kind), Some(value), reply);
         }
         let caller = caller_of(request);
         self.run(move |core| {
-            core.setxattr(id(inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
+            core.setxattr(id(core, inode), name, value, flags, core.answer_about_inode(caller, empty_reply(reply)))
         });
     }
 
@@ -759,25 +775,32 @@ impl Filesystem for Kernel {
         if name.as_bytes() == CLUSTER_ATTRIBUTE.to_bytes() {
             return xattr_reply(reply, size)(Ok(self.cluster.clone().into_bytes()));
         }
+        if name.as_bytes() == SUBDIR_ATTRIBUTE.to_bytes() {
+            return xattr_reply(reply, size)(Ok(self.subdir.clone().into_bytes()));
+        }
         let name = bytes(name);
         let caller = caller_of(request);
-        self.run(move |core| core.getxattr(id(inode), name, core.answer_about_inode(caller, xattr_reply(reply, size))));
+        self.run(move |core| {
+            core.getxattr(id(core, inode), name, core.answer_about_inode(caller, xattr_reply(reply, size)))
+        });
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
         let (caller, credentials) = (caller_of(request), credentials_of(request));
         self.run(move |core| {
-            core.listxattr(id(inode), credentials, core.answer_about_inode(caller, xattr_reply(reply, size)))
+            core.listxattr(id(core, inode), credentials, core.answer_about_inode(caller, xattr_reply(reply, size)))
         });
     }
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
         if let Some(kind) = AclKind::named(&name) {
-            return self.set_acl(request, (id(inode), kind), None, reply);
+            return self.set_acl(request, (inode, kind), None, reply);
         }
         let caller = caller_of(request);
-        self.run(move |core| core.removexattr(id(inode), name, core.answer_about_inode(caller, empty_reply(reply))));
+        self.run(move |core| {
+            core.removexattr(id(core, inode), name, core.answer_about_inode(caller, empty_reply(reply)))
+        });
     }
 
     fn ioctl(
@@ -797,7 +820,12 @@ impl Filesystem for Kernel {
             Err(errno) => reply.error(code(errno)),
         };
         self.run(move |core| {
-            super::ioctl::run(core, id(inode), (command, &input[..], size), core.answer_to(caller, Box::new(reply)))
+            super::ioctl::run(
+                core,
+                id(core, inode),
+                (command, &input[..], size),
+                core.answer_to(caller, Box::new(reply)),
+            )
         });
     }
 

@@ -119,17 +119,15 @@ impl Session<'_> {
     }
 
     pub(super) async fn fsstat(&self, object: &Attr) -> Outcome {
-        let space = completion(|done| self.files.statfs(done)).await?;
-        // As on a mount: only space limits the number of files.
-        let free_files = space.free / 4096;
+        let space = completion(|done| cairn_vfs::ops::space::statfs(self.files, object.inode, done)).await?;
         succeeded(FSSTAT3resok {
             obj_attributes: self.known(object),
             tbytes: space.capacity,
             fbytes: space.free,
-            abytes: space.free,
-            tfiles: space.inodes.saturating_add(free_files),
-            ffiles: free_files,
-            afiles: free_files,
+            abytes: space.available,
+            tfiles: space.files,
+            ffiles: space.free_files,
+            afiles: space.free_files,
             invarsec: 0,
         })
     }

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// `close` waits for so many listings of extents, each of at least 32 chunks, and for so long.
-const CLOSE_ROUNDS_MAX: u64 = 8;
+pub(crate) const CLOSE_ROUNDS_MAX: u64 = 8;
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Seconds between two counts in the background, plus one for each listing that the last one took.
 const PAUSE_TICKS: u64 = 5;
@@ -54,9 +54,10 @@ impl Core {
     }
 
     /// Returns how many listings it took.
-    async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
+    pub(crate) async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
         let version = || (file.writes_answered.get(), file.size());
         let (before, size, was_quiet) = (version(), file.size(), file.writing.borrow().is_empty());
+        let estimate_before = file.allocated.get();
         let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
         while offset < size {
             if rounds == rounds_max || !file.is_exclusive() {
@@ -72,8 +73,11 @@ impl Core {
         if file.is_exclusive() && file.is_estimated.get() {
             let is_exact = was_quiet && version() == before;
             file.is_estimated.set(!is_exact);
+            // The listings may have missed what was written meanwhile, which a quota must not.
+            let missed = file.allocated.get().saturating_sub(estimate_before);
+            let estimate = (allocated + missed).min(file.size().next_multiple_of(4096));
             // Programs take "no blocks" for "all zeros".
-            let allocated = if is_exact { allocated } else { allocated.max(4096) };
+            let allocated = if is_exact { allocated } else { estimate.max(4096) };
             if file.allocated.replace(allocated) != allocated {
                 // This waits for no `fdatasync`: the report carries the count along with the unchanged time.
                 file.mtime_dirty.set(true);

@@ -1,7 +1,7 @@
 //! Open files: their leases, I/O, size and times.
 
 pub mod attr_updates;
-mod blocks;
+pub(crate) mod blocks;
 pub mod concat;
 pub mod eof;
 pub mod io;

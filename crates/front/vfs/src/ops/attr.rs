@@ -1,4 +1,4 @@
-//! Operations on attributes and extended attributes, truncation, and `statfs`.
+//! Operations on attributes and extended attributes, and truncation.
 
 use crate::Errno;
 use crate::acl::AclKind;
@@ -13,18 +13,8 @@ use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, InodeKind, LeaseMode, MdsReply, MdsRequest, SetAttr, XATTR_VALUE_MAX};
+use cairn_wire::mds::{Attr, InodeKind, LeaseMode, MdsRequest, SetAttr, XATTR_VALUE_MAX};
 use std::rc::Rc;
-
-/// Figures of the file system, in bytes and inodes.
-pub struct Space {
-    /// Bytes in all.
-    pub capacity: u64,
-    /// Bytes free.
-    pub free: u64,
-    /// Inodes in use.
-    pub inodes: u64,
-}
 
 /// On whose behalf attributes change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -338,16 +328,5 @@ impl Core {
             return done(Err(Errno::EOPNOTSUPP));
         }
         self.change_xattr(inode, MdsRequest::RemoveXattr { inode, name }, done);
-    }
-
-    /// Space and inodes.
-    pub fn statfs(self: &Rc<Self>, done: Done<Space>) {
-        self.call(MdsRequest::StatFs, |core, result| {
-            done(match result {
-                Ok(MdsReply::StatFs { capacity, free, inodes }) => Ok(Space { capacity, free, inodes }),
-                Ok(other) => Err(core.unexpected(&other)),
-                Err(error) => Err(core.refused(&error)),
-            });
-        });
     }
 }

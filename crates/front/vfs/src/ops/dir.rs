@@ -84,7 +84,7 @@ impl Core {
             };
             core.read_entries(inode, handle, DOTS, attributes, Box::new(append));
         };
-        if inode == InodeId::ROOT {
+        if inode == self.root.get() {
             return proceed(self, inode);
         }
         self.call_attr(MdsRequest::Parent { inode }, move |core, result| {

@@ -9,6 +9,7 @@ use crate::kernel::interrupts::Caller;
 use crate::locks::Unlock;
 use crate::ops::flags::{APPEND_ONLY, IMMUTABLE};
 use crate::ops::privileges::SetIdBits;
+use crate::quotas;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
 use cairn_env::Buf;
@@ -219,7 +220,15 @@ impl Core {
             // The kernel has this size even if the write fails.
             self.kernel_inodes.extended(handle.file.inode, write.offset.saturating_add(write.data.len() as u64));
         }
+        let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
+        let range = (if appends { handle.file.coming_end() } else { write.offset }, write.data.len() as u64);
         let is_direct = handle.direct && !write.from_cache;
+        quotas::admit(self, &handle.file, range, done, move |core, done| {
+            core.write_admitted(number, write, is_direct, done);
+        });
+    }
+
+    fn write_admitted(self: &Rc<Self>, number: u64, write: WriteArgs, is_direct: bool, done: Done<u32>) {
         if !is_direct && !write.kill_privileges {
             return self.begin_write(number, write, done);
         }

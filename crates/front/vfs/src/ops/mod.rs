@@ -8,5 +8,7 @@ pub mod flags;
 pub mod name;
 pub mod privileges;
 pub mod range;
+pub mod space;
 pub mod stale_lookup;
+pub mod subdirectory;
 pub mod unnamed;

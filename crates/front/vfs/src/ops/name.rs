@@ -263,6 +263,7 @@ impl Core {
         self.guard(parent, name.clone(), move |core, guarded| {
             let (changes, tells_parent) = (core.changes.get(), matches!(request, MdsRequest::UnlinkIn { .. }));
             core.call(request.clone(), move |core, result| {
+                core.quotas.removed_at.set(Some(core.now_tick.get()));
                 // Where that failed it is kept all the same, until it is closed.
                 if let Some(file) = guarded {
                     file.attr_changing();

@@ -6,6 +6,7 @@ use crate::core::{Core, Done};
 use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
+use crate::quotas;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
 use cairn_env::Buf;
@@ -48,7 +49,10 @@ impl Core {
                 let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
                 let done = self.or_forward(&handle.file, request, done, |_, _, done| done(Ok(())), again);
                 let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
-                self.begin_change(&handle.file, handle.unless_locks_are_lost(done), then);
+                // It reserves nothing, but a range that could not be filled is refused.
+                let range = (offset, if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { len } else { 0 });
+                let (file, done) = (Rc::clone(&handle.file), handle.unless_locks_are_lost(done));
+                quotas::admit(self, &handle.file, range, done, move |core, done| core.begin_change(&file, done, then));
             }
             Err(errno) => done(Err(errno)),
         }
@@ -155,9 +159,12 @@ impl Core {
             Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
         match (self.live_handle(from.handle), self.live_handle(to.handle)) {
             (Ok(_), Ok(target)) if target.file.flags.get() != 0 => done(Err(Errno::EPERM)),
-            (Ok(_), Ok(target)) => {
+            (Ok(source), Ok(target)) => {
+                // Callers ask for more than there is.
+                let range = (to.offset, len.min(COPY_MAX).min(source.file.size().saturating_sub(from.offset)));
                 let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);
-                self.begin_change(&target.file, done, then);
+                let file = Rc::clone(&target.file);
+                quotas::admit(self, &target.file, range, done, move |core, done| core.begin_change(&file, done, then));
             }
             (Err(errno), _) | (_, Err(errno)) => done(Err(errno)),
         }

@@ -29,6 +29,7 @@ use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
 use cairn_stdx::FixedMap;
 use cairn_types::{InodeId, Level, VolumeId};
+use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
 use changes::Reserved;
@@ -214,6 +215,15 @@ impl Backend for SmallFiles {
 
     fn on_session_end(&self, notify: Box<dyn Fn()>) {
         self.0.inner.on_session_end(notify);
+    }
+
+    fn on_quota_news(&self, notify: Box<dyn Fn(QuotaNews)>) {
+        let shared = Rc::downgrade(&self.0);
+        self.0.inner.on_quota_news(Box::new(move |news| match news {
+            // The next lease of a directory whose quota is used up allows no deferred creates.
+            QuotaNews::Overrun => shared.upgrade().iter().for_each(leases::surrender_all),
+            _ => notify(news),
+        }));
     }
 
     fn store(&self) -> Option<Store> {

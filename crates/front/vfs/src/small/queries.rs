@@ -50,7 +50,7 @@ fn is_behind(shared: &Shared, request: &MdsRequest) -> bool {
             None => queue.changes(parent) || queue.rests_on(parent),
         },
         MdsRequest::ReadDir { inode, .. } => queue.changes(inode) || queue.rests_on(inode),
-        MdsRequest::Parent { .. } => !queue.is_empty(),
+        MdsRequest::Parent { .. } | MdsRequest::Quota(_) => !queue.is_empty(),
         MdsRequest::GetAttr { inode } | MdsRequest::GetXattr { inode, .. } | MdsRequest::ListXattr { inode } => {
             queue.changes(inode)
         }

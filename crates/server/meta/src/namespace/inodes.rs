@@ -51,6 +51,7 @@ impl<K: Kv> Meta<K> {
                 packs::set_pointer(self, inode, None);
             }
             self.resize(client, volume, &mut record, size);
+            crate::directory_quotas::clamp_allocated(self, inode, &mut record);
             record.touch(now_ns);
         }
         if let Some(size) = set.grow_to.filter(|size| *size > record.size) {
@@ -61,6 +62,9 @@ impl<K: Kv> Meta<K> {
         record.uid = set.uid.unwrap_or(record.uid);
         record.gid = set.gid.unwrap_or(record.gid);
         record.allocated = set.allocated.unwrap_or(record.allocated);
+        if set.allocated.is_some() {
+            self.quotas.note_writer(client, volume);
+        }
         if let Some(atime_ns) = set.atime_ns {
             record.set_atime(atime_ns);
         }

@@ -25,6 +25,7 @@ pub(crate) fn create<K: Kv>(meta: &mut Meta<K>, client: ClientId, new: &UnnamedF
     (record.nlink, record.handles) = (0, 1);
     meta.inherit_storage(new.parent, inode, &record);
     meta.put_inode(inode, &record);
+    crate::directory_quotas::add_unnamed(meta, new.parent, inode);
     meta.put_record(&keys::two(keys::HANDLE, inode.0, client.0), &record.handles);
     let mark = if new.is_linkable { LINKABLE } else { &[] };
     meta.put(&keys::two(keys::HANDLE_OF, client.0, inode.0), mark.to_vec());

@@ -13,6 +13,7 @@ use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
+use cairn_wire::mds::quotas::QuotaRequest;
 use cairn_wire::mds::stripes::StripeRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
 
@@ -63,6 +64,9 @@ impl<K: Kv> Meta<K> {
             ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
             KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
             CreateUnnamed(_) => true,
+            Quota(QuotaRequest::Set { directory, bytes, files, .. }) => {
+                *bytes.max(files) > Some(0) && self.kv.get(&keys::one(keys::QUOTA, directory.0)).is_none()
+            }
             SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
             Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
             Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,

@@ -21,6 +21,7 @@ pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step
             let request = MdsRequest::Create { parent, name: name.clone(), kind, mode, uid, gid, rdev: 0, lease };
             meta.refuse_without_room(&request).map_or(Ok(()), Err)?;
             meta.refuse_if_protected(&request)?;
+            crate::directory_quotas::note_deferred_create(meta, client, parent);
             let new = NewInode { kind, mode, uid, gid, rdev: 0, text: Vec::new() };
             meta.create_as(client, (parent, &name), (Some(inode), new), lease, now_ns)?
         }

@@ -83,6 +83,7 @@ pub(super) fn describe<K: Kv>(meta: &Meta<K>, id: InodeId, question: &Question) 
         class: inode.as_ref().and_then(|inode| packing_class(meta, id, inode)),
         ..Description::default()
     };
+    description.class.take_if(|_| !crate::directory_quotas::allows_deferral(meta, id));
     description.own = inode.map(|inode| node(meta, id, &inode));
     if description.own.is_none() && *question != Question::Nothing {
         return Err(posix(errno::ENOENT));

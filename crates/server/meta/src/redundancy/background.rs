@@ -56,6 +56,7 @@ impl<K: Kv> Meta<K> {
         self.run_stripes();
         self.run_garbage(chunks);
         self.run_drops(chunks);
+        crate::directory_quotas::run(self, chunks);
         self.run_exclusions();
         self.run_surveys();
         self.run_retarget(chunks);
@@ -80,6 +81,7 @@ impl<K: Kv> Meta<K> {
             || any(keys::DROP)
             || self.is_excluding()
             || any(keys::SURVEY)
+            || crate::directory_quotas::has_work(self)
             || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing))
     }
 

@@ -129,6 +129,12 @@ pub const POINTER: u8 = b'#';
 pub const MEMBER: u8 = b'$';
 /// Pack that has space and no writer: key of its class, pack.
 pub const SPARE_PACK: u8 = b'%';
+/// Quota of a directory: inode.
+pub const QUOTA: u8 = b'(';
+/// What an inode is charged to quotas: inode; inode 0: where the sweep for void shares goes on.
+pub const CHARGE: u8 = b')';
+/// Directory that the first count of a quota has not finished: generation of the quota, inode.
+pub const QUOTA_COUNT: u8 = b'*';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

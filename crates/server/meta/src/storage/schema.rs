@@ -2,6 +2,7 @@
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
+use crate::directory_quotas::{Charge, Quota, QuotaId};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::moves::Move;
 use crate::nodes::{lineage::Known, removal::Survey};
@@ -91,4 +92,8 @@ records! {
     VolumeExtras,
     // The cursor of a relocation.
     (VolumeId, u64, bool),
+    Charge,
+    Quota,
+    // The cursor of the first count of a quota.
+    (QuotaId, Vec<u8>),
 }

@@ -81,6 +81,7 @@ impl<K: Kv> Meta<K> {
                 assert!(lease.shared.is_empty(), "I6: {volume} granted exclusively beside shared holders");
                 lease.exclusive = Some(client);
                 lease.unclean = true;
+                self.quotas.note_writer(client, volume);
             }
             LeaseMode::Shared => lease.shared.push(client),
         }

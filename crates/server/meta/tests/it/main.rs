@@ -2,6 +2,7 @@
 
 mod backlog;
 mod bugs;
+mod directory_quotas;
 mod health_events;
 mod leases;
 mod mds_health;

@@ -895,3 +895,22 @@ fn listings_that_cannot_be_of_one_cluster_are_refused() {
     let other = Listing { cluster: ClusterId([8; 16]), ..one };
     assert!(matches!(refused(&[other], Some(backup)), RecoverError::OtherBackup { .. }));
 }
+
+#[test]
+fn quotas_come_back_with_a_backup_and_count_what_was_found_beside_it() {
+    use crate::directory_quotas::Tree;
+    let mut tree = Tree::new();
+    let directory = tree.directory(InodeId::ROOT, "q");
+    tree.limit(directory, 100, 0);
+    tree.limit(InodeId::ROOT, 1000, 0);
+    tree.file(directory, "known", 5);
+    let backup = state(&mut tree.world);
+    let found = |cs| Listing { copies: vec![copy(900, VolumeId(900), 0, 1)], ..listing(CsId(cs)) };
+    let mut tree = Tree::over(must(&options(), &[1025, 1026, 1027].map(found), Some(backup)).0);
+    tree.world.meta.check();
+    // A directory that appears with its entries is counted in the background.
+    tree.world.tick(1);
+    tree.world.meta.check();
+    // The root also has `recovered`, with a file of three blocks.
+    assert_eq!((tree.used(directory), tree.used(InodeId::ROOT)), ((5, 1), (8, 4)));
+}

@@ -4,6 +4,7 @@ pub(crate) mod alerts;
 mod attachments;
 mod cluster;
 mod config;
+mod directories;
 mod drives;
 mod events;
 mod ha;
@@ -53,6 +54,7 @@ fn api() -> OpenApiRouter<App> {
         volumes::routes(),
         snapshots::routes(),
         templates::routes(),
+        directories::routes(),
         keys::routes(),
         nodes::routes(),
         attachments::routes(),

@@ -56,6 +56,9 @@ fn without_dev_and_suid(arguments: &[String]) -> Vec<String> {
 /// Fails if the existing mount `entry` lacks a restriction that `options` has.
 fn check_restrictions(entry: &MountEntry, options: &MountOptions) -> Result<()> {
     let dir = options.mountpoint.display();
+    if entry.subdir() != options.subdir {
+        bail!("{dir} is already a mount of the directory {:?} of this cluster; unmount it first", entry.subdir());
+    }
     if !options.allow_other && entry.has("allow_other") {
         bail!("{dir} is already mounted with `allow_other`; unmount it first");
     }

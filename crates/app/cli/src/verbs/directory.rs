@@ -1,0 +1,223 @@
+//! `cairn directory …`: directories of the shared file system and their quotas, without a mount.
+
+use crate::context::Context;
+use crate::exit::usage;
+use crate::quote::escape;
+use crate::{confirm, units};
+use anyhow::{Result, bail};
+use cairn_admin::Local;
+use cairn_admin::directories::{self, Directory, NewDirectory};
+use cairn_admin::quotas::{self, Quota, QuotaChange};
+use cairn_types::{InodeId, format_size};
+use clap::Subcommand;
+use serde_json::json;
+
+/// Commands for directories. Paths start at the root of the cluster. `set-attr` changes a quota.
+#[derive(Subcommand, Clone, Debug)]
+pub enum DirectoryVerb {
+    /// Creates a directory.
+    Create {
+        /// Path inside the cluster.
+        path: String,
+        /// Also creates the directories above it that are missing.
+        #[arg(short = 'p', long)]
+        parents: bool,
+        /// Permission bits in octal [default: 0755].
+        #[arg(long)]
+        mode: Option<String>,
+        /// Numeric owner [default: 0].
+        #[arg(long)]
+        uid: Option<u32>,
+        /// Numeric group [default: 0].
+        #[arg(long)]
+        gid: Option<u32>,
+        /// Most bytes that the files below it may have allocated, such as 10G.
+        #[arg(long, value_name = "SIZE", value_parser = bytes_limit, allow_hyphen_values = true)]
+        quota_bytes: Option<u64>,
+        /// Most files and directories below it, such as 50000 or 50k.
+        #[arg(long, value_name = "N", value_parser = files_limit, allow_hyphen_values = true)]
+        quota_files: Option<u64>,
+    },
+    /// Shows a directory with its quota.
+    Info {
+        /// Path inside the cluster.
+        path: String,
+    },
+    /// Lists the directories that have a quota, with their usage.
+    Quotas,
+    /// Deletes a directory.
+    Delete {
+        /// Path inside the cluster.
+        path: String,
+        /// Also deletes everything below it.
+        #[arg(short = 'R', short_alias = 'r', long)]
+        recursive: bool,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+}
+
+/// Runs the command.
+pub fn run(context: &Context, verb: &DirectoryVerb) -> Result<()> {
+    match verb.clone() {
+        DirectoryVerb::Create { path, parents, mode, uid, gid, quota_bytes, quota_files } => {
+            let new = NewDirectory { path, parents, mode, uid, gid, quota_bytes, quota_files };
+            show(context, &context.with_local(async |local| Ok(directories::create(local, &new).await?))?);
+        }
+        DirectoryVerb::Info { path } => {
+            show(context, &context.with_local(async |local| Ok(directories::get(local, &path).await?))?);
+        }
+        DirectoryVerb::Quotas => list(context, &context.with_local(async |local| Ok(quotas::list(local).await?))?),
+        DirectoryVerb::Delete { path, recursive, yes } => delete(context, &path, recursive, yes)?,
+    }
+    Ok(())
+}
+
+fn show(context: &Context, directory: &Directory) {
+    if context.json() {
+        return println!("{:#}", json!(directory));
+    }
+    let Directory { path, inode, mode, uid, gid, quota } = directory;
+    println!("{}:\n  inode={inode}\n  mode={mode}\n  uid={uid}\n  gid={gid}", escape(path));
+    quota.iter().flat_map(pairs).for_each(|(key, value)| println!("  {key}={value}"));
+}
+
+fn list(context: &Context, quotas: &[Quota]) {
+    if context.json() {
+        return println!("{:#}", json!(quotas));
+    }
+    println!("{:>10} {:>10} {:>12} {:>12}  PATH", "USED", "QUOTA", "FILES", "FILE QUOTA");
+    for quota in quotas {
+        let used = format_size(quota.used_bytes).to_string();
+        let bytes = quota.quota_bytes.map_or("-".into(), |limit| format_size(limit).to_string());
+        let files = quota.quota_files.map_or("-".into(), |limit| limit.to_string());
+        let note = if quota.counting { " (still being counted)" } else { "" };
+        println!("{used:>10} {bytes:>10} {:>12} {files:>12}  {}{note}", quota.used_files, escape(&quota.path));
+    }
+}
+
+fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<()> {
+    if recursive && !yes {
+        let Directory { path, quota, .. } =
+            context.with_local(async |local| Ok(directories::get(local, path).await?))?;
+        let usage = quota.map(|it| format!(" ({} files, {})", it.used_files, format_size(it.used_bytes)));
+        match confirm::ask(&format!("Delete {path} and everything below it{}?", usage.unwrap_or_default()))? {
+            Some(true) => {}
+            Some(false) => bail!("nothing was deleted"),
+            None => bail!("deleting {} destroys the files below it; confirm with --yes", escape(&path)),
+        }
+    }
+    let outcome = context.with_local(async |local| match recursive {
+        true => Ok(directories::remove_tree(local, path).await?),
+        false => Ok(directories::remove(local, path).await?),
+    })?;
+    if context.json() {
+        println!("{:#}", json!(outcome));
+    } else if recursive {
+        eprintln!("{} files and directories deleted", outcome.removed);
+    }
+    Ok(())
+}
+
+fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    match text.trim().to_lowercase().as_str() {
+        "none" | "unlimited" | "off" => Ok(0),
+        text if text.starts_with(['-', '\u{2212}']) => Err("a limit cannot be negative; `none` removes it".to_owned()),
+        _ => parse(text.trim()),
+    }
+}
+
+fn bytes_limit(text: &str) -> Result<u64, String> {
+    limit(text, units::size)
+}
+
+fn files_limit(text: &str) -> Result<u64, String> {
+    limit(text, |text| {
+        let scaled = |ends: [char; 2], factor| Some((text.strip_suffix(ends)?.trim_end(), factor));
+        let (digits, factor) = scaled(['k', 'K'], 1000).or(scaled(['m', 'M'], 1_000_000)).unwrap_or((text, 1));
+        let count = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
+        count.ok_or_else(|| format!("`{}` is not a number of files; write 50000, 50k or 2M", escape(text)))
+    })
+}
+
+/// Takes the limits out of the words of `set-attr`. Returns them, if there are any, and the other words.
+pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec<String>)> {
+    let (mut change, mut others, mut own) = (QuotaChange::default(), Vec::new(), Vec::new());
+    for word in words {
+        let (key, value) = word.split_once('=').unwrap_or_default();
+        let key = key.trim_start_matches('/').trim().to_lowercase().replace('_', "-");
+        let invalid = |why| usage(format!("{key}: {why}"));
+        match key.as_str() {
+            "quota-bytes" => change.quota_bytes = Some(bytes_limit(value).map_err(invalid)?),
+            "quota-files" => change.quota_files = Some(files_limit(value).map_err(invalid)?),
+            _ if key.contains("quota") || matches!(key.as_str(), "max-bytes" | "max-files") => {
+                return Err(usage(format!("there is no attribute `{}`; use quota-bytes or quota-files", escape(&key))));
+            }
+            _ => {
+                others.push(word.clone());
+                continue;
+            }
+        }
+        own.push(word);
+    }
+    cairn_command::lists::warn_of_repeats(own);
+    Ok(((change != QuotaChange::default()).then_some(change), others))
+}
+
+/// Sets limits for `set-attr`, and warns when the directory already holds more.
+pub(super) async fn set_limits(local: &Local, inode: InodeId, path: &str, change: QuotaChange) -> Result<()> {
+    let Some(quota) = quotas::set(local, inode, path, change).await? else { return Ok(()) };
+    let is_over = |limit: Option<u64>, used| limit.is_some_and(|limit| used > limit);
+    if is_over(quota.quota_bytes, quota.used_bytes) || is_over(quota.quota_files, quota.used_files) {
+        let (path, bytes, files) = (escape(path), format_size(quota.used_bytes), quota.used_files);
+        eprintln!(
+            "warning: {path} already holds {bytes} in {files} files; nothing can be added until some are deleted"
+        );
+    }
+    if quota.counting {
+        eprintln!("note: what the directory holds is being counted; `cairn directory quotas` shows when that is done");
+    }
+    Ok(())
+}
+
+fn pairs(quota: &Quota) -> Vec<(String, String)> {
+    let limit = |limit: Option<u64>| limit.map_or("none".to_owned(), |limit| limit.to_string());
+    let all = [
+        ("quota-bytes", limit(quota.quota_bytes)),
+        ("quota-files", limit(quota.quota_files)),
+        ("used-bytes", quota.used_bytes.to_string()),
+        ("used-files", quota.used_files.to_string()),
+    ];
+    let counting = quota.counting.then(|| ("quota-counting", "true".to_owned()));
+    all.into_iter().chain(counting).map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+/// What `get-attr` shows of the innermost quota that applies to an inode.
+pub(super) async fn quota_pairs(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>> {
+    let Some((directory, quota)) = quotas::covering(local, inode).await?.into_iter().next() else {
+        return Ok(Vec::new());
+    };
+    let above = (directory != inode).then(|| ("quota-directory".to_owned(), quota.path.clone()));
+    Ok(above.into_iter().chain(pairs(&quota)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_read_as_people_type_them() {
+        let split = |line: &str| split_limits(&line.split(';').map(str::to_owned).collect::<Vec<_>>());
+        let (change, others) = split("Quota_Bytes=1.5 GiB;tier=1;quota-files=50k").unwrap();
+        assert_eq!(change, Some(QuotaChange { quota_bytes: Some(3 << 29), quota_files: Some(50_000) }));
+        assert_eq!(others, ["tier=1"]);
+        assert_eq!(split("quota-files=None").unwrap().0, Some(QuotaChange { quota_bytes: None, quota_files: Some(0) }));
+        assert_eq!(split("tier=1").unwrap().0, None);
+        for bad in
+            ["quota=1G", "quota-bytes=", "quota-bytes=-1", "quota-files=1,000", "quota-files=1.5", "quota-files=2G"]
+        {
+            assert!(split(bad).is_err(), "{bad}");
+        }
+    }
+}

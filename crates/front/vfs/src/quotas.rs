@@ -1,0 +1,199 @@
+//! Refuses writes that would exceed the quota of a directory. Design: `docs/design/quotas.md`.
+//!
+//! The metadata servers tell the holder of a file under a quota how many bytes it may have in all: its ceiling. A write
+//! below the ceiling costs nothing more. No write is refused by an old ceiling or by an estimate of its size.
+
+use crate::backend::CallDone;
+use crate::core::{Core, Done, Stat};
+use crate::file::blocks::CLOSE_ROUNDS_MAX;
+use crate::file::table::File;
+use crate::{Errno, completion};
+use cairn_env::block::{BlockOp, BlockReply};
+use cairn_stdx::FixedMap;
+use cairn_types::{BLOCK_SIZE_U64, InodeId};
+use cairn_wire::mds::quotas::{Covering, QuotaNews, QuotaReply, QuotaRequest};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A removed file is charged until its lease has gone back, which takes a moment. So a refusal right after a removal is
+/// checked again, so often and after this pause.
+const RETRIES_MAX: u32 = 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// What one mount has been told of quotas.
+#[derive(Default)]
+pub(crate) struct Quotas {
+    ceilings: RefCell<FixedMap<InodeId, Ceiling>>,
+    /// The cluster has quotas, or had some since the mount began.
+    pub is_in_use: Cell<bool>,
+    /// The tick at which this mount last removed a name.
+    pub removed_at: Cell<Option<u64>>,
+}
+
+struct Ceiling {
+    allocated_max: u64,
+    /// It came in this second, perhaps before the answer that opens the file.
+    is_new: bool,
+}
+
+impl Quotas {
+    pub fn hear(&self, news: QuotaNews) {
+        self.is_in_use.set(true);
+        if let QuotaNews::Ceiling { file, allocated_max } = news {
+            self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, is_new: true });
+        }
+    }
+
+    /// Once a second: forgets the ceilings of files that are no longer in use.
+    pub fn expire(&self, is_known: impl Fn(InodeId) -> bool) {
+        self.ceilings.borrow_mut().retain(|file, ceiling| std::mem::take(&mut ceiling.is_new) || is_known(*file));
+    }
+
+    fn allows(&self, file: &File, added: u64) -> bool {
+        let fits = |ceiling: &Ceiling| allocated(file).saturating_add(added) <= ceiling.allocated_max;
+        added == 0 || self.ceilings.borrow().get(&file.inode).is_none_or(fits)
+    }
+}
+
+fn retries(core: &Core) -> u32 {
+    if core.quotas.removed_at.get().is_some_and(|tick| core.now_tick.get() <= tick + 1) { RETRIES_MAX } else { 0 }
+}
+
+/// Sends a call, and repeats it if a quota refuses it right after a removal.
+pub(crate) fn send(core: &Rc<Core>, request: MdsRequest, done: CallDone) {
+    use MdsRequest::*;
+    let adds = matches!(request, Create { .. } | Symlink { .. } | CreateUnnamed(_) | Link { .. } | Rename { .. });
+    send_again(core, request, if adds { retries(core) } else { 0 }, done);
+}
+
+fn send_again(core: &Rc<Core>, request: MdsRequest, retries: u32, done: CallDone) {
+    if retries == 0 {
+        return core.backend.call(request, done);
+    }
+    let (owner, again) = (Rc::clone(core), request.clone());
+    let then = move |answer| match answer {
+        Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
+            cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+            send_again(&owner, again, retries - 1, done);
+        }),
+        answer => done(answer),
+    };
+    core.backend.call(request, Box::new(then));
+}
+
+/// Asks for the quotas of an inode.
+pub(crate) async fn covering(core: &Rc<Core>, inode: InodeId) -> Result<Covering, Errno> {
+    let request = MdsRequest::Quota(QuotaRequest::Get { inode });
+    match completion(|done| core.call(request, |_, answer| done(Ok(answer)))).await? {
+        Ok(MdsReply::Quota(QuotaReply::Covering(covering))) => Ok(covering),
+        Ok(other) => Err(core.unexpected(&other)),
+        Err(error) => Err(core.refused(&error)),
+    }
+}
+
+fn blocks_end(file: &File) -> u64 {
+    file.size().next_multiple_of(BLOCK_SIZE_U64)
+}
+
+/// Until a file is written, its count of blocks may not have been read. It is then taken to have no holes.
+fn allocated(file: &File) -> u64 {
+    if file.owned.get() { file.allocated.get() } else { blocks_end(file) }
+}
+
+/// The blocks of a range that lie within the file, as offset and length, and the bytes of those beyond its end.
+fn split(file: &File, (offset, len): (u64, u64)) -> ((u64, u64), u64) {
+    let start = offset - offset % BLOCK_SIZE_U64;
+    let end = offset.saturating_add(len).checked_next_multiple_of(BLOCK_SIZE_U64).unwrap_or(u64::MAX);
+    let middle = blocks_end(file).clamp(start, end);
+    ((start, middle - start), end - middle)
+}
+
+/// Runs `write`, unless filling `range` (offset and length) would exceed a quota.
+pub(crate) fn admit<T: 'static>(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    range: (u64, u64),
+    done: Done<T>,
+    write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
+) {
+    let is_counted = file.owned.get() || file.size() == 0 || file.holder.get().is_some();
+    if is_counted || !core.quotas.ceilings.borrow().contains_key(&file.inode) {
+        return admit_counted(core, file, range, done, write);
+    }
+    // The first report would otherwise count only this write, and free the rest of the file's charge for a while.
+    let (owner, file) = (Rc::clone(core), Rc::clone(file));
+    let inode = file.inode;
+    let then = move |stat: Result<Stat, Errno>| match stat {
+        Ok(stat) => {
+            if !file.owned.get() {
+                file.allocated.set(stat.attr.allocated.min(blocks_end(&file)));
+            }
+            admit_counted(&owner, &file, range, done, write);
+        }
+        Err(errno) => done(Err(errno)),
+    };
+    core.getattr(inode, Box::new(then));
+}
+
+fn admit_counted<T: 'static>(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    range: (u64, u64),
+    done: Done<T>,
+    write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
+) {
+    let ((_, inside), beyond) = split(file, range);
+    let added_max = beyond + if file.is_sparse() { inside } else { 0 };
+    // A write that is forwarded is checked by the holder.
+    if range.1 == 0 || core.quotas.allows(file, added_max) || file.holder.get().is_some() {
+        return write(core, done);
+    }
+    let (core, file) = (Rc::clone(core), Rc::clone(file));
+    cairn_env_real::runtime::spawn(async move {
+        let mut outcome = fits(&core, &file, range).await;
+        for _ in 0..retries(&core) {
+            if outcome == Ok(false) {
+                cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+                outcome = fits(&core, &file, range).await;
+            }
+        }
+        match outcome {
+            Ok(true) => write(&core, done),
+            Ok(false) => done(Err(Errno::EDQUOT)),
+            Err(errno) => done(Err(errno)),
+        }
+    });
+}
+
+/// Decides from exact figures.
+async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<bool, Errno> {
+    let (inside, beyond) = split(file, range);
+    let added = beyond + holes(core, file, inside).await?;
+    if added == 0 {
+        return Ok(true);
+    }
+    if file.is_estimated.get() {
+        core.count_blocks(file, CLOSE_ROUNDS_MAX).await?;
+    }
+    completion(|done| core.report(file, done)).await?;
+    let Some(allocated_max) = covering(core, file.inode).await?.allocated_max else {
+        core.quotas.ceilings.borrow_mut().remove(&file.inode);
+        return Ok(true);
+    };
+    core.quotas.hear(QuotaNews::Ceiling { file: file.inode, allocated_max });
+    let stored = completion(|done| core.getattr(file.inode, done)).await?.attr.allocated;
+    Ok(stored.min(blocks_end(file)).saturating_add(added) <= allocated_max)
+}
+
+/// The bytes of holes in whole blocks of a file.
+async fn holes(core: &Rc<Core>, file: &Rc<File>, (offset, len): (u64, u64)) -> Result<u64, Errno> {
+    if len == 0 || !file.is_sparse() || !file.is_exclusive() {
+        return Ok(0);
+    }
+    let op = BlockOp::Extents { offset, len: len.min(file.size().saturating_sub(offset)) };
+    let listed = completion(|done| core.io(file, LeaseMode::Exclusive, op, |_, result| done(result))).await?;
+    let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+    Ok(extents.iter().filter(|it| !it.data).map(|it| it.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
+}

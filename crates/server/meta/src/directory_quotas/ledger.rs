@@ -1,0 +1,157 @@
+//! Keeps the usage of quotas current.
+//!
+//! Every write of a directory entry or an inode is noted, and accounted for when its call has ended. So no operation
+//! can forget a quota, and the order of the writes within one does not matter.
+
+use super::{QuotaId, count, counting, key, quota, remove};
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Dentry, Inode};
+use cairn_types::{BLOCK_SIZE_U64, InodeId};
+use cairn_wire::mds::InodeKind;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What an inode is charged, and to which quotas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Charge {
+    pub bytes: u64,
+    /// How many names it has in each quota. A file without any name stays where it had its last, until it is freed.
+    pub shares: BTreeMap<QuotaId, u32>,
+}
+
+/// The writes that are not accounted for.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    /// The key of an entry, what it led to, and what it leads to now.
+    entries: Vec<(Vec<u8>, Option<Dentry>, Option<Dentry>)>,
+    inodes: BTreeSet<InodeId>,
+}
+
+/// The bytes that an inode costs. Holes are free.
+pub(super) fn cost(inode: &Inode) -> u64 {
+    if inode.kind == InodeKind::File { inode.allocated.min(inode.size.next_multiple_of(BLOCK_SIZE_U64)) } else { 0 }
+}
+
+/// The charge of an inode, without the shares of quotas that were removed.
+pub(super) fn charge<K: Kv>(meta: &Meta<K>, inode: InodeId) -> Charge {
+    let mut charge: Charge = meta.row(&keys::one(keys::CHARGE, inode.0)).unwrap_or_default();
+    charge.shares.retain(|id, _| meta.quotas.is_live(*id));
+    charge
+}
+
+/// The record of an inode that has not been freed.
+pub(super) fn living<K: Kv>(meta: &Meta<K>, id: InodeId) -> Option<Inode> {
+    meta.inode(id).ok().filter(|inode| inode.kind != InodeKind::Volume && !meta.is_garbage(id, inode))
+}
+
+pub(super) fn put_charge<K: Kv>(meta: &mut Meta<K>, inode: InodeId, charge: &Charge) {
+    let key = keys::one(keys::CHARGE, inode.0);
+    if charge.shares.is_empty() { meta.delete(&key) } else { meta.put_row(&key, charge) }
+}
+
+/// Changes the charge of an inode, and the usage of its quotas with it (Q1).
+fn change<K: Kv>(meta: &mut Meta<K>, inode: InodeId, edit: impl FnOnce(&Meta<K>, &mut Charge)) {
+    let old = charge(meta, inode);
+    let mut new = old.clone();
+    edit(meta, &mut new);
+    if new == old {
+        return;
+    }
+    put_charge(meta, inode, &new);
+    for id in old.shares.keys().chain(new.shares.keys()).collect::<BTreeSet<_>>() {
+        let part = |charge: &Charge| if charge.shares.contains_key(id) { (charge.bytes, 1) } else { (0, 0) };
+        let (before, after) = (part(&old), part(&new));
+        if before != after {
+            let mut row = quota(meta, *id);
+            // Clients report any number they like, so a sum may wrap. It is right again when that file goes.
+            row.used.bytes = row.used.bytes.wrapping_sub(before.0).wrapping_add(after.0);
+            row.used.files = row.used.files + after.1 - before.1;
+            meta.put_row(&key(id.directory), &row);
+        }
+    }
+}
+
+/// Counts one name of an inode in these quotas.
+pub(super) fn add_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Dentry) {
+    let (inode, mut joined) = (living(meta, entry.inode), Vec::new());
+    change(meta, entry.inode, |_, charge| {
+        charge.bytes = inode.as_ref().map_or(0, cost);
+        for id in quotas {
+            let names = charge.shares.entry(*id).or_default();
+            if entry.kind != InodeKind::Directory {
+                *names += 1;
+            } else if std::mem::replace(names, 1) == 0 {
+                joined.push(*id);
+            }
+        }
+    });
+    if inode.is_some_and(|inode| inode.size > 0) {
+        joined.into_iter().for_each(|id| count::queue(meta, id, entry.inode));
+    }
+}
+
+/// A directory keeps its shares until it is freed (Q3).
+fn remove_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Dentry) {
+    if entry.kind != InodeKind::Directory {
+        change(meta, entry.inode, |_, charge| {
+            let counted = charge.shares.iter_mut().filter(|(id, _)| quotas.contains(id));
+            counted.for_each(|(_, names)| *names = names.saturating_sub(1));
+        });
+    }
+}
+
+/// Charges a file that is created without a name to the quotas of its directory.
+pub(crate) fn add_unnamed<K: Kv>(meta: &mut Meta<K>, directory: InodeId, file: InodeId) {
+    if !meta.quotas.is_empty() {
+        let quotas = counting(meta, directory);
+        change(meta, file, |_, charge| charge.shares.extend(quotas.into_iter().map(|id| (id, 0))));
+    }
+}
+
+/// A truncation may come without a new count of blocks. The old one would be charged again when the file is extended.
+pub(crate) fn clamp_allocated<K: Kv>(meta: &Meta<K>, file: InodeId, inode: &mut Inode) {
+    if !meta.quotas.is_empty() && !charge(meta, file).shares.is_empty() {
+        inode.allocated = cost(inode);
+    }
+}
+
+/// Notes a row that is about to be written or deleted.
+pub(crate) fn note_row<K: Kv>(meta: &mut Meta<K>, key: &[u8], value: Option<&[u8]>) {
+    match key[0] {
+        _ if meta.quotas.is_empty() => {}
+        keys::INODE => drop(meta.quotas.journal.inodes.insert(InodeId(keys::number(key, 1)))),
+        keys::DENTRY => {
+            let old = meta.record(key);
+            meta.quotas.journal.entries.push((key.to_vec(), old, value.map(decode_record)));
+        }
+        _ => {}
+    }
+}
+
+/// Accounts for all that was noted.
+pub(crate) fn settle<K: Kv>(meta: &mut Meta<K>) {
+    let Journal { entries, mut inodes } = std::mem::take(&mut meta.quotas.journal);
+    for (key, old, new) in entries {
+        let mut quotas = counting(meta, InodeId(keys::number(&key, 1)));
+        quotas.retain(|id| count::has_passed(meta, *id, &key));
+        if !quotas.is_empty() {
+            old.into_iter().for_each(|entry| remove_name(meta, &quotas, entry));
+            new.into_iter().for_each(|entry| add_name(meta, &quotas, entry));
+            inodes.extend(old.map(|entry| entry.inode));
+        }
+    }
+    for id in inodes {
+        change(meta, id, |meta, charge| match (!charge.shares.is_empty()).then(|| living(meta, id)).flatten() {
+            Some(inode) => {
+                charge.bytes = cost(&inode);
+                charge.shares.retain(|_, names| *names > 0 || inode.nlink == 0);
+            }
+            None => charge.shares.clear(),
+        });
+        if meta.quotas.of(id).is_some() && meta.named_directory(id).is_err() {
+            remove(meta, id);
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Directories of the shared file system, by path and without a mount.
+//!
+//! A path starts at the root of the cluster, with or without its first slash. It has no `..`, and symbolic links in it
+//! are not followed, so that whoever may write below a directory cannot redirect an operation on it.
+
+use crate::quotas::{self, Quota, QuotaChange};
+use crate::{Error, Local, Result};
+use cairn_types::InodeId;
+use cairn_wire::mds::quotas::QUOTA_PATH_MAX;
+use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
+use utoipa::ToSchema;
+
+const DEFAULT_MODE: u32 = 0o755;
+/// Entries that are listed at once, and those that are being removed at once.
+const PAGE_MAX: u32 = 1000;
+const REMOVALS_MAX: usize = 64;
+/// How often a removal finds new entries in a directory that it has emptied, before it gives up.
+const REFILLS_MAX: u32 = 8;
+
+/// A directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Directory {
+    /// Its path from the root of the cluster.
+    pub path: String,
+    /// Its inode number, which is never used again.
+    pub inode: u64,
+    /// Permission bits in octal, such as `0755`.
+    pub mode: String,
+    /// Its owner.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+    /// Its own quota. Those of the directories above it apply too.
+    pub quota: Option<Quota>,
+}
+
+/// A directory to create.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDirectory {
+    /// Its path from the root of the cluster.
+    #[schema(example = "/projects/alpha")]
+    pub path: String,
+    /// Also creates the directories above it that are missing. They belong to root and have mode 0755.
+    #[serde(default)]
+    pub parents: bool,
+    /// Permission bits in octal; 0755 by default.
+    #[schema(example = "0755")]
+    pub mode: Option<String>,
+    /// Its owner; root by default.
+    pub uid: Option<u32>,
+    /// Its group; root by default.
+    pub gid: Option<u32>,
+    /// Most bytes that the files below it may have allocated; 0 for no limit.
+    pub quota_bytes: Option<u64>,
+    /// Most files and directories below it; 0 for no limit.
+    pub quota_files: Option<u64>,
+}
+
+/// The outcome of [`remove_tree`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct RemovedTree {
+    /// Names that were removed, including that of the directory.
+    pub removed: u64,
+}
+
+fn names_of(path: &str) -> Result<Vec<&str>> {
+    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    let problem = match () {
+        () if path.is_empty() => "the path is empty; the root of the cluster is `/`".to_owned(),
+        () if path.len() >= QUOTA_PATH_MAX => format!("a path has at most {} bytes", QUOTA_PATH_MAX - 1),
+        () if path.contains('\0') => "a path cannot contain a NUL character".to_owned(),
+        () if names.contains(&"..") => format!("{path:?} contains `..`; give the path from the root of the cluster"),
+        () if names.iter().any(|name| name.len() > NAME_MAX) => format!("a name has at most {NAME_MAX} bytes"),
+        () => return Ok(names),
+    };
+    Err(Error::Invalid(problem))
+}
+
+fn joined(names: &[&str]) -> String {
+    format!("/{}", names.join("/"))
+}
+
+pub(crate) fn is(error: &MdsError, kind: ErrorKind) -> bool {
+    matches!(error, MdsError::Posix(errno) if std::io::Error::from_raw_os_error(*errno).kind() == kind)
+}
+
+/// An error that names the path which an errno is about.
+pub(crate) fn explained(error: MdsError, path: &str) -> Error {
+    match error {
+        _ if is(&error, ErrorKind::NotFound) => Error::NotFound(format!("directory {path:?} does not exist")),
+        _ if is(&error, ErrorKind::AlreadyExists) => Error::Exists(format!("{path:?} exists already")),
+        _ if is(&error, ErrorKind::NotADirectory) => Error::Invalid(format!("{path:?} is not a directory")),
+        _ if is(&error, ErrorKind::PermissionDenied) => {
+            Error::Refused(format!("{path:?} or its directory is immutable or append-only; see lsattr(1)"))
+        }
+        MdsError::Posix(_) => Error::Refused(format!("{path:?}: {error}")),
+        other => other.into(),
+    }
+}
+
+pub(crate) async fn attr(local: &Local, request: MdsRequest) -> Result<Attr, MdsError> {
+    match local.client.call(request).await? {
+        MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. } => Ok(attr),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// A page of the entries of a directory, and whether it is the last.
+pub(crate) async fn entries(local: &Local, inode: InodeId, cookie: u64) -> Result<(Vec<DirEntry>, bool), MdsError> {
+    match local.client.call(MdsRequest::ReadDir { inode, cookie, limit: PAGE_MAX, attributes: false }).await? {
+        MdsReply::Entries { entries, end } => Ok((entries, end)),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+    }
+}
+
+fn mkdir(parent: InodeId, name: &str, (mode, uid, gid): (u32, u32, u32)) -> MdsRequest {
+    MdsRequest::Create { parent, name: name.into(), kind: InodeKind::Directory, mode, uid, gid, rdev: 0, lease: false }
+}
+
+/// The directory at the end of `names`. With `creates`, those that are missing are made.
+async fn walk(local: &Local, names: &[&str], creates: bool) -> Result<Attr> {
+    let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
+    for (depth, name) in names.iter().enumerate() {
+        let (path, lookup) = (joined(&names[..=depth]), MdsRequest::Lookup { parent: at.inode, name: (*name).into() });
+        let mut found = attr(local, lookup.clone()).await;
+        if creates && found.as_ref().is_err_and(|error| is(error, ErrorKind::NotFound)) {
+            found = match attr(local, mkdir(at.inode, name, (DEFAULT_MODE, 0, 0))).await {
+                Err(error) if is(&error, ErrorKind::AlreadyExists) => attr(local, lookup).await,
+                made => made,
+            };
+        }
+        at = found.map_err(|error| explained(error, &path))?;
+        match at.kind {
+            InodeKind::Directory => {}
+            InodeKind::Symlink => return Err(Error::Invalid(format!("{path:?} is a symbolic link, not a directory"))),
+            _ => return Err(Error::Invalid(format!("{path:?} is not a directory"))),
+        }
+    }
+    Ok(at)
+}
+
+fn described(path: String, attr: &Attr, quota: Option<Quota>) -> Directory {
+    Directory { path, inode: attr.inode.0, mode: format!("{:04o}", attr.mode), uid: attr.uid, gid: attr.gid, quota }
+}
+
+fn parse_mode(text: &str) -> Result<u32> {
+    let mode = u32::from_str_radix(text.trim(), 8).ok().filter(|mode| *mode <= 0o7777);
+    mode.ok_or_else(|| Error::Invalid(format!("{text:?} is not a mode; write octal digits, as in 0755")))
+}
+
+/// One directory, with its quota and usage.
+pub async fn get(local: &Local, path: &str) -> Result<Directory> {
+    let names = names_of(path)?;
+    let (attr, path) = (walk(local, &names, false).await?, joined(&names));
+    let quota = quotas::own(local, attr.inode, &path).await?;
+    Ok(described(path, &attr, quota))
+}
+
+/// Creates a directory. Fails with [`Error::Exists`] if the name is taken, and then changes nothing.
+pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
+    let (names, mode) = (names_of(&new.path)?, new.mode.as_deref().map_or(Ok(DEFAULT_MODE), parse_mode)?);
+    let path = joined(&names);
+    let Some((name, above)) = names.split_last() else { return Err(Error::Exists("\"/\" exists already".into())) };
+    let change = QuotaChange { quota_bytes: new.quota_bytes, quota_files: new.quota_files };
+    let has_quota = new.quota_bytes.max(new.quota_files) > Some(0);
+    if has_quota {
+        quotas::check(local, change).await?;
+    }
+    let parent = walk(local, above, new.parents).await?.inode;
+    let request = mkdir(parent, name, (mode, new.uid.unwrap_or(0), new.gid.unwrap_or(0)));
+    let attr = attr(local, request).await.map_err(|error| explained(error, &path))?;
+    if !has_quota {
+        return Ok(described(path, &attr, None));
+    }
+    match quotas::set(local, attr.inode, &path, change).await {
+        Ok(quota) => Ok(described(path, &attr, quota)),
+        Err(error) => match local.client.call(MdsRequest::Rmdir { parent, name: (*name).into() }).await {
+            Ok(_) => Err(error),
+            Err(_) => Err(Error::Partial(Box::new(error))),
+        },
+    }
+}
+
+/// Changes the limits of a directory. A limit may be lower than the usage.
+pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result<Directory> {
+    let names = names_of(path)?;
+    let (attr, path) = (walk(local, &names, false).await?, joined(&names));
+    let quota = quotas::set(local, attr.inode, &path, change).await?;
+    Ok(described(path, &attr, quota))
+}
+
+/// Removes an empty directory.
+pub async fn remove(local: &Local, path: &str) -> Result<RemovedTree> {
+    let Level { parent, name, path, .. } = top(local, path).await?;
+    match local.client.call(MdsRequest::Rmdir { parent, name }).await {
+        Ok(_) => Ok(RemovedTree { removed: 1 }),
+        Err(error) if is(&error, ErrorKind::DirectoryNotEmpty) => Err(Error::Refused(format!("{path:?} is not empty"))),
+        Err(error) => Err(explained(error, &path)),
+    }
+}
+
+/// A directory that is being removed.
+struct Level {
+    parent: InodeId,
+    name: Vec<u8>,
+    inode: InodeId,
+    path: String,
+    refills: u32,
+}
+
+async fn top(local: &Local, path: &str) -> Result<Level> {
+    let names = names_of(path)?;
+    let Some(name) = names.last() else { return Err(Error::Refused("the root directory cannot be deleted".into())) };
+    let (inode, path) = (walk(local, &names, false).await?.inode, joined(&names));
+    let parent = attr(local, MdsRequest::Parent { inode }).await.map_err(|error| explained(error, &path))?.inode;
+    Ok(Level { parent, name: (*name).into(), inode, path, refills: 0 })
+}
+
+/// Removes a directory with everything below it. If that is interrupted, it can be repeated.
+pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
+    let (mut stack, mut removed) = (vec![top(local, path).await?], 0);
+    while let Some(level) = stack.pop() {
+        if let Err(error) = remove_some(local, level, &mut stack, &mut removed).await {
+            return Err(if removed > 0 { Error::Partial(Box::new(error)) } else { error });
+        }
+    }
+    Ok(RemovedTree { removed })
+}
+
+/// Removes one page of entries, or else the directory. What is left to do goes onto `stack`.
+async fn remove_some(local: &Local, mut level: Level, stack: &mut Vec<Level>, removed: &mut u64) -> Result<()> {
+    let (parent, path) = (level.inode, level.path.clone());
+    let page = match entries(local, parent, 0).await {
+        Err(error) if is(&error, ErrorKind::NotFound) => return Ok(()),
+        listed => listed?.0,
+    };
+    if page.is_empty() {
+        match local.client.call(MdsRequest::Rmdir { parent: level.parent, name: level.name.clone() }).await {
+            Ok(_) => *removed += 1,
+            Err(error) if is(&error, ErrorKind::NotFound) => {}
+            Err(error) if !is(&error, ErrorKind::DirectoryNotEmpty) => return Err(explained(error, &path)),
+            Err(_) if level.refills == REFILLS_MAX => {
+                return Err(Error::Refused(format!("files are still being created in {path:?}; stop their writer")));
+            }
+            Err(_) => {
+                level.refills += 1;
+                stack.push(level);
+            }
+        }
+        return Ok(());
+    }
+    stack.push(level);
+    let below = |name: &[u8]| format!("{path}/{}", String::from_utf8_lossy(name));
+    let (directories, files): (Vec<_>, Vec<_>) = page.into_iter().partition(|it| it.kind == InodeKind::Directory);
+    let unlink = async |DirEntry { name, .. }| match local
+        .client
+        .call(MdsRequest::Unlink { parent, name: name.clone() })
+        .await
+    {
+        Ok(_) => Ok(1),
+        Err(error) if is(&error, ErrorKind::NotFound) => Ok(0),
+        Err(error) => Err(explained(error, &below(&name))),
+    };
+    let mut unlinks = stream::iter(files).map(unlink).buffer_unordered(REMOVALS_MAX);
+    while let Some(count) = unlinks.try_next().await? {
+        *removed += count;
+    }
+    let level = |DirEntry { name, inode, .. }| Level { parent, path: below(&name), name, inode, refills: 0 };
+    stack.extend(directories.into_iter().map(level));
+    Ok(())
+}

@@ -1,0 +1,186 @@
+//! Quotas of directories. [`crate::directories`] has the operations that take a path.
+
+use crate::directories::{attr, entries, explained, is};
+use crate::{Error, Local, Result};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, Level};
+use cairn_wire::mds::quotas::{QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QuotaInfo, QuotaReply, QuotaRequest};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use utoipa::ToSchema;
+
+/// The highest limit. It is that of the size of a file.
+pub const LIMIT_MAX: u64 = cairn_meta::SIZE_MAX;
+
+/// The quota of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = DirectoryQuota)]
+pub struct Quota {
+    /// The path of the directory from the root of the cluster.
+    pub path: String,
+    /// Most bytes that the files below it may have allocated; null for no limit.
+    pub quota_bytes: Option<u64>,
+    /// Most files and directories below it; null for no limit.
+    pub quota_files: Option<u64>,
+    /// Bytes that its files have allocated, before redundancy.
+    pub used_bytes: u64,
+    /// Files and directories below it.
+    pub used_files: u64,
+    /// What the directory held before it got the quota is still being counted, so the usage is too low.
+    pub counting: bool,
+}
+
+/// A change to the limits of a directory. An absent limit stays as it is. Without limits, the quota is removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = DirectoryQuotaChange)]
+pub struct QuotaChange {
+    /// Most bytes that the files below it may have allocated, at least 4096; 0 for no limit.
+    pub quota_bytes: Option<u64>,
+    /// Most files and directories below it; 0 for no limit.
+    pub quota_files: Option<u64>,
+}
+
+fn described(path: String, info: &QuotaInfo) -> Quota {
+    let limit = |limit: u64| (limit > 0).then_some(limit);
+    Quota {
+        path,
+        quota_bytes: limit(info.limit.bytes),
+        quota_files: limit(info.limit.files),
+        used_bytes: info.used.bytes,
+        used_files: info.used.files,
+        counting: info.is_counting,
+    }
+}
+
+async fn is_available(local: &Local) -> Result<bool> {
+    match local.client.call(MdsRequest::Levels).await? {
+        MdsReply::Levels { cluster, .. } => Ok(cluster >= Level::QUOTAS),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// Refuses limits that are out of range, and a cluster that cannot have quotas yet.
+pub async fn check(local: &Local, change: QuotaChange) -> Result<()> {
+    if let Some(bytes @ 1..BLOCK_SIZE_U64) = change.quota_bytes {
+        let text = format!("a quota of {bytes} bytes holds no file; the least is {BLOCK_SIZE_U64}, and 0 removes it");
+        return Err(Error::Invalid(text));
+    }
+    if change.quota_bytes.max(change.quota_files) > Some(LIMIT_MAX) {
+        return Err(Error::Invalid(format!("a limit is at most {LIMIT_MAX}")));
+    }
+    if !is_available(local).await? {
+        let text = "quotas of directories need a cluster that is finalized to release 0.3; see `cairn upgrade`";
+        return Err(Error::Refused(text.into()));
+    }
+    Ok(())
+}
+
+async fn ask(local: &Local, request: QuotaRequest) -> Result<Vec<QuotaInfo>, MdsError> {
+    match local.client.call(MdsRequest::Quota(request)).await? {
+        MdsReply::Quota(QuotaReply::Covering(covering)) => Ok(covering.quotas),
+        MdsReply::Quota(QuotaReply::List(page)) => Ok(page),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+    }
+}
+
+fn own_of(covering: &[QuotaInfo], directory: InodeId, path: &str) -> Option<Quota> {
+    covering.first().filter(|info| info.directory == directory).map(|info| described(path.to_owned(), info))
+}
+
+/// The quota of the directory `inode` itself, which is at `path`.
+pub(crate) async fn own(local: &Local, inode: InodeId, path: &str) -> Result<Option<Quota>> {
+    if !is_available(local).await? {
+        return Ok(None);
+    }
+    let covering = ask(local, QuotaRequest::Get { inode }).await.map_err(|error| explained(error, path))?;
+    Ok(own_of(&covering, inode, path))
+}
+
+/// Changes the limits of the directory `inode`, which is at `path`, and returns its quota.
+pub async fn set(local: &Local, inode: InodeId, path: &str, change: QuotaChange) -> Result<Option<Quota>> {
+    check(local, change).await?;
+    let (stored, bytes, files) = (path.bytes().take(QUOTA_PATH_MAX).collect(), change.quota_bytes, change.quota_files);
+    let covering = ask(local, QuotaRequest::Set { directory: inode, path: stored, bytes, files }).await;
+    Ok(own_of(&covering.map_err(|error| explained(error, path))?, inode, path))
+}
+
+/// The quotas that apply to a file or directory, innermost first, each with the inode of its directory.
+pub async fn covering(local: &Local, inode: InodeId) -> Result<Vec<(InodeId, Quota)>> {
+    if !is_available(local).await? {
+        return Ok(Vec::new());
+    }
+    with_paths(local, ask(local, QuotaRequest::Get { inode }).await?).await
+}
+
+/// All quotas, by path.
+pub async fn list(local: &Local) -> Result<Vec<Quota>> {
+    let (mut infos, mut has_more) = (Vec::<QuotaInfo>::new(), is_available(local).await?);
+    while has_more {
+        let page = ask(local, QuotaRequest::List { after: infos.last().map_or(InodeId(0), |it| it.directory) }).await?;
+        has_more = page.len() == QUOTA_PAGE_MAX;
+        infos.extend(page);
+    }
+    let mut quotas: Vec<Quota> = with_paths(local, infos).await?.into_iter().map(|(_, quota)| quota).collect();
+    quotas.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(quotas)
+}
+
+/// The path of a directory from the root of the cluster.
+pub async fn path_of(local: &Local, directory: InodeId) -> Result<String> {
+    Paths::default().find(local, directory).await.map_err(|error| match error {
+        _ if is(&error, ErrorKind::NotADirectory) => Error::Invalid("it is not a directory".into()),
+        other => other.into(),
+    })
+}
+
+async fn with_paths(local: &Local, infos: Vec<QuotaInfo>) -> Result<Vec<(InodeId, Quota)>> {
+    let (mut paths, mut quotas) = (Paths::default(), Vec::new());
+    for info in infos {
+        let path = match &info.path {
+            Some(path) => Ok(String::from_utf8_lossy(path).into_owned()),
+            None => paths.find(local, info.directory).await,
+        };
+        match path {
+            Ok(path) => quotas.push((info.directory, described(path, &info))),
+            // It was removed meanwhile.
+            Err(MdsError::Posix(_) | MdsError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(quotas)
+}
+
+/// The parents and names of directories. A directory does not know its name, so its parent is listed, and only once.
+#[derive(Default)]
+struct Paths(BTreeMap<InodeId, (InodeId, Vec<u8>)>);
+
+impl Paths {
+    async fn find(&mut self, local: &Local, directory: InodeId) -> Result<String, MdsError> {
+        let (mut names, mut at) = (Vec::new(), directory);
+        while at != InodeId::ROOT {
+            if !self.0.contains_key(&at) {
+                self.list(local, attr(local, MdsRequest::Parent { inode: at }).await?.inode).await?;
+            }
+            // Renames between two listings can make a circle.
+            let known = self.0.get(&at).filter(|_| names.len() < self.0.len());
+            let (parent, name) = known.ok_or_else(|| MdsError::NotFound(format!("the directory {directory}")))?;
+            names.push(String::from_utf8_lossy(name).into_owned());
+            at = *parent;
+        }
+        names.reverse();
+        Ok(format!("/{}", names.join("/")))
+    }
+
+    async fn list(&mut self, local: &Local, parent: InodeId) -> Result<(), MdsError> {
+        let mut next = Some(0);
+        while let Some(cookie) = next {
+            let (page, is_last) = entries(local, parent, cookie).await?;
+            next = page.last().filter(|_| !is_last).map(|entry| entry.cookie);
+            let directories = page.into_iter().filter(|entry| entry.kind == InodeKind::Directory);
+            self.0.extend(directories.map(|entry| (entry.inode, (parent, entry.name))));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+// The quotas of directories, and the dialog that sets one.
+
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { bytes, count, exactSize, parseCount, parseSize } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { Meter, None } from "../../ui/display";
+import { TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { VolumeTabs } from "./Volumes";
+
+type Quota = Schemas["DirectoryQuota"];
+
+/** Usage changes without an event. */
+const REFRESH_MS = 5000;
+
+const UNLIMITED = <None>No limit</None>;
+
+/** The share of the limit that is closest to being reached. */
+function fullness({ used_bytes, quota_bytes, used_files, quota_files }: Quota): number {
+  return Math.max(quota_bytes ? used_bytes / quota_bytes : 0, quota_files ? used_files / quota_files : 0);
+}
+
+const COLUMNS: Columns<Quota> = [
+  { title: "Directory", cell: ({ path }) => <code>{path}</code> },
+  { title: "Used", width: 100, cell: (row) => bytes(row.used_bytes) },
+  { title: "Size limit", width: 110, cell: (row) => (row.quota_bytes ? bytes(row.quota_bytes) : UNLIMITED) },
+  { title: "Files", width: 100, cell: (row) => count(row.used_files) },
+  { title: "File limit", width: 110, cell: (row) => (row.quota_files ? count(row.quota_files) : UNLIMITED) },
+  {
+    title: "Full",
+    width: 150,
+    cell: (row) =>
+      row.counting ? <None>Counting</None> : <Meter label={`Usage of ${row.path}`} value={fullness(row)} total={1} />,
+  },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 90,
+    cell: (row) => (
+      <Action needs="operator" label={`Edit the quota of ${row.path}`} dialog={<EditQuota existing={row} />}>
+        Edit
+      </Action>
+    ),
+  },
+];
+
+export function Quotas() {
+  const quotas = useLive(["quotas"], [], () => everything((page) => api.GET("/quotas", page)), {
+    refetchInterval: REFRESH_MS,
+  });
+  const add = (
+    <Action needs="operator" primary dialog={<EditQuota />}>
+      Set quota
+    </Action>
+  );
+  const empty = (
+    <Empty title="No quotas">A quota limits the bytes and files below a directory of the shared file system.</Empty>
+  );
+  return (
+    <Page title="Volumes" actions={add}>
+      <VolumeTabs />
+      <Panel>
+        <Loaded query={quotas}>
+          {(rows) => (
+            <Table label="Directory quotas" columns={COLUMNS} rows={rows} rowKey={({ path }) => path} empty={empty} />
+          )}
+        </Loaded>
+      </Panel>
+    </Page>
+  );
+}
+
+function EditQuota({ existing }: { existing?: Quota }) {
+  const directory = useField(existing?.path ?? "");
+  const size = useField(existing?.quota_bytes ? exactSize(existing.quota_bytes) : "");
+  const files = useField(existing?.quota_files?.toString() ?? "");
+  const path = directory.value;
+  const body = {
+    quota_bytes: size.value.trim() === "" ? 0 : parseSize(size.value),
+    quota_files: files.value.trim() === "" ? 0 : parseCount(files.value),
+  };
+  const isRemoved = body.quota_bytes === 0 && body.quota_files === 0;
+  const pairs = [
+    `quota-bytes=${body.quota_bytes ? exactSize(body.quota_bytes) : "none"}`,
+    `quota-files=${body.quota_files ? body.quota_files : "none"}`,
+  ];
+  return (
+    <ActionDialog
+      title={existing ? `Quota of ${path}` : "Set a quota"}
+      submit="Save"
+      blocked={
+        (!path.startsWith("/") && "Enter a path that begins with a slash.") ||
+        (body.quota_bytes === undefined && "Enter a size such as 10G.") ||
+        (body.quota_files === undefined && "Enter a whole number of files.") ||
+        (isRemoved && !existing && "Enter a limit.")
+      }
+      command={cairn("set-attr -p", [path || "PATH", ...pairs])}
+      run={async () => {
+        await call(api.PATCH("/directories", { params: { query: { path } }, body }));
+        return isRemoved ? `Removed the quota of ${path}.` : `Set the quota of ${path}.`;
+      }}
+    >
+      {!existing && <TextField label="Directory" hint="Relative to the root of the cluster." {...directory} />}
+      <TextField label="Size limit" hint="Such as 10G, before redundancy. Empty for no limit." {...size} />
+      <TextField label="File limit" hint="Directories count too. Empty for no limit." {...files} />
+    </ActionDialog>
+  );
+}
