@@ -1,5 +1,6 @@
 //! Files with layers: clones, erasure coding and encryption.
 
+mod blocks;
 mod clones;
 mod packs;
 mod quotas;

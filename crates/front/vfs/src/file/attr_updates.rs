@@ -139,6 +139,11 @@ impl Core {
         file.owned.set(true);
         file.allocated.set(attr.allocated.min(size.next_multiple_of(4096)));
         file.mtime_ns.set(attr.mtime_ns);
+        if self.settings.counts_blocks && file.allocated.get() != attr.allocated {
+            // The metadata servers still have the old count. The next report carries the new one.
+            file.mtime_dirty.set(true);
+            self.dirty.borrow_mut().insert(file.inode);
+        }
         if let Some(volume) = file.held(LeaseMode::Shared) {
             // A volume forgets its map past the end when it shrinks. The metadata servers have dropped every chunk
             // there, also those allocated ahead of writes, so it has to shrink whatever it thought its size

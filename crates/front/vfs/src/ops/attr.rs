@@ -244,6 +244,7 @@ impl Core {
         }
         let dirty = self.take_dirty(&file);
         let allocated = dirty.allocated.map(|bytes| bytes.min(size.next_multiple_of(4096)));
+        let allocated = allocated.or((size == 0 && self.settings.counts_blocks).then_some(0));
         let mtime_ns = set.mtime_ns.or(Some(self.backend.wall_ns()));
         let set = SetAttr { size: Some(size), allocated, mtime_ns, ..set };
         self.change(file, set, dirty, done, move |core, file, attr| core.truncated(file, size, attr));
