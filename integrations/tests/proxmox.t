@@ -3,63 +3,16 @@
 
 use 5.036;
 
-use File::Basename qw(basename);
-use File::Temp     qw(tempdir);
-use FindBin        qw($Bin);
-use IPC::Open2     qw(open2);
-use JSON::PP       qw(decode_json encode_json);
-use POSIX          qw(_exit);
+use FindBin    qw($Bin);
+use IPC::Open2 qw(open2);
+use JSON::PP   qw(encode_json);
+use POSIX      qw(_exit);
 use Test::More;
 
-use PVE::Storage::Custom::CairnPlugin;
+use PVE::Tools qw(file_get_contents);
+use Support    qw($MIB $plugin $scfg $scratch cairn error_of io on_node units);
 
-sub PVE::Storage::APIVER () { return 13 }
-
-my $MIB     = 1 << 20;
-my $plugin  = 'PVE::Storage::Custom::CairnPlugin';
-my $scratch = tempdir('pve-XXXX', DIR => '/tmp', CLEANUP => 1);
-my $scfg    = { type => 'cairn', 'cairn-cluster' => $ENV{CAIRN_CLUSTER} };
-local $ENV{PATH} = "$Bin/proxmox:$ENV{PATH}";
 local $PVE::Storage::Custom::CairnPlugin::CLOSE_SECONDS = 300;
-
-# Makes the following calls those of a node, which has sockets and units of its own.
-sub on_node ($node) {
-    mkdir "$scratch/$node";
-    ## no critic (RequireLocalizedPunctuationVars)
-    $ENV{UNITS} = $PVE::Storage::Custom::CairnPlugin::RUN_DIR = "$scratch/$node";
-    return;
-}
-
-sub units () {
-    return glob "$scratch/*/*.pid";
-}
-
-END {
-    local $? = $?;
-    for my $unit (units()) {
-        on_node($unit =~ m{/(\w+)/[^/]+\z});
-        system "$Bin/proxmox/systemctl", 'stop', basename($unit, '.pid');
-    }
-}
-
-sub cairn (@words) {
-    open my $output, '-|', 'cairn', '--output=json', @words or die "$!\n";
-    my $text = do { local $/ = undef; <$output> };
-    close $output or die "cairn @words failed\n";
-    return $text && decode_json($text);
-}
-
-sub error_of ($work) {
-    return eval { $work->(); 1 } ? 'no error' : $@;
-}
-
-# Activates a disk, and runs commands of qemu-io on what `path` returns.
-sub io ($volname, $snap, @commands) {
-    $plugin->activate_volume('fast', $scfg, $volname, $snap);
-    my @mode = $snap || $volname =~ /^base/ ? '-r' : ();
-    my @quiet = map { ('-c', s/ / -q /r) } @commands;
-    return 0 == system 'qemu-io', '-f', 'raw', @mode, @quiet, scalar $plugin->path($scfg, $volname, 'fast', $snap);
-}
 
 # A guest: it keeps a disk open with the options of `qemu_blockdev_options`. Returns a function that runs a command.
 sub start_guest ($volname) {
@@ -77,6 +30,18 @@ sub start_guest ($volname) {
     };
 }
 
+# pvedaemon runs in taint mode, where what Cairn has printed cannot become a part of a command.
+sub check_in_taint_mode (@arguments) {
+    my $script = <<~'END';
+        ($ENV{PATH}, $PVE::Storage::Custom::CairnPlugin::RUN_DIR, my ($cluster, @rest)) = map { /(.*)/s } @ARGV;
+        delete @ENV{qw(IFS CDPATH ENV BASH_ENV TERM)};
+        PVE::Storage::Custom::CairnPlugin->volume_rollback_is_possible({ 'cairn-cluster' => $cluster }, 'fast', @rest);
+        END
+    my $path = "$Bin/proxmox:$ENV{CAIRN_QUICKSTART_DIR}/bin:/usr/bin:/bin";
+    my @perl = ($^X, '-T', "-I$Bin/proxmox", "-I$Bin/../proxmox", "-M$plugin", '-e', $script);
+    return 0 == system @perl, $path, $ENV{UNITS}, $scfg->{'cairn-cluster'}, @arguments;
+}
+
 sub volids (@filter) {
     return [map { $_->{volid} } $plugin->list_images('fast', $scfg, @filter)->@*];
 }
@@ -91,6 +56,28 @@ my $disk = $plugin->alloc_image('fast', $scfg, 100, 'raw', undef, 8 * 1024 - 1);
 is($disk,                                                  'vm-100-disk-0', 'a disk gets the first free name');
 is(scalar $plugin->volume_size_info($scfg, 'fast', $disk), 8 * $MIB,        'its size is rounded up');
 is_deeply(cairn(qw(volume info), "pve:fast:$disk")->{tags}, { vm => 'pve-100' }, 'it is tagged with its machine');
+
+subtest 'a size query' => sub {
+    my ($run, @commands) = \&PVE::Tools::run_command;
+    no warnings 'redefine';    ## no critic (ProhibitNoWarnings)
+    local *PVE::Storage::Custom::CairnPlugin::run_command = sub (@all) { push @commands, $all[0]; $run->(@all) };
+    $plugin->volume_size_info($scfg, 'fast', $disk);
+    is_deeply([map { "$_->@[3 .. $_->$#*]" } @commands], ["volume info --brief pve:fast:$disk"], 'asks for one volume');
+    like(error_of(sub { $plugin->volume_size_info($scfg, 'fast', 'vm-1-disk-0') }), qr/not exist/, 'or its absence');
+};
+
+subtest 'adding and changing a storage' => sub {
+    my $add = sub (%options) { error_of(sub { $plugin->on_add_hook('new', { $scfg->%*, %options }) }) };
+    cairn(qw(template create gold));
+    is($add->('cairn-template' => 'gold'), 'no error', 'a good one is accepted');
+    like($add->('cairn-cluster'  => 'absent'), qr/cannot use the Cairn cluster 'absent'/, 'an unknown cluster is not');
+    like($add->('cairn-template' => 'tin'),    qr/no template 'tin'/,                     'nor an unknown template');
+    like($add->('cairn-cluster' => 'absent', nodes => { here => 1 }), qr/absent/, 'also if it is limited to this node');
+    is($add->('cairn-cluster' => 'absent', nodes => { there => 1 }), 'no error', 'only its nodes need the cluster');
+    my $update = sub ($old, %new) { error_of(sub { $plugin->on_update_hook_full('new', $old, \%new, undef, {}) }) };
+    like($update->($scfg, 'cairn-template' => 'tin'), qr/no template/, 'a new template is checked');
+    is($update->({ 'cairn-cluster' => 'absent' }, disable => 1), 'no error', 'a storage can always be disabled');
+};
 
 subtest 'concurrent activations' => sub {
     my $activate = sub { error_of(sub { $plugin->activate_volume('fast', $scfg, $disk) }) ne 'no error' };
@@ -109,13 +96,17 @@ subtest 'live migration' => sub {
         like(error_of(sub { $plugin->volume_snapshot_rollback($scfg, 'fast', $disk, 'first') }), qr/in use/, 'busy');
     }
     ok($source->('write -P 2 0 4k'), 'a deactivation by another task does not take its disk');
-    like(error_of(sub { $plugin->volume_resize($scfg, 'fast', $disk, 16 * $MIB, 1) }), qr/shut/, 'no resize meanwhile');
+    my $check = sub { error_of(sub { $plugin->volume_rollback_is_possible($scfg, 'fast', $disk, 'first') }) };
+    is($check->(), 'no error', 'its own guest does not rule out a rollback');
+    ok(check_in_taint_mode($disk, 'first'), 'nor does it in pvedaemon');
     on_node('b');
+    like($check->(), qr/in use by 'nbd pve:fast:$disk' on/, 'the server of another node does');
     like(error_of(sub { $plugin->free_image('fast', $scfg, $disk) }), qr/in use/, 'no deletion from another node');
     my $target = start_guest($disk);
     ok($source->('write -P 3 4k 4k') && $target->('read -P 3 4k 4k'), 'the target sees what the source writes');
     $source->('quit');
     on_node('a');
+    like($check->(), qr/in use by/, 'that rules out a rollback too, although it holds no lease');
     $plugin->deactivate_volume('fast', $scfg, $disk);
     is(scalar(() = units()), 1, 'the server of the source has stopped');
     ok($target->('write -P 4 8k 4k') && $target->('read -P 2 0 4k'), 'the guest goes on');
@@ -129,6 +120,11 @@ subtest 'resize, snapshots and rollback' => sub {
     ok(io($disk, 'first', 'read -P 1 0 1M'),    'a snapshot is readable');
     like(error_of(sub { $plugin->volume_resize($scfg, 'fast', $disk, $MIB, 0) }), qr/shrink/, 'it never shrinks');
     $plugin->volume_snapshot($scfg, 'fast', $disk, 'second');
+    cairn(qw(nvme create foreign --start));
+    cairn(qw(nvme ns-add foreign), "pve:fast:$disk");
+    my $refusal = error_of(sub { $plugin->volume_rollback_is_possible($scfg, 'fast', $disk, 'first') });
+    like($refusal, qr/started subsystem foreign/, 'the check knows what else would refuse a rollback');
+    cairn(qw(nvme delete foreign --force));
     $plugin->volume_snapshot_rollback($scfg, 'fast', $disk, 'first');
     ok(io($disk, undef, 'read -P 1 0 1M'), 'a rollback passes a later snapshot');
     $plugin->volume_snapshot_rollback($scfg, 'fast', $disk, 'second');
@@ -139,6 +135,39 @@ subtest 'resize, snapshots and rollback' => sub {
     $plugin->volume_snapshot($scfg, 'fast', $disk, 'first');
     on_node('b');
     ok(io($disk, 'first', 'read -P 5 15M 4k'), 'a node does not serve an older snapshot of the same name');
+};
+
+sub export_disk ($volname, $snap = undef, $with_snapshots = 0) {
+    open my $stream, '>', "$scratch/stream" or die "$!\n";
+    $plugin->volume_export($scfg, 'fast', $stream, $volname, 'raw+size', $snap, undef, $with_snapshots);
+    close $stream or die "$!\n";
+    return file_get_contents("$scratch/stream");
+}
+
+# The stream arrives through a pipe, as it does from ssh.
+sub import_disk ($volname, $may_rename = 0) {
+    open my $stream, '-|', 'cat', "$scratch/stream" or die "$!\n";    ## no critic (RequireBriefOpen)
+    return $plugin->volume_import($scfg, 'fast', $stream, $volname, 'raw+size', undef, undef, 0, $may_rename);
+}
+
+subtest 'export and import' => sub {
+    my $content = "\2" x 4096 . "\3" x 4096 . "\4" x 4096 . "\1" x ($MIB - 12_288) . "\0" x (14 * $MIB);
+    my $stream  = pack('Q<', 16 * $MIB) . $content . "\5" x 4096 . "\0" x ($MIB - 4096);
+    is_deeply([$plugin->volume_export_formats($scfg, 'fast', $disk, undef, undef, 0)], ['raw+size'], 'the format');
+    is_deeply([$plugin->volume_import_formats($scfg, 'fast', $disk, undef, undef, 1)], [], 'has no snapshots');
+    like(error_of(sub { export_disk($disk, undef, 1) }), qr/no snapshots/, 'which are not dropped silently');
+    ok(export_disk($disk, 'second') eq $stream, 'a snapshot is exported');
+    ok(export_disk($disk) eq $stream,           'and a disk');
+    like(error_of(sub { import_disk($disk) }), qr/exists already/, 'an import overwrites nothing');
+    is(import_disk($disk, 1),           'fast:vm-100-disk-1',   'but may take another name');
+    is(import_disk('base-200-disk-3'), 'fast:base-200-disk-3', 'a template is imported');
+    ok(export_disk($_) eq $stream, "$_ has the content") for 'vm-100-disk-1', 'base-200-disk-3';
+    $plugin->free_image('fast', $scfg, $_) for 'vm-100-disk-1', 'base-200-disk-3';
+    for my $length (2 * $MIB, 3) {
+        truncate "$scratch/stream", $length or die "$!\n";
+        like(error_of(sub { import_disk('vm-200-disk-0') }), qr/stream ends/, "a stream of $length bytes is refused");
+    }
+    is_deeply(volids(200), [], 'and leaves no disk');
 };
 
 subtest 'templates and linked clones' => sub {

@@ -79,8 +79,35 @@ fn the_opennebula_drivers_clone_migrate_and_snapshot_disks() {
 
 #[test]
 fn the_proxmox_plug_in_serves_disks_to_qemu_on_two_nodes() {
-    needs!("prove", "qemu-io", "qemu-img");
+    needs!("prove", "qemu-io", "qemu-img", "nbdcopy");
     run_suite(&Cluster::start_sized(4 * HANGS, "512M"), "proxmox");
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_proxmox_plug_in_grows_the_disk_of_a_running_guest() {
+    needs!("prove", "qemu-io", "qemu-system-x86_64");
+    run_suite(&Cluster::start_sized(4 * HANGS, "512M"), "proxmox_resize");
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_proxmox_plug_in_maps_shared_devices_for_containers_and_tpm_state() {
+    needs!("perl");
+    let Some(program) = virtual_machine::find_program() else { return };
+    let cluster = Cluster::start_sized(4 * HANGS, "512M");
+    let perl = cluster.tool(
+        "perl",
+        &["-MCwd=realpath", "-e", r#"print join " ", map { realpath $_ } $^X, grep -d, @INC"#],
+        HANGS,
+    );
+    let commands = format!(
+        "mount -o remount,ro /share && CAIRN_CLUSTER=quickstart '/share{}' '{}' '{}' {perl}",
+        integrations_dir().join("tests/proxmox_devices.sh").display(),
+        process::binary().display(),
+        cluster.dir().join("etc").display(),
+    );
+    eprintln!("{}", virtual_machine::guest(&program, Path::new("/"), &commands).must_succeed("the guest"));
 }
 
 /// Has libvirt validate and parse a domain with these disks, and returns the domain as libvirt understood it.

@@ -11,11 +11,13 @@
 
 mod nbd;
 mod serving;
+mod shared;
 pub mod state;
 mod ublk;
 
 pub use nbd::{abandon, negotiate as negotiate_nbd};
 pub use serving::{ServeError, serve};
+pub use shared::serve_shared;
 
 use cairn_env::block::BlockDevice;
 use futures::future::LocalBoxFuture;

@@ -57,14 +57,19 @@ pub async fn serve<R: Record>(
     };
     store_baseline(&device, slot, state)?;
     let record = |state: &State| Batch::new().put_ephemeral(key, &describe(state));
+    let presented: (Rc<dyn BlockDevice>, _) = (Rc::new(device.clone()), Some(&device));
     let outcome = tokio::select! {
         error = device.failed() => Err(ServeError::Lost(error)),
-        outcome = present(&site.local.client, store, record, &device, (slot, state), stop) => outcome,
+        outcome = present(&site.local.client, store, record, presented, (slot, state), stop) => outcome,
     };
     device.suspend();
-    // The record would also end with the session, but `detach` must not return before it is gone.
-    let _ = tokio::time::timeout(PATIENCE_MAX, store.commit(Batch::new().delete(key))).await;
+    unpublish(store, key).await;
     outcome
+}
+
+/// The record would also end with the session, but `detach` must not return before it is gone.
+pub(crate) async fn unpublish(store: &Store, key: &str) {
+    let _ = tokio::time::timeout(PATIENCE_MAX, store.commit(Batch::new().delete(key))).await;
 }
 
 /// Until an upgrade is finalized the next server may be of release 0.2, which checks nothing without `lease`.
@@ -81,7 +86,7 @@ fn chain_of(state: &State) -> ChainOf {
     state.snapshot.map_or(ChainOf::Volume(VolumeId(state.volume)), |layer| ChainOf::Layer(LayerId(layer)))
 }
 
-async fn stop_requested(slot: &Slot, signal: impl Future<Output = ()>) {
+pub(crate) async fn stop_requested(slot: &Slot, signal: impl Future<Output = ()>) {
     let asked = async {
         while !slot.is_stopping() {
             tokio::time::sleep(WATCH_PERIOD).await;
@@ -107,16 +112,17 @@ async fn open(site: &Site, state: &State) -> Result<Attachment> {
 }
 
 /// Creates or takes over the kernel's device, and keeps it, the state and the record up to date until `stop`.
-async fn present(
+/// `exclusive` is the same volume as `device`, unless that is shared.
+pub(crate) async fn present(
     client: &LocalClient,
     store: &Store,
     record: impl Fn(&State) -> Batch,
-    device: &Attachment,
+    (device, exclusive): (Rc<dyn BlockDevice>, Option<&Attachment>),
     (slot, state): (&Slot, &mut State),
     mut stop: impl Future<Output = ()> + Unpin,
 ) -> Result<()> {
     let mut told_size = state.index.is_none().then(|| device.size());
-    let mut server = Server::start(state.driver, &state.id, state.index, Rc::new(device.clone()), slot.dir()).await?;
+    let mut server = Server::start(state.driver, &state.id, state.index, Rc::clone(&device), slot.dir()).await?;
     state.index = Some(server.index());
     slot.write(state)?;
     slot.link(state, &state.driver.node(server.index()))?;
@@ -134,8 +140,8 @@ async fn present(
         {
             tracing::warn!("the device of {} keeps its old size: {error}", state.name);
         }
-        if state.baseline != device.baseline() {
-            store_baseline(device, slot, state)?;
+        if let Some(exclusive) = exclusive.filter(|it| state.baseline != it.baseline()) {
+            store_baseline(exclusive, slot, state)?;
         }
         tokio::select! {
             biased;

@@ -52,6 +52,9 @@ pub struct State {
     pub snapshot: Option<u64>,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// Whether other hosts may write to the volume too.
+    #[serde(default)]
+    pub shared: bool,
     /// The kernel's driver.
     pub driver: Driver,
     /// Number of the kernel's device, once it exists.

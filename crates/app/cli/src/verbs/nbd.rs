@@ -1,6 +1,6 @@
 //! `cairn nbd serve`: volumes over the Network Block Device protocol.
 
-mod shared;
+pub(super) mod shared;
 
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;

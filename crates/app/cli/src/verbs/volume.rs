@@ -58,6 +58,9 @@ pub enum VolumeVerb {
         /// Counts the space however long that takes, instead of for 5 s.
         #[arg(long)]
         wait: bool,
+        /// Leaves out the space, the snapshots and the dependents, so that no chunk server is asked.
+        #[arg(long, conflicts_with = "wait")]
+        brief: bool,
     },
     /// Grows or shrinks a volume.
     Resize {
@@ -174,8 +177,8 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         let shown = (cluster, client.cluster().unwrap_or_default());
         let volume = match (verb, create) {
             (VolumeVerb::List { tag, all }, _) => return show::list(context, shown, tag, *all).await,
-            (VolumeVerb::Info { name, wait }, _) => {
-                return show::one(context, shown, cluster.volume(name).await?.volume, Some(*wait)).await;
+            (VolumeVerb::Info { name, wait, brief }, _) => {
+                return show::one(context, shown, cluster.volume(name).await?.volume, (!brief).then_some(*wait)).await;
             }
             (VolumeVerb::Flatten { name, no_wait }, _) => {
                 return flatten(context, client, cluster, name, *no_wait).await;

@@ -86,7 +86,7 @@ impl Dependent {
     }
 
     /// `is_held` says that a client has the lease. That client follows a move, and what it serves goes on.
-    fn forbids(&self, operation: Operation, is_held: bool) -> bool {
+    pub fn forbids(&self, operation: Operation, is_held: bool) -> bool {
         use Operation::{Delete, Failover, Move, Overwrite, Rollback, Shrink, Switchover};
         match *self {
             Self::S3 => true,

@@ -1,15 +1,17 @@
 package PVE::Storage::Custom::CairnPlugin;
 
 # The Proxmox VE storage plug-in for Cairn. It manages volumes with the `cairn` command. Each active disk has a
-# `cairn nbd serve --shared` in a transient systemd unit, which QEMU reaches through a Unix socket.
+# `cairn nbd serve --shared` in a transient systemd unit, which QEMU reaches through a Unix socket. Containers
+# and TPM state also get a block device from `cairn volume attach --shared`, in a second unit.
 
 use 5.036;
 
 use Digest::SHA qw(sha256_hex);
+use Fcntl       qw(SEEK_END);
 use File::Path  qw(make_path);
 use IO::Socket::UNIX;
 use JSON::PP    qw(decode_json);
-use List::Util  qw(any min);
+use List::Util  qw(any first min);
 use Time::HiRes qw(sleep);
 
 use PVE::Tools qw(file_get_contents file_set_contents lock_file run_command);
@@ -26,6 +28,16 @@ my $COMMAND_SECONDS   = 50;           # Proxmox VE aborts what holds a storage l
 my $START_SECONDS     = 45;           # A shared server waits 30 s for a volume that another client holds.
 my $RECONNECT_SECONDS = 300;
 my $POLL_SECONDS      = 0.05;
+my $RESIZE_SECONDS    = 15;
+my $STREAM_FORMAT     = 'raw+size';   # The size in 8 bytes, little-endian, and then the content.
+my $COPY_BYTES        = 1 << 20;
+my $DEVICE_DIR        = '/dev/cairn';
+
+# At shutdown, the guests stop first and the cluster's servers last.
+my @UNIT_ORDER = (
+    'Before=pve-guests.service pve-ha-lrm.service',
+    'After=network-online.target cairn-mdsd.target cairn-csd.target',
+);
 
 my %FEATURES = (
     clone      => { base    => 1, snap    => 1 },
@@ -48,7 +60,7 @@ sub type (@) {
 
 sub plugindata (@) {
     return {
-        content                => [{ images => 1 }, { images => 1 }],
+        content                => [{ images => 1, rootdir => 1 }, { images => 1 }],
         format                 => [{ raw    => 1 }, 'raw'],
         'sensitive-properties' => {},
     };
@@ -88,6 +100,34 @@ sub check_config ($class, $storeid, $config, $create, @rest) {
     my $checked = $class->SUPER::check_config($storeid, $config, $create, @rest);
     $checked->{shared} = 1 if $create;
     return $checked;
+}
+
+# Proxmox VE saves a storage even if it cannot be used. A node that will not use it need not know the cluster.
+sub _check_settings ($storeid, $scfg) {
+    if (my $nodes = $scfg->{nodes}) {
+        require PVE::INotify;
+        return if !$nodes->{ PVE::INotify::nodename() };
+    }
+    my ($cluster, $template) = $scfg->@{qw(cairn-cluster cairn-template)};
+    if (!eval { __PACKAGE__->status($storeid, $scfg) }) {
+        chomp(my $reason = $@);
+        die "this node cannot use the Cairn cluster '$cluster': $reason\n";
+    }
+    return if !$template || any { $_->{name} eq $template } _query($scfg, 'template', 'list')->@*;
+    die "the Cairn cluster '$cluster' has no template '$template'\n";
+}
+
+sub on_add_hook ($class, $storeid, $scfg, @) {
+    _check_settings($storeid, $scfg);
+    return;
+}
+
+# Proxmox VE calls this from version 13 of its API. Other changes, such as `disable`, must work without the cluster.
+sub on_update_hook_full ($class, $storeid, $scfg, $update, @) {
+    my $template = $update->{'cairn-template'};
+    return if !$template || $template eq ($scfg->{'cairn-template'} // q{});
+    _check_settings($storeid, { $scfg->%*, $update->%* });
+    return;
 }
 
 # Programs
@@ -166,8 +206,16 @@ sub _volumes ($scfg, $storeid) {
     return { map { $_->{name} =~ /\A\Q$start\E((?:vm|base)-\d+-[\w.-]+)\z/a ? ($1 => $_) : () } $all->@* };
 }
 
+sub _find_volume ($scfg, $storeid, $volname) {
+    my $name = _volume_name($scfg, $storeid, $volname);
+    return eval { _query($scfg, 'volume', 'info', '--brief', $name) } // do {
+        die $@ if $@ !~ /volume `\Q$name\E` does not exist/;    ## no critic (RequireCarping)
+        undef;
+    };
+}
+
 sub _volume ($scfg, $storeid, $volname) {
-    return _volumes($scfg, $storeid)->{$volname} // die "volume '$storeid:$volname' does not exist in Cairn\n";
+    return _find_volume($scfg, $storeid, $volname) // die "volume '$storeid:$volname' does not exist in Cairn\n";
 }
 
 sub _snapshots ($scfg, $storeid, $volname) {
@@ -180,6 +228,17 @@ sub _snapshots ($scfg, $storeid, $volname) {
 sub _server ($scfg, $export) {
     my $key = substr sha256_hex("$scfg->{'cairn-cluster'}/$export"), 0, 24;
     return { unit => "cairn-pve-$key.service", map { $_ => "$RUN_DIR/$key.$_" } qw(socket id lock) };
+}
+
+# The block device of an export. The file `mapped` exists while this node may have it.
+sub _device ($scfg, $export) {
+    my $server = _server($scfg, $export);
+    return {
+        unit   => $server->{unit} =~ s/[.]service\z/-device.service/r,
+        mapped => $server->{id}   =~ s/id\z/mapped/r,
+        lock   => $server->{lock},
+        path   => "$DEVICE_DIR/$export",
+    };
 }
 
 sub _locked ($server, $work) {
@@ -213,13 +272,24 @@ sub _has_clients ($server) {
     return any { /[ ]03[ ]+\d+[ ]\Q$server->{socket}\E$/x } @sockets;
 }
 
-sub _stop ($server) {
+sub _stop_unit ($owner) {
     # Stopping a unit that has already ended, and so is unknown, is an error.
-    if (!eval { _run('systemctl', 'stop', $server->{unit}); 1 }) {
+    if (!eval { _run('systemctl', 'stop', $owner->{unit}); 1 }) {
         my $error = $@;
-        die $error if _is_running($server);    ## no critic (RequireCarping)
+        die $error if _is_running($owner);    ## no critic (RequireCarping)
     }
+    return;
+}
+
+sub _stop ($server) {
+    _stop_unit($server);
     unlink $server->{id}, $server->{socket};
+    return;
+}
+
+sub _start_unit ($owner, $description, $properties, @command) {
+    _run('systemd-run', '--quiet', '--collect', "--unit=$owner->{unit}", "--description=$description",
+        (map { "--property=$_" } $properties->@*, 'LimitMEMLOCK=infinity', @UNIT_ORDER), @command);
     return;
 }
 
@@ -230,15 +300,10 @@ sub _start ($scfg, $server, $export, $id) {
         'RestartSec=1',
         'StartLimitIntervalSec=0',
         'OOMScoreAdjust=-500',
-        'LimitMEMLOCK=infinity',
-        # At shutdown, the guests stop first and the cluster's servers last.
-        'Before=pve-guests.service pve-ha-lrm.service',
-        'After=network-online.target cairn-mdsd.target cairn-csd.target',
     );
     my @serve = ('nbd', 'serve', $export, '--no-tcp', "--unix=$server->{socket}", $export =~ /\@/ ? () : '--shared');
     file_set_contents($server->{id}, $id);
-    _run('systemd-run', '--quiet', '--collect', "--unit=$server->{unit}", "--description=Cairn NBD server of $export",
-        (map { "--property=$_" } @properties), _cairn_command($scfg, @serve));
+    _start_unit($server, "Cairn NBD server of $export", \@properties, _cairn_command($scfg, @serve));
     return if _wait_until($START_SECONDS, sub { _is_listening($server) });
     _stop($server);
     die "the NBD server of '$export' did not start; see 'journalctl -u $server->{unit}'\n";
@@ -258,18 +323,37 @@ sub _stop_if_idle ($scfg, $export) {
     return $is_idle;
 }
 
+# Removes this node's block device of an export. Cairn refuses that while the device is mounted or open.
+sub _unmap ($scfg, $export) {
+    my $device = _device($scfg, $export);
+    return if !-e $device->{mapped};
+    _locked(
+        $device,
+        sub {
+            _cairn($scfg, 'volume', 'detach', $export);
+            _stop_unit($device);
+            unlink $device->{mapped};
+        }
+    );
+    return;
+}
+
 sub _require_stopped ($scfg, $export) {
+    _unmap($scfg, $export);
     _stop_if_idle($scfg, $export) or die "'$export' is in use on this node\n";
     return;
 }
 
+# The volume or the snapshot behind an export.
+sub _source ($scfg, $storeid, $volname, $export) {
+    my $volume = _volume($scfg, $storeid, $volname);
+    my ($snap) = $export =~ /\@(.+)/ or return $volume;
+    return _snapshots($scfg, $storeid, $volname)->{$snap} // die "snapshot '$export' does not exist in Cairn\n";
+}
+
 sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $export = _export_name($scfg, $storeid, $volname, $snap);
-    my $source = _volume($scfg, $storeid, $volname);
-    if ($export =~ /\@(.+)/) {
-        my $name = $1;
-        $source = _snapshots($scfg, $storeid, $volname)->{$name} // die "snapshot '$export' does not exist in Cairn\n";
-    }
+    my $source = _source($scfg, $storeid, $volname, $export);
     my ($server, $id) = (_server($scfg, $export), "$source->{global_id}/$source->{id}");
     _locked(
         $server,
@@ -285,10 +369,11 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     return 1;
 }
 
-# Proxmox VE does not count activations, so a server stays while another task or a guest is connected to it.
+# Proxmox VE does not count activations, so a server or a device stays while another task or a guest uses it.
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    _stop_if_idle($scfg, _export_name($scfg, $storeid, $volname, $snap));
-    return 1;
+    my $export = _export_name($scfg, $storeid, $volname, $snap);
+    _stop_if_idle($scfg, $export);
+    return $class->unmap_volume($storeid, $scfg, $volname, $snap);
 }
 
 sub path ($class, $scfg, $volname, $storeid, $snap = undef) {
@@ -308,8 +393,44 @@ sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, 
     };
 }
 
-sub map_volume ($class, $storeid, $scfg, $volname, @) {
-    die "'$storeid:$volname' has no block device; put containers and TPM state on another storage\n";
+# Block devices
+
+sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    my $export = _export_name($scfg, $storeid, $volname, $snap);
+    my $device = _device($scfg, $export);
+    my $is_up  = sub { -e $device->{mapped} && -b $device->{path} && _is_running($device) };
+    return $device->{path} if $is_up->();
+    _source($scfg, $storeid, $volname, $export);
+    # The first to open a volume gets its lease, and the others forward to that. So the server steps back.
+    _stop_if_idle($scfg, $export);
+    _locked(
+        $device,
+        sub {
+            return if $is_up->();
+            _stop_unit($device);
+            file_set_contents($device->{mapped}, q{});
+            # The processes of the device stay in the unit, and so outlive the task and the guest's own unit.
+            my @attach = _cairn_command($scfg, 'volume', 'attach', '--shared', $export);
+            my @oneshot = ('Type=oneshot', 'RemainAfterExit=yes');
+            eval { _start_unit($device, "Cairn block device of $export", \@oneshot, @attach); 1 }
+                or die "'$export' got no block device; see 'journalctl -u $device->{unit}'\n";
+        }
+    );
+    $class->activate_volume($storeid, $scfg, $volname, $snap);
+    return $device->{path};
+}
+
+sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    eval { _unmap($scfg, _export_name($scfg, $storeid, $volname, $snap)); 1 }
+        or warn "the block device of '$storeid:$volname' stays: $@";    ## no critic (RequireCarping)
+    return 1;
+}
+
+sub _device_size ($device) {
+    open my $file, '<', $device->{path} or die "cannot open $device->{path}: $!\n";
+    my $size = sysseek $file, 0, SEEK_END;
+    close $file or die "cannot close $device->{path}: $!\n";
+    return $size;
 }
 
 # The storage
@@ -353,22 +474,26 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $kib) {
 
 sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $name   = _volume_name($scfg, $storeid, $volname);
-    my $exists = _volumes($scfg, $storeid)->{$volname};
+    my $exists = _find_volume($scfg, $storeid, $volname);
     my @snaps  = $exists ? keys _snapshots($scfg, $storeid, $volname)->%* : ();
     _require_stopped($scfg, $_) for $name, map { "$name\@$_" } @snaps;
     _cairn($scfg, 'volume', 'delete', '--snapshots', '--yes', $name) if $exists;
     return undef;    ## no critic (ProhibitExplicitReturnUndef)
 }
 
-sub create_base ($class, $storeid, $scfg, $volname) {
-    die "'$volname' is a base image already\n" if ($class->parse_volname($volname))[5];
-    my ($base, $name) = ($volname =~ s/\Avm-/base-/r, _volume_name($scfg, $storeid, $volname));
+sub _make_base ($scfg, $storeid, $volname, $base) {
+    my $name = _volume_name($scfg, $storeid, $volname);
     _require_stopped($scfg, $name);
     # An interrupted attempt may have left a snapshot with older content.
-    $class->volume_snapshot_delete($scfg, $storeid, $volname, $BASE_SNAPSHOT);
-    $class->volume_snapshot($scfg, $storeid, $volname, $BASE_SNAPSHOT);
+    __PACKAGE__->volume_snapshot_delete($scfg, $storeid, $volname, $BASE_SNAPSHOT);
+    __PACKAGE__->volume_snapshot($scfg, $storeid, $volname, $BASE_SNAPSHOT);
     _cairn($scfg, 'volume', 'rename', $name, _volume_name($scfg, $storeid, $base));
     return $base;
+}
+
+sub create_base ($class, $storeid, $scfg, $volname) {
+    die "'$volname' is a base image already\n" if ($class->parse_volname($volname))[5];
+    return _make_base($scfg, $storeid, $volname, $volname =~ s/\Avm-/base-/r);
 }
 
 # A clone survives the deletion of its origin, so its name does not refer to it.
@@ -397,12 +522,57 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, @) {
     return wantarray ? ($size, 'raw', min($size, $allocated), undef) : $size;
 }
 
+sub _monitor ($vmid, $command, %arguments) {
+    require PVE::QemuServer::Monitor;
+    return PVE::QemuServer::Monitor::mon_cmd($vmid, $command, %arguments, timeout => $START_SECONDS);
+}
+
+# QEMU learns the size of an NBD disk only when it connects, and reconnects only for a request. So this restarts the
+# server, and reads until QEMU accepts the new size.
+sub _reconnect ($vmid, $server, $node, $bytes) {
+    _run('systemctl', 'restart', $server->{unit});
+    _wait_until($START_SECONDS, sub { _is_listening($server) })
+        or die "the NBD server did not restart; see 'journalctl -u $server->{unit}'\n";
+    my $error;
+    my $has_grown = sub {
+        _monitor($vmid, 'human-monitor-command', 'command-line' => qq{qemu-io $node "read -q 0 $BLOCK_SIZE"});
+        return 1 if eval { _monitor($vmid, 'block_resize', 'node-name' => $node, size => 0 + $bytes); 1 };
+        chomp($error = $@);
+        return 0;
+    };
+    _wait_until($RESIZE_SECONDS, $has_grown)
+        or die "the disk has grown, but VM $vmid sees that only after a restart: $error\n";
+    return;
+}
+
+# The guest is paused meanwhile, because a request that meets the stopping server would fail.
+sub _grow_in_qemu ($vmid, $server, $bytes) {
+    my $disk = first { index($_->{file} // q{}, $server->{socket}) >= 0 }
+        map { $_->{inserted} // () } _monitor($vmid, 'query-block')->@*;
+    return if !$disk || $disk->{image}{'virtual-size'} >= $bytes;
+    my $was_running = _monitor($vmid, 'query-status')->{running};
+    my $is_done     = eval {
+        _monitor($vmid, 'stop') if $was_running;
+        _locked($server, sub { _reconnect($vmid, $server, $disk->{'node-name'}, $bytes) });
+        1;
+    };
+    my $error = $@;
+    _monitor($vmid, 'cont') if $was_running;
+    die $error if !$is_done;    ## no critic (RequireCarping)
+    return;
+}
+
+# `$running` is false for a container, even while that runs.
 sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $snap = undef) {
     die "a snapshot cannot be resized\n" if $snap;
-    die "QEMU cannot grow an NBD disk while it runs; shut the virtual machine down first\n" if $running;
-    my $name = _volume_name($scfg, $storeid, $volname);
-    _require_stopped($scfg, $name);
-    _cairn($scfg, 'volume', 'resize', $name, _whole_blocks($bytes));
+    my ($name, $size) = (_volume_name($scfg, $storeid, $volname), _whole_blocks($bytes));
+    my ($server, $device) = (_server($scfg, $name), _device($scfg, $name));
+    _cairn($scfg, 'volume', 'resize', $name, $size);
+    _grow_in_qemu(($class->parse_volname($volname))[2], $server, $size) if $running && _has_clients($server);
+    if (-e $device->{mapped} && -b $device->{path}) {
+        _wait_until($RESIZE_SECONDS, sub { _device_size($device) >= $size })
+            or die "the disk has grown, but $device->{path} has not; restart the guest\n";
+    }
     return 1;
 }
 
@@ -411,7 +581,102 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snap = und
     return ($FEATURES{$feature} // {})->{$kind};
 }
 
+# Export and import
+
+sub volume_export_formats ($class, $scfg, $storeid, $volname, $snap = undef, $base = undef, $with_snapshots = 0, @) {
+    return defined $base || $with_snapshots ? () : $STREAM_FORMAT;
+}
+
+sub volume_import_formats ($class, @arguments) {
+    return $class->volume_export_formats(@arguments);
+}
+
+sub _check_stream ($format, $base, $with_snapshots) {
+    die "unsupported format '$format': Cairn exports and imports $STREAM_FORMAT\n" if $format ne $STREAM_FORMAT;
+    die "a stream of $STREAM_FORMAT holds no snapshots, and is not incremental\n"  if defined $base || $with_snapshots;
+    return;
+}
+
+sub _read_exactly ($from, $length) {
+    my $data = q{};
+    while (length $data < $length) {
+        my $count = sysread $from, $data, $length - length $data, length $data;
+        next if !defined $count && $!{EINTR};
+        $count // die "cannot read the stream: $!\n";
+        $count or die "the stream ends before the disk does\n";
+    }
+    return $data;
+}
+
+sub _write_all ($to, $data) {
+    while (length $data) {
+        my $count = syswrite $to, $data;
+        next if !defined $count && $!{EINTR};
+        $count // die "cannot write the stream: $!\n";
+        substr $data, 0, $count, q{};
+    }
+    return;
+}
+
+# Copies `$size` bytes from the output of nbdcopy (`-|`) to `$stream`, or from that to its input (`|-`).
+sub _copy ($mode, $stream, $size, @arguments) {
+    local $SIG{PIPE} = 'IGNORE';
+    open my $pipe, $mode, 'nbdcopy', @arguments    ## no critic (RequireBriefOpen)
+        or die "cannot run nbdcopy, which is in the package libnbd-bin: $!\n";
+    my ($from, $to) = $mode eq '-|' ? ($pipe, $stream) : ($stream, $pipe);
+    for (my $rest = $size; $rest > 0; $rest -= $COPY_BYTES) {
+        _write_all($to, _read_exactly($from, min($rest, $COPY_BYTES)));
+    }
+    close $pipe or die "nbdcopy failed with status $?\n";
+    return;
+}
+
+sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snap = undef, $base = undef, $all = 0, @) {
+    _check_stream($format, $base, $all);
+    my $export     = _export_name($scfg, $storeid, $volname, $snap);
+    my $was_active = -e _server($scfg, $export)->{id};
+    $class->activate_volume($storeid, $scfg, $volname, $snap);
+    my $is_done = eval {
+        my $size = _source($scfg, $storeid, $volname, $export)->{size};
+        _write_all($stream, pack 'Q<', $size);
+        _copy('-|', $stream, $size, scalar $class->path($scfg, $volname, $storeid, $snap), q{-});
+        1;
+    };
+    my $error = $@;
+    _stop_if_idle($scfg, $export) if !$was_active;
+    die $error if !$is_done;    ## no critic (RequireCarping)
+    return;
+}
+
+sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, @rest) {
+    my (undef, $base, $all, $may_rename) = @rest;
+    _check_stream($format, $base, $all);
+    my ($vmid, $is_base) = ($class->parse_volname($volname))[2, 5];
+    my $is_taken = _find_volume($scfg, $storeid, $volname);
+    die "volume '$storeid:$volname' exists already\n" if $is_taken && !$may_rename;
+    my ($size) = unpack('Q<', _read_exactly($stream, 8)) =~ /(\d+)/;    # The match removes the taint.
+    # A base image is read-only, so it is filled under the name of a disk.
+    my $wanted   = $is_taken || $is_base ? undef : $volname;
+    my $disk     = $class->alloc_image($storeid, $scfg, $vmid, 'raw', $wanted, $size / 1024);
+    my $imported = eval {
+        $class->activate_volume($storeid, $scfg, $disk);
+        my $path = $class->path($scfg, $disk, $storeid);
+        _copy('|-', $stream, $size, '--flush', '--destination-is-zero', q{-}, $path);
+        $class->deactivate_volume($storeid, $scfg, $disk);
+        $is_base ? _make_base($scfg, $storeid, $disk, $is_taken ? $disk =~ s/\Avm-/base-/r : $volname) : $disk;
+    };
+    return "$storeid:$imported" if $imported;
+    my $error = $@;
+    eval { $class->free_image($storeid, $scfg, $disk); 1 } or $error .= "'$storeid:$disk' is incomplete and stays: $@";
+    die $error;    ## no critic (RequireCarping)
+}
+
 # Snapshots
+
+# The file system of a container is mounted on this node, and has data in its cache.
+sub volume_snapshot_needs_fsfreeze (@) {
+    return 1;
+}
 
 sub volume_qemu_snapshot_method (@) {
     return 'storage';
@@ -427,9 +692,36 @@ sub volume_snapshot_info ($class, $scfg, $storeid, $volname) {
     return { map { $_->{name} => { id => $_->{global_id}, timestamp => int $_->{created_ns} / 1e9 } } @all };
 }
 
+# The clients that have a volume open, if there are more than this node's server and device, which a rollback stops.
+# `$name` is not taken from `$volume`, which is tainted in pvedaemon.
+sub _other_clients ($scfg, $name, $volume) {
+    my $holder = $volume->{holder} ? $volume->{holder}{client} : -1;
+    my %own = ("nbd $name" => _server($scfg, $name), "device $name" => _device($scfg, $name));
+    my (%clients, @others);
+    # Only one of the servers that share a volume holds it. The others take over when that one stops.
+    for my $client (_query($scfg, 'stat')->{clients}->@*) {
+        push $clients{ $client->{purpose} }->@*, $client if $own{ $client->{purpose} } || $client->{id} == $holder;
+    }
+    for my $purpose (sort keys %clients) {
+        my $own       = $own{$purpose};
+        my $own_count = $own && -e ($own->{id} // $own->{mapped}) && _is_running($own) ? 1 : 0;
+        push @others, $clients{$purpose}->@* if $clients{$purpose}->@* > $own_count;
+    }
+    return map { "'$_->{purpose}' on $_->{host} (client $_->{id})" } @others;
+}
+
 # Proxmox VE asks this for every disk before it stops the guest and rolls back the first one.
 sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
-    _snapshots($scfg, $storeid, $volname)->{$snap} or die "snapshot '$snap' of '$volname' does not exist in Cairn\n";
+    my $name   = _volume_name($scfg, $storeid, $volname);
+    my $volume = _query($scfg, 'volume', 'info', $name);
+    any { $_->{name} eq $snap } $volume->{snapshots}->@*
+        or die "snapshot '$snap' of '$volname' does not exist in Cairn\n";
+    # Devices are among the clients, where this node's own is told from the others.
+    my @lasting   = grep { $_->{prevents_rollback} && !$_->{is_device} } $volume->{dependents}->@*;
+    my @obstacles = map  { $_->{description} } @lasting;
+    my @clients   = _other_clients($scfg, $name, $volume);
+    push @obstacles, 'is in use by ' . join(' and ', @clients) . '; stop what does not belong to the guest' if @clients;
+    die "'$storeid:$volname' cannot be rolled back: it " . join(', and ', @obstacles) . "\n" if @obstacles;
     return 1;
 }
 
@@ -442,7 +734,7 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap) {
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
     my $name = _snapshot_name($scfg, $storeid, $volname, $snap);
     _require_stopped($scfg, $name);
-    if (_volumes($scfg, $storeid)->{$volname} && _snapshots($scfg, $storeid, $volname)->{$snap}) {
+    if (_find_volume($scfg, $storeid, $volname) && _snapshots($scfg, $storeid, $volname)->{$snap}) {
         _cairn($scfg, 'snapshot', 'delete', '--yes', $name);
     }
     return;

@@ -13,12 +13,12 @@ use std::time::Duration;
 /// Long enough for the lease of a client that has died to expire.
 const OPEN_MAX: Duration = Duration::from_secs(30);
 
-pub(super) async fn start(local: &Local, config: &ClientConfig, link_ip: IpAddr) -> Result<Gateway> {
+pub(crate) async fn start(local: &Local, config: &ClientConfig, link_ip: IpAddr) -> Result<Gateway> {
     Ok(Gateway::start(local, config, GatewayOptions { protocol: "nbd", portals: Vec::new(), link_ip }).await?)
 }
 
 /// Opens a volume and waits until it can be used.
-pub(super) async fn open(gateway: &Gateway, volume: VolumeId, read_only: bool) -> Result<Rc<dyn BlockDevice>> {
+pub(crate) async fn open(gateway: &Gateway, volume: VolumeId, read_only: bool) -> Result<Rc<dyn BlockDevice>> {
     let unit = gateway.open(volume, read_only).await?;
     let Ok(reached) = tokio::time::timeout(OPEN_MAX, unit.reservations()).await else {
         bail!("it is in use by a client that does not share it or cannot be reached; `cairn volume info` names that")

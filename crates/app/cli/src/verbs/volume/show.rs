@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
-use cairn_admin::dependents::Dependent;
+use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::locks;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::volumes::{Volume, is_of_s3};
@@ -40,6 +40,14 @@ pub(crate) fn usage_text(usage: &Usage) -> String {
     format!("{} exclusive, {} shared", format_size(usage.exclusive), format_size(usage.shared))
 }
 
+fn dependent_json(dependent: &Dependent, is_held: bool) -> Value {
+    json!({
+        "description": dependent.describe(),
+        "is_device": matches!(dependent, Dependent::Attachment { .. }),
+        "prevents_rollback": dependent.forbids(Operation::Rollback, is_held),
+    })
+}
+
 /// Prints one volume. `count_space` adds its space and snapshots, and says whether to wait for the count.
 pub(super) async fn one(
     context: &Context,
@@ -61,6 +69,8 @@ pub(super) async fn one(
             let entries =
                 snapshots.iter().map(|one| json!({"name": one.label.name, "space": usage_json(usage_of(&one.layer))}));
             json["snapshots"] = entries.collect();
+            let all = dependents::of(cluster, &info).await?;
+            json["dependents"] = all.iter().map(|it| dependent_json(it, info.holder.is_some())).collect();
         }
         println!("{}", serde_json::to_string_pretty(&json)?);
         return Ok(());
@@ -107,7 +117,7 @@ pub(super) async fn one(
     }
     row("in use by", &user.unwrap_or("nobody".to_owned()));
     if count_space.is_some() {
-        let all = cairn_admin::dependents::of(cluster, &info).await?;
+        let all = dependents::of(cluster, &info).await?;
         all.iter()
             .filter(|it| **it != Dependent::Original)
             .for_each(|it| row("dependent", &format!("it {}", it.describe())));

@@ -5,12 +5,14 @@
 use super::{describe, pause, slot};
 use crate::context::{Context, block_on_config};
 use crate::exit;
-use crate::verbs::nbd::stop_signal;
+use crate::verbs::nbd::{shared, stop_signal};
 use anyhow::{Context as _, Result};
 use cairn_admin::attachments;
-use cairn_client::PATIENCE_MAX;
+use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_device::ServeError;
-use cairn_device::state::{Phase, State};
+use cairn_device::state::{Phase, Slot, State};
+use cairn_service::Local;
+use cairn_types::VolumeId;
 use cairn_wire::mds::SessionKind;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -55,10 +57,14 @@ pub(super) fn serve(context: &Context, id: &str) -> Result<()> {
     let outcome = config.and_then(|mut config| {
         config.patience = PATIENCE_MAX;
         let key = attachments::key(id, &config.host.to_string());
-        block_on_config(config, async |client| {
+        block_on_config(config.clone(), async |client| {
             let mut signalled = Ok(());
             let signal = async { signalled = stop_signal().await };
-            cairn_device::serve(client, (&slot, &mut state), (&key, describe), signal).await?;
+            if state.shared {
+                serve_shared(context, (client, &config), (&slot, &mut state), &key, signal).await?;
+            } else {
+                cairn_device::serve(client, (&slot, &mut state), (&key, describe), signal).await?;
+            }
             signalled
         })
     });
@@ -69,4 +75,33 @@ pub(super) fn serve(context: &Context, id: &str) -> Result<()> {
         slot.write(&State { phase, ..state })?;
     }
     outcome
+}
+
+/// Serves the device through a gateway, as `nbd serve --shared` does.
+async fn serve_shared(
+    context: &Context,
+    (client, config): (LocalClient, &ClientConfig),
+    (slot, state): (&Slot, &mut State),
+    key: &str,
+    signal: impl Future<Output = ()>,
+) -> Result<()> {
+    let local = Local { cluster: cairn_export::attach(&client), client };
+    let gateway = shared::start(&local, config, context.own_ip()?).await?;
+    let served = async {
+        let opened = shared::open(&gateway, VolumeId(state.volume), state.read_only).await;
+        let volume = opened.map_err(lost_if_deleted).with_context(|| format!("open volume {}", state.name))?;
+        Ok(cairn_device::serve_shared((&local, volume), (slot, state), (key, describe), signal).await?)
+    };
+    let outcome = served.await;
+    gateway.stop().await;
+    outcome
+}
+
+/// No later server could open a volume that was deleted while its device had none.
+fn lost_if_deleted(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast::<cairn_service::Error>().map(cairn_admin::Error::from) {
+        Ok(error) if error.is_not_found() => ServeError::Lost(error).into(),
+        Ok(error) => error.into(),
+        Err(other) => other,
+    }
 }

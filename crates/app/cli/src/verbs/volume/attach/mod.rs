@@ -62,6 +62,9 @@ pub struct AttachArgs {
     /// Refuses writes. Several hosts can attach a volume read-only.
     #[arg(long)]
     read_only: bool,
+    /// Lets other hosts use the volume too, with `attach --shared` or `nbd serve --shared`, as in a live migration.
+    #[arg(long, conflicts_with = "host")]
+    shared: bool,
     /// The kernel's driver. Default: ublk from Linux 6.16, where it can follow a resize, and otherwise NBD.
     #[arg(long, value_enum, conflicts_with = "host")]
     driver: Option<DriverArg>,
@@ -150,6 +153,7 @@ async fn resolve(context: &Context, local: &Local, name: &str, read_only: bool) 
         volume: volume.0,
         snapshot,
         read_only: read_only || snapshot.is_some(),
+        shared: false,
         driver: Driver::Nbd,
         index: None,
         lease: None,
@@ -161,8 +165,9 @@ async fn resolve(context: &Context, local: &Local, name: &str, read_only: bool) 
 fn attach(context: &Context, args: &AttachArgs) -> Result<Attachment> {
     let host = context.host()?.to_string();
     let mut new = context.with_local(async |local| {
-        let new = resolve(context, local, &args.name, args.read_only).await?;
-        if slot(&new.id).read()?.is_none() {
+        let mut new = resolve(context, local, &args.name, args.read_only).await?;
+        new.shared = args.shared && new.snapshot.is_none();
+        if !new.shared && slot(&new.id).read()?.is_none() {
             let store = Handle::attach(&local.client, &local.cluster).store();
             attachments::check_free(&store, &new.id, &host, new.read_only).await?;
         }
@@ -211,6 +216,8 @@ fn check_same(old: &State, new: &State) -> Result<()> {
     let (name, mode) = (&old.name, if old.read_only { "read-only" } else { "for writing" });
     ensure!(old.cluster == new.cluster, "volume {name} is attached from the cluster {}; detach it first", old.cluster);
     ensure!(old.read_only == new.read_only, "volume {name} is attached {mode}; detach it first");
+    let sharing = if old.shared { "with" } else { "without" };
+    ensure!(old.shared == new.shared, "volume {name} is attached {sharing} --shared; detach it first");
     Ok(())
 }
 
