@@ -24,7 +24,7 @@ const HEADER_SIZE: usize = RECORD_HEADER_SIZE as usize;
 fn run(bytes: &[u8]) {
     if let Some((file, pointer)) = measured(bytes.len(), || decode_header(bytes, PACK, 0)) {
         let mut again = Vec::new();
-        encode(file, &pointer, &vec![0; pointer.len as usize], &mut again);
+        encode(file, &pointer, &vec![0; pointer.body_size()], &mut again);
         assert_eq!(again[..HEADER_SIZE], bytes[..HEADER_SIZE], "a header has one encoding");
     }
 }
@@ -37,7 +37,7 @@ fn seal(bytes: &mut [u8]) {
 
 fn seeds() -> Seeds {
     let (pointer, mut record) =
-        (Pointer { pack: PACK, offset: 0, len: 2, checksum: crc32c(b"hi"), stamp_ns: 7 }, Vec::new());
+        (Pointer { pack: PACK, offset: 0, len: 2, checksum: crc32c(b"hi"), stamp_ns: 7, key: None }, Vec::new());
     encode(InodeId(5), &pointer, b"hi", &mut record);
     vec![seed("record", record)]
 }

@@ -105,6 +105,11 @@ pub trait Volume {
         false
     }
 
+    /// Gives an encrypted file that is empty or packed its layers, so that it can be written. Tells whether it has them.
+    fn take_layers(&self, done: Box<dyn FnOnce(bool)>) {
+        done(false);
+    }
+
     /// Flushes and settles; the lease goes back when convenient, together with others.
     fn close(&self, done: CloseDone);
 

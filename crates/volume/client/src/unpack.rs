@@ -35,11 +35,14 @@ pub(crate) async fn unpack(client: &LocalClient, file: InodeId) -> Result<(), Op
 
 async fn attempt(client: &LocalClient, file: InodeId) -> Result<(), MdsError> {
     let acquire = MdsRequest::SmallFile(SmallFileRequest::Acquire { file, mode: LeaseMode::Exclusive });
-    let MdsReply::SmallFile(SmallFileReply::Acquired(Some((grant, pointer)))) = client.call(acquire).await? else {
+    let MdsReply::SmallFile(SmallFileReply::Acquired(Some((grant, pointer, key)))) = client.call(acquire).await? else {
         return Ok(());
     };
     let volume = client.adopt(grant, SizeRule::File);
     let moved = async {
+        if key.is_some() {
+            return Err(MdsError::Refused(format!("{file} is encrypted: open it through a mount")));
+        }
         let Some(pointer) = pointer else { return Ok(()) };
         let (write, (done, written)) =
             (BlockOp::Write { offset: 0, data: read(client, file, pointer).await?, fua: true }, oneshot::channel());

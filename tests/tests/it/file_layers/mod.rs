@@ -2,6 +2,7 @@
 
 mod blocks;
 mod clones;
+mod encrypted_packs;
 mod packs;
 mod quotas;
 mod storage;

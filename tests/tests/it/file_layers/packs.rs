@@ -17,7 +17,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-fn pointer(cluster: &Cluster, file: &Model) -> Option<Pointer> {
+pub(super) fn pointer(cluster: &Cluster, file: &Model) -> Option<Pointer> {
     let request = SmallFileRequest::Describe { inode: InodeId(file.volume().0) };
     match call(cluster, MdsRequest::SmallFile(request)) {
         Ok(MdsReply::SmallFile(SmallFileReply::Described(description))) => match description.own?.content {
@@ -29,7 +29,7 @@ fn pointer(cluster: &Cluster, file: &Model) -> Option<Pointer> {
 }
 
 /// Files of different sizes from `size` on, and so with different contents.
-fn files(dir: &Path, prefix: &str, count: usize, size: usize) -> Vec<Model> {
+pub(super) fn files(dir: &Path, prefix: &str, count: usize, size: usize) -> Vec<Model> {
     (0..count).map(|number| Model::create(dir.join(format!("{prefix}{number}")), size + number)).collect()
 }
 
@@ -190,7 +190,7 @@ fn packs_take_little_space_and_give_back_that_of_deleted_files() {
 }
 
 /// Loses all metadata servers, recovers with these options, and mounts the result.
-fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (MountPoint, PathBuf) {
+pub(super) fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (MountPoint, PathBuf) {
     let top = cluster.dir().display().to_string();
     let state: Value = fs::read_to_string(format!("{top}/quickstart.json")).expect("read").parse().expect("JSON");
     (1..=3).for_each(|number| drop(fs::remove_dir_all(format!("{top}/mds{number}"))));
@@ -207,7 +207,7 @@ fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (MountPoint, Pat
     (point, root)
 }
 
-fn await_content(path: &Path, content: &[u8]) {
+pub(super) fn await_content(path: &Path, content: &[u8]) {
     poll(&format!("{} is recovered", path.display()), HANGS, || (fs::read(path).ok()? == content).then_some(()));
 }
 

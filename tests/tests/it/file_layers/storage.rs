@@ -10,14 +10,14 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::io;
 
-const SECRET_TEXT: &[u8] = b"a secret text of 32 bytes, here.";
-const PUBLIC_TEXT: &[u8] = b"a public text of 32 bytes, here.";
+pub(super) const SECRET_TEXT: &[u8] = b"a secret text of 32 bytes, here.";
+pub(super) const PUBLIC_TEXT: &[u8] = b"a public text of 32 bytes, here.";
 
 fn is_sealed(cluster: &Cluster, file: &Model) -> bool {
     file.layers(cluster).iter().any(|layer| layer.sealed.is_some())
 }
 
-fn errno<T>(result: io::Result<T>) -> Option<i32> {
+pub(super) fn errno<T>(result: io::Result<T>) -> Option<i32> {
     result.err()?.raw_os_error()
 }
 

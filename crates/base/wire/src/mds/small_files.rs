@@ -1,5 +1,6 @@
 //! Requests about packs, directory leases and batches of changes. Design: `docs/design/small-files.md`.
 
+use super::encryption::KeyId;
 use super::stripes::Encoding;
 use super::{Attr, DirEntry, InodeKind, LeaseGrant, LeaseMode, MdsError, SetAttr};
 use cairn_types::{Duration, Epoch, FailureDomain, InodeId, VolumeId};
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const PACKED_SIZE_MAX: u64 = 64 << 10;
 /// Size of the header of a record, in bytes.
 pub const RECORD_HEADER_SIZE: u64 = 40;
+/// Size of the largest record, in bytes.
+pub const RECORD_SIZE_MAX: u64 = RECORD_HEADER_SIZE + size_of::<KeyId>() as u64 + PACKED_SIZE_MAX;
 /// Most changes in one batch, and most records in one request or reply.
 pub const BATCH_MAX: usize = 256;
 /// Inode numbers that one [`SmallFileRequest::ReserveInodes`] sets aside.
@@ -21,11 +24,6 @@ pub const PACK_BIT: u64 = 1 << 52;
 /// True for the id of a pack.
 pub fn is_pack(volume: VolumeId) -> bool {
     volume.0 / PACK_BIT == 1
-}
-
-/// The bytes that a record with `len` bytes of content takes in its pack.
-pub fn record_size(len: u32) -> u64 {
-    RECORD_HEADER_SIZE + u64::from(len).next_multiple_of(8)
 }
 
 /// How files are stored. A pack holds files of one class.
@@ -56,21 +54,34 @@ pub struct Pointer {
     pub offset: u32,
     /// Bytes of content.
     pub len: u32,
-    /// CRC-32C of the content.
+    /// CRC-32C of the record's body.
     pub checksum: u32,
     /// When the content was first packed, in nanoseconds since 1970. Compaction keeps it.
     pub stamp_ns: u64,
+    /// The master key under which the content is encrypted.
+    pub key: Option<KeyId>,
 }
 
 impl Pointer {
+    /// Bytes of the record's body: the content, or the id of its key and whole blocks of the cipher.
+    pub fn body_size(&self) -> usize {
+        let len = self.len as usize;
+        if self.key.is_some() { size_of::<KeyId>() + len.next_multiple_of(16) } else { len }
+    }
+
+    /// The bytes that the record takes in its pack.
+    pub fn record_size(&self) -> u64 {
+        RECORD_HEADER_SIZE + self.body_size().next_multiple_of(8) as u64
+    }
+
     /// Byte offset of the next record.
     pub fn end(&self) -> u64 {
-        u64::from(self.offset) + record_size(self.len)
+        u64::from(self.offset) + self.record_size()
     }
 
     /// True for the same record, or a copy that compaction made of it.
     pub fn has_content_of(&self, other: &Self) -> bool {
-        (self.len, self.checksum, self.stamp_ns) == (other.len, other.checksum, other.stamp_ns)
+        Self { pack: other.pack, offset: other.offset, ..*self } == *other
     }
 }
 
@@ -229,8 +240,8 @@ pub enum SmallFileReply {
     Members { files: Vec<(InodeId, Pointer, StorageClass)>, live_size: u64 },
     /// A pack, and the offset from which its records are unknown.
     Unindexed(Option<(VolumeId, u64)>),
-    /// The lease, and the content under it. Absent for a file that is neither packed nor empty.
-    Acquired(Option<(LeaseGrant, Option<Pointer>)>),
+    /// The lease, the content under it, and the file's key. Absent for a file that is neither packed nor empty.
+    Acquired(Option<(LeaseGrant, Option<Pointer>, Option<KeyId>)>),
     /// The first of [`RESERVED_INODES`] numbers that nobody else gets.
     Reserved(InodeId),
     /// The outcome of each step.

@@ -76,6 +76,8 @@ struct Shared {
     files: Rc<Files>,
     file: VolumeId,
     stored: RefCell<Stored>,
+    /// The lease of an encrypted file from before it had layers. Its pointer is removed under that one.
+    first_lease: Cell<Option<LocalVolume>>,
     hooks: Hooks,
     read_only: bool,
     has_remains: bool,
@@ -133,6 +135,7 @@ impl Shared {
             files: Rc::clone(files),
             file,
             stored: RefCell::new(stored),
+            first_lease: Cell::new(None),
             hooks,
             read_only,
             has_remains,
@@ -285,11 +288,14 @@ impl Shared {
             let _ = drained.await;
         }
         // The file stays plain if the cut has ended, or the lease is lost.
-        self.files.reserve(self.file, 0).await.ok()?;
+        let layers = self.files.reserve(self.file, 0).await.ok()?;
         match self.files.cluster().open_file(self.file, false, Box::new(self.hooks.clone())).await {
             Ok(volume) => {
                 *self.stored.borrow_mut() = Stored::Layered(volume.clone());
-                plain.close_with(|| ());
+                match layers.encryption {
+                    Some(_) => self.first_lease.set(Some(plain)),
+                    None => plain.close_with(|| ()),
+                }
                 self.watch(&volume);
             }
             Err(error) => {
@@ -312,7 +318,10 @@ impl Shared {
                     if matches!(volume.close().await, Err(Error::Block(BlockError::LostWrites))) {
                         shared.files.doubts.borrow_mut().insert(shared.file, None);
                     }
-                    done();
+                    match shared.first_lease.take() {
+                        Some(plain) => plain.release_with(done),
+                        None => done(),
+                    }
                 });
             }
         });
@@ -371,6 +380,15 @@ impl Volume for FileContent {
             if has_cut && !shared.is_closed.get() && !plain.is_fenced() {
                 shared.pause_for(Rc::clone(&shared).take_layers(plain));
             }
+        });
+    }
+
+    fn take_layers(&self, done: Box<dyn FnOnce(bool)>) {
+        self.0.in_turn(|shared| {
+            if let Stored::Plain(plain) = shared.stored() {
+                shared.pause_for(Rc::clone(shared).take_layers(plain));
+            }
+            shared.in_turn(|shared| done(matches!(shared.stored(), Stored::Layered(_))));
         });
     }
 

@@ -141,7 +141,7 @@ pub(super) fn set_attributes(
     done: CallDone,
 ) {
     let size = record.as_ref().map(|record| match record {
-        Record::New(_, record) => record.content.len() as u64,
+        Record::New(_, record) => record.size(),
         Record::Placed(placed) => placed.written.pointer.len.into(),
     });
     let is_simple = |(_, node): &(InodeId, Node)| {

@@ -6,7 +6,9 @@ use crate::backend::{Backend, OpenDone, OpenFailure, Volume};
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
+use cairn_export::packs::record_cipher;
 use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{self, Pointer, Question, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{LeaseMode, MdsError};
 use std::rc::Rc;
@@ -57,16 +59,21 @@ async fn without_lease(shared: &Rc<Shared>, inode: InodeId) -> Option<Rc<dyn Vol
     Some(reader.into_volume())
 }
 
-/// The lease of a packed or empty file, with its pointer. None for any other file.
-pub(super) async fn acquire(
-    shared: &Shared,
-    file: InodeId,
-    mode: LeaseMode,
-) -> Result<Option<(Rc<dyn Volume>, Option<Pointer>)>, MdsError> {
+/// The lease of a packed or empty file.
+pub(super) struct Acquired {
+    pub volume: Rc<dyn Volume>,
+    pub pointer: Option<Pointer>,
+    pub key: Option<KeyId>,
+}
+
+/// None for a file that is neither packed nor empty.
+pub(super) async fn acquire(shared: &Shared, file: InodeId, mode: LeaseMode) -> Result<Option<Acquired>, MdsError> {
     let inner = Rc::clone(&shared.inner);
     // The lease is adopted before a recall that follows its grant is heard.
     let adopt = move |answer| match answer? {
-        SmallFileReply::Acquired(found) => Ok(found.map(|(grant, pointer)| (inner.adopt(grant), pointer))),
+        SmallFileReply::Acquired(found) => {
+            Ok(found.map(|(grant, pointer, key)| Acquired { volume: inner.adopt(grant), pointer, key }))
+        }
         other => Err(super::unexpected(other)),
     };
     let request = SmallFileRequest::Acquire { file, mode };
@@ -82,11 +89,13 @@ async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Res
             true => acquire(shared, inode, mode).await.map_err(OpenFailure::Mds),
             false => {
                 let opened = callback(|done| shared.inner.open(VolumeId::of_inode(inode), mode, done)).await;
-                opened.unwrap_or(Err(MdsError::Unknown.into())).map(|volume| Some((volume, None)))
+                opened
+                    .unwrap_or(Err(MdsError::Unknown.into()))
+                    .map(|volume| Some(Acquired { volume, pointer: None, key: None }))
             }
         };
         match opened {
-            Ok(Some((volume, pointer))) => return Ok(wrap(shared, inode, volume, pointer)),
+            Ok(Some(acquired)) => return Ok(wrap(shared, inode, unless_key_is_missing(shared, acquired).await?)),
             Ok(None) => is_packed = false,
             Err(OpenFailure::Mds(MdsError::Packed(_))) => {
                 shared.is_on.set(true);
@@ -103,16 +112,27 @@ async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Res
     }
 }
 
+async fn unless_key_is_missing(shared: &Shared, acquired: Acquired) -> Result<Acquired, OpenFailure> {
+    let Some(key) = acquired.key else { return Ok(acquired) };
+    let Err(error) = record_cipher(shared.inner.cluster(), key, 0).await else { return Ok(acquired) };
+    callback(|done| acquired.volume.release(Box::new(|| done(())))).await;
+    Err(match error {
+        cairn_export::Error::Mds(MdsError::Refused(reason)) => OpenFailure::NoKey(reason),
+        other => OpenFailure::Other(other.to_string()),
+    })
+}
+
 /// A file that has content of its own stays as it is.
-fn wrap(shared: &Rc<Shared>, inode: InodeId, volume: Rc<dyn Volume>, pointer: Option<Pointer>) -> Rc<dyn Volume> {
+fn wrap(shared: &Rc<Shared>, inode: InodeId, acquired: Acquired) -> Rc<dyn Volume> {
+    let Acquired { ref volume, pointer, .. } = acquired;
     let is_exclusive = volume.mode() == LeaseMode::Exclusive;
     if is_exclusive {
         shared.cache.borrow_mut().forget_node(inode);
     }
     if pointer.is_none() && !(is_exclusive && volume.size() == 0 && shared.is_on.get()) {
-        return volume;
+        return acquired.volume;
     }
-    let content = Content::empty(shared, inode, Some((&*volume, pointer)));
-    content.attach(volume);
+    let content = Content::empty(shared, inode, Some(&acquired));
+    content.attach(acquired.volume);
     content.into_volume()
 }

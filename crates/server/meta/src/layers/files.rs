@@ -92,7 +92,10 @@ impl<K: Kv> Meta<K> {
         reply(LayerReply::File(FileLayers {
             head: head.as_ref().map(|head| head.data),
             has_cut: self.extras(file).cut.is_some(),
-            encryption: head.as_ref().and_then(|head| Encryption::of_marker(&head.marker)),
+            encryption: match &head {
+                Some(head) => Encryption::of_marker(&head.marker),
+                None => self.key_of(InodeId(file.0)).map(|key| self.encryption_for(file, key)),
+            },
             size: inode.size,
             capacity: head.map_or(0, |head| head.size),
             remains: inode.lease.remains,
@@ -147,7 +150,16 @@ impl<K: Kv> Meta<K> {
     }
 
     fn reserve(&mut self, client: ClientId, file: VolumeId, end: u64) -> Answer {
-        self.file_inode(file)?;
+        let inode = self.file_inode(file)?;
+        // The holder of a bare file keeps that lease beside the one of the head, which it takes next.
+        if let Some(key) = self.key_of(InodeId(file.0))
+            && (end, inode.lease.exclusive, self.role(file)) == (0, Some(client), None)
+        {
+            if self.extras(file).head.is_none() {
+                self.encrypt_new_file(file, inode.policy, key);
+            }
+            return self.file_layers(file);
+        }
         if !self.holds_head(client, file) {
             return Err(MdsError::StaleEpoch {
                 volume: file,
@@ -174,7 +186,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// The file whose head has this data volume.
-    fn file_of_head(&self, data: VolumeId) -> Option<(InodeId, Inode)> {
+    pub(super) fn file_of_head(&self, data: VolumeId) -> Option<(InodeId, Inode)> {
         let DataRole::Layer(id) = self.role(data)? else { return None };
         let head = self.layer(id).ok().filter(|layer| layer.state == LayerState::Head && layer.volume != data)?;
         Some((InodeId(head.volume.0), self.file_inode(head.volume).ok()?))

@@ -65,6 +65,11 @@ impl<K: Kv> Meta<K> {
             // The caller reads the chain again.
             return Err(MdsError::NotFound(format!("{data} as a writable layer")));
         }
+        if let Some((id, file)) = self.file_of_head(data).filter(|(id, _)| self.role(VolumeId::of_inode(*id)).is_none())
+        {
+            // It was bare when its holder opened it.
+            self.refuse_if_held(Some(client), VolumeId::of_inode(id), &file.lease)?;
+        }
         let mut answer = self.lease_acquire(client, data, mode)?;
         first_layer.into_iter().for_each(|head| self.set_head(head));
         self.pass_remains_on(data);

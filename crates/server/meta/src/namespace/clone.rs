@@ -68,7 +68,7 @@ impl<K: Kv> Meta<K> {
         }
         // The clone of a packed file shares its record.
         let pointer = crate::packs::pointer(self, source);
-        let is_file = from.kind == InodeKind::File && pointer.is_none();
+        let is_file = from.kind == InodeKind::File && crate::packs::refuse_if_packed(self, source).is_ok();
         let content = is_file.then(|| self.content_of(VolumeId::of_inode(source), &from, basis)).flatten();
         if is_file && content.is_none() {
             return Ok(MdsReply::Layer(LayerReply::Busy));
@@ -99,6 +99,9 @@ impl<K: Kv> Meta<K> {
             (inode.size, inode.allocated) = (from.size, from.allocated);
         }
         self.put_inode(id, &inode);
+        if let Some(key) = self.key_of(source).filter(|_| kind == InodeKind::File && !is_file) {
+            crate::packs::make_bare(self, id, key);
+        }
         crate::packs::set_pointer(self, id, pointer);
         if let Some(content) = content {
             self.replace_content(source, id, &inode, content.layer);

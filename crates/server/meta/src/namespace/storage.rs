@@ -1,9 +1,10 @@
 //! The encoding and the encryption key of files and directories, and how new inodes inherit them.
 //!
 //! Both are kept in the inode's [`VolumeExtras`](crate::storage::versioned::VolumeExtras), except that the key of a
-//! file is in the marker of its layers.
+//! file with layers is in their marker.
 
 use crate::command::Answer;
+use crate::packs;
 use crate::state::{Meta, errno, posix, short};
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
@@ -23,13 +24,17 @@ impl<K: Kv> Meta<K> {
     }
 
     /// The salt needs only to be unique, and no inode number is used twice.
-    pub(super) fn encrypt_new_file(&mut self, file: VolumeId, policy: Policy, key: KeyId) {
+    pub(crate) fn encryption_for(&self, file: VolumeId, key: KeyId) -> Encryption {
         let mut salt = self.global_id(file.0).cluster.0;
         salt[8..].copy_from_slice(&file.0.to_le_bytes());
-        self.new_file_root(file, policy, Encryption { key, salt }.marker());
+        Encryption { key, salt }
     }
 
-    /// Gives a new inode the encoding and the key of its directory. Returns true when it got layers.
+    pub(crate) fn encrypt_new_file(&mut self, file: VolumeId, policy: Policy, key: KeyId) {
+        self.new_file_root(file, policy, self.encryption_for(file, key).marker());
+    }
+
+    /// Gives a new inode the encoding and the key of its directory. Returns true for an encrypted file.
     pub(super) fn inherit_storage(&mut self, parent: InodeId, id: InodeId, inode: &Inode) -> bool {
         let (extras, volume) = (self.extras(VolumeId::of_inode(parent)), VolumeId::of_inode(id));
         let key = extras.tags.get(KEY_TAG).and_then(|key| KeyId::parse(key));
@@ -42,7 +47,11 @@ impl<K: Kv> Meta<K> {
             InodeKind::Directory => self.change_extras(volume, |own| *own = extras),
             InodeKind::File => {
                 self.change_extras(volume, |own| own.encoding = extras.encoding);
-                key.into_iter().for_each(|key| self.encrypt_new_file(volume, inode.policy, key));
+                match key {
+                    Some(key) if packs::may_be_bare(self) => packs::make_bare(self, id, key),
+                    Some(key) => self.encrypt_new_file(volume, inode.policy, key),
+                    None => {}
+                }
                 return key.is_some();
             }
             _ => {}
@@ -120,7 +129,8 @@ impl<K: Kv> Meta<K> {
                     Some(key) if inode.kind == InodeKind::Directory => {
                         extras.tags.insert(KEY_TAG.to_owned(), key.to_string());
                     }
-                    _ => extras.tags.clear(),
+                    Some(_) => {}
+                    None => extras.tags.clear(),
                 },
                 _ => {
                     policy.set(name, &short(value))?;

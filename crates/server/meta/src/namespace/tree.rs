@@ -242,7 +242,7 @@ impl<K: Kv> Meta<K> {
             record.parent = parent;
             directory.nlink += 1;
         }
-        // The lease of a file with layers is that of its head.
+        // An encrypted file is opened only by a host that has its key.
         let lease = !self.inherit_storage(parent, inode, &record) && lease;
         let grant =
             lease.then(|| self.lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));

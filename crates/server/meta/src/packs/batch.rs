@@ -66,6 +66,9 @@ fn store<K: Kv>(
     if set.size.is_some() || set.grow_to > Some(size) || inode.size > size {
         return Err(MdsError::Invalid(format!("the record does not cover {file}")));
     }
+    if record.pointer.key != meta.key_of(file) {
+        return Err(MdsError::Invalid(format!("the record is not encrypted as {file} is")));
+    }
     meta.refuse_if_protected(&MdsRequest::SetAttr { inode: file, set: set.clone() })?;
     meta.drop_chunks(volume, &mut inode, 0..u64::MAX)?;
     inode.size = size;

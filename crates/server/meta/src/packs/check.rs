@@ -8,7 +8,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::decode_row;
 use cairn_types::{InodeId, VolumeId};
-use cairn_wire::mds::small_files::{Pointer, is_pack, record_size};
+use cairn_wire::mds::small_files::{Pointer, is_pack};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn check<K: Kv>(meta: &Meta<K>, inodes: &BTreeMap<InodeId, Inode>) {
@@ -17,8 +17,9 @@ pub(crate) fn check<K: Kv>(meta: &Meta<K>, inodes: &BTreeMap<InodeId, Inode>) {
     for (key, value) in meta.table(keys::POINTER) {
         let (file, pointer) = (InodeId(keys::number(&key, 1)), decode_row::<Pointer>(&value));
         assert_eq!(inodes.get(&file).map(|inode| inode.size), Some(pointer.len.into()), "P1: size of {file}");
+        assert_eq!(pointer.key, meta.key_of(file), "P7: key of {file}");
         let (size, end) = live.entry(pointer.pack).or_default();
-        (*size, *end) = (*size + record_size(pointer.len), pointer.end().max(*end));
+        (*size, *end) = (*size + pointer.record_size(), pointer.end().max(*end));
         members.insert(keys::two(keys::MEMBER, pointer.pack.0, file.0).to_vec());
     }
     assert_eq!(members, keys_of(keys::MEMBER), "files by pack");

@@ -1,6 +1,6 @@
 //! Takes in the records that a client finds in packs after a recovery. Rules: `docs/design/small-files.md`.
 
-use super::{change_sums, pack, pointer, put_pack, reconsider, set_pointer, sums};
+use super::{change_sums, make_bare, pack, pointer, put_pack, reconsider, set_pointer, sums};
 use crate::command::Answer;
 use crate::layers::whole_blocks;
 use crate::namespace::tree::NewInode;
@@ -77,7 +77,7 @@ fn adopt<K: Kv>(meta: &mut Meta<K>, mut file: InodeId, record: Pointer) {
     }
     let (volume, mut inode) = (VolumeId::of_inode(file), meta.inode(file).expect("just found"));
     let is_newer = pointer(meta, file).map_or(inode.chunks == 0, |old| old.stamp_ns < record.stamp_ns);
-    if is_newer && meta.refuse_if_layered(volume).is_ok() {
+    if is_newer && meta.refuse_if_layered(volume).is_ok() && meta.key_of(file) == record.key {
         (inode.size, inode.allocated) = (record.len.into(), whole_blocks(record.len.into()));
         inode.set_mtime(record.stamp_ns.min(recovered_ns));
         meta.put_inode(file, &inode);
@@ -101,6 +101,7 @@ fn nameless<K: Kv>(meta: &mut Meta<K>, file: InodeId, record: Pointer) -> Option
     meta.put_inode(file, &Inode::new(InodeKind::File, 0o600, 0, 0, meta.data_inode(record.pack).policy, now_ns));
     let encoding = pack(meta, record.pack).and_then(|pack| pack.class.encoding);
     meta.change_extras(VolumeId::of_inode(file), |extras| extras.encoding = encoding);
+    record.key.into_iter().for_each(|key| make_bare(meta, file, key));
     meta.globals.inodes += 1;
     Some(file)
 }

@@ -11,7 +11,7 @@ use crate::stripes::own_family;
 use cairn_stdx::limit;
 use cairn_types::{ClientId, InodeId, Redundancy, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
-use cairn_wire::mds::small_files::{PACK_BIT, PACKED_SIZE_MAX, SmallFileReply, StorageClass, record_size};
+use cairn_wire::mds::small_files::{PACK_BIT, RECORD_SIZE_MAX, SmallFileReply, StorageClass};
 use cairn_wire::mds::stripes::{Encoding, SealEffort};
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, SessionKind};
 
@@ -115,7 +115,7 @@ pub(crate) fn reconsider<K: Kv>(meta: &mut Meta<K>, id: VolumeId) {
     }
     let garbage = row.end.saturating_sub(row.live_size);
     let is_wasteful = row.is_mixed || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
-    let is_full = row.end + record_size(PACKED_SIZE_MAX as u32) > inode.size;
+    let is_full = row.end + RECORD_SIZE_MAX > inode.size;
     let has_job = row.job.is_some_and(|job| meta.is_unfinished(job));
     if is_wasteful && !has_job && !meta.on_hold() {
         row.job = Some(meta.queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));

@@ -6,14 +6,17 @@
 //! - P1: a file that has a pointer has exactly the content of that record, whatever is in its own volume.
 //! - P2: a pointer commits only under the lease with which its record was written.
 //! - P3: a pack is freed only when no file points into it and nobody appends to it.
+//! - P7: an encrypted file without layers has no chunks, and its record is encrypted with its key.
 
 mod batch;
 mod check;
 mod describe;
+mod encrypted;
 mod index;
 mod lifecycle;
 
 pub(crate) use check::check;
+pub(crate) use encrypted::{is_bare, make_bare, may_be_bare};
 pub(crate) use index::queue_index;
 pub(crate) use lifecycle::{follow_class, new_inode, reconsider, retry_compaction};
 
@@ -25,7 +28,7 @@ use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::small_files::{
     BATCH_MAX, PACK_BIT, Pointer, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, StepDone, StorageClass,
-    Written, is_pack, record_size,
+    Written, is_pack,
 };
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
@@ -98,9 +101,9 @@ pub(crate) fn pointer<K: Kv>(meta: &Meta<K>, file: InodeId) -> Option<Pointer> {
     meta.row(&keys::one(keys::POINTER, file.0))
 }
 
-/// Refuses a caller that would take the volume of a packed file for its content.
+/// Refuses a caller that would take the volume of a packed file for its content, or write plaintext there (P7).
 pub(crate) fn refuse_if_packed<K: Kv>(meta: &Meta<K>, file: InodeId) -> Result<(), MdsError> {
-    pointer(meta, file).map_or(Ok(()), |_| Err(MdsError::Packed(file)))
+    if pointer(meta, file).is_some() || is_bare(meta, file) { Err(MdsError::Packed(file)) } else { Ok(()) }
 }
 
 /// Refuses the lease of a pack to all but the session that has taken it.
@@ -116,14 +119,14 @@ pub(crate) fn set_pointer<K: Kv>(meta: &mut Meta<K>, file: InodeId, new: Option<
     let old = pointer(meta, file);
     if let Some(old) = old {
         let mut row = pack(meta, old.pack).expect("P3: a pointer leads into a pack");
-        row.live_size -= record_size(old.len);
+        row.live_size -= old.record_size();
         put_pack(meta, old.pack, &row);
         meta.delete(&keys::two(keys::MEMBER, old.pack.0, file.0));
         meta.delete(&keys::one(keys::POINTER, file.0));
     }
     if let Some(new) = new {
         let mut row = pack(meta, new.pack).expect("P3: a pointer leads into a pack");
-        (row.live_size, row.end) = (row.live_size + record_size(new.len), row.end.max(new.end()));
+        (row.live_size, row.end) = (row.live_size + new.record_size(), row.end.max(new.end()));
         put_pack(meta, new.pack, &row);
         meta.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());
         meta.put_row(&keys::one(keys::POINTER, file.0), &new);
@@ -203,8 +206,14 @@ fn acquire<K: Kv>(meta: &mut Meta<K>, client: ClientId, file: InodeId, mode: Lea
     if pointer.is_none() && (inode.size > 0 || meta.refuse_if_layered(volume).is_err()) {
         return reply(SmallFileReply::Acquired(None));
     }
+    if let Some(((_, head), key)) = meta.head(volume).zip(pointer.and_then(|pointer| pointer.key)) {
+        // An encrypted file was leaving its pack. Its head has nothing that counts (P1).
+        meta.refuse_if_held(None, volume, &inode.lease)?;
+        meta.refuse_if_held(None, head.data, &meta.data_inode(head.data).lease)?;
+        make_bare(meta, file, key);
+    }
     match meta.lease_acquire(client, volume, mode)? {
-        MdsReply::Lease(grant) => reply(SmallFileReply::Acquired(Some((grant, pointer)))),
+        MdsReply::Lease(grant) => reply(SmallFileReply::Acquired(Some((grant, pointer, meta.key_of(file))))),
         other => unreachable!("a request for a lease is answered by {other:?}"),
     }
 }

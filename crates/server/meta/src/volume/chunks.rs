@@ -343,6 +343,9 @@ impl<K: Kv> Meta<K> {
         indexes: &[u64],
     ) -> Answer {
         let mut inode = self.held_inode(client, volume, epoch, true)?;
+        if inode.kind == InodeKind::File && self.role(volume).is_none() && self.key_of(InodeId(volume.0)).is_some() {
+            return Err(MdsError::Refused(format!("{volume} is encrypted, and takes data only through its layers")));
+        }
         let limit = match inode.kind {
             InodeKind::Volume if !inode.is_hidden() && self.role(volume).is_none() => {
                 inode.size.div_ceil(inode.policy.chunk_size())

@@ -47,7 +47,7 @@ fn take(world: &mut World<MemKv>, session: ClientId) -> Written {
         panic!("no pack");
     };
     world.call(session, MdsRequest::ChunkAllocate { volume: pack, epoch, indexes: vec![0] }).unwrap();
-    Written { pointer: Pointer { pack, offset: end as u32, len: LEN, checksum: 1, stamp_ns: 2 }, epoch }
+    Written { pointer: Pointer { pack, offset: end as u32, len: LEN, checksum: 1, stamp_ns: 2, key: None }, epoch }
 }
 
 fn next(written: Written) -> Written {

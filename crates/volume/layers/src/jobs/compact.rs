@@ -5,7 +5,7 @@ use crate::packs::{NewRecord, PackReader, PackWriter, ask};
 use crate::{Cluster, Error};
 use cairn_types::{Duration, InodeId, VolumeId};
 use cairn_wire::mds::MdsRequest;
-use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, record_size};
+use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass};
 use futures::future::try_join_all;
 
 /// The job waits until no file has left the pack for this long, since a whole tree may be on its way out.
@@ -43,11 +43,11 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
         after = *last;
         let (mut originals, mut copies) = (Vec::new(), Vec::new());
         for (file, pointer, class) in files {
-            progress.add(record_size(pointer.len));
-            match reader.read(file, pointer).await {
-                Ok(content) => {
+            progress.add(pointer.record_size());
+            match reader.read_body(file, pointer).await {
+                Ok(body) => {
                     originals.push((file, pointer));
-                    copies.push(writer.append(class, NewRecord { file, stamp_ns: pointer.stamp_ns, content }));
+                    copies.push(writer.append(class, NewRecord::copy(file, pointer, body)));
                 }
                 Err(Error::Stale) => {}
                 // It keeps its pointer, and so its error.

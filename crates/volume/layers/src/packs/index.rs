@@ -6,12 +6,12 @@ use cairn_stdx::checksum::crc32c;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::small_files::{
-    BATCH_MAX, PACK_BIT, PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE, SmallFileReply, SmallFileRequest,
+    BATCH_MAX, PACK_BIT, Pointer, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, SmallFileReply, SmallFileRequest,
 };
 
 /// Bytes that are read at once. Any record fits.
 const READ_SIZE: u64 = 256 << 10;
-const _: () = assert!(READ_SIZE >= RECORD_HEADER_SIZE + PACKED_SIZE_MAX);
+const _: () = assert!(READ_SIZE >= RECORD_SIZE_MAX);
 
 /// Indexes every pack that a recovery has left unindexed. Several clients may do that at once.
 ///
@@ -41,13 +41,14 @@ async fn next_records(
 ) -> Result<(Vec<(InodeId, Pointer)>, bool), Error> {
     let bytes = reader.read_bytes(pack, from..from + READ_SIZE).await?;
     let (mut records, mut at) = (Vec::new(), 0);
-    while records.len() < BATCH_MAX && at + RECORD_HEADER_SIZE as usize <= bytes.len() {
+    // Sizes are multiples of 8, so the id of a key behind such a header is there too.
+    while records.len() < BATCH_MAX && at + (RECORD_HEADER_SIZE as usize) < bytes.len() {
         let Some((file, pointer)) = record::decode_header(&bytes[at..], pack, (from + at as u64) as u32) else {
             return Ok((records, true));
         };
         let start = at + RECORD_HEADER_SIZE as usize;
-        let Some(content) = bytes.get(start..start + pointer.len as usize) else { break };
-        if crc32c(content) != pointer.checksum {
+        let Some(body) = bytes.get(start..start + pointer.body_size()) else { break };
+        if crc32c(body) != pointer.checksum {
             return Ok((records, true));
         }
         records.push((file, pointer));

@@ -6,11 +6,13 @@
 //! - P5: the records of a pack follow each other without a gap, so that no content is ever parsed as a header.
 //! - P6: [`PackReader`] returns only content that has the checksum of its pointer. So it needs no lease.
 
+mod cipher;
 mod index;
 mod reader;
 pub mod record;
 mod writer;
 
+pub use cipher::record_cipher;
 pub use index::index_packs;
 pub use reader::PackReader;
 pub use writer::{NewRecord, PackWriter, Placed};

@@ -1,6 +1,6 @@
 //! Reads records without a lease.
 
-use super::ask;
+use super::{ask, cipher};
 use crate::blocks::{self, Blocks, marker_block};
 use crate::cluster::Backoff;
 use crate::read::{Cache, Cancel, FrozenStack, View};
@@ -45,9 +45,9 @@ fn pieces_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / PIECE_SIZE..bytes.end.div_ceil(PIECE_SIZE)
 }
 
-fn content_range(pointer: &Pointer) -> Range<u64> {
+fn body_range(pointer: &Pointer) -> Range<u64> {
     let start = u64::from(pointer.offset) + RECORD_HEADER_SIZE;
-    start..start + u64::from(pointer.len)
+    start..start + pointer.body_size() as u64
 }
 
 impl PackReader {
@@ -60,11 +60,19 @@ impl PackReader {
     /// The content of a file that had this pointer. Compaction may have moved it since.
     ///
     /// # Errors
-    /// [`Error::Stale`] when the file has other content by now, [`BlockError::Damaged`] when the record is lost.
-    pub async fn read(&self, file: InodeId, mut pointer: Pointer) -> Result<Buf, Error> {
+    /// [`Error::Stale`] when the file has other content by now, [`BlockError::Damaged`] when the record is lost,
+    /// [`Error::Mds`] when this host does not have its key.
+    pub async fn read(&self, file: InodeId, pointer: Pointer) -> Result<Buf, Error> {
+        let Some(key) = pointer.key else { return self.read_body(file, pointer).await };
+        let cipher = cipher::record_cipher(&self.cluster, key, pointer.stamp_ns).await?;
+        Ok(cipher::decrypt(&cipher, &self.read_body(file, pointer).await?, pointer.len as usize))
+    }
+
+    /// As [`PackReader::read`], but an encrypted record stays so.
+    pub(crate) async fn read_body(&self, file: InodeId, mut pointer: Pointer) -> Result<Buf, Error> {
         let (mut backoff, mut mismatches) = (Backoff::up_to(Duration::from_secs(1)), 0);
         for attempt in 0..ATTEMPTS_MAX {
-            let range = content_range(&pointer);
+            let range = body_range(&pointer);
             let outcome = match attempt {
                 0 => self.read_ahead(pointer.pack, range.clone()).await,
                 _ => self.read_bytes(pointer.pack, range.clone()).await,

@@ -2,6 +2,7 @@
 
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{InodeId, VolumeId};
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{PACKED_SIZE_MAX, Pointer, RECORD_HEADER_SIZE};
 
 /// Kind and format version.
@@ -16,33 +17,37 @@ fn header_checksum(fields: &[u8], pack: VolumeId, offset: u32) -> [u8; 4] {
 }
 
 /// Appends the record that `pointer` describes to `out`.
-pub fn encode(file: InodeId, pointer: &Pointer, content: &[u8], out: &mut Vec<u8>) {
-    assert_eq!(content.len(), pointer.len as usize, "a pointer has the length of its content");
+pub fn encode(file: InodeId, pointer: &Pointer, body: &[u8], out: &mut Vec<u8>) {
+    assert_eq!(body.len(), pointer.body_size(), "a pointer has the length of its record");
     let start = out.len();
     out.extend(MAGIC);
     out.extend(file.0.to_le_bytes());
     out.extend(pointer.stamp_ns.to_le_bytes());
     out.extend(pointer.len.to_le_bytes());
     out.extend(pointer.checksum.to_le_bytes());
-    out.extend([0; 4]);
+    out.extend(u32::from(pointer.key.is_some()).to_le_bytes());
     let checksum = header_checksum(&out[start..], pointer.pack, pointer.offset);
     out.extend(checksum);
-    out.extend(content);
+    out.extend(body);
     out.resize(start + (pointer.end() - u64::from(pointer.offset)) as usize, 0);
 }
 
 /// Reads the header at the start of `bytes`, which are at `offset` of `pack`. None if there is no valid one.
+/// For an encrypted record it also reads the id of the key, with which the body begins.
 pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(InodeId, Pointer)> {
     let (fields, checksum) = bytes.get(..HEADER_SIZE)?.split_at(FIELDS_SIZE);
     let (file, rest) = fields.strip_prefix(&MAGIC)?.split_first_chunk()?;
     let (stamp_ns, rest) = rest.split_first_chunk()?;
     let (len, rest) = rest.split_first_chunk()?;
-    let (content_checksum, reserved) = rest.split_first_chunk()?;
+    let (body_checksum, flags) = rest.split_first_chunk()?;
+    let key = match flags {
+        [0, 0, 0, 0] => None,
+        [1, 0, 0, 0] => Some(KeyId(*bytes[HEADER_SIZE..].first_chunk()?)),
+        _ => return None,
+    };
     let (len, stamp_ns) = (u32::from_le_bytes(*len), u64::from_le_bytes(*stamp_ns));
-    let is_valid = checksum == header_checksum(fields, pack, offset)
-        && reserved == [0; 4]
-        && (1..=PACKED_SIZE_MAX).contains(&len.into());
-    let pointer = Pointer { pack, offset, len, checksum: u32::from_le_bytes(*content_checksum), stamp_ns };
+    let is_valid = checksum == header_checksum(fields, pack, offset) && (1..=PACKED_SIZE_MAX).contains(&len.into());
+    let pointer = Pointer { pack, offset, len, checksum: u32::from_le_bytes(*body_checksum), stamp_ns, key };
     is_valid.then_some((InodeId(u64::from_le_bytes(*file)), pointer))
 }
 
@@ -55,7 +60,8 @@ mod tests {
     const FIXTURE: &[u8] = include_bytes!("../../tests/data/pack-record-1.bin");
 
     fn sample() -> (Pointer, Vec<u8>) {
-        let pointer = Pointer { pack: PACK, offset: 48, len: 5, checksum: crc32c(b"hello"), stamp_ns: 1 << 60 };
+        let pointer =
+            Pointer { pack: PACK, offset: 48, len: 5, checksum: crc32c(b"hello"), stamp_ns: 1 << 60, key: None };
         let mut bytes = Vec::new();
         encode(InodeId(7), &pointer, b"hello", &mut bytes);
         (pointer, bytes)

@@ -1,6 +1,6 @@
 //! Appends records. Each class has one open pack, and the records that wait for it go out in one durable write.
 
-use super::{ask, record};
+use super::{ask, cipher, record};
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
 use cairn_client::OpenError;
@@ -9,7 +9,8 @@ use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, VolumeId};
-use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, Written, record_size};
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, Written};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
 use futures::channel::{mpsc, oneshot};
 use futures::future::LocalBoxFuture;
@@ -30,12 +31,41 @@ const ATTEMPTS_MAX: usize = 4;
 /// The content of a file, to be appended.
 #[derive(Clone)]
 pub struct NewRecord {
-    /// The file.
-    pub file: InodeId,
-    /// See [`Pointer::stamp_ns`].
-    pub stamp_ns: u64,
-    /// 1 to [`cairn_wire::mds::small_files::PACKED_SIZE_MAX`] bytes.
-    pub content: Buf,
+    file: InodeId,
+    /// Its place is filled in when it is appended.
+    pointer: Pointer,
+    body: Buf,
+}
+
+impl NewRecord {
+    /// Takes 1 to [`cairn_wire::mds::small_files::PACKED_SIZE_MAX`] bytes, and encrypts them if the file has a key.
+    ///
+    /// # Errors
+    /// [`Error::Mds`] when this host does not have that key.
+    pub async fn new(
+        cluster: &Cluster,
+        (file, key): (InodeId, Option<KeyId>),
+        stamp_ns: u64,
+        content: Buf,
+    ) -> Result<Self, Error> {
+        let len = content.len() as u32;
+        let body = match key {
+            Some(key) => cipher::encrypt(&*cipher::record_cipher(cluster, key, stamp_ns).await?, key, &content),
+            None => content,
+        };
+        let pointer = Pointer { pack: VolumeId(0), offset: 0, len, checksum: crc32c(&body), stamp_ns, key };
+        Ok(Self { file, pointer, body })
+    }
+
+    /// A copy of the record that has this pointer and body.
+    pub(crate) fn copy(file: InodeId, pointer: Pointer, body: Buf) -> Self {
+        Self { file, pointer, body }
+    }
+
+    /// Bytes of content.
+    pub fn size(&self) -> u64 {
+        self.pointer.len.into()
+    }
 }
 
 /// A durable record. It keeps the lease of its pack, so it must live until its pointer is committed or given up.
@@ -171,14 +201,12 @@ impl OpenPack {
     async fn append(mut self, waiting: &mut VecDeque<Request>) -> Result<Option<Self>, BlockError> {
         let offset = self.end - self.tail.len() as u64;
         let (mut bytes, mut pointers) = (std::mem::take(&mut self.tail), Vec::new());
-        for (NewRecord { file, stamp_ns, content }, _) in waiting.iter() {
-            let len = content.len() as u32;
-            if self.end + record_size(len) > self.size || bytes.len() >= WRITE_SIZE_MAX {
+        for (NewRecord { file, pointer, body }, _) in waiting.iter() {
+            let pointer = Pointer { pack: self.id, offset: self.end as u32, ..*pointer };
+            if pointer.end() > self.size || bytes.len() >= WRITE_SIZE_MAX {
                 break;
             }
-            let (pack, offset, checksum) = (self.id, self.end as u32, crc32c(content));
-            let pointer = Pointer { pack, offset, len, checksum, stamp_ns: *stamp_ns };
-            record::encode(*file, &pointer, content, &mut bytes);
+            record::encode(*file, &pointer, body, &mut bytes);
             self.end = pointer.end();
             pointers.push(pointer);
         }

@@ -11,10 +11,12 @@ mod moves;
 mod volume;
 
 use super::Shared;
+use super::opening::Acquired;
 use crate::backend::{CloseDone, Volume};
 use cairn_env::Buf;
 use cairn_env_real::runtime;
 use cairn_types::InodeId;
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{Pointer, StorageClass};
 use cairn_wire::mds::{Attr, LeaseMode};
 use std::cell::{Cell, RefCell};
@@ -53,6 +55,9 @@ pub(super) struct Content {
     pub inode: InodeId,
     mode: LeaseMode,
     has_remains: bool,
+    /// The key of an encrypted file, and whether it has asked for layers. Its own volume takes data only through those.
+    key: Option<KeyId>,
+    wants_layers: Cell<bool>,
     size: Cell<u64>,
     form: RefCell<Form>,
     /// The file's own volume. Absent while its creation is deferred, and while it is read without a lease.
@@ -84,6 +89,8 @@ impl Content {
             inode,
             mode,
             has_remains: false,
+            key: None,
+            wants_layers: Cell::new(false),
             size: Cell::new(pointer.map_or(0, |pointer| pointer.len.into())),
             form: RefCell::new(pointer.map_or(Form::Buffered(Vec::new()), |_| Form::Packed { pointer, data: None })),
             volume: RefCell::default(),
@@ -108,11 +115,12 @@ impl Content {
     }
 
     /// A file that has nothing in its own volume: one with this lease and pointer, or else a new one.
-    pub fn empty(shared: &Rc<Shared>, inode: InodeId, leased: Option<(&dyn Volume, Option<Pointer>)>) -> Rc<Self> {
-        let (volume, pointer) = leased.unzip();
-        let mut content =
-            Self::new(shared, inode, volume.map_or(LeaseMode::Exclusive, Volume::mode), pointer.flatten());
-        content.has_remains = volume.is_some_and(Volume::has_remains);
+    pub fn empty(shared: &Rc<Shared>, inode: InodeId, leased: Option<&Acquired>) -> Rc<Self> {
+        let Some(Acquired { volume, pointer, key }) = leased else {
+            return Self::new(shared, inode, LeaseMode::Exclusive, None).register();
+        };
+        let mut content = Self::new(shared, inode, volume.mode(), *pointer);
+        (content.has_remains, content.key) = (volume.has_remains(), *key);
         content.register()
     }
 

@@ -87,6 +87,13 @@ impl Content {
         if is_packed {
             queue::committed(&self.shared).await;
         }
+        if self.key.is_some() {
+            self.wants_layers.set(true);
+            if callback(|done| volume.take_layers(done)).await != Some(true) {
+                self.lose();
+                return Err(BlockError::Fenced);
+            }
+        }
         if !data.is_empty() {
             run(&*volume, BlockOp::Write { offset: 0, data, fua: is_packed || self.is_flushed.get() }).await?;
         }
@@ -156,10 +163,16 @@ impl Content {
         }
     }
 
+    /// None for a file that has layers.
+    async fn new_record(&self, content: Buf) -> Option<NewRecord> {
+        let inner = Some(&self.shared.inner).filter(|_| !self.wants_layers.get())?;
+        NewRecord::new(inner.cluster(), (self.inode, self.key), inner.wall_ns(), content).await.ok()
+    }
+
     /// None when no pack takes the buffer.
     async fn pack(&self, set: SetAttr) -> Option<Result<MdsReply, MdsError>> {
         let (class, content) = (self.class.get().flatten()?, self.load().await.ok()?);
-        let new = NewRecord { file: self.inode, stamp_ns: self.shared.inner.wall_ns(), content };
+        let new = self.new_record(content).await?;
         let record = match self.shared.options.async_metadata && changes::may_defer(&self.shared, self.inode) {
             true => Record::New(class, new),
             false => Record::Placed(self.shared.writer.append(class, new).await.ok()?),
@@ -183,8 +196,7 @@ impl Content {
             else {
                 return None;
             };
-            let (stamp_ns, content) = (self.shared.inner.wall_ns(), Buf::copy_from(&join(pieces)));
-            self.shared.writer.append(class, NewRecord { file: self.inode, stamp_ns, content }).await.ok()
+            self.shared.writer.append(class, self.new_record(Buf::copy_from(&join(pieces))).await?).await.ok()
         };
         let placed = runtime::timeout(REPACK_TIME_MAX, place).await.ok()??;
         self.own_volume()?;
@@ -242,8 +254,8 @@ impl Content {
                 return;
             }
             match opening::acquire(&content.shared, content.inode, LeaseMode::Shared).await {
-                Ok(Some((volume, now))) if is_same(now) => return content.attach(volume),
-                Ok(Some((volume, _))) => _ = callback(|done| volume.release(Box::new(|| done(())))).await,
+                Ok(Some(now)) if is_same(now.pointer) => return content.attach(now.volume),
+                Ok(Some(now)) => _ = callback(|done| now.volume.release(Box::new(|| done(())))).await,
                 Err(MdsError::NotFound(_)) => return content.is_deleted.set(true),
                 _ => {}
             }

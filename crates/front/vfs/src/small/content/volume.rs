@@ -159,7 +159,7 @@ impl Volume for SmallFile {
     }
 
     fn is_emptied_by_size(&self) -> bool {
-        !self.0.is_plain() && self.0.is_idle()
+        !self.0.is_plain() && self.0.is_idle() && !self.0.wants_layers.get()
     }
 
     fn close(&self, done: CloseDone) {
