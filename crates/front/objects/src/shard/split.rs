@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 
 /// Keys that are copied at a time. They share their commits.
 const COPIED_MAX: usize = 16;
-/// Changed keys at which requests wait until the copy has caught up.
+/// Changed keys at which requests wait while those with small bodies are copied.
 const BEHIND_MAX: usize = 4096;
 /// Rounds of catching up before requests are held up for the last one, and the changed keys that need no further round.
 const ROUNDS_MAX: usize = 4;
@@ -98,7 +98,12 @@ impl<'a, V: Volumes> Split<'a, V> {
                 (names, next) = side.index.run(move |index| entries::walk(index, &from)).await?;
                 self.copy(names.into_iter().filter(|(bucket, key)| share.has(*bucket, key))).await?;
                 let is_behind = self.parent.index.run(|index| Ok(index.watch.changed.len() > BEHIND_MAX)).await?;
-                let _held = if is_behind { Some(self.parent.gate.write().await) } else { None };
+                if is_behind {
+                    let _held = self.parent.gate.write().await;
+                    self.budget.set(HELD_PIECES);
+                    self.catch_up().await?;
+                    self.budget.set(u64::MAX);
+                }
                 self.catch_up().await?;
             }
         }
