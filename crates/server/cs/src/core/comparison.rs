@@ -42,6 +42,8 @@ struct Round {
 pub(super) struct Comparison {
     digests_at: Instant,
     lists_at: Instant,
+    /// A round of digests began while lists were due. Rounds that outlast their period must not starve those.
+    lists_have_waited: bool,
     round: Option<Round>,
 }
 
@@ -76,7 +78,8 @@ impl Comparison {
         if self.round.is_some() || now < self.digests_at.min(self.lists_at) {
             return;
         }
-        let is_of_lists = now < self.digests_at;
+        let is_of_lists = now < self.digests_at || (self.lists_have_waited && self.digests_at > Instant(0));
+        self.lists_have_waited = !is_of_lists && now >= self.lists_at;
         match is_of_lists {
             true => self.lists_at = now + lists_every(),
             false => self.digests_at = now + digests_every(),
@@ -183,6 +186,14 @@ mod tests {
         assert_eq!(request(&mut comparison, NOW + Duration::from_secs(3599)), None);
         let next = request(&mut comparison, NOW + Duration::from_secs(3600));
         assert_eq!(next, Some(ReplicaRequest::Book { replicas: 1024, listed: false }));
+    }
+
+    #[test]
+    fn lists_follow_a_round_of_digests_that_outlasts_its_period() {
+        let (mut comparison, late) = (Comparison::default(), NOW + Duration::from_secs(2 * 3600));
+        assert!(!range(&mut comparison).0);
+        comparison.answered(late, &ReplicaReply::Compared { upto: END });
+        assert_eq!(request(&mut comparison, late), Some(ReplicaRequest::Book { replicas: 1024, listed: true }));
     }
 
     #[test]
