@@ -48,6 +48,8 @@ pub fn enlarge_file(dir: &Path, size: Option<u64>) -> Result<(u64, u64), GrowErr
     let path = dir.join("store");
     let file = File::options().write(true).open(&path).map_err(system("open", &path))?;
     let old = file.metadata().map_err(system("measure", &path))?.len();
+    // An attempt that was killed may have left space reserved behind the end.
+    file.set_len(old).map_err(system("trim", &path))?;
     let free = cairn_env_real::free_bytes(&path).map_err(system("measure", &path))?;
     let size_max = ((old + free) / 100 * FREE_SHARE_PERCENT).min(SLOTS_MAX * BLOCK_SIZE_U64);
     let new = size.unwrap_or(size_max) / BLOCK_SIZE_U64 * BLOCK_SIZE_U64;
