@@ -8,9 +8,9 @@ use crate::redundancy::placement::domain_of;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
-use crate::storage::record::{Balance, Inode, Standing};
+use crate::storage::record::{Balance, Inode, Server, Standing};
 use crate::storage::versioned::{DataRole, decode_row};
-use cairn_types::{InodeId, Level, VolumeId};
+use cairn_types::{CsId, InodeId, Level, VolumeId};
 use cairn_wire::mds::CsStats;
 use cairn_wire::mds::jobs::{JobState, MoveInfo, MoveKind};
 use serde::{Deserialize, Serialize};
@@ -148,7 +148,7 @@ fn begin<K: Kv>(meta: &mut Meta<K>, kind: MoveKind) -> (u64, Move) {
 
 fn bytes_left<K: Kv>(meta: &Meta<K>, job: &Move) -> u64 {
     match job.kind {
-        MoveKind::Drain(cs) => meta.servers.get(&cs).map_or(0, |server| server.stats.used),
+        MoveKind::Drain(cs) => meta.servers.get(&cs).map_or(0, |server| bytes_on(meta, cs, server)),
         MoveKind::Rebalance => {
             let mut tiers = BTreeMap::<u8, Vec<&CsStats>>::new();
             for server in meta.servers.values().filter(|server| server.standing() == Standing::Good) {
@@ -158,6 +158,16 @@ fn bytes_left<K: Kv>(meta: &Meta<K>, job: &Move) -> u64 {
         }
         MoveKind::Relocate(_) => job.left,
     }
+}
+
+/// A server that is down reports no figures, so its replicas are counted, each at their last mean size.
+fn bytes_on<K: Kv>(meta: &Meta<K>, cs: CsId, server: &Server) -> u64 {
+    let CsStats { used, chunks, .. } = server.stats;
+    if server.standing() == Standing::Leaving || chunks == 0 {
+        return used;
+    }
+    let prefix = keys::server(keys::REPLICA, cs);
+    used / chunks * meta.kv.scan(&prefix, &keys::after(&prefix), chunks as usize).len() as u64
 }
 
 /// The fewest bytes that must move until the fills of all servers lie within `slack` basis points.

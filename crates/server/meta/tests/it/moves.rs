@@ -91,6 +91,18 @@ fn a_drain_is_a_job_that_can_be_called_off() {
 }
 
 #[test]
+fn the_drain_of_a_dead_server_shows_its_progress() {
+    let mut cluster = cluster(5, 100, Level::MOVE_JOBS);
+    let pairs = vec![("mds.wd.rebuilds_per_cs".into(), "1".into())];
+    cluster.world.call(cluster.session, MdsRequest::ConfigSet { pairs }).unwrap();
+    let cs = *cluster.servers.keys().next().unwrap();
+    let held = cluster.servers[&cs].copies.len() as u64;
+    cluster.silence(cs, CsState::Inactive);
+    cluster.world.call(cluster.session, MdsRequest::CsRemove { cs, force: false, cancel: false }).unwrap();
+    assert_eq!(watch(&mut cluster, MoveKind::Drain(cs)).total, held * MIB);
+}
+
+#[test]
 fn no_job_is_stored_before_the_upgrade_is_final() {
     let mut cluster = cluster(5, 100, Level::SERVICES);
     let cs = *cluster.servers.keys().next().unwrap();
