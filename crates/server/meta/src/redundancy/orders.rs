@@ -44,6 +44,8 @@ pub(crate) struct OrderIndex {
     urgent: BTreeSet<(CsId, Urgent, ChunkId)>,
     /// Below this a server has no orders. A store passes over what was removed one by one until it is flushed.
     heads: BTreeMap<CsId, Cell<ChunkId>>,
+    /// How many of a server's orders are deletes. A search for none would pass over all that a repair has finished.
+    deletes: BTreeMap<CsId, u64>,
 }
 
 impl OrderIndex {
@@ -55,6 +57,9 @@ impl OrderIndex {
         if let Some(urgent) = Urgent::of(new) {
             self.urgent.insert((cs, urgent, chunk));
         }
+        let [was, is] = [old, new].map(|order| u64::from(order.is_some_and(|it| it.kind == OrderKindRecord::Delete)));
+        let deletes = self.deletes.entry(cs).or_default();
+        *deletes = *deletes + is - was;
         let head = self.heads.entry(cs).or_default();
         if new.is_some() {
             head.set(chunk.min(head.get()));
@@ -111,7 +116,7 @@ impl<K: Kv> Meta<K> {
 
     /// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
     fn deletes(&self, cs: CsId, looks: usize) -> Vec<CsOrder> {
-        let Some(head) = self.orders.heads.get(&cs) else { return Vec::new() };
+        let Some(head) = self.orders.heads.get(&cs).filter(|_| self.orders.deletes[&cs] > 0) else { return Vec::new() };
         let looks = looks + self.chunks_with(cs, Urgent::Check).count();
         let orders = self.kv.scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
         head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));

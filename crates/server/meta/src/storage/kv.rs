@@ -42,11 +42,11 @@ pub trait Kv: BaseKv {
 /// Longest key kept inside [`Key`].
 const KEY_INLINE_MAX: usize = 30;
 
-/// A key of a [`MemKv`]. Nearly all are short enough to lie inside, so that a search compares them without a cache miss
+/// A key in memory. Nearly all are short enough to lie inside, so that a search compares them without a cache miss
 /// each.
 #[derive(Clone)]
 enum Key {
-    /// Length and bytes.
+    /// Length, and bytes that are padded with zeros.
     Inline(u8, [u8; KEY_INLINE_MAX]),
     /// A long one.
     Heap(Box<[u8]>),
@@ -97,7 +97,15 @@ impl PartialOrd for Key {
 
 impl Ord for Key {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.as_slice().cmp(other.as_slice())
+        let (Key::Inline(length, bytes), Key::Inline(other_length, other_bytes)) = (self, other) else {
+            return self.as_slice().cmp(other.as_slice());
+        };
+        // Two overlapping words give the order of the slices without a call of `memcmp`.
+        let word = |bytes: &[u8; KEY_INLINE_MAX], at: usize| {
+            u128::from_be_bytes(bytes[at..at + size_of::<u128>()].try_into().expect("sixteen bytes"))
+        };
+        let by_word = |at| word(bytes, at).cmp(&word(other_bytes, at));
+        by_word(0).then_with(|| by_word(KEY_INLINE_MAX - size_of::<u128>())).then(length.cmp(other_length))
     }
 }
 
@@ -143,7 +151,7 @@ impl FromIterator<(Vec<u8>, Vec<u8>)> for MemKv {
 
 impl BaseKv for MemKv {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.map.get(key).cloned()
+        self.map.get(&Key::from(key)).cloned()
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Pairs {
@@ -156,23 +164,17 @@ impl BaseKv for MemKv {
     }
 
     fn view<R>(&self, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> R {
-        read(self.map.get(key).map(Vec::as_slice))
+        read(self.map.get(&Key::from(key)).map(Vec::as_slice))
     }
 }
 
 impl Kv for MemKv {
     fn put(&mut self, key: &[u8], value: Vec<u8>) {
-        // Most puts overwrite: spare them the copy of the key.
-        match self.map.get_mut(key) {
-            Some(slot) => *slot = value,
-            None => {
-                self.map.insert(Key::from(key), value);
-            }
-        }
+        self.map.insert(Key::from(key), value);
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.map.remove(key);
+        self.map.remove(&Key::from(key));
     }
 }
 
@@ -182,7 +184,7 @@ pub type Memtable = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 /// A memtable over a base. Reads consult the active memtable, then the frozen one, then the base.
 #[derive(Debug)]
 pub struct Overlay<B> {
-    active: Memtable,
+    active: BTreeMap<Key, Option<Vec<u8>>>,
     active_bytes: usize,
     frozen: Option<Arc<Memtable>>,
     base: B,
@@ -196,7 +198,7 @@ const BASE_PAGE_MAX: usize = 4096;
 impl<B: BaseKv> Overlay<B> {
     /// An empty memtable over `base`.
     pub fn new(base: B) -> Self {
-        Self { active: Memtable::new(), active_bytes: 0, frozen: None, base }
+        Self { active: BTreeMap::new(), active_bytes: 0, frozen: None, base }
     }
 
     /// The base.
@@ -223,7 +225,8 @@ impl<B: BaseKv> Overlay<B> {
     /// then calls [`Overlay::flushed`]. One at a time.
     pub fn freeze(&mut self) -> Arc<Memtable> {
         assert!(self.frozen.is_none(), "the memtable frozen before is still being flushed");
-        let frozen = Arc::new(std::mem::take(&mut self.active));
+        let changes = std::mem::take(&mut self.active).into_iter();
+        let frozen = Arc::new(changes.map(|(key, value)| (key.as_slice().to_vec(), value)).collect());
         self.active_bytes = 0;
         self.frozen = Some(Arc::clone(&frozen));
         frozen
@@ -243,18 +246,13 @@ impl<B: BaseKv> Overlay<B> {
 
     /// What the memtables say of a key: nothing, a deletion, or a value.
     fn cached(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        let found = self.active.get(key).or_else(|| self.frozen.as_ref().and_then(|frozen| frozen.get(key)));
+        let found = self.active.get(&Key::from(key)).or_else(|| self.frozen.as_ref()?.get(key));
         found.map(Option::as_deref)
     }
 
     fn record(&mut self, key: &[u8], value: Option<Vec<u8>>) {
         self.active_bytes += key.len() + value.as_ref().map_or(0, Vec::len);
-        match self.active.get_mut(key) {
-            Some(slot) => *slot = value,
-            None => {
-                self.active.insert(key.to_vec(), value);
-            }
-        }
+        self.active.insert(Key::from(key), value);
     }
 }
 
@@ -304,7 +302,7 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
             return result;
         }
         let range = (Bound::Included(from), Bound::Excluded(to));
-        let mut active = self.active.range::<[u8], _>(range).peekable();
+        let mut active = self.active.range(Key::from(from)..Key::from(to)).peekable();
         let empty = Memtable::new();
         let mut frozen = self.frozen.as_deref().unwrap_or(&empty).range::<[u8], _>(range).peekable();
         let size = limit.clamp(BASE_PAGE_MIN, BASE_PAGE_MAX);
@@ -315,12 +313,13 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
                 frozen.peek().map(|(key, _)| key.as_slice()),
                 pager.peek(),
             ];
-            let Some(key) = keys.into_iter().flatten().min().map(<[u8]>::to_vec) else { break };
+            let Some(key) = keys.into_iter().flatten().min().map(Key::from) else { break };
+            let key = key.as_slice();
             let from_base = pager.page.pop_front_if(|(front, _)| *front == key).map(|(_, value)| Some(value));
             let from_frozen = frozen.next_if(|(front, _)| **front == key).map(|(_, value)| value.clone());
-            let from_active = active.next_if(|(front, _)| **front == key).map(|(_, value)| value.clone());
+            let from_active = active.next_if(|(front, _)| front.as_slice() == key).map(|(_, value)| value.clone());
             if let Some(Some(value)) = from_active.or(from_frozen).or(from_base) {
-                result.push((key, value));
+                result.push((key.to_vec(), value));
             }
         }
         result
@@ -341,6 +340,18 @@ impl<B: BaseKv> Kv for Overlay<B> {
 mod tests {
     use super::*;
     use cairn_stdx::Rng;
+
+    #[test]
+    fn keys_are_ordered_as_their_bytes() {
+        let mut keys = vec![Vec::new()];
+        for length in 1..KEY_INLINE_MAX + 3 {
+            keys.push(vec![0; length]);
+            keys.extend((0..length).map(|at| (0..length).map(|place| 200 * u8::from(place == at)).collect()));
+        }
+        for (one, other) in keys.iter().flat_map(|one| keys.iter().map(move |other| (one, other))) {
+            assert_eq!(Key::from(&one[..]).cmp(&Key::from(&other[..])), one.cmp(other), "{one:?} {other:?}");
+        }
+    }
 
     /// Random writes, freezes and flushes: an overlay reads as a plain map does.
     #[test]
