@@ -13,6 +13,8 @@ use std::rc::Rc;
 
 /// Entries asked for at once.
 const LIMIT: u32 = 512;
+/// Entries offered to the kernel at once. Those that it has no room for are prepared again.
+const OFFERED_MAX: usize = 128;
 /// Added to a cookie to make a position.
 const DOTS: u64 = 2;
 
@@ -142,7 +144,7 @@ impl Core {
             position: entry.cookie.saturating_add(DOTS),
             stat: entry.attr.clone().map(|attr| self.stat(attr)),
         };
-        kept.entries.iter().map(line).collect()
+        kept.entries.iter().take(OFFERED_MAX).map(line).collect()
     }
 
     /// Passes lines on to the kernel until `add` says that there is no room for one.
