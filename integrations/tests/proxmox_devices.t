@@ -51,10 +51,8 @@ subtest 'a container' => sub {
 
     $plugin->volume_resize($scfg, 'fast', $disk, 96 * $MIB, 0);
     ok(shell('resize2fs "$1" >&2; fallocate -l 48M "$2/big"', $device, $root), 'it grows while it is mounted');
-    {
-        local $SIG{__WARN__} = sub ($text) { like($text, qr/stays.*mounted/, 'a deactivation leaves a mounted disk') };
-        $plugin->deactivate_volume('fast', $scfg, $disk);
-    }
+    my $refusal = error_of(sub { $plugin->deactivate_volume('fast', $scfg, $disk) });
+    like($refusal, qr/stays.*mounted/, 'a deactivation fails for a mounted disk');
     like(error_of(sub { $plugin->free_image('fast', $scfg, $disk) }), qr/mounted/, 'which cannot be deleted');
     my $server = pid_of('serve');
     ok(kill('TERM', $server), 'the server of the device restarts');

@@ -421,8 +421,11 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
 }
 
 sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    eval { _unmap($scfg, _export_name($scfg, $storeid, $volname, $snap)); 1 }
-        or warn "the block device of '$storeid:$volname' stays: $@";    ## no critic (RequireCarping)
+    return 1 if eval { _unmap($scfg, _export_name($scfg, $storeid, $volname, $snap)); 1 };
+    my $problem = "the block device of '$storeid:$volname' stays: $@";
+    # Only this failure keeps a migration from mounting the file system a second time.
+    die $problem if !$snap && $problem !~ /has the device .* open/;    ## no critic (RequireCarping)
+    warn $problem;                                                     ## no critic (RequireCarping)
     return 1;
 }
 
