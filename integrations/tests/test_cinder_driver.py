@@ -78,6 +78,10 @@ class DriverTest(unittest.TestCase):
         api("POST", "/volumes", {"name": "existing", "size": 4096, "tags": {"vm": "foreign"}})
         with self.assertRaisesRegex(InvalidReference, "another platform"):
             driver.manage_existing(volume, {"source-name": "existing"})
+        api("POST", "/volumes", {"name": "one-9001", "size": 4096})
+        with self.assertRaisesRegex(InvalidReference, "OpenNebula"):
+            driver.manage_existing(volume, {"source-name": "one-9001"})
+        api("DELETE", "/volumes/one-9001")
         api("PATCH", "/volumes/existing", {"tags": {"vm": None}})
         driver.manage_existing(volume, {"source-name": "existing"})
         driver.accept_transfer(None, volume, "user", "heir")

@@ -1,5 +1,6 @@
 """Which existing volumes and snapshots Cinder may take over."""
 
+import re
 from collections.abc import Mapping
 
 from cairn_client import Client, pages, volumes
@@ -12,6 +13,8 @@ PROJECT_TAG = "cinder.project"
 """Names the project that owns a volume. Only volumes that a Cinder manages have it."""
 REFERENCE_KEYS = ("source-name", "source-id")
 OWNER_TAGS = (volumes.VM_TAG, "cairn.ha-resource")
+OPENNEBULA_IMAGE = re.compile(r"one-\d+")
+"""OpenNebula tags an image only while a machine has it."""
 
 
 def reference_of(existing_ref: object) -> str | None:
@@ -49,4 +52,6 @@ class Obstacles:
         # Other platforms know their volumes by name, and would lose one that is renamed.
         if owner := next((key for key in tags if key in OWNER_TAGS or key.startswith("csi.")), None):
             return f"it belongs to another platform, as its tag {owner} shows"
+        if OPENNEBULA_IMAGE.fullmatch(volume.name):
+            return "it belongs to another platform, as the name of an image of OpenNebula shows"
         return f"client {volume.holder.client} has it open" if volume.holder else None
