@@ -3,6 +3,7 @@
 mod check;
 mod ci;
 mod fuzz;
+mod image;
 mod integrations;
 mod layers;
 mod lints;
@@ -48,6 +49,7 @@ const USAGE: &str = "usage: cargo xtask TASK
   fuzz [--coverage] [OPTIONS]
                       run fuzz targets
   package [OPTIONS]   build the Debian package and the RPM
+  image [OPTIONS]     build the container image of the CSI driver as an archive
   schema              add new types and variants to the schema lock
   tidy                check the layers of crates, file lengths, headers and line widths
   requirements        check docs/requirements.md against the tests";
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
         Some("traces") => return ci::test(&root, &["two_processes_leave_the_same_traces".to_owned()]),
         Some("fuzz") => return fuzz::run(&root, &arguments),
         Some("package") => return package::run(&root, &arguments),
+        Some("image") => return image::run(&root, &arguments),
         Some("schema") => return schema::update(&root),
         Some("ci") if arguments.is_empty() => return ci::run(&root),
         Some("test") => return ci::test(&root, &arguments),

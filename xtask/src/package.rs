@@ -48,7 +48,7 @@ struct Staged<'a> {
     version: String,
 }
 
-type Result<T> = std::result::Result<T, String>;
+pub(crate) type Result<T> = std::result::Result<T, String>;
 
 /// Builds the packages and prints their paths.
 pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
@@ -93,7 +93,7 @@ fn package_all(root: &Path, only: Option<&str>, binary: Option<PathBuf>, out: Op
     Ok(())
 }
 
-fn target_dir() -> PathBuf {
+pub(crate) fn target_dir() -> PathBuf {
     let xtask = std::env::current_exe().expect("xtask knows its executable");
     xtask.ancestors().nth(2).expect("xtask is in TARGET/PROFILE").to_owned()
 }
@@ -130,7 +130,7 @@ fn stage<'a>(root: &'a Path, format: &Format, binary: &Path, work: &'a Path) -> 
 }
 
 /// The builder's umask must not show in the package.
-fn reset_modes(tree: &Path) -> Result<()> {
+pub(crate) fn reset_modes(tree: &Path) -> Result<()> {
     output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(tree)).map(drop)
 }
 
@@ -214,7 +214,7 @@ fn install_control(root: &Path, tree: &Path, fields: &str) -> Result<()> {
 }
 
 /// Runs a command, which must succeed, and returns its standard output without the final newline.
-fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let done = command.stderr(Stdio::inherit()).output();
     let done = done.map_err(|error| format!("cannot run {}: {error}", command.get_program().display()))?;
     if !done.status.success() {
@@ -223,20 +223,20 @@ fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).trim_end().to_owned())
 }
 
-fn failed<'a>(action: &'a str, path: &'a Path) -> impl Fn(std::io::Error) -> String + 'a {
+pub(crate) fn failed<'a>(action: &'a str, path: &'a Path) -> impl Fn(std::io::Error) -> String + 'a {
     move |error| format!("{action} {}: {error}", path.display())
 }
 
-fn create_dir(dir: &Path) -> Result<()> {
+pub(crate) fn create_dir(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(failed("create", dir))
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
     create_dir(path.parent().expect("a file is in a directory"))?;
     fs::write(path, text).map_err(failed("write", path))
 }
 
-fn install(from: &Path, to: &Path, mode: u32) -> Result<()> {
+pub(crate) fn install(from: &Path, to: &Path, mode: u32) -> Result<()> {
     create_dir(to.parent().expect("a file is in a directory"))?;
     fs::copy(from, to).map_err(failed("copy", from))?;
     fs::set_permissions(to, Permissions::from_mode(mode)).map_err(failed("change the mode of", to))
