@@ -6,7 +6,7 @@ use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
 use crate::ports::{OwnPort, prefix};
 use crate::{Port, Unit};
-use cairn_access::Site;
+use cairn_access::{Guard, Site};
 use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, spawn};
@@ -52,6 +52,7 @@ pub(crate) struct Shared {
     /// Random for each process.
     pub id: u64,
     pub wait_max: Duration,
+    pub guard: RefCell<Option<Guard>>,
     /// None for NBD, which has no ports.
     own_port: Option<OwnPort>,
     ports: RefCell<Vec<Port>>,
@@ -230,6 +231,7 @@ impl Gateway {
                 links,
                 protocol,
                 id,
+                guard: RefCell::default(),
                 ports: RefCell::default(),
                 paths: RefCell::default(),
                 routes: RefCell::default(),
@@ -245,6 +247,11 @@ impl Gateway {
             tasks.spawn(Rc::clone(&shared).tick());
             Ok(Self { shared, _tasks: Rc::new(tasks) })
         })
+    }
+
+    /// Sets a condition that is asked each time before this gateway takes a lease or connects to a holder.
+    pub fn set_guard(&self, guard: Guard) {
+        self.shared.guard.replace(Some(guard));
     }
 
     /// The id of this gateway's port, from 1.

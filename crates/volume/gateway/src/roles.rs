@@ -5,7 +5,7 @@
 use crate::forwarder::Forwarder;
 use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
-use cairn_access::{OnLoss, Options};
+use cairn_access::{OnLoss, Options, Stage};
 use cairn_peer::mirror::records::{Keys, Progress};
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
@@ -73,6 +73,10 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         return Err(failed("its identity has changed with its mirror; restart this gateway".to_owned()));
     }
     let held = gateway.store.get::<HolderRecord>(&key).await?;
+    let guard = gateway.guard.borrow().clone();
+    if let Some(guard) = guard {
+        guard(Stage::After).await.map_err(|error| failed(error.to_string()))?;
+    }
     let revision = match held {
         Some(held) if held.value.gateway != gateway.id => return forward(path, &held).await,
         held => held.map_or(0, |held| held.revision),
