@@ -1,10 +1,13 @@
 //! The Kubernetes CSI driver, called over gRPC as the sidecars and the kubelet call it.
 
 pub mod blocks;
+mod claims;
 mod controller;
+mod files;
 mod helm;
 pub mod lease;
 pub mod linux;
+mod multi_writer;
 mod node;
 
 use cairn_csi::proto::*;
@@ -71,14 +74,19 @@ struct Plugin {
 
 impl Plugin {
     /// Starts `cairn csi ROLE`, with its socket and its log in `dir`.
-    fn start(mut cairn: Command, role: &str, dir: &Path) -> Self {
-        let socket = dir.join(format!("{role}.sock"));
-        cairn.args(["csi", role]);
+    fn start(cairn: Command, role: &str, dir: &Path) -> Self {
+        Self::start_on("worker1", cairn, &[role], dir)
+    }
+
+    /// The same on a node of this name. `words` are the role and further options.
+    fn start_on(node: &str, mut cairn: Command, words: &[&str], dir: &Path) -> Self {
+        let (role, socket) = (words[0], dir.join(format!("{}.sock", words[0])));
+        cairn.arg("csi").args(words);
         if role != "devices" {
             cairn.arg("--socket").arg(&socket);
         }
         if role != "controller" {
-            cairn.args(["--node-name", "worker1", "--state-dir"]).arg(dir);
+            cairn.args(["--node-name", node, "--state-dir"]).arg(dir);
         }
         let mut daemon = Daemon::start(&mut cairn, dir.join(format!("{role}.log")));
         daemon.wait_until("the driver listens", || UnixStream::connect(&socket).is_ok());

@@ -1,7 +1,7 @@
 //! The volume capabilities that the driver supports.
 
 use crate::proto::{VolumeCapability, access_mode};
-use crate::{Error, Result};
+use crate::{Error, Result, names};
 
 /// The supported file systems. The first is the default.
 pub(crate) const FILE_SYSTEMS: [&str; 2] = ["ext4", "xfs"];
@@ -24,10 +24,20 @@ pub(crate) fn check(capability: Option<&VolumeCapability>) -> Result<&VolumeCapa
     match capability.mode() {
         SINGLE_NODE_WRITER | SINGLE_NODE_SINGLE_WRITER | SINGLE_NODE_MULTI_WRITER => Ok(capability),
         SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY => Ok(capability),
-        MULTI_NODE_SINGLE_WRITER | MULTI_NODE_MULTI_WRITER => {
-            Err(Error::invalid("ReadWriteMany is not supported: a volume that is written is on one node at a time"))
-        }
+        MULTI_NODE_SINGLE_WRITER | MULTI_NODE_MULTI_WRITER => Ok(capability),
         _ => Err(Error::invalid("the access mode is missing or unknown")),
+    }
+}
+
+/// As [`check`], for the volume with this id.
+pub(crate) fn check_for<'a>(volume: &str, capability: Option<&'a VolumeCapability>) -> Result<&'a VolumeCapability> {
+    let capability = check(capability)?;
+    match (names::directory(volume), &capability.mount) {
+        (Some(_), None) => Err(Error::invalid(format!("volume {volume} is a directory, and not a block device"))),
+        (None, Some(_)) if capability.is_multi_writer() => Err(Error::invalid(format!(
+            "ReadWriteMany would corrupt the file system of the block volume {volume}; use a file volume"
+        ))),
+        _ => Ok(capability),
     }
 }
 
@@ -37,11 +47,16 @@ impl VolumeCapability {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.mode() == access_mode::SINGLE_NODE_READER_ONLY || self.is_shared()
+        matches!(self.mode(), access_mode::SINGLE_NODE_READER_ONLY | access_mode::MULTI_NODE_READER_ONLY)
     }
 
     /// True when several nodes may have the volume.
     pub(crate) fn is_shared(&self) -> bool {
-        self.mode() == access_mode::MULTI_NODE_READER_ONLY
+        self.mode() == access_mode::MULTI_NODE_READER_ONLY || self.is_multi_writer()
+    }
+
+    /// True when other nodes may have the volume while one writes.
+    pub(crate) fn is_multi_writer(&self) -> bool {
+        matches!(self.mode(), access_mode::MULTI_NODE_SINGLE_WRITER | access_mode::MULTI_NODE_MULTI_WRITER)
     }
 }

@@ -34,6 +34,11 @@ impl Error {
         move |error| Self::new(Code::Internal, format!("{}: {error}", action.into()))
     }
 
+    /// True when repeating the call may succeed.
+    pub(crate) fn may_pass(&self) -> bool {
+        matches!(self.code(), Code::Unavailable | Code::Aborted)
+    }
+
     /// The gRPC status code.
     pub fn code(&self) -> Code {
         Code::from_i32(self.code)

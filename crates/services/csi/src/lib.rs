@@ -4,7 +4,7 @@
 //!
 //! - [`controller`] creates volumes and snapshots, and decides which node may use a volume.
 //! - [`node`] formats and mounts. It keeps no state and has no access to the cluster, so it can restart at any time.
-//! - [`devices`] turns volumes into block devices of a node. All I/O goes through it.
+//! - [`devices`] turns volumes into block devices of a node, which stall while it restarts, and mounts file volumes.
 
 mod busy;
 mod capability;
@@ -13,11 +13,14 @@ pub mod devices;
 mod error;
 mod names;
 pub mod node;
+mod presence;
+mod probe;
 pub mod proto;
 mod publication;
 mod rpc;
 
 pub use error::{Error, Result};
+pub use probe::probe;
 pub use publication::release;
 pub use rpc::listen;
 

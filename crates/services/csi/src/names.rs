@@ -15,6 +15,14 @@ pub(crate) const TAG_PREFIX: &str = "csi.";
 pub(crate) const REQUEST_TAG: &str = "csi.request";
 /// Present while a file system is being created.
 pub(crate) const FORMATTING_TAG: &str = "csi.formatting";
+/// The file system that a volume gets, or has from its source.
+pub(crate) const FILE_SYSTEM_TAG: &str = "csi.file-system";
+/// Present when the claim is deleted, and the volume only holds its snapshots.
+pub(crate) const DELETED_TAG: &str = "csi.deleted";
+/// The tag by which policies and failover group volumes.
+pub(crate) const GROUP_TAG: &str = "vm";
+/// The id of a file volume is this and the absolute path of its directory.
+pub(crate) const DIRECTORY_PREFIX: &str = "dir:";
 /// The start of the name of the snapshot through which a volume is cloned.
 pub(crate) const CLONE_PREFIX: &str = "csi-clone-";
 /// How the names of snapshots start that Cairn takes by itself: for policies, replication and moves.
@@ -23,6 +31,11 @@ const AUTOMATIC_PREFIXES: [&str; 3] = ["auto-", "rp-", "move-"];
 /// True for a snapshot that no user took, and that is therefore deleted with its volume.
 pub(crate) fn is_automatic(snapshot: &str) -> bool {
     snapshot.starts_with(CLONE_PREFIX) || AUTOMATIC_PREFIXES.iter().any(|prefix| snapshot.starts_with(prefix))
+}
+
+/// The path in the id of a file volume; none for a block volume.
+pub(crate) fn directory(volume: &str) -> Option<&str> {
+    volume.strip_prefix(DIRECTORY_PREFIX).filter(|path| path.starts_with('/'))
 }
 
 /// Checks a name or an id that a request must have.

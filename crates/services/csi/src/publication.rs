@@ -19,12 +19,22 @@ struct Publication {
 
 impl Record for Publication {}
 
-/// The access of one node.
+/// How a node may use a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Access {
+    pub(crate) read_only: bool,
+    /// Other nodes may have the volume at the same time.
+    pub(crate) shared: bool,
+    /// And they may write to it.
+    #[serde(default)]
+    pub(crate) multi_writer: bool,
+}
+
+/// The entry of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Grant {
-    read_only: bool,
-    /// Other nodes may read the volume at the same time.
-    shared: bool,
+    #[serde(flatten)]
+    access: Access,
     /// The session with which the node last opened the volume.
     session: Option<u64>,
     fencing: bool,
@@ -35,16 +45,16 @@ fn key(volume: &str) -> String {
 }
 
 /// Lets a node use a volume.
-pub(crate) async fn publish(store: &Store, volume: &str, node: &str, read_only: bool, shared: bool) -> Result<()> {
+pub(crate) async fn publish(store: &Store, volume: &str, node: &str, access: Access) -> Result<()> {
+    let fits = |other: Access| access.shared && other.shared && access.multi_writer == other.multi_writer;
     let change = |old: Option<Publication>| -> Result<Option<Publication>> {
         let mut record = old.unwrap_or_default();
-        if let Some((other, _)) = record.nodes.iter().find(|(other, grant)| *other != node && !(shared && grant.shared))
-        {
+        if let Some((other, _)) = record.nodes.iter().find(|(other, grant)| *other != node && !fits(grant.access)) {
             return Err(Error::refused(format!("volume {volume} is published to node {other}")));
         }
-        let new = Grant { read_only, shared, session: None, fencing: false };
+        let new = Grant { access, session: None, fencing: false };
         let grant = record.nodes.entry(node.to_owned()).or_insert(new);
-        if (grant.read_only, grant.shared) != (read_only, shared) {
+        if grant.access != access {
             let text = format!("volume {volume} is published to node {node} with another access mode");
             return Err(Error::new(Code::AlreadyExists, text));
         }
@@ -98,6 +108,12 @@ pub(crate) async fn any_node(store: &Store, volume: &str) -> Result<Option<Strin
     Ok(store.get::<Publication>(&key(volume)).await?.and_then(|record| record.value.nodes.into_keys().next()))
 }
 
+/// True when a node may write to the volume.
+pub(crate) async fn has_writer(store: &Store, volume: &str) -> Result<bool> {
+    let record = store.get::<Publication>(&key(volume)).await?;
+    Ok(record.is_some_and(|record| record.value.nodes.values().any(|grant| !grant.access.read_only)))
+}
+
 /// The grant of a node. With `earlier` sessions, it must be the same grant under which one of them was entered.
 fn grant_of<'a>(
     record: &'a mut Option<Publication>,
@@ -111,14 +127,14 @@ fn grant_of<'a>(
     grant.ok_or_else(|| Error::refused(format!("volume {volume} is not published to node {node}")))
 }
 
-/// Whether a node may only read a volume. Fails if it may not use the volume at all, or if it has been without it since
+/// How a node may use a volume. Fails if it may not use the volume at all, or if it has been without it since
 /// its `earlier` sessions.
-pub(crate) async fn is_read_only(store: &Store, volume: &str, node: &str, earlier: &[ClientId]) -> Result<bool> {
+pub(crate) async fn access(store: &Store, volume: &str, node: &str, earlier: &[ClientId]) -> Result<Access> {
     let mut record = store.get::<Publication>(&key(volume)).await?.map(|stored| stored.value);
-    Ok(grant_of(&mut record, volume, node, earlier)?.read_only)
+    Ok(grant_of(&mut record, volume, node, earlier)?.access)
 }
 
-/// Records the session in which a node has opened a volume. Fails as [`is_read_only`] does.
+/// Records the session in which a node has opened a volume. Fails as [`access`] does.
 pub(crate) async fn enter(
     store: &Store,
     volume: &str,
@@ -129,7 +145,7 @@ pub(crate) async fn enter(
 ) -> Result<()> {
     let change = |mut record: Option<Publication>| -> Result<Option<Publication>> {
         let grant = grant_of(&mut record, volume, node, earlier)?;
-        if grant.read_only != read_only {
+        if grant.access.read_only != read_only {
             return Err(Error::new(Code::Aborted, format!("the access mode of volume {volume} has just changed")));
         }
         grant.session = Some(session.0);
@@ -145,7 +161,8 @@ mod tests {
     #[test]
     fn a_stored_publication_is_read() {
         let stored = r#"{"nodes":{"worker1":{"read_only":false,"shared":false,"session":17,"fencing":true}}}"#;
-        let grant = Grant { read_only: false, shared: false, session: Some(17), fencing: true };
+        let access = Access { read_only: false, shared: false, multi_writer: false };
+        let grant = Grant { access, session: Some(17), fencing: true };
         let mut record = Some(serde_json::from_str::<Publication>(stored).unwrap());
         assert_eq!(record, Some(Publication { nodes: [("worker1".to_owned(), grant)].into() }));
         assert!(grant_of(&mut record, "v", "worker1", &[]).is_err(), "a node that is being fenced has no access");

@@ -196,11 +196,7 @@ impl Server {
         match &mut self.processes {
             // Their supervisors restart them, and the devices stay open.
             Processes::Devices(_) => {}
-            Processes::Pods(pods) => {
-                self.disks.clear();
-                pods.recover(&self.node, &self.dir);
-                self.connect();
-            }
+            Processes::Pods(pods) => pods.recover(&self.node, &self.dir),
             _ => {
                 self.processes = Processes::Stopped;
                 self.run();

@@ -38,12 +38,10 @@ impl Pods {
         self.pods[index].expand(&self.node, size as i64);
     }
 
-    /// Restarts a device service that was killed, and then the pods.
+    /// Restarts a device service that was killed. The pods keep their devices.
     pub fn recover(&mut self, host: &Node, dir: &Path) {
         self.devices.daemon.kill();
         self.devices = Plugin::start(host.command(&[]), "devices", dir);
-        self.stop();
-        self.pods.iter().for_each(|pod| pod.start(&self.node));
     }
 
     pub fn stop(&self) {

@@ -7,29 +7,29 @@ use cairn_tests::cluster::Cluster;
 use cairn_tests::nbd::NbdClient;
 use serde_json::{Value, json};
 
-const CREATE: &str = "Controller/CreateVolume";
-const DELETE: &str = "Controller/DeleteVolume";
-const PUBLISH: &str = "Controller/ControllerPublishVolume";
+pub(super) const CREATE: &str = "Controller/CreateVolume";
+pub(super) const DELETE: &str = "Controller/DeleteVolume";
+pub(super) const PUBLISH: &str = "Controller/ControllerPublishVolume";
 const MODIFY: &str = "Controller/ControllerModifyVolume";
-const SNAPSHOT: &str = "Controller/CreateSnapshot";
+pub(super) const SNAPSHOT: &str = "Controller/CreateSnapshot";
 
-fn start(cluster: &Cluster, role: &str) -> Plugin {
+pub(super) fn start(cluster: &Cluster, role: &str) -> Plugin {
     Plugin::start(cluster.command(process::binary()), role, &cluster.beside(""))
 }
 
-fn run(cluster: &Cluster, line: &str) -> String {
+pub(super) fn run(cluster: &Cluster, line: &str) -> String {
     cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(line)
 }
 
 /// The volumes whose names start with `prefix`.
-fn volumes(cluster: &Cluster, prefix: &str) -> Vec<Value> {
+pub(super) fn volumes(cluster: &Cluster, prefix: &str) -> Vec<Value> {
     let mut all: Vec<Value> = serde_json::from_str(&run(cluster, "volume list -o json")).expect("a list");
     all.retain(|volume| volume["name"].as_str().is_some_and(|name| name.starts_with(prefix)));
     all
 }
 
 /// Exports a volume over NBD and connects to it.
-fn export(cluster: &Cluster, volume: &str) -> (Daemon, NbdClient) {
+pub(super) fn export(cluster: &Cluster, volume: &str) -> (Daemon, NbdClient) {
     let port = cairn_testkit::reserve_port();
     let mut command = cluster.command(process::binary());
     command.args(["nbd", "serve", volume, "--listen", &format!("127.0.0.1:{port}")]);
@@ -38,7 +38,7 @@ fn export(cluster: &Cluster, volume: &str) -> (Daemon, NbdClient) {
     (server, NbdClient::connect(port, volume).expect("connect"))
 }
 
-fn first_block(cluster: &Cluster, volume: &str) -> [u8; 4096] {
+pub(super) fn first_block(cluster: &Cluster, volume: &str) -> [u8; 4096] {
     let ((mut server, mut nbd), mut block) = (export(cluster, volume), [0; 4096]);
     nbd.read_at(&mut block, 0).expect("read");
     process::signal(server.child.id(), libc::SIGTERM);
@@ -86,9 +86,11 @@ fn volumes_are_created_grown_limited_and_deleted_idempotently() {
     let volume = volumes(&cluster, "pvc-life").remove(0);
     assert_eq!([&volume["size"], &volume["iops_limit"], &volume["bandwidth_limit"]], [16 * MIB, 0, 200 * MIB]);
 
-    for (mode, is_supported) in [(SINGLE_NODE_WRITER, true), (MULTI_NODE_MULTI_WRITER, false)] {
+    let shared = block(MULTI_NODE_MULTI_WRITER);
+    let shared_ext4 = VolumeCapability { access_mode: shared.access_mode.clone(), ..file_system("ext4") };
+    for (capability, is_supported) in [(block(SINGLE_NODE_WRITER), true), (shared, true), (shared_ext4, false)] {
         let request =
-            ValidateVolumeCapabilitiesRequest { volume_id: id.clone(), volume_capabilities: vec![block(mode)] };
+            ValidateVolumeCapabilitiesRequest { volume_id: id.clone(), volume_capabilities: vec![capability] };
         let reply: ValidateVolumeCapabilitiesResponse =
             controller.twice("Controller/ValidateVolumeCapabilities", &request);
         assert_eq!(reply.confirmed.is_some(), is_supported, "{}", reply.message);
@@ -123,7 +125,6 @@ fn snapshots_and_clones_have_the_data_of_a_volume_in_use() {
     controller.must_fail(SNAPSHOT, &same_name, Code::AlreadyExists, &origin);
 
     let delete = DeleteVolumeRequest { volume_id: origin.clone() };
-    controller.must_fail(DELETE, &delete, Code::FailedPrecondition, "must be deleted first");
     controller.twice::<()>("Controller/DeleteSnapshot", &DeleteSnapshotRequest { snapshot_id: snapshot.snapshot_id });
     run(&cluster, "snapshot create pvc-copy-origin auto-gold-20260101T000000.000Z");
     run(&cluster, "snapshot create pvc-copy-origin rp-20260101T000000.000-1");
@@ -146,8 +147,13 @@ impl Record for Publication {}
 fn unpublishing_fences_the_node_that_still_writes() {
     // A revocation is an event of the cluster, which other tests must not meet.
     let cluster = Cluster::start_sized(HANGS, "512M");
-    let [mut controller, _devices, node] = ["controller", "devices", "node"].map(|role| start(&cluster, role));
+    let [mut controller, mut devices, node] = ["controller", "devices", "node"].map(|role| start(&cluster, role));
     let id = controller.create(&create_request("pvc-fenced", 8 * MIB)).volume_id;
+    controller.must_fail(PUBLISH, &publish_request(&id, "worker2", SINGLE_NODE_WRITER), Code::NotFound, "node worker2");
+    let _others = ["worker2", "worker3"].map(|name| {
+        std::fs::create_dir(cluster.beside(name)).expect("make a directory");
+        Plugin::start_on(name, cluster.command(process::binary()), &["devices"], &cluster.beside(name))
+    });
     controller.publish(&id, "worker2", SINGLE_NODE_WRITER);
     let request = publish_request(&id, "worker1", SINGLE_NODE_WRITER);
     controller.must_fail(PUBLISH, &request, Code::FailedPrecondition, "node worker2");
@@ -188,6 +194,16 @@ fn unpublishing_fences_the_node_that_still_writes() {
     assert!(runtime.block_on(store.get::<Publication>(&key)).expect("read").is_none());
     handle.shutdown().expect("close");
 
+    let probe = |option: &str, path: &Path, more: &[&str]| {
+        cluster.cairn(&[&["csi", "probe", option, path.to_str().expect("UTF-8")], more].concat())
+    };
+    probe("--state-dir", &cluster.beside(""), &[]).must_succeed("the probe of the device service");
+    probe("--socket", &node.socket, &["--ready"]).must_succeed("the probe of the node plug-in");
+    devices.daemon.kill();
+    probe("--state-dir", &cluster.beside(""), &[]).must_fail("no device service", 1, "does not answer");
+    probe("--socket", &node.socket, &["--ready"]).must_fail("no device service", 1, "not ready");
+    probe("--socket", &node.socket, &[]).must_succeed("the node plug-in is alive");
+
     let stat = cluster.stat();
     let clients = stat["clients"].as_array().expect("clients");
     let own = clients.iter().rfind(|client| client["purpose"] == "csi controller").expect("its session");
@@ -208,7 +224,7 @@ fn bad_requests_get_the_codes_of_the_specification_and_leave_nothing() {
         (create_request("pvc-bad", i64::MAX), Code::OutOfRange, "limit"),
         (needing(vec![]), Code::InvalidArgument, "capability is missing"),
         (needing(vec![file_system("ext4"), file_system("ntfs")]), Code::InvalidArgument, "ntfs"),
-        (needing(vec![block(MULTI_NODE_MULTI_WRITER)]), Code::InvalidArgument, "ReadWriteMany"),
+        (needing(vec![block(SINGLE_NODE_WRITER), file_system("")]), Code::InvalidArgument, "either"),
         (with("replica", "3"), Code::InvalidArgument, "no attribute `replica`"),
         (with("iops-limit", "fast"), Code::InvalidArgument, "iops-limit"),
         (with("template", "no-such-class"), Code::InvalidArgument, "no-such-class"),

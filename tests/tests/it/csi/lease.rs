@@ -25,6 +25,11 @@ pub fn stop_node(dir: &Path) {
     std::fs::write(dir.join("stop"), "").expect("write a file");
 }
 
+pub(super) fn options(config: cairn_client::ClientConfig, node: &str, state_dir: PathBuf) -> Options {
+    let link_ip = std::net::Ipv4Addr::LOCALHOST.into();
+    Options { config, node: node.into(), state_dir, tag_prefix: "k8s".into(), link_ip, keys_dir: None }
+}
+
 fn play_the_node(state_dir: PathBuf) {
     let [cluster_name, volumes] = ["CAIRN_CLUSTER", VOLUMES].map(|name| std::env::var(name).expect(name));
     let files = cairn_client::cluster::ClusterFiles::new(&cluster_name).expect("the files of the cluster");
@@ -42,7 +47,7 @@ fn play_the_node(state_dir: PathBuf) {
         keep_servers: Some(files),
     };
     cairn_env_real::log::init();
-    let options = Options { config, node: "worker1".into(), state_dir, tag_prefix: "k8s".into() };
+    let options = options(config, "worker1", state_dir);
     let dir = &options.state_dir;
     let open = |name: &str| Attachment::open(&options, name, &dir.join(format!("{name}.sock"))).expect(name);
     let attachments: Vec<Attachment> = volumes.split(' ').map(open).collect();

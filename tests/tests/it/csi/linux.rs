@@ -146,15 +146,29 @@ fn in_the_guest(servers: &str) {
     interrupt(pid, || write("during the pause"), resume).expect("the write only waits");
     assert!(!is_abnormal(&node));
 
-    eprintln!("the device service is killed while a request waits for it");
-    write("before the kill").expect("write");
-    let restart = || {
+    for signal in [libc::SIGKILL, libc::SIGTERM] {
+        eprintln!("the device service gets signal {signal} while a request waits for it");
+        fs::write(pod.target.join(format!("before {signal}")), format!("before {signal}")).expect("write");
+        let pid = devices.daemon.child.id();
+        let restart = || {
+            [signal, libc::SIGCONT].into_iter().for_each(|signal| process::signal(pid, signal));
+            assert_eq!(devices.daemon.wait(), (signal == libc::SIGTERM).then_some(0));
+            devices = start("devices");
+        };
+        interrupt(pid, || write(&format!("during {signal}")), restart).expect("the write only waits");
+        assert!(!is_abnormal(&node));
+    }
+
+    eprintln!("the volume is taken from the node while its device service is down");
+    devices.daemon.kill();
+    controller.unpublish(&files, "worker1");
+    controller.publish(&files, "worker1", SINGLE_NODE_WRITER);
+    for _ in 0..2 {
         devices.daemon.kill();
         devices = start("devices");
-    };
-    interrupt(pid, || write("in flight"), restart).expect_err("the request fails instead of hanging");
-    write("lost").expect_err("the device has failed");
-    assert!(is_abnormal(&node));
+        write("lost").expect_err("the device fails instead of hanging");
+        assert!(is_abnormal(&node));
+    }
     node.must_fail(node::PUBLISH, &pod.publish_request(false), Code::FailedPrecondition, "has failed");
     pod.unpublish(&node);
     node.twice::<()>(node::PUBLISH, &pod.publish_request(false));
@@ -169,10 +183,10 @@ fn in_the_guest(servers: &str) {
     controller.publish(&files, "worker1", SINGLE_NODE_WRITER);
     pod.start(&node);
     assert_has_data(&pod);
-    for name in ["during the pause", "before the kill", "before the fence"] {
+    for name in ["during the pause", "before 9", "during 9", "before 15", "during 15", "before the fence"] {
         assert_eq!(fs::read_to_string(pod.target.join(name)).expect(name), name);
     }
-    assert!(!pod.target.join("fenced").exists());
+    assert!(!pod.target.join("fenced").exists() && !pod.target.join("lost").exists());
     pod.stop(&node);
 
     eprintln!("a read-only volume");

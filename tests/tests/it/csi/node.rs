@@ -29,7 +29,7 @@ fn text(path: &Path) -> String {
 
 impl Pod {
     pub(super) fn new(dir: &Path, volume: &str, capability: VolumeCapability) -> Self {
-        let [staging, target] = ["staging", "pod"].map(|kind| dir.join(format!("{kind} {volume}")));
+        let [staging, target] = ["staging", "pod"].map(|kind| dir.join(format!("{kind} {}", volume.replace('/', "-"))));
         Self { volume: volume.into(), capability, staging, target }
     }
 
@@ -256,6 +256,10 @@ fn the_node_formats_mounts_and_grows_devices_across_its_restarts() {
     assert_eq!(node.exchange(STAGE, &request.encode_to_vec()).expect_err("no devices").code(), Code::Unavailable);
     let relative = NodeStageVolumeRequest { staging_target_path: "staging".into(), ..request };
     node.must_fail(STAGE, &relative, Code::InvalidArgument, "absolute");
+
+    let nowhere = Pod { target: "not/absolute".into(), ..Pod::new(dir, "missing", file_system("")) };
+    node.must_fail("Node/NodeGetVolumeStats", &nowhere.stats_request(), Code::NotFound, "not mounted");
+    node.must_fail("Node/NodeExpandVolume", &nowhere.expand_request(MIB), Code::NotFound, "not mounted");
 
     let stand_in = StandIn::start(dir);
     let set_size = |volume: &str, size: i64| {

@@ -5,7 +5,7 @@ use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_csi::{controller, devices, node};
-use cairn_service::Handle;
+use cairn_service::{Handle, Local};
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::builder::NonEmptyStringValueParser;
@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 /// Leaves space for the names of the sockets within the 107 bytes of a socket's path.
 const STATE_DIR_SIZE_MAX: usize = 80;
 const TAG_PREFIX_SIZE_MAX: usize = 32;
+/// Keeps the id of a file volume within the 128 bytes of CSI.
+const FILES_DIR_SIZE_MAX: usize = 56;
 
 /// The processes of the Kubernetes driver.
 #[derive(Subcommand, Debug)]
@@ -25,6 +27,12 @@ pub enum CsiCommand {
         /// The Unix socket to serve gRPC on.
         #[arg(long, value_name = "PATH")]
         socket: PathBuf,
+        /// The directory of the cluster's file system in which file volumes are created.
+        #[arg(long, value_name = "PATH", default_value = "/kubernetes", value_parser = files_dir)]
+        files_dir: String,
+        /// Publishes volumes also to nodes that have not announced themselves, as those of release 0.2 do not.
+        #[arg(long)]
+        accept_unknown_nodes: bool,
     },
     /// Serves the CSI Node service: formatting and mounting. Volumes keep working while it restarts.
     Node {
@@ -35,7 +43,7 @@ pub enum CsiCommand {
         #[command(flatten)]
         node: NodeArgs,
     },
-    /// Serves the block devices of a node. When it stops, they fail.
+    /// Serves the block devices of a node, which stall while it restarts, and mounts its file volumes.
     Devices {
         /// The options that `csi node` has too.
         #[command(flatten)]
@@ -43,6 +51,24 @@ pub enum CsiCommand {
         /// Volumes get the tag vm=PREFIX/NAMESPACE/POD. Give each Kubernetes cluster its own prefix.
         #[arg(long, value_name = "PREFIX", default_value = "k8s", value_parser = tag_prefix)]
         tag_prefix: String,
+        /// Loads encryption keys from this directory, which has the secret of each under the name of the key.
+        #[arg(long, value_name = "DIR")]
+        keys_dir: Option<PathBuf>,
+        /// Where the host's control groups are mounted. Mounts then leave those of this container, and outlive it.
+        #[arg(long, value_name = "DIR")]
+        cgroups: Option<PathBuf>,
+    },
+    /// Succeeds if a process of the driver answers.
+    Probe {
+        /// The socket of the controller or of the node plug-in.
+        #[arg(long, value_name = "PATH", required_unless_present = "state_dir")]
+        socket: Option<PathBuf>,
+        /// The directory of `csi devices`.
+        #[arg(long, value_name = "DIR", conflicts_with = "socket")]
+        state_dir: Option<PathBuf>,
+        /// Also requires that the controller reaches the cluster, or the node plug-in its device service.
+        #[arg(long, conflicts_with = "state_dir")]
+        ready: bool,
     },
     /// Takes a volume from its nodes and fences them, when Kubernetes is gone and cannot do that.
     Unpublish {
@@ -70,63 +96,92 @@ fn tag_prefix(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+fn files_dir(text: &str) -> Result<String, String> {
+    let names: Vec<&str> = text.split('/').filter(|name| !name.is_empty()).collect();
+    let is_plain = !names.is_empty() && names.iter().all(|name| !matches!(*name, "." | ".."));
+    if !text.starts_with('/') || !is_plain || text.len() > FILES_DIR_SIZE_MAX {
+        return Err(format!("expected an absolute path below `/` of at most {FILES_DIR_SIZE_MAX} bytes"));
+    }
+    Ok(format!("/{}", names.join("/")))
+}
+
 /// Runs one of them until it is stopped.
 pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
     match command {
-        CsiCommand::Controller { socket } => serve_controller(context, socket),
+        CsiCommand::Controller { socket, files_dir, accept_unknown_nodes } => {
+            let (files_dir, accepts_unknown_nodes) = (files_dir.clone(), *accept_unknown_nodes);
+            serve_controller(
+                context,
+                socket,
+                controller::Settings { parse: parse_settings, files_dir, accepts_unknown_nodes },
+            )
+        }
         CsiCommand::Node { socket, node } => block_on(async {
             let (stop, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
             eprintln!("serving the CSI node plug-in on {}", socket.display());
             Ok(node::serve(&node.node_name, &node.state_dir, listener, stop).await?)
         }),
-        CsiCommand::Devices { node, tag_prefix } => serve_devices(context, node, tag_prefix),
+        CsiCommand::Devices { node, tag_prefix, keys_dir, cgroups } => {
+            serve_devices(context, node, tag_prefix, keys_dir.clone(), cgroups.clone())
+        }
+        CsiCommand::Probe { socket: Some(socket), ready, .. } => block_on(async {
+            anyhow::ensure!(cairn_csi::probe(socket).await? || !ready, "the plug-in answers, but is not ready");
+            Ok(())
+        }),
+        CsiCommand::Probe { state_dir, .. } => Ok(devices::probe(state_dir.as_ref().expect("clap requires it"))?),
         CsiCommand::Unpublish { handle } => context.with_cluster(async |client, cluster| {
             Ok(cairn_csi::release(client, &Handle::attach(client, cluster).store(), handle).await?)
         }),
     }
 }
 
-fn serve_controller(context: &Context, socket: &Path) -> Result<()> {
+fn serve_controller(context: &Context, socket: &Path, settings: controller::Settings) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, "csi controller")?;
     config.patience = PATIENCE_MAX;
     block_on_config(config, async |client| {
         let cluster = upgraded(&client).await?;
         let (signal, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
         eprintln!("serving the CSI controller on {}", socket.display());
-        let stop = async {
-            tokio::select! {
-                biased;
-                () = signal => {}
-                _ = cairn_access::revoked(&client) => {}
-            }
-        };
-        controller::serve(Handle::attach(&client, &cluster), parse_settings, listener, stop).await?;
+        let stop = or_revoked(signal, &client);
+        controller::serve(Handle::attach(&client, &cluster), settings, listener, stop).await?;
         client.revoked().map_or(Ok(()), |session| Err(MdsError::SessionRevoked(session).into()))
     })
+}
+
+async fn or_revoked(signal: impl Future<Output = ()>, client: &LocalClient) {
+    tokio::select! {
+        biased;
+        () = signal => {}
+        _ = cairn_access::revoked(client) => {}
+    }
 }
 
 fn parse_settings(words: &[String]) -> Result<VolumeChange, String> {
     super::volume::settings::parse(words).map_err(|error| error.to_string())
 }
 
-fn serve_devices(context: &Context, node: &NodeArgs, tag_prefix: &str) -> Result<()> {
-    let state_dir = node.state_dir.clone();
+fn serve_devices(
+    context: &Context,
+    node: &NodeArgs,
+    tag_prefix: &str,
+    keys_dir: Option<PathBuf>,
+    cgroups: Option<PathBuf>,
+) -> Result<()> {
+    let state_dir = std::path::absolute(&node.state_dir).context("resolve --state-dir")?;
     if state_dir.as_os_str().len() > STATE_DIR_SIZE_MAX {
         return Err(usage(format!("--state-dir holds Unix sockets, so it has at most {STATE_DIR_SIZE_MAX} bytes")));
     }
     let mut config = context.client_config(SessionKind::Client, "csi devices")?;
     config.patience = PATIENCE_MAX;
-    // A wrong key or address shows now, and not when the first pod starts.
-    block_on_config(config.clone(), async |client| upgraded(&client).await.map(drop))?;
-    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir);
-    created.with_context(|| format!("create {}", state_dir.display()))?;
-    block_on(async {
-        let socket = devices::socket_in(&state_dir);
-        let (stop, listener) = (stop_signal()?, cairn_csi::listen(&socket)?);
-        eprintln!("serving the devices of node {} on {}", node.node_name, socket.display());
+    let (link_ip, mounter) = (context.own_ip()?, devices::Mounter { cairn: context.command()?, cgroups });
+    block_on_config(config.clone(), async |client| {
+        let local = Local { cluster: upgraded(&client).await?, client: client.clone() };
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir);
+        created.with_context(|| format!("create {}", state_dir.display()))?;
         let (node, tag_prefix) = (node.node_name.clone(), tag_prefix.to_owned());
-        devices::serve(devices::Options { config, node, state_dir, tag_prefix }, listener, stop).await;
-        Ok(())
+        let options = devices::Options { config, node, state_dir, tag_prefix, link_ip, keys_dir };
+        devices::serve(&local, options, mounter, or_revoked(stop_signal()?, &client)).await?;
+        client.revoked().map_or(Ok(()), |session| Err(MdsError::SessionRevoked(session).into()))
     })
 }
 

@@ -3,14 +3,15 @@
 //! A volume gets the digest of its request in the command that creates it. A repeated request finds it by name,
 //! compares the digests, and does the steps that are left.
 
+use super::admission::Needs;
 use super::size::Range;
 use super::{Controller, parameters};
 use crate::error::if_found;
 use crate::names::{self, required};
 use crate::proto::{CreateVolumeRequest, CreateVolumeResponse, Volume, VolumeContentSource};
-use crate::{Error, Result, capability};
+use crate::{Error, Result, publication};
 use cairn_admin::{inheritance, volumes};
-use cairn_types::VolumeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::catalog::VolumeChange;
 use tonic::Code;
 
@@ -50,15 +51,17 @@ fn clone_snapshot(name: &str) -> String {
 impl Controller {
     pub(super) async fn create_volume(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
         let name = names::in_cairn(required("the name", &request.name)?);
-        capability::check(request.volume_capabilities.first())?;
-        for capability in &request.volume_capabilities[1..] {
-            capability::check(Some(capability))?;
-        }
+        let needs = Needs::new(&request.volume_capabilities)?;
         let range = Range::new(request.capacity_range.as_ref())?;
         let source = Source::new(request.volume_content_source.as_ref())?;
         let _claim = self.busy.claim("volume", &name)?;
-        let outcome = self.find_or_create(&name, &request, range, source).await;
-        if let Source::Volume(origin) = source {
+        if needs.is_directory {
+            return self.create_directory(&name, &request, (needs, range)).await;
+        }
+        let outcome = self.find_or_create(&name, &request, needs, range, source).await;
+        if let Source::Volume(origin) = source
+            && names::directory(origin).is_none()
+        {
             // A failure here is reported in place of the outcome, so that the caller repeats the call.
             self.remove_snapshot(origin, &clone_snapshot(&name)).await?;
         }
@@ -73,6 +76,7 @@ impl Controller {
         &self,
         name: &str,
         request: &CreateVolumeRequest,
+        needs: Needs<'_>,
         range: Range,
         source: Source<'_>,
     ) -> Result<volumes::Volume> {
@@ -81,14 +85,20 @@ impl Controller {
         let id = match if_found(self.volume(name).await)? {
             Some(info) => info.volume,
             None => {
+                let key = parameters::take_key(&mut words);
                 words.extend(parameters::words(&request.mutable_parameters));
                 let mut change = self.change(&words).await?;
                 change.tags.extend(parameters::claim_tags(&request.parameters));
                 change.tags.push((names::REQUEST_TAG.to_owned(), Some(digest.clone())));
-                match self.create(name, range, source, change).await {
+                self.check_placement(InodeId::ROOT, &change).await?;
+                let created = match source {
+                    Source::Empty => self.create_empty(name, needs, range, key, change).await,
+                    _ => self.create_clone(name, needs, range, (source, key), change).await,
+                };
+                match created {
                     // Another controller, or an earlier call whose outcome was unknown, was faster.
                     Err(error) if error.code() == Code::AlreadyExists => self.volume(name).await?.volume,
-                    other => other?,
+                    other => self.report_created(name, other?).await,
                 }
             }
         };
@@ -104,26 +114,66 @@ impl Controller {
         Ok(volume)
     }
 
-    async fn create(&self, name: &str, range: Range, source: Source<'_>, change: VolumeChange) -> Result<VolumeId> {
-        let cluster = &self.local.cluster;
-        let snapshot = match source {
-            Source::Empty => None,
-            Source::Snapshot(id) => Some(self.snapshot(id).await?),
-            Source::Volume(id) => Some(self.take_snapshot(self.volume(id).await?.volume, &clone_snapshot(name)).await?),
-        };
-        let id = match snapshot {
-            None => volumes::create(cluster, Some(name.to_owned()), range.for_empty()?, change).await?,
-            Some(snapshot) => {
-                range.at_least(snapshot.size)?;
-                volumes::clone(cluster, Some(name.to_owned()), &snapshot, change).await?
+    async fn create_empty(
+        &self,
+        name: &str,
+        needs: Needs<'_>,
+        range: Range,
+        key: Option<String>,
+        mut change: VolumeChange,
+    ) -> Result<VolumeId> {
+        needs.check_empty()?;
+        let (name, size) = (Some(name.to_owned()), range.for_empty(needs.size_min())?);
+        change.tags.extend(needs.new_file_system().map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it.to_owned()))));
+        Ok(match key.filter(|key| key != inheritance::NO_KEY) {
+            Some(key) => {
+                volumes::create_encrypted(&self.local, name, (size, &self.usable_key(&key).await?), change).await?
+            }
+            None => volumes::create(&self.local.cluster, name, size, change).await?,
+        })
+    }
+
+    async fn create_clone(
+        &self,
+        name: &str,
+        needs: Needs<'_>,
+        range: Range,
+        (source, key): (Source<'_>, Option<String>),
+        mut change: VolumeChange,
+    ) -> Result<VolumeId> {
+        let (snapshot, was_in_use) = match source {
+            Source::Empty => unreachable!("a clone has a source"),
+            Source::Snapshot(id) => (self.snapshot(id).await?, self.was_in_use(id).await?),
+            Source::Volume(id) if names::directory(id).is_some() => {
+                return Err(Error::invalid(format!("volume {id} is a directory, and those cannot be cloned")));
+            }
+            Source::Volume(id) => {
+                let was_in_use = publication::has_writer(&self.store, id).await?;
+                (self.take_snapshot(self.volume(id).await?.volume, &clone_snapshot(name)).await?, was_in_use)
             }
         };
+        range.at_least(snapshot.size)?;
+        let mut origin = volumes::get(&self.local, snapshot.volume).await?;
+        let fs_type = origin.tags.remove(names::FILE_SYSTEM_TAG);
+        needs.check_clone(fs_type.as_deref(), was_in_use)?;
+        change.tags.extend(fs_type.map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it))));
+        if let Some(key) = key.filter(|key| key != inheritance::NO_KEY).or(origin.encryption_key.clone())
+            && origin.encryption_key != Some(self.usable_key(&key).await?)
+        {
+            return Err(Error::invalid(format!(
+                "a clone is encrypted as its source is, and that does not have key {key}"
+            )));
+        }
+        Ok(volumes::clone(&self.local.cluster, Some(name.to_owned()), &snapshot, change).await?)
+    }
+
+    async fn report_created(&self, name: &str, id: VolumeId) -> VolumeId {
         tracing::info!("created volume {name}");
-        if let Ok(info) = cluster.volume(name).await {
+        if let Ok(info) = self.local.cluster.volume(name).await {
             let notes = inheritance::missed_defaults(&self.local, &info).await.unwrap_or_default();
             notes.iter().for_each(|note| tracing::warn!("{note}"));
         }
-        Ok(id)
+        id
     }
 
     /// Grows a new clone to the required size. After a final error nobody would delete the clone, so this does.

@@ -1,6 +1,9 @@
 //! The Controller service. Every call is idempotent, and runs to its end even if the caller stops waiting.
 
+mod admission;
 mod create;
+mod deletion;
+mod directories;
 mod parameters;
 mod size;
 mod snapshots;
@@ -8,18 +11,29 @@ mod snapshots;
 pub use parameters::ParseSettings;
 
 use crate::busy::Busy;
-use crate::error::if_found;
 use crate::names::{self, required};
 use crate::proto::*;
+use crate::publication::Access;
 use crate::rpc::Router;
-use crate::{Error, Result, capability, publication};
+use crate::{Error, Result, capability, presence, publication};
 use cairn_admin::volumes;
 use cairn_service::{Handle, Local, Store};
 use cairn_wire::mds::VolumeInfo;
-use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use prost::Message;
+use std::sync::Arc;
 use tokio::net::UnixListener;
 use tonic::Code;
+
+/// How the controller is configured.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Reads the parameters of a class.
+    pub parse: ParseSettings,
+    /// The absolute path of the directory in which file volumes are created.
+    pub files_dir: String,
+    /// Publishes to nodes that have not announced themselves, as those of release 0.2 do not.
+    pub accepts_unknown_nodes: bool,
+}
 
 /// Serves the Identity and Controller services until `stop` completes.
 ///
@@ -27,7 +41,7 @@ use tonic::Code;
 /// When the gRPC server fails.
 pub async fn serve(
     handle: Handle,
-    parse_settings: ParseSettings,
+    settings: Settings,
     listener: UnixListener,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
@@ -43,7 +57,7 @@ pub async fn serve(
         MODIFY_VOLUME,
     ]);
     router.add_constant("Controller/ControllerGetCapabilities", capabilities);
-    let mut routes = Routes { router, handle, busy: Busy::default(), parse_settings };
+    let mut routes = Routes { router, handle, busy: Busy::default(), settings: Arc::new(settings) };
     routes.add("Identity/Probe", Controller::probe);
     routes.add("Controller/CreateVolume", Controller::create_volume);
     routes.add("Controller/DeleteVolume", Controller::delete_volume);
@@ -61,7 +75,7 @@ struct Routes {
     router: Router,
     handle: Handle,
     busy: Busy,
-    parse_settings: ParseSettings,
+    settings: Arc<Settings>,
 }
 
 impl Routes {
@@ -72,12 +86,10 @@ impl Routes {
         R: Message + 'static,
         M: AsyncFn(&Controller, Q) -> Result<R> + Copy + Send + Sync + 'static,
     {
-        let (handle, busy, parse_settings) = (self.handle.clone(), self.busy.clone(), self.parse_settings);
+        let (handle, busy, settings) = (self.handle.clone(), self.busy.clone(), Arc::clone(&self.settings));
         self.router.add(name, move |request: Q| {
-            let (store, busy) = (handle.store(), busy.clone());
-            handle.run(async move |local: Local| {
-                method(&Controller { local, store, busy, parse_settings }, request).await
-            })
+            let (store, busy, settings) = (handle.store(), busy.clone(), Arc::clone(&settings));
+            handle.run(async move |local: Local| method(&Controller { local, store, busy, settings }, request).await)
         });
     }
 }
@@ -86,7 +98,7 @@ struct Controller {
     local: Local,
     store: Store,
     busy: Busy,
-    parse_settings: ParseSettings,
+    settings: Arc<Settings>,
 }
 
 impl Controller {
@@ -94,53 +106,44 @@ impl Controller {
         Ok(ProbeResponse { ready: Some(self.local.client.is_served()) })
     }
 
+    /// The block volume with this id, unless its claim was deleted.
     async fn volume(&self, id: &str) -> Result<VolumeInfo> {
-        Ok(self.local.cluster.volume(required("the volume id", id)?).await?)
+        let info = self.local.cluster.volume(required("the volume id", id)?).await?;
+        if self.is_retired(&info).await? {
+            return Err(Error::new(Code::NotFound, format!("volume {id} does not exist; only its snapshots are left")));
+        }
+        Ok(info)
+    }
+
+    /// Checks that a volume of either kind exists.
+    async fn require(&self, id: &str) -> Result<()> {
+        match names::directory(id) {
+            Some(path) => self.directory(path).await.map(drop),
+            None => self.volume(id).await.map(drop),
+        }
     }
 
     async fn delete_volume(&self, request: DeleteVolumeRequest) -> Result<()> {
-        let id = &request.volume_id;
+        let id = required("the volume id", &request.volume_id)?;
         let _claim = self.busy.claim("volume", id)?;
-        let Some(info) = if_found(self.volume(id).await)? else { return Ok(()) };
-        let name = &info.name;
-        if !volumes::get(&self.local, info.volume).await?.tags.contains_key(names::REQUEST_TAG) {
-            return Err(Error::refused(format!("volume {name} was not created by this driver, so it is not deleted")));
+        match names::directory(id) {
+            Some(path) => self.delete_directory(id, path).await,
+            None => self.delete_block_volume(id).await,
         }
-        if let Some(node) = publication::any_node(&self.store, id).await? {
-            return Err(Error::refused(format!("volume {name} is published to node {node}")));
-        }
-        let snapshots = volumes::plan_delete(&self.local.cluster, &info, true, "").await?;
-        if let Some(kept) =
-            snapshots.iter().map(|snapshot| &snapshot.label.name).find(|name| !names::is_automatic(name))
-        {
-            return Err(Error::refused(format!("volume {name} has the snapshot {kept}, which must be deleted first")));
-        }
-        match if_found(volumes::delete(&self.local, &info, &snapshots).await) {
-            // The merge of a deleted snapshot holds or freezes the volume for a moment.
-            Err(error) if error.code() == Code::FailedPrecondition && !self.has_user(id).await? => {
-                return Err(Error::new(Code::Aborted, error.to_string()));
-            }
-            other => other?,
-        };
-        tracing::info!("deleted volume {name}");
-        Ok(())
-    }
-
-    /// True when a client other than an agent has the volume open for writing.
-    async fn has_user(&self, id: &str) -> Result<bool> {
-        let Some((holder, _)) = if_found(self.volume(id).await)?.and_then(|info| info.holder) else { return Ok(false) };
-        let stat = cairn_admin::cluster::stat(&self.local.client).await?;
-        Ok(stat.clients.iter().any(|it| it.client == holder && it.purpose != AGENT_PURPOSE))
     }
 
     async fn publish(&self, request: ControllerPublishVolumeRequest) -> Result<()> {
-        let (id, node) = (&request.volume_id, required("the node id", &request.node_id)?);
-        let capability = capability::check(request.volume_capability.as_ref())?;
+        let (id, node) = (required("the volume id", &request.volume_id)?, required("the node id", &request.node_id)?);
+        let capability = capability::check_for(id, request.volume_capability.as_ref())?;
         let _claim = self.busy.claim("volume", id)?;
-        let info = self.volume(id).await?;
-        let read_only = request.readonly || capability.is_read_only();
-        publication::publish(&self.store, id, node, read_only, capability.is_shared()).await?;
-        tracing::info!("published volume {} to node {node}", info.name);
+        self.require(id).await?;
+        if !self.settings.accepts_unknown_nodes {
+            presence::require_node(&self.store, node).await?;
+        }
+        let multi_writer = capability.is_multi_writer() || names::directory(id).is_some();
+        let (read_only, shared) = (request.readonly || capability.is_read_only(), capability.is_shared());
+        publication::publish(&self.store, id, node, Access { read_only, shared, multi_writer }).await?;
+        tracing::info!("published volume {id} to node {node}");
         Ok(())
     }
 
@@ -156,8 +159,9 @@ impl Controller {
         if volume_capabilities.is_empty() {
             return Err(Error::invalid("the volume capabilities are missing"));
         }
-        self.volume(&request.volume_id).await?;
-        let refusal = volume_capabilities.iter().find_map(|capability| capability::check(Some(capability)).err());
+        self.require(&request.volume_id).await?;
+        let refusal =
+            volume_capabilities.iter().find_map(|it| capability::check_for(&request.volume_id, Some(it)).err());
         Ok(ValidateVolumeCapabilitiesResponse {
             confirmed: refusal.is_none().then_some(Confirmed { volume_capabilities }),
             message: refusal.map(|error| error.to_string()).unwrap_or_default(),
@@ -168,6 +172,10 @@ impl Controller {
         let range = request.capacity_range.as_ref().ok_or_else(|| Error::invalid("the capacity range is missing"))?;
         let range = size::Range::new(Some(range))?;
         let _claim = self.busy.claim("volume", &request.volume_id)?;
+        if let Some(path) = names::directory(&request.volume_id) {
+            let capacity_bytes = self.expand_directory(path, range).await? as i64;
+            return Ok(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: false });
+        }
         let info = self.volume(&request.volume_id).await?;
         let size = range.at_least(info.size)?;
         if size > info.size {
@@ -180,6 +188,9 @@ impl Controller {
 
     async fn modify(&self, request: ControllerModifyVolumeRequest) -> Result<()> {
         let _claim = self.busy.claim("volume", &request.volume_id)?;
+        if let Some(path) = names::directory(&request.volume_id) {
+            return self.modify_directory(path, parameters::words(&request.mutable_parameters)).await;
+        }
         let info = self.volume(&request.volume_id).await?;
         let change = self.change(&parameters::words(&request.mutable_parameters)).await?;
         Ok(volumes::set(&self.local.cluster, info.volume, change).await?)

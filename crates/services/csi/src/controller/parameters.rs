@@ -18,6 +18,22 @@ pub(super) fn words(parameters: &Map) -> Vec<String> {
     own.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
+/// Takes the words `name=VALUE` out of `words`, and returns the last value.
+pub(super) fn take(words: &mut Vec<String>, name: &str) -> Option<String> {
+    let value_of = |word: &str| {
+        let (typed, value) = word.split_once('=')?;
+        typed.trim().replace('_', "-").eq_ignore_ascii_case(name).then(|| value.trim().to_owned())
+    };
+    let value = words.iter().rev().find_map(|word| value_of(word));
+    words.retain(|word| value_of(word).is_none());
+    value
+}
+
+/// Takes `encryption=KEY` out of `words`, and returns the name of the key.
+pub(super) fn take_key(words: &mut Vec<String>) -> Option<String> {
+    take(words, "encryption")
+}
+
 /// The tags that name the claim of a new volume.
 pub(super) fn claim_tags(parameters: &Map) -> Vec<(String, Option<String>)> {
     let tag = |(parameter, tag): (&str, &str)| {
@@ -30,7 +46,15 @@ pub(super) fn claim_tags(parameters: &Map) -> Vec<(String, Option<String>)> {
 impl Controller {
     /// The change that the words ask for.
     pub(super) async fn change(&self, words: &[String]) -> Result<VolumeChange> {
-        let change = (self.parse_settings)(words).map_err(Error::invalid)?;
+        if take_key(&mut words.to_vec()).is_some() {
+            return Err(Error::invalid(
+                "encryption is chosen when a volume is created, so only a storage class sets it",
+            ));
+        }
+        if take(&mut words.to_vec(), "quota-files").is_some() {
+            return Err(Error::invalid("quota-files applies only to a ReadWriteMany file system"));
+        }
+        let change = (self.settings.parse)(words).map_err(Error::invalid)?;
         if let Some((key, _)) = change.tags.iter().find(|(key, _)| key.starts_with(names::TAG_PREFIX)) {
             return Err(Error::invalid(format!("the tag {key} is reserved for the driver")));
         }

@@ -30,10 +30,10 @@ impl Range {
         (self.required..=self.limit).contains(&size)
     }
 
-    /// The size of an empty volume.
-    pub(super) fn for_empty(self) -> Result<u64> {
+    /// The size of an empty volume that needs at least `size_min` bytes.
+    pub(super) fn for_empty(self, size_min: u64) -> Result<u64> {
         let default = SIZE_DEFAULT.min(self.limit - self.limit % BLOCK_SIZE_U64);
-        self.at_least(if self.required == 0 { default.max(1) } else { 1 })
+        self.at_least(if self.required == 0 { default.max(size_min) } else { size_min })
     }
 
     /// The smallest size for a volume that has `content` bytes.
@@ -63,7 +63,7 @@ mod tests {
             (i64::MAX, 0, Err(Code::OutOfRange)),
             (-1, 0, Err(Code::InvalidArgument)),
         ] {
-            let size = Range::new(Some(&CapacityRange { required_bytes, limit_bytes })).and_then(Range::for_empty);
+            let size = Range::new(Some(&CapacityRange { required_bytes, limit_bytes })).and_then(|it| it.for_empty(1));
             assert_eq!(size.map_err(|error| error.code()), expected, "{required_bytes} to {limit_bytes}");
         }
     }

@@ -4,7 +4,7 @@ use super::{Controller, parameters};
 use crate::error::if_found;
 use crate::names::{self, required};
 use crate::proto::{CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, Snapshot, Timestamp};
-use crate::{Error, Result};
+use crate::{Error, Result, publication};
 use cairn_admin::access::Scope;
 use cairn_admin::snapshots;
 use cairn_service::{Batch, Record};
@@ -17,6 +17,9 @@ use tonic::Code;
 #[derive(Serialize, Deserialize)]
 struct Owner {
     volume: String,
+    /// A node could write to the volume, so its file system may need its journal replayed.
+    #[serde(default)]
+    was_in_use: bool,
 }
 
 impl Record for Owner {}
@@ -32,15 +35,22 @@ impl Controller {
         if let Some(word) = parameters::words(&request.parameters).first() {
             return Err(Error::invalid(format!("a snapshot takes no parameters, but got `{word}`")));
         }
+        if names::directory(volume).is_some() {
+            return Err(Error::invalid(format!("volume {volume} is a directory, and those have no snapshots")));
+        }
         let _claim = self.busy.claim("snapshot", &name)?;
-        let owner = self.store.get::<Owner>(&owner_key(&name)).await?.map(|stored| stored.value.volume);
-        if let Some(other) = owner.filter(|owner| owner != volume)
+        let owner = self.store.get::<Owner>(&owner_key(&name)).await?.map(|stored| stored.value);
+        if let Some(other) = owner.as_ref().map(|owner| &owner.volume).filter(|owner| *owner != volume)
             && if_found(self.snapshot(&format!("{other}@{name}")).await)?.is_some()
         {
             return Err(Error::new(Code::AlreadyExists, format!("snapshot {name} exists for volume {other}")));
         }
+        let was_in_use = publication::has_writer(&self.store, volume).await?;
         let taken = self.take_snapshot(self.volume(volume).await?.volume, &name).await?;
-        self.store.commit(Batch::new().put(owner_key(&name), &Owner { volume: volume.to_owned() })).await?;
+        if owner.is_none_or(|owner| owner.volume != volume) {
+            let owner = Owner { volume: volume.to_owned(), was_in_use };
+            self.store.commit(Batch::new().put(owner_key(&name), &owner)).await?;
+        }
         let created = std::time::Duration::from_nanos(taken.label.created_ns);
         let snapshot = Snapshot {
             size_bytes: taken.size as i64,
@@ -59,7 +69,15 @@ impl Controller {
         let _claim = self.busy.claim("snapshot", name)?;
         self.remove_snapshot(volume, name).await?;
         let forget = |owner: Option<Owner>| -> Result<_> { Ok(owner.filter(|owner| owner.volume != volume)) };
-        self.store.update(&owner_key(name), forget).await.map(drop)
+        self.store.update(&owner_key(name), forget).await?;
+        self.delete_if_retired(volume).await
+    }
+
+    /// True when the snapshot with this id was taken while a node could write to its volume.
+    pub(super) async fn was_in_use(&self, id: &str) -> Result<bool> {
+        let Some((volume, name)) = id.rsplit_once('@') else { return Ok(false) };
+        let owner = self.store.get::<Owner>(&owner_key(name)).await?;
+        Ok(owner.is_some_and(|owner| owner.value.volume == volume && owner.value.was_in_use))
     }
 
     /// The snapshot with this id.

@@ -1,63 +1,56 @@
-//! Opens a volume that is published to a node. It is opened again only if it has stayed so throughout.
+//! The right of a node to a volume. The volume is opened again only if it has stayed published to the node throughout.
 
+use super::journal::Journal;
 use crate::{Error, Result, publication};
-use cairn_access::{Attachment, OnLoss, Options, Site, Stage};
-use cairn_types::{ClientId, VolumeId};
-use cairn_wire::mds::layers::ChainOf;
-use std::cell::RefCell;
+use cairn_access::{Guard, Site, Stage};
+use cairn_types::ClientId;
+use std::cell::Cell;
 use std::rc::Rc;
 use tonic::Code;
 
-struct Grant {
-    site: Site,
-    /// The CSI id of the volume.
-    name: String,
-    node: String,
-    read_only: bool,
-    /// The sessions that this node may have entered last in the publication.
-    sessions: RefCell<Vec<ClientId>>,
+pub(super) struct Grant {
+    pub(super) site: Site,
+    pub(super) node: String,
+    pub(super) journal: Rc<Journal>,
+    /// The session that this process last entered in the publication.
+    pub(super) entered: Cell<Option<ClientId>>,
 }
 
 impl Grant {
-    async fn check(&self, stage: Stage) -> Result<()> {
-        let (store, earlier) = (&self.site.store, self.sessions.borrow().clone());
+    pub(super) async fn check(&self, stage: Stage) -> Result<()> {
+        let (store, saved) = (&self.site.store, self.journal.get().clone());
+        let earlier: Vec<ClientId> = saved.sessions.iter().copied().map(ClientId).collect();
         // This comes first, so that a node that has lost the volume does not ask its successor for the lease.
-        if stage == Stage::Before {
-            return publication::is_read_only(store, &self.name, &self.node, &earlier).await.map(drop);
+        if stage == Stage::Before || self.is_entered() {
+            return publication::access(store, &saved.volume, &self.node, &earlier).await.map(drop);
         }
         let ended = || Error::new(Code::Unavailable, "the session ended while it opened the volume");
         let session = self.site.local.client.session().ok_or_else(ended)?;
         // The entry may succeed without an answer.
-        self.sessions.borrow_mut().push(session);
-        publication::enter(store, &self.name, &self.node, self.read_only, session, &earlier).await?;
-        self.sessions.replace(vec![session]);
+        if !earlier.contains(&session) {
+            self.journal.update(|saved| saved.sessions.push(session.0))?;
+        }
+        publication::enter(store, &saved.volume, &self.node, saved.read_only, session, &earlier).await?;
+        self.journal.update(|saved| saved.sessions = vec![session.0])?;
+        self.entered.set(Some(session));
         Ok(())
     }
-}
 
-pub(super) async fn open(site: &Site, name: &str, node: &str) -> Result<(VolumeId, Attachment)> {
-    let id = site.cluster.volume(name).await?.volume;
-    let read_only = publication::is_read_only(&site.store, name, node, &[]).await?;
-    let (name, node, sessions) = (name.to_owned(), node.to_owned(), RefCell::default());
-    let grant = Rc::new(Grant { site: site.clone(), name: name.clone(), node, read_only, sessions });
-    let guard = Rc::clone(&grant);
-    let guard: cairn_access::Guard = Rc::new(move |stage| {
-        let grant = Rc::clone(&guard);
-        Box::pin(async move {
-            grant.check(stage).await.map_err(|error| match error.code() {
-                Code::Unavailable | Code::Aborted => cairn_export::Error::Failed(error.to_string()).into(),
-                _ => cairn_admin::Error::Forbidden(error.to_string()),
+    /// True when the publication has the present session.
+    pub(super) fn is_entered(&self) -> bool {
+        self.entered.get().is_some_and(|entered| self.site.local.client.session() == Some(entered))
+    }
+
+    pub(super) fn guard(self: &Rc<Self>) -> Guard {
+        let grant = Rc::clone(self);
+        Rc::new(move |stage| {
+            let grant = Rc::clone(&grant);
+            Box::pin(async move {
+                grant.check(stage).await.map_err(|error| match error.may_pass() {
+                    true => cairn_export::Error::Failed(error.to_string()).into(),
+                    false => cairn_admin::Error::Forbidden(error.to_string()),
+                })
             })
         })
-    });
-    let options = Options {
-        name: format!("volume {name}"),
-        read_only,
-        on_loss: OnLoss::Resume,
-        guard: Some(guard),
-        shares: false,
-    };
-    let volume = cairn_access::open(site, ChainOf::Volume(id), options).await?;
-    grant.check(Stage::After).await?;
-    Ok((id, volume))
+    }
 }

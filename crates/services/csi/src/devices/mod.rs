@@ -3,10 +3,18 @@
 //! The service outlives the plug-in, so the two may be of different releases. Format: `docs/formats/csi.md`.
 
 mod attachment;
+mod gate;
 mod grant;
+mod journal;
+mod keys;
+mod mounter;
 mod service;
+mod volume;
+mod worker;
 
 pub use attachment::Attachment;
+pub use mounter::Mounter;
+pub(crate) use mounter::has_failed;
 pub use service::{Options, serve};
 
 use crate::{Error, Result};
@@ -57,19 +65,31 @@ pub enum Action {
     SetFormatting(bool),
     /// Puts the volume in the group of the pod `NAMESPACE/NAME`.
     SetPod(String),
+    /// Mounts a file volume with the options of its class, unless it is mounted. It must be published to this node.
+    Mount(Vec<String>),
+    /// Unmounts a file volume.
+    Unmount,
 }
 
-/// The block device of a volume.
+/// The block device of a volume, or the mount point of a file volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Device {
     /// Its path.
     pub path: PathBuf,
-    /// False once the volume is lost for good or the service has restarted. All I/O fails until it is attached again.
+    /// False once the volume is lost for good. All I/O fails until it is attached again.
     pub is_alive: bool,
     /// True when it rejects writes.
     pub read_only: bool,
     /// True when the creation of a file system began and did not end.
     pub is_formatting: bool,
+}
+
+/// Checks that the service answers.
+///
+/// # Errors
+/// When it does not.
+pub fn probe(state_dir: &Path) -> Result<()> {
+    ask(state_dir, "", Action::Find).map(drop)
 }
 
 /// Sends one request to the service, and blocks until it is answered.
@@ -96,6 +116,8 @@ mod tests {
         let actions = r#"["find","attach","detach","resize",{"set_formatting":true},{"set_pod":"shop/db-0"}]"#;
         assert_eq!(serde_json::from_str::<Vec<Action>>(actions).unwrap()[5], Action::SetPod("shop/db-0".into()));
         assert_eq!(serde_json::from_str::<Request>(r#"{"volume":"v","action":"find"}"#).unwrap().action, Action::Find);
+        let of_files: Vec<Action> = serde_json::from_str(r#"[{"mount":["noexec"]},"unmount"]"#).unwrap();
+        assert_eq!(of_files, [Action::Mount(vec!["noexec".into()]), Action::Unmount]);
         let reply = |text: &str| serde_json::from_str::<Reply>(text).unwrap();
         let found = reply(r#"{"Ok":{"path":"/dev/nbd0","is_alive":true,"read_only":false,"is_formatting":false}}"#);
         assert_eq!(found.unwrap().unwrap().path, Path::new("/dev/nbd0"));

@@ -1,25 +1,36 @@
 //! The server of the device service: it joins open volumes to devices of the kernel.
 
 use super::attachment::{Attachment, Command};
+use super::journal::{self, Saved};
+use super::keys::Keys;
+use super::mounter::{self, Mounter};
+use super::worker::Front;
 use super::{Action, DEVICE_PREFIX, Device, Reply, Request, device_id};
 use crate::busy::Busy;
-use crate::{Error, Result};
+use crate::{Error, Result, names, presence, publication};
 use cairn_client::ClientConfig;
 use cairn_device::Driver;
+use cairn_service::{Handle, Local, Store};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::net::UnixListener;
+use tokio::task::JoinSet;
 
 /// Longest request, in bytes.
 const REQUEST_SIZE_MAX: u64 = 16 << 10;
 /// A removed device goes away with its last opener, which may be udev.
 const RELEASE_POLL_PERIOD: Duration = Duration::from_millis(50);
 const RELEASE_POLLS_MAX: u32 = 200;
+/// How often the service looks for new keys and for its record in the cluster.
+const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
+/// How long a service that stops waits for the requests in progress, which may need their device.
+const DRAIN_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How the service is configured.
 #[derive(Clone, Debug)]
@@ -28,53 +39,103 @@ pub struct Options {
     pub config: ClientConfig,
     /// The name of this node in Kubernetes.
     pub node: String,
-    /// A directory for sockets.
+    /// A directory for sockets, mounts and the state of devices. It must outlive the service.
     pub state_dir: PathBuf,
     /// The start of the values of the tag `vm`.
     pub tag_prefix: String,
+    /// The address at which other nodes reach this one, for volumes that several of them write.
+    pub link_ip: IpAddr,
+    /// A directory with the secret of each encryption key, under the name of the key.
+    pub keys_dir: Option<PathBuf>,
 }
 
 struct Service {
     options: Options,
+    mounter: Mounter,
+    store: Store,
     busy: Busy,
     attachments: Mutex<BTreeMap<String, Arc<Attachment>>>,
 }
 
-/// Serves until `stop` completes. Then it flushes and closes all volumes, and their devices fail.
-pub async fn serve(options: Options, listener: UnixListener, stop: impl Future<Output = ()>) {
-    cairn_device::abandon(|id| id.starts_with(DEVICE_PREFIX));
-    let service = Arc::new(Service { options, busy: Busy::default(), attachments: Mutex::default() });
-    let mut stop = std::pin::pin!(stop);
+/// Takes over the devices of the previous service, and serves until `stop` completes. Then it flushes and closes all
+/// volumes, and their devices stall until the next service starts. Mounts go on.
+///
+/// # Errors
+/// When the cluster does not answer at the start.
+pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl Future<Output = ()>) -> Result<()> {
+    let (store, socket) = (Handle::attach(&local.client, &local.cluster).store(), super::socket_in(&options.state_dir));
+    let (node, mut keys) = (options.node.clone(), Keys::new(options.keys_dir.clone(), &options.state_dir));
+    let mut announce =
+        async |is_new: bool| presence::announce(&store, &node, keys.refresh(local, &store).await?, is_new).await;
+    announce(true).await?;
+    // The socket also keeps a second service from the devices, so it stays until they are closed.
+    let listener = crate::listen(&socket)?;
+    let (store, busy, attachments) = (store.clone(), Busy::default(), Mutex::default());
+    let service = Arc::new(Service { options, mounter, store, busy, attachments });
+    service.resume()?;
+    tracing::info!("serving the devices of node {node} on {}", socket.display());
+    let announcing = async {
+        loop {
+            tokio::time::sleep(ANNOUNCE_PERIOD).await;
+            // The client logs an outage.
+            let _ = announce(false).await;
+        }
+    };
+    let mut requests = JoinSet::new();
+    tokio::select! {
+        biased;
+        () = stop => {}
+        () = accept(&service, &listener, &mut requests) => {}
+        () = announcing => {}
+    }
+    let _ = tokio::time::timeout(DRAIN_WAIT_MAX, requests.join_all()).await;
+    let attachments = std::mem::take(&mut *service.attachments());
+    let closing = attachments.into_iter().map(|(volume, attachment)| {
+        tracing::info!("the device of volume {volume} waits for the next service");
+        tokio::task::spawn_blocking(move || attachment.close())
+    });
+    futures::future::join_all(closing).await;
+    Ok(())
+}
+
+/// It never returns.
+async fn accept(service: &Arc<Service>, listener: &UnixListener, requests: &mut JoinSet<io::Result<()>>) {
     loop {
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stop => break,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted.and_then(|(stream, _)| stream.into_std()) {
+        match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
             Ok(stream) => {
-                let service = Arc::clone(&service);
-                tokio::task::spawn_blocking(move || service.answer(stream));
+                while requests.try_join_next().is_some() {}
+                let service = Arc::clone(service);
+                requests.spawn_blocking(move || service.answer(stream));
             }
             Err(error) => {
-                // Ending would fail all devices.
+                // Ending would stall all devices.
                 tracing::warn!("could not accept a connection: {error}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
-    drop(listener);
-    let attachments = std::mem::take(&mut *service.attachments());
-    let closing = attachments.into_iter().map(|(volume, attachment)| {
-        tracing::warn!("volume {volume} is still attached; its device fails from now on");
-        tokio::task::spawn_blocking(move || attachment.close())
-    });
-    futures::future::join_all(closing).await;
 }
 
 impl Service {
     fn attachments(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Attachment>>> {
         self.attachments.lock().expect("no panic holds it")
+    }
+
+    fn resume(&self) -> Result<()> {
+        for saved in journal::list(&self.options.state_dir) {
+            let volume = saved.volume.clone();
+            let Some((driver, index)) = Driver::find(&device_id(&volume)) else {
+                journal::remove(&self.options.state_dir, &volume);
+                continue;
+            };
+            let attachment = Attachment::start(&self.options, saved, Front::OldDevice(driver, index))?;
+            self.attachments().insert(volume, Arc::new(attachment));
+        }
+        // Release 0.2 has left no state, and its devices cannot be taken over.
+        cairn_device::abandon(|id| {
+            id.strip_prefix(DEVICE_PREFIX).is_some_and(|it| !self.attachments().contains_key(it))
+        });
+        Ok(())
     }
 
     fn answer(&self, mut stream: UnixStream) -> io::Result<()> {
@@ -92,6 +153,10 @@ impl Service {
         let id = device_id(volume);
         match action {
             Action::Find => {}
+            Action::Mount(flags) => return self.mount(volume, &flags).map(Some),
+            Action::Unmount => {
+                return mounter::unmount(&mounter::mount_point(&self.options.state_dir, volume)).map(|()| None);
+            }
             Action::Attach => self.attach(volume)?,
             Action::Detach => self.detach(volume)?,
             Action::Resize => {
@@ -116,6 +181,17 @@ impl Service {
         }))
     }
 
+    fn mount(&self, volume: &str, flags: &[String]) -> Result<Device> {
+        let Options { state_dir, node, .. } = &self.options;
+        let directory =
+            names::directory(volume).ok_or_else(|| Error::invalid(format!("{volume} is no file volume")))?;
+        let access = publication::access(&self.store, volume, node, &[]);
+        let read_only = tokio::runtime::Handle::current().block_on(access)?.read_only;
+        let path = mounter::mount_point(state_dir, volume);
+        self.mounter.mount(directory, &path, flags, read_only)?;
+        Ok(Device { path, is_alive: true, read_only, is_formatting: false })
+    }
+
     fn command(&self, volume: &str, command: Command) -> Result<u64> {
         let attachment = self.attachments().get(volume).cloned();
         attachment.ok_or_else(|| Error::refused(format!("volume {volume} is not attached")))?.run(command)
@@ -123,11 +199,14 @@ impl Service {
 
     fn attach(&self, volume: &str) -> Result<()> {
         if Driver::find(&device_id(volume)).is_some() {
+            // Until an old device has its volume again, it is not known whether that is being formatted.
+            let _ = self.command(volume, Command::Wait);
             return Ok(());
         }
         // Somebody may have disconnected the device by hand.
         self.close(volume);
-        let attachment = Attachment::start(&self.options, volume, None)?;
+        let attachment = Attachment::start(&self.options, Saved::new(volume), Front::NewDevice);
+        let attachment = attachment.inspect_err(|_| journal::remove(&self.options.state_dir, volume))?;
         self.attachments().insert(volume.to_owned(), Arc::new(attachment));
         tracing::info!("attached volume {volume}");
         Ok(())
@@ -148,6 +227,7 @@ impl Service {
             attachment.close();
             tracing::info!("detached volume {volume}");
         }
+        journal::remove(&self.options.state_dir, volume);
     }
 }
 

@@ -1,12 +1,13 @@
 //! The Node service. It reads what is staged and published from the mount table and from the device service.
 
+mod directories;
 mod filesystem;
 mod mounts;
 mod staging;
 
 use crate::busy::Busy;
 use crate::devices::{self, Action, Device};
-use crate::names::required;
+use crate::names::{self, required};
 use crate::proto::*;
 use crate::rpc::Router;
 use crate::{Error, Result, capability};
@@ -18,8 +19,7 @@ use std::sync::Arc;
 use tokio::net::UnixListener;
 use tonic::Code;
 
-const DEAD: &str =
-    "this node lost the lease of the volume, or its device service restarted; restart the pods that use it";
+const DEAD: &str = "this node has lost the volume; restart the pods that use it";
 
 /// Serves the Identity and Node services until `stop` completes. The device service has its socket in `state_dir`.
 ///
@@ -67,14 +67,17 @@ impl Node {
     }
 
     fn probe(&self, (): ()) -> Result<ProbeResponse> {
-        Ok(ProbeResponse { ready: Some(self.ask("", Action::Find).is_ok()) })
+        Ok(ProbeResponse { ready: Some(devices::probe(&self.state_dir).is_ok()) })
     }
 
     fn stage(&self, request: NodeStageVolumeRequest) -> Result<()> {
         let volume = required("the volume id", &request.volume_id)?;
         let staging = checked_path("the staging path", &request.staging_target_path)?;
-        let capability = capability::check(request.volume_capability.as_ref())?;
+        let capability = capability::check_for(volume, request.volume_capability.as_ref())?;
         let _claim = self.busy.claim("volume", volume)?;
+        if names::directory(volume).is_some() {
+            return self.stage_directory(volume, capability).map(drop);
+        }
         self.ensure_staged(volume, &staging, capability).map(drop)
     }
 
@@ -82,18 +85,24 @@ impl Node {
         let volume = required("the volume id", &request.volume_id)?;
         let staging = checked_path("the staging path", &request.staging_target_path)?;
         let _claim = self.busy.claim("volume", volume)?;
+        if names::directory(volume).is_some() {
+            return self.ask(volume, Action::Unmount).map(drop);
+        }
         self.release(volume, &staging)
     }
 
     fn publish(&self, request: NodePublishVolumeRequest) -> Result<()> {
         let volume = required("the volume id", &request.volume_id)?;
         let target = checked_path("the target path", &request.target_path)?;
-        let capability = capability::check(request.volume_capability.as_ref())?;
+        let capability = capability::check_for(volume, request.volume_capability.as_ref())?;
         if request.staging_target_path.is_empty() {
             return Err(Error::refused("the staging path is missing"));
         }
         let staging = checked_path("the staging path", &request.staging_target_path)?;
         let _claim = self.busy.claim("volume", volume)?;
+        if names::directory(volume).is_some() {
+            return self.publish_directory(volume, capability, &target, request.readonly);
+        }
         // The kubelet does not stage again for a pod that replaces another, although the device may have failed.
         let device = self.ensure_staged(volume, &staging, capability)?;
         let is_block = capability.block.is_some();
@@ -134,15 +143,18 @@ impl Node {
     }
 
     /// The device of a volume and its mount on `path`.
-    fn mounted(&self, volume: &str, path: &str) -> Result<(Device, Mount)> {
-        let (volume, path) = (required("the volume id", volume)?, checked_path("the volume path", path)?);
-        let found = self.ask(volume, Action::Find)?.zip(mounts::at(&path)?);
-        let missing = || Error::new(Code::NotFound, format!("volume {volume} is not mounted on {}", path.display()));
+    fn mounted(&self, volume: &str, path: &Path) -> Result<(Device, Mount)> {
+        let found = self.ask(volume, Action::Find)?.zip(mounts::at(path)?);
+        let missing = || not_mounted(volume, &path.to_string_lossy());
         found.filter(|(device, mount)| mount.uses(&device.path)).ok_or_else(missing)
     }
 
     fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse> {
-        let (device, mount) = self.mounted(&request.volume_id, &request.volume_path)?;
+        let (volume, path) = (&request.volume_id, volume_path(&request.volume_id, &request.volume_path)?);
+        if names::directory(volume).is_some() {
+            return directories::stats(volume, &path);
+        }
+        let (device, mount) = self.mounted(volume, &path)?;
         let usage = if mount.is_file_system_on(&device.path) {
             filesystem::usage(&mount.point)
         } else {
@@ -155,9 +167,13 @@ impl Node {
     }
 
     fn expand(&self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse> {
-        let volume = &request.volume_id;
+        let (volume, path) = (&request.volume_id, volume_path(&request.volume_id, &request.volume_path)?);
+        if names::directory(volume).is_some() {
+            // The controller has raised the quota, and the mount follows by itself.
+            return directories::stats(volume, &path).map(|_| NodeExpandVolumeResponse::default());
+        }
         let _claim = self.busy.claim("volume", volume)?;
-        let (device, _) = self.mounted(volume, &request.volume_path)?;
+        let (device, _) = self.mounted(volume, &path)?;
         if !device.is_alive {
             return Err(Error::new(Code::Unavailable, DEAD));
         }
@@ -174,6 +190,19 @@ impl Node {
         }
         Ok(NodeExpandVolumeResponse { capacity_bytes })
     }
+}
+
+fn not_mounted(volume: &str, path: &str) -> Error {
+    Error::new(Code::NotFound, format!("volume {volume} is not mounted on {path}"))
+}
+
+/// The path on which a request expects a volume. CSI allows any text here, and no volume is on a relative path.
+fn volume_path(volume: &str, text: &str) -> Result<PathBuf> {
+    required("the volume id", volume)?;
+    if text.is_empty() {
+        return Err(Error::invalid("the volume path is missing"));
+    }
+    checked_path("the volume path", text).map_err(|_| not_mounted(volume, text))
 }
 
 fn create_target(target: &Path, is_block: bool) -> std::io::Result<()> {

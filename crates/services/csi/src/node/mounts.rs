@@ -39,6 +39,11 @@ impl Mount {
         self.options.split(',').any(|option| option == "ro")
     }
 
+    /// True when both show the same directory of one file system.
+    pub(super) fn is_copy_of(&self, other: &Self) -> bool {
+        (self.device, &self.root) == (other.device, &other.root)
+    }
+
     /// True for a mount of the file system on `device`.
     pub(super) fn is_file_system_on(&self, device: &Path) -> bool {
         device.metadata().is_ok_and(|known| (libc::major(known.rdev()), libc::minor(known.rdev())) == self.device)

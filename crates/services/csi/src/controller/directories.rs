@@ -1,0 +1,200 @@
+//! File volumes: directories of the shared file system, whose quota is their size. Format: `docs/formats/csi.md`.
+//!
+//! A record marks a directory as the driver's before it is created. Its quota is set last, so a repeated request knows
+//! by that whether steps are left.
+
+use super::admission::Needs;
+use super::size::Range;
+use super::{Controller, parameters};
+use crate::error::if_found;
+use crate::proto::{CreateVolumeRequest, CreateVolumeResponse, Volume};
+use crate::{Error, Result, names, publication};
+use cairn_admin::directories::{self, Directory, NewDirectory};
+use cairn_admin::quotas::{self, QuotaChange};
+use cairn_admin::{config, inheritance};
+use cairn_service::{Batch, Record};
+use cairn_types::InodeId;
+use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+/// The parameter that limits the number of files.
+const QUOTA_FILES: &str = "quota-files";
+
+#[derive(Serialize, Deserialize)]
+struct Owned {
+    /// The digest of the parameters of its class.
+    request: String,
+}
+
+impl Record for Owned {}
+
+fn key(path: &str) -> String {
+    format!("csi/directory/{path}")
+}
+
+fn size_of(directory: &Directory) -> Option<u64> {
+    directory.quota.as_ref()?.quota_bytes
+}
+
+/// What the parameters of a class mean for a directory.
+struct Wanted {
+    change: VolumeChange,
+    quota_files: Option<u64>,
+}
+
+impl Wanted {
+    fn attributes(&self) -> Vec<(String, String)> {
+        let Settings { redundancy, encoding, failure_domain, tier, chunk_size, .. } = self.change.settings;
+        let all = [
+            ("failure-domain", failure_domain.map(|it| it.to_string())),
+            ("tier", tier.map(|it| it.to_string())),
+            ("chunk-size", chunk_size.map(|it| it.to_string())),
+            ("replicas", redundancy.map(|it| it.to_string())),
+            ("encoding", encoding.map(|it| it.to_string())),
+        ];
+        all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+    }
+}
+
+impl Controller {
+    pub(super) async fn directory(&self, path: &str) -> Result<Directory> {
+        Ok(directories::get(&self.local, path).await?)
+    }
+
+    async fn wanted(&self, mut words: Vec<String>) -> Result<Wanted> {
+        let not_a_number = |_| Error::invalid(format!("{QUOTA_FILES} is a number of files, or 0 for no limit"));
+        let quota_files = parameters::take(&mut words, QUOTA_FILES).map(|it| it.parse().map_err(not_a_number));
+        let change = self.change(&words).await?;
+        let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
+        if iops_limit.max(bandwidth_limit) > Some(0) || change.template.is_some() || !change.tags.is_empty() {
+            let text = "a ReadWriteMany file system is a directory, which has no iops-limit, bandwidth-limit, template \
+                        or tags; use a class without them";
+            return Err(Error::invalid(text));
+        }
+        Ok(Wanted { change, quota_files: quota_files.transpose()? })
+    }
+
+    async fn set_attributes(&self, directory: &Directory, pairs: Vec<(String, String)>) -> Result<()> {
+        if !pairs.is_empty() {
+            self.local.client.call(MdsRequest::AttributesSet { inode: InodeId(directory.inode), pairs }).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn create_directory(
+        &self,
+        name: &str,
+        request: &CreateVolumeRequest,
+        (needs, range): (Needs<'_>, Range),
+    ) -> Result<CreateVolumeResponse> {
+        if request.volume_content_source.is_some() {
+            return Err(Error::invalid("a ReadWriteMany file system is a directory, which cannot have a data source"));
+        }
+        needs.check_empty()?;
+        let (path, words) = (format!("{}/{name}", self.settings.files_dir), parameters::words(&request.parameters));
+        let digest = names::digest(&words.iter().map(String::as_str).collect::<Vec<_>>());
+        let owned = self.store.get::<Owned>(&key(&path)).await?;
+        let found = if_found(self.directory(&path).await)?;
+        let is_foreign = found.is_some() && owned.is_none_or(|owned| owned.value.request != digest);
+        let size = found.as_ref().and_then(size_of);
+        if is_foreign || size.is_some_and(|size| !range.contains(size)) {
+            return Err(Error::new(Code::AlreadyExists, format!("{path} exists with another size or parameters")));
+        }
+        let size = match size {
+            Some(size) => size,
+            None => {
+                let words = [words, parameters::words(&request.mutable_parameters)].concat();
+                self.make_directory(&path, digest, words, range.for_empty(1)?).await?
+            }
+        };
+        let volume_id = format!("{}{path}", names::DIRECTORY_PREFIX);
+        Ok(CreateVolumeResponse {
+            volume: Some(Volume { capacity_bytes: size as i64, volume_id, content_source: None }),
+        })
+    }
+
+    /// Returns its size.
+    async fn make_directory(&self, path: &str, request: String, mut words: Vec<String>, size: u64) -> Result<u64> {
+        let named_key = parameters::take_key(&mut words);
+        let wanted = self.wanted(words).await?;
+        let quota = QuotaChange { quota_bytes: Some(size), quota_files: wanted.quota_files };
+        quotas::check(&self.local, quota).await?;
+        // Every user of a pod may write to its volume. Those of other mounts do not get that far.
+        let parent = InodeId(self.find_or_make(&self.settings.files_dir, "0700").await?.inode);
+        self.check_placement(parent, &wanted.change).await?;
+        let inherited = config::pairs(&self.local.client, MdsRequest::AttributesGet { inode: parent }).await?;
+        let inherited_key = inherited.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);
+        let mut attributes = wanted.attributes();
+        match named_key.or(inherited_key.clone()).filter(|key| key != inheritance::NO_KEY) {
+            Some(key) => attributes.push(("encryption".to_owned(), self.usable_key(&key).await?)),
+            None if inherited_key.is_none_or(|key| key == inheritance::NO_KEY) => {}
+            None => attributes.push(("encryption".to_owned(), inheritance::NO_KEY.to_owned())),
+        }
+        self.store.commit(Batch::new().put(key(path), &Owned { request })).await?;
+        let steps = async {
+            self.set_attributes(&self.find_or_make(path, "0777").await?, attributes).await?;
+            Ok::<_, Error>(directories::set_quota(&self.local, path, quota).await?)
+        };
+        if let Err(error) = steps.await {
+            // After a final error nobody would delete it.
+            if !error.may_pass() {
+                if_found(directories::remove(&self.local, path).await)?;
+                self.store.commit(Batch::new().delete(key(path))).await?;
+            }
+            return Err(error);
+        }
+        tracing::info!("created the directory {path}");
+        Ok(size)
+    }
+
+    async fn find_or_make(&self, path: &str, mode: &str) -> Result<Directory> {
+        let (parents, mode) = (true, Some(mode.to_owned()));
+        let new = NewDirectory { path: path.to_owned(), parents, mode, ..NewDirectory::default() };
+        match directories::create(&self.local, &new).await {
+            Err(cairn_admin::Error::Exists(_)) => self.directory(path).await,
+            made => Ok(made?),
+        }
+    }
+
+    pub(super) async fn delete_directory(&self, id: &str, path: &str) -> Result<()> {
+        if if_found(self.directory(path).await)?.is_some() {
+            if self.store.get::<Owned>(&key(path)).await?.is_none() {
+                return Err(Error::refused(format!("{path} was not created by this driver, so it is not deleted")));
+            }
+            if let Some(node) = publication::any_node(&self.store, id).await? {
+                return Err(Error::refused(format!("volume {id} is published to node {node}")));
+            }
+            if_found(directories::remove_tree(&self.local, path).await)?;
+            tracing::info!("deleted the directory {path}");
+        }
+        Ok(self.store.commit(Batch::new().delete(key(path))).await.map(drop)?)
+    }
+
+    /// Raises the quota, and returns it.
+    pub(super) async fn expand_directory(&self, path: &str, range: Range) -> Result<u64> {
+        let size = range.at_least(size_of(&self.directory(path).await?).unwrap_or(1))?;
+        directories::set_quota(&self.local, path, QuotaChange { quota_bytes: Some(size), quota_files: None }).await?;
+        Ok(size)
+    }
+
+    /// The attributes apply to the files that are created from now on.
+    pub(super) async fn modify_directory(&self, path: &str, words: Vec<String>) -> Result<()> {
+        let (directory, wanted) = (self.directory(path).await?, self.wanted(words).await?);
+        self.set_attributes(&directory, wanted.attributes()).await?;
+        if wanted.quota_files.is_some() {
+            let change = QuotaChange { quota_bytes: None, quota_files: wanted.quota_files };
+            directories::set_quota(&self.local, path, change).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_stored_directory_is_read() {
+        assert_eq!(serde_json::from_str::<super::Owned>(r#"{"request":"2b41"}"#).unwrap().request, "2b41");
+    }
+}

@@ -1,0 +1,103 @@
+//! The mounts of file volumes. Each is a `cairn mount` of its own, which outlives this service and its pod.
+
+use crate::{Error, Result, names};
+use nix::mount::{MntFlags, umount2};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tonic::Code;
+
+/// What `cairn mount` prints once the mount works.
+const READY: &str = "mounted";
+/// The control group of the mounts, below the root of the unified hierarchy.
+const CGROUP: &str = "cairn-csi-mounts";
+/// The mount options of a class that apply to a file volume. The others are those of ext4 and XFS.
+const OPTIONS: [&str; 8] =
+    ["async-metadata", "context", "fail-on-nospace", "lease-wait", "local-locks", "noexec", "sync", "threads"];
+
+/// Starts and ends mounts.
+#[derive(Debug)]
+pub struct Mounter {
+    /// `cairn`, with the arguments and the environment that select the cluster.
+    pub cairn: Command,
+    /// Where the host's control groups are mounted. With it, each mount leaves the control group of this process.
+    pub cgroups: Option<PathBuf>,
+}
+
+/// Where a file volume is mounted for its node.
+pub(crate) fn mount_point(state_dir: &Path, volume: &str) -> PathBuf {
+    state_dir.join("mounts").join(names::digest(&[volume]))
+}
+
+/// True for a mount whose process has ended or was revoked.
+pub(crate) fn has_failed(point: &Path) -> bool {
+    use rustix::io::Errno;
+    matches!(rustix::fs::statvfs(point), Err(Errno::NOTCONN | Errno::CONNABORTED | Errno::SHUTDOWN))
+}
+
+impl Mounter {
+    /// Mounts the directory `path` of the cluster on `point`, unless a mount that works is there.
+    pub(super) fn mount(&self, path: &str, point: &Path, flags: &[String], read_only: bool) -> Result<()> {
+        if has_failed(point) {
+            unmount(point)?;
+        }
+        fs::create_dir_all(point).map_err(Error::io(format!("create {}", point.display())))?;
+        if rustix::fs::statfs(point).is_ok_and(|known| known.f_type == libc::FUSE_SUPER_MAGIC) {
+            return Ok(());
+        }
+        let log = point.with_extension("log");
+        let mut command = Command::new(self.cairn.get_program());
+        command.envs(self.cairn.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.args(self.cairn.get_args()).args(["mount", "--foreground", "--options=shared"]);
+        command.arg(format!("--subdir={path}")).args(read_only.then_some("--read-only"));
+        let applies = |flag: &&String| OPTIONS.contains(&flag.split(['=', ',']).next().unwrap_or_default());
+        let is_single = |flag: &&String| !flag.contains(',') || (flag.ends_with('"') && flag.matches('"').count() == 2);
+        command.args(flags.iter().filter(applies).filter(is_single).map(|flag| format!("--options={flag}")));
+        command.arg(point).current_dir("/").process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
+        let spawned = File::create(&log).and_then(|log| command.stderr(log).spawn());
+        let mut child = spawned.map_err(Error::io("start `cairn mount`"))?;
+        if let Some(Err(error)) = self.cgroups.as_ref().map(|root| leave_pod(root, child.id())) {
+            let _ = child.kill().and_then(|()| child.wait());
+            return Err(Error::io("move the mount out of the control group of this pod")(error));
+        }
+        let output = BufReader::new(child.stdout.take().expect("it is piped"));
+        if !output.lines().map_while(io::Result::ok).any(|line| line == READY) {
+            let _ = child.wait();
+            let said = fs::read_to_string(&log).unwrap_or_default();
+            let why = said.lines().last().unwrap_or("it ended without a message");
+            return Err(Error::new(Code::Internal, format!("the directory {path} was not mounted: {why}")));
+        }
+        tracing::info!("process {} has mounted the directory {path}", child.id());
+        let reaper = std::thread::Builder::new().name("csi-mount".to_owned());
+        reaper.spawn(move || child.wait()).map(drop).map_err(Error::io("start a thread"))
+    }
+}
+
+/// Removes a mount, if there is one. Its process ends with the last bind mount of it.
+pub(super) fn unmount(point: &Path) -> Result<()> {
+    use nix::errno::Errno;
+    match umount2(point, MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_DETACH) {
+        Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+        Err(errno) => return Err(Error::io(format!("unmount {}", point.display()))(errno.into())),
+    }
+    let _ = fs::remove_file(point.with_extension("log"));
+    let _ = fs::remove_dir(point);
+    Ok(())
+}
+
+/// A container runtime kills all processes in the control groups of a container that stops.
+fn leave_pod(root: &Path, pid: u32) -> io::Result<()> {
+    let join = |group: &Path| fs::write(group.join("cgroup.procs"), pid.to_string());
+    if root.join("cgroup.controllers").exists() {
+        return fs::create_dir_all(root.join(CGROUP)).and_then(|()| join(&root.join(CGROUP)));
+    }
+    // Version 1 has a hierarchy for each controller.
+    let mut hierarchies: Vec<PathBuf> = fs::read_dir(root)?.flatten().map(|entry| entry.path()).collect();
+    hierarchies.retain(|hierarchy| hierarchy.join("cgroup.procs").exists());
+    if hierarchies.is_empty() {
+        return Err(io::Error::new(ErrorKind::NotFound, format!("{} has no control groups", root.display())));
+    }
+    hierarchies.iter().try_for_each(|hierarchy| join(hierarchy))
+}
